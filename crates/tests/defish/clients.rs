@@ -14,7 +14,7 @@ fn succeeds(command: &mut Command) {
     assert!(output.status.success(), "{command:?}: {said}");
 }
 
-/// Two tests may need them, and `apt-get` refuses to run twice at the same time.
+/// Two tests may need them, and only one may install them at a time.
 static INSTALLING: Mutex<()> = Mutex::new(());
 
 /// Those of the Debian clients that this machine lacks.
@@ -25,20 +25,25 @@ fn missing() -> Vec<&'static str> {
     all.filter(|it| !is_there(it)).collect()
 }
 
-/// Installs the clients that this machine lacks; those of Debian only for root. Returns the folders where all are found.
-pub fn installed(folder: &Path) -> String {
+/// Installs the clients that this machine lacks: those of PyPI into cargo's target folder, where later runs find them, and
+/// those of Debian only for root. Returns the folders where all are found.
+pub fn installed() -> String {
     let path = env::var("PATH").unwrap();
-    let alone = INSTALLING.lock().unwrap_or_else(PoisonError::into_inner);
+    let _alone = INSTALLING.lock().unwrap_or_else(PoisonError::into_inner);
     if !missing().is_empty() && rustix::process::geteuid().is_root() {
         let install = ["install", "--yes", "--no-install-recommends"];
         succeeds(Command::new("apt-get").arg("update"));
         succeeds(Command::new("apt-get").args(install).args(missing()));
     }
-    drop(alone);
-    let python = folder.join("python");
-    succeeds(Command::new("python3").args(["-m", "venv"]).arg(&python));
-    let install = ["install", "--quiet", "awscli", "boto3", "s3cmd"];
-    succeeds(Command::new(python.join("bin/pip")).args(install));
+    let python = Path::new(env!("CARGO_TARGET_TMPDIR")).join("s3-clients");
+    let complete = python.join("complete");
+    if !complete.exists() {
+        let make = ["-m", "venv", "--clear"];
+        succeeds(Command::new("python3").args(make).arg(&python));
+        let install = ["install", "--no-compile", "awscli", "boto3", "s3cmd"];
+        succeeds(Command::new(python.join("bin/pip")).args(install));
+        std::fs::write(complete, "").unwrap();
+    }
     format!("{}/bin:{path}", python.display())
 }
 
@@ -58,7 +63,7 @@ pub fn use_by(files: &Files, path: &str, script: &str, words: &[String]) {
 #[test]
 fn clients_that_nobody_here_wrote_find_everything_as_s3_has_it() {
     let mut files = Files::started(3);
-    let path = installed(&files.cluster.folder());
+    let path = installed();
     let address = |node: usize| format!("http://{}:6006", files.cluster.node(node).ip);
     let addresses = [1, 2, 3].map(address);
     let words = |what: &str, node: usize| [what.to_owned(), addresses[node - 1].clone()];

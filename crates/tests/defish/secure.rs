@@ -21,7 +21,7 @@ fn a_stranger_reaches_no_byte() {
     let authority = files.cluster.node(1).data.join(AUTHORITY);
     let authority = authority.to_str().unwrap().to_owned();
     files.key.push(("AWS_CA_BUNDLE".to_owned(), authority));
-    let path = installed(&files.cluster.folder());
+    let path = installed();
     use_by(&files, &path, "secure.py", &[files.s3(1)]);
     let back = files.file("back");
     files.says(2, &["get", "one/large", &back]);
