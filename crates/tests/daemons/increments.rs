@@ -3,9 +3,9 @@
 //! node's counters are what was acknowledged, plus some of what is unknown, and all nodes agree.
 //!
 //! Each run is short. A minute of both, and the same faults again:
-//! `LEEKY_NEMESIS_SECONDS=60 [LEEKY_NEMESIS_SEED=n] scripts/test -p tests --test daemons increments -- --nocapture`
+//! `LEEKY_NEMESIS_SECONDS=60 [LEEKY_NEMESIS_SEED=n] scripts/test -p daemon-tests increments -- --nocapture`
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use crate::cluster::{Cluster, Process};
 use crate::cluster_more::incrementers::{Incrementers, Ledger, Plan, key};
@@ -19,6 +19,8 @@ const LIBRARY: usize = 2;
 
 /// How long each of the two goes on as a rule.
 const SECONDS: u64 = 12;
+/// How long it goes on after that, before it looks again whether enough has happened.
+const OVERTIME: Duration = Duration::from_secs(2);
 
 /// Fewer acknowledged increments for each second, or clients that died for each ten: it was no run.
 const ACKNOWLEDGED_PER_SECOND: u64 = 10;
@@ -33,17 +35,10 @@ fn a_durable_state_machine_counts_every_increment_once_whatever_is_killed() {
 
 #[test]
 fn a_volatile_state_machine_counts_every_increment_once_whatever_is_killed() {
-    let mut cluster = counted_once(Some(Machines::default()));
-    // Otherwise it was never more than a replay of the log.
-    let restored = cluster.numbers().any(|node| {
-        let log = cluster.log(node, Process::Raft);
-        log.contains("was given the snapshot")
-    });
-    assert!(restored, "no state machine was ever given a snapshot");
-    cluster.kill_all();
+    counted_once(Some(Machines::default()));
 }
 
-fn counted_once(machines: Option<Machines>) -> Cluster {
+fn counted_once(machines: Option<Machines>) {
     let time = nemesis::seconds(SECONDS);
     let seed = nemesis::seed();
     let mut cluster = Cluster::new(NODES);
@@ -71,6 +66,13 @@ fn counted_once(machines: Option<Machines>) -> Cluster {
     };
     let mut clients = Incrementers::start(plan, &addresses);
     nemesis.rage(&mut cluster, time, || clients.ledger().acknowledged());
+    // On a busy machine less happens in that time. The faults go on until the run has had all that it must have.
+    let deadline = Instant::now() + PATIENCE;
+    while !missed(&cluster, &nemesis, &clients.ledger(), time).is_empty()
+        && Instant::now() < deadline
+    {
+        nemesis.rage(&mut cluster, OVERTIME, || clients.ledger().acknowledged());
+    }
     cluster.wait_for_voters(NODES, PATIENCE);
     clients.finish(PATIENCE);
 
@@ -85,9 +87,6 @@ fn counted_once(machines: Option<Machines>) -> Cluster {
     }
     let missed = missed(&cluster, &nemesis, &ledger, time);
     assert!(missed.is_empty(), "this was no run: {missed:#?}");
-    drop(ledger);
-    // The state machines of the nemesis end here; nobody needs them any more.
-    cluster
 }
 
 /// What each node's own state machine says, all as of the same index.
@@ -161,6 +160,15 @@ fn missed(cluster: &Cluster, nemesis: &Nemesis, ledger: &Ledger, time: Duration)
         if snapshots(cluster, node) == 0 {
             missed.push(format!("node {node} took no snapshot"));
         }
+    }
+    // Otherwise it was never more than a replay of the log.
+    let restored = |node| {
+        cluster
+            .log(node, Process::Raft)
+            .contains("was given the snapshot")
+    };
+    if nemesis.has_volatile_machines() && !cluster.numbers().any(restored) {
+        missed.push("no state machine was ever given a snapshot".to_owned());
     }
     missed
 }

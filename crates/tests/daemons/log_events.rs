@@ -565,6 +565,8 @@ fn serves_without_log(mut make: impl FnMut(&Path)) {
     }
     cluster.start_all();
     cluster.wait_for_voters(1, SOON);
+    // The state machine starts only when all those lines are passed on.
+    cluster.eventually("it answers", SOON, |it| it.query(1, "GET key", false).ok());
     for number in 0..100 {
         let put = cluster.put(1, &format!("PUT key {number}")).unwrap();
         assert_eq!(put.kind(), ResultKind::Ok);

@@ -1,5 +1,5 @@
 //! How fast, on this machine: prints figures, asserts nothing but success. Not run by default:
-//! `cargo test --release -p tests --test daemons throughput -- --ignored --nocapture`.
+//! `cargo test --release -p daemon-tests throughput -- --ignored --nocapture`.
 
 use std::time::{Duration, Instant};
 

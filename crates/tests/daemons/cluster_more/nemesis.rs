@@ -103,14 +103,12 @@ impl Nemesis {
     /// Strikes for so long, as often as it comes to. `done` counts what the clients get done.
     pub fn rage(&mut self, cluster: &mut Cluster, time: Duration, done: impl Fn() -> u64) {
         let until = Instant::now() + time;
-        let mut number = 0;
         while Instant::now() < until {
             let pause = self.milliseconds(PAUSE_MS);
             // Not waiting for anything: the nodes are to be hit at any moment of their work.
             std::thread::sleep(pause);
             self.strike(cluster);
-            number += 1;
-            if number % 2 == 0 {
+            if self.strikes().is_multiple_of(2) {
                 let level = done() + DONE_BETWEEN;
                 cluster.eventually("the clients get on after a fault", PATIENCE, |_| {
                     (done() >= level).then_some(())
@@ -131,6 +129,11 @@ impl Nemesis {
             missed.push(format!("{struck} faults where {planned} were planned"));
         }
         missed
+    }
+
+    /// Whether the state machines keep their state only in memory.
+    pub fn has_volatile_machines(&self) -> bool {
+        self.machines.is_some()
     }
 
     /// How often anything was struck.
