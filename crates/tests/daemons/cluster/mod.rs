@@ -32,6 +32,10 @@ const LOOK: Duration = Duration::from_millis(10);
 /// A single call of the harness takes no longer.
 const CALL: Duration = Duration::from_secs(5);
 
+/// A new node fills two segments of its log with zeros. At the usual size, the hundreds of nodes of all tests would write so many
+/// gigabytes that a sync could take seconds.
+const SEGMENT_BYTES: &str = "1048576";
+
 /// One of a node's processes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Process {
@@ -261,6 +265,7 @@ impl Cluster {
             .env("LEEKY_NAME", &node.name)
             .env("LEEKY_BIND_IP", node.ip.to_string())
             .env("LEEKY_INTRODUCERS", introducer)
+            .env("LEEKY_SEGMENT_BYTES", SEGMENT_BYTES)
             .env(
                 "LEEKY_INTRODUCER",
                 if number == 1 { "true" } else { "false" },
