@@ -174,7 +174,7 @@ impl Reader {
         let names: Vec<String> = KEYS.iter().map(Key::environment).collect();
         let near = nearest(variable, names.iter().map(String::as_str));
         if let Some((name, edits)) = near.filter(|(_, edits)| *edits <= MISSPELT_EDITS_MAX) {
-            debug_assert!(edits > 0, "a valid name was found before");
+            assert!(edits > 0, "a valid name was found before");
             self.problem(
                 "environment",
                 variable,
