@@ -5,8 +5,7 @@
 
 mod transfer;
 
-use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -14,10 +13,11 @@ use bytes::Bytes;
 use crate::header::{HEADER_KEY, Header};
 use crate::history::{Change, History};
 use crate::limits::{MAX_OUTCOME_BYTES, SYNC_AFTER_BYTES};
-use crate::outcomes::{Gathered, Recall};
+use crate::outcomes::{OutcomeWriter, Recall};
+use crate::panics::{catch_panic, locked};
 use crate::refusal::Refusal;
 use crate::{
-    DurableStateMachine, Entry, Event, Finish, Limits, Outcome, Snapshot, StorageError, Transaction,
+    DurableStateMachine, Entry, Event, Finish, Limits, Outcome, StorageError, Transaction, read,
 };
 
 pub use crate::chunks::{Chunk, NextChunk, SendChunk};
@@ -146,7 +146,8 @@ pub enum Unsynced {
 }
 
 impl Engine {
-    /// Opens a machine with the state of its storage.
+    /// Opens a machine: reads from its storage what it has applied so far (the header), and when its timer is due. No
+    /// epoch is open until the first handshake.
     ///
     /// # Errors
     /// When the storage fails, or was written in an unknown format.
@@ -230,17 +231,15 @@ impl Engine {
         (all.entries - synced.entries, all.bytes - synced.bytes)
     }
 
-    /// Opens an epoch. An empty state is bound to the daemon's cluster and node.
+    /// Opens an epoch: from now on, only calls with the number of this connection are obeyed. The first handshake also
+    /// binds an empty state to the daemon's cluster and node.
     ///
     /// # Errors
     /// The epoch is not larger than all earlier ones, or the state belongs to another cluster or node.
     pub fn handshake(&mut self, call: &Handshake) -> Result<(), Failure> {
         if call.epoch <= self.epoch {
-            return Err(Refusal::EpochNotLarger {
-                given: call.epoch,
-                latest: self.epoch,
-            }
-            .into());
+            let (given, latest) = (call.epoch, self.epoch);
+            return Err(Refusal::EpochNotLarger { given, latest }.into());
         }
         if !call.speaks_our_protocol() {
             let (min, max) = (call.protocol_min, call.protocol_max);
@@ -256,24 +255,26 @@ impl Engine {
                 return Err(Refusal::OtherNode { bound, given }.into());
             }
             Some(_) => {}
-            None => {
-                self.check_room(0, 0)?;
-                let header = Header {
-                    binding: Some(call.binding),
-                    ..self.header
-                };
-                self.machine.transact(&mut |transaction| {
-                    transaction.put_record(HEADER_KEY, &header.encode())?;
-                    Ok(Finish::Commit)
-                })?;
-                self.header = header;
-                self.committed(0, 0);
-                // If a crash undid the binding, a second cluster could use this state.
-                self.machine.sync()?;
-                self.synced = self.commits;
-            }
+            None => self.bind(call.binding)?,
         }
         self.epoch = call.epoch;
+        Ok(())
+    }
+
+    /// Writes to the disk which cluster and node the state belongs to.
+    fn bind(&mut self, binding: Binding) -> Result<(), Failure> {
+        self.check_room(0, 0)?;
+        let mut header = self.header;
+        header.binding = Some(binding);
+        self.machine.transact(&mut |transaction| {
+            transaction.put_record(HEADER_KEY, &header.encode())?;
+            Ok(Finish::Commit)
+        })?;
+        self.header = header;
+        self.count_commit(0, 0);
+        // If a crash undid the binding, a second cluster could use this state.
+        self.machine.sync()?;
+        self.synced = self.commits;
         Ok(())
     }
 
@@ -286,23 +287,21 @@ impl Engine {
         self.check_epoch(batch.epoch)?;
         let applied = self.header.applied_index;
         if let Some(first) = batch.entries.first()
-            && first.entry.index.saturating_sub(1) > applied
+            && first.entry.index > applied.saturating_add(1)
             && !mutant!(AppliedInAnyOrder)
         {
-            return Err(Refusal::OutOfOrder {
-                given: first.entry.index,
-                applied,
-            }
-            .into());
+            let given = first.entry.index;
+            return Err(Refusal::OutOfOrder { given, applied }.into());
         }
         // The indices are consecutive, so the entries that were applied before come first.
-        let known = batch
+        let old_count = batch
             .entries
             .partition_point(|entry| entry.entry.index <= applied && !mutant!(AppliedAgain));
-        let (old, new) = batch.entries.split_at(known);
+        let (old, new) = batch.entries.split_at(old_count);
         self.refuse_falling_term(new)?;
         let mut outcomes = self.recall(old)?;
         let header = self.header_after(batch.results_floor, new);
+        // Even without new entries, the batch may allow old outcomes to be forgotten.
         if header != self.header {
             outcomes.extend(self.apply(header, new)?);
         }
@@ -314,17 +313,16 @@ impl Engine {
     /// # Errors
     /// When the storage fails.
     pub fn sync(&mut self) -> Result<Option<String>, StorageError> {
-        match self.to_sync() {
-            Err(no_room) => Ok(Some(no_room)),
-            Ok(None) => Ok(None),
-            Ok(Some(commits)) => {
-                let no_room = sync(&*self.machine)?;
-                if no_room.is_none() {
-                    self.synced_up_to(commits);
-                }
-                Ok(no_room)
-            }
+        let commits = match self.to_sync() {
+            Ok(Some(commits)) => commits,
+            Ok(None) => return Ok(None),
+            Err(no_room) => return Ok(Some(no_room)),
+        };
+        let no_room = sync(&*self.machine)?;
+        if no_room.is_none() {
+            self.synced_up_to(commits);
         }
+        Ok(no_room)
     }
 
     /// The commits that the machine's next sync will include; `None` when all are synced. So the sync can run beside
@@ -351,14 +349,12 @@ impl Engine {
         }
     }
 
-    fn committed(&mut self, entries: u64, bytes: u64) {
-        let before = self.commits;
-        self.commits = Commits {
-            count: before.count + 1,
-            applied_index: self.header.applied_index,
-            entries: before.entries.saturating_add(entries),
-            bytes: before.bytes.saturating_add(bytes),
-        };
+    /// Counts a commit with so many entries and bytes of commands. `self.header` must be the one that it has stored.
+    fn count_commit(&mut self, entries: u64, bytes: u64) {
+        self.commits.count += 1;
+        self.commits.applied_index = self.header.applied_index;
+        self.commits.entries = self.commits.entries.saturating_add(entries);
+        self.commits.bytes = self.commits.bytes.saturating_add(bytes);
     }
 
     /// Checks that the disk has room for the unsynced commits, and for this much more.
@@ -406,37 +402,27 @@ impl Engine {
         })?
     }
 
-    /// Returns the outcome of an entry that was applied before, or [`Applied::Already`] if it is no longer kept.
+    /// The daemon sends an entry again that was applied before. Returns its first outcome, or [`Applied::Already`] if that
+    /// is no longer kept: outcomes are kept only above the index `results_floor`. Refuses the entry if the one that was
+    /// applied at its index is known to have another term.
     fn recall_one(&self, recall: &mut Recall<'_>, entry: &Entry) -> Result<Applied, Failure> {
-        let Header {
-            applied_index,
-            applied_term,
-            results_floor,
-            ..
-        } = self.header;
-        let kept = match entry.index > results_floor {
+        let kept = match entry.index > self.header.results_floor {
             true => recall.outcome(entry.index)?,
             false => None,
         };
         let applied_term = match &kept {
             Some((term, _)) => *term,
-            None if entry.index == applied_index => applied_term,
-            // Nobody knows it any more.
+            None if entry.index == self.header.applied_index => self.header.applied_term,
+            // Nobody knows the term any more, so there is nothing to compare.
             None => entry.term,
         };
-        if applied_term != entry.term {
-            return Err(Refusal::OtherHistory {
-                index: entry.index,
-                applied_term,
-                given_term: entry.term,
-            }
-            .into());
-        }
+        check_same_term(entry.index, applied_term, entry.term)?;
         Ok(kept.map_or(Applied::Already, |(_, outcome)| Applied::Outcome(outcome)))
     }
 
-    /// In one transaction: runs the entries, keeps their outcomes above the floor, and updates the header. If the
-    /// author's code panics, the transaction is rolled back. After it, the events are there for watches.
+    /// In one transaction: runs the `new` entries, removes the stored outcomes that are no longer needed (those up to
+    /// `results_floor`), and stores `header`, which describes the state after these entries. If the author's code panics,
+    /// the transaction is rolled back. After the commit, watches can read the events of the entries.
     fn apply(&mut self, header: Header, new: &[BatchEntry]) -> Result<Vec<Applied>, Failure> {
         let (entries, bytes) = (new.len() as u64, bytes_of(new));
         if self.check_room(entries, bytes).is_err() {
@@ -446,80 +432,111 @@ impl Engine {
         }
 
         let old_floor = self.header.results_floor;
-        let mut outcomes = Vec::with_capacity(new.len());
-        let mut changes = Vec::new();
-        let mut timer = None;
-        let mut state_hash = None;
-        let mut panicked = None;
-        self.machine
-            .transact(&mut |transaction| {
-                let mut gathered = Gathered::default();
-                timer = transaction.timer();
-                for BatchEntry { entry, command } in new {
-                    let index = entry.index;
-                    let is_due = timer.is_some_and(|timer| timer <= entry.log_time)
-                        && (outcomes.is_empty() || !mutant!(TimerOfBatch));
-                    let (outcome, events) = match command {
-                        None if !is_due => (Outcome::Ok(Bytes::new()), Vec::new()),
-                        command => match run_entry(transaction, entry, command.as_ref(), is_due) {
-                            Ok(done) => done?,
-                            Err(message) => {
-                                panicked = Some(Refusal::Panicked { index, message });
-                                return Ok(Finish::RollBack);
-                            }
-                        },
-                    };
-                    timer = transaction.timer();
-                    if !events.is_empty() {
-                        changes.push(Change { index, events });
-                    }
-                    if index > header.results_floor && !mutant!(OutcomesNotKept) {
-                        gathered.push((index, entry.term), &outcome, transaction)?;
-                    }
-                    outcomes.push(Applied::Outcome(outcome));
-                }
-                state_hash = transaction.state_hash()?;
-                gathered.store(transaction)?;
-                if header.results_floor > old_floor {
-                    // A record's key is its last index, so a record that is partly above the floor stays.
-                    transaction
-                        .remove_records(old_floor.saturating_add(1), header.results_floor)?;
-                }
-                if !mutant!(IndexNotWithState) {
-                    transaction.put_record(HEADER_KEY, &header.encode())?;
-                }
-                Ok(Finish::Commit)
-            })
-            .map_err(|error| match &panicked {
-                // The panic caused the storage error, and a person can fix the panic.
-                Some(panic) => Failure::Storage(StorageError::new(format!("{panic} ({error})"))),
-                None => Failure::Storage(error),
-            })?;
-        if let Some(refusal) = panicked {
-            return Err(refusal.into());
-        }
+        // The refusal, if the author's code has panicked.
+        let mut effects: Result<Effects, Refusal> = Ok(Effects::default());
+        let ended = self.machine.transact(&mut |transaction| {
+            effects = match run_entries(transaction, new, header.results_floor) {
+                Ok(effects) => Ok(effects),
+                Err(Failure::Refused(panic)) => Err(panic),
+                Err(Failure::Storage(error)) => return Err(error),
+            };
+            if effects.is_err() {
+                return Ok(Finish::RollBack);
+            }
+            if header.results_floor > old_floor {
+                // A record's key is its last index, so a record that is partly above the floor stays.
+                transaction.remove_records(old_floor.saturating_add(1), header.results_floor)?;
+            }
+            if !mutant!(IndexNotWithState) {
+                transaction.put_record(HEADER_KEY, &header.encode())?;
+            }
+            Ok(Finish::Commit)
+        });
+        ended.map_err(|error| match &effects {
+            // The panic caused the storage error, and a person can fix the panic.
+            Err(panic) => StorageError::new(format!("{panic} ({error})")),
+            Ok(_) => error,
+        })?;
+        let effects = effects?;
 
-        (self.header, self.timer, self.state_hash) = (header, timer, state_hash);
-        locked(&self.history).push(changes, header.applied_index);
-        self.committed(entries, bytes);
-        Ok(outcomes)
+        (self.header, self.timer, self.state_hash) = (header, effects.timer, effects.state_hash);
+        locked(&self.history).push(effects.changes, header.applied_index);
+        self.count_commit(entries, bytes);
+        Ok(effects.outcomes)
     }
 }
 
-/// Calls the machine if its timer `is_due`, then runs the command of the entry, and takes the events of all changes
-/// (rule: timers). If the author's code panics, returns the panic's message.
+/// Refuses an entry or snapshot whose term differs from that of the entry which was applied at its index.
+fn check_same_term(index: u64, applied_term: u64, given_term: u64) -> Result<(), Refusal> {
+    if applied_term == given_term {
+        return Ok(());
+    }
+    Err(Refusal::OtherHistory {
+        index,
+        applied_term,
+        given_term,
+    })
+}
+
+/// What the entries of one transaction have produced. It counts only after the commit.
+#[derive(Default)]
+struct Effects {
+    outcomes: Vec<Applied>,
+    /// The events, for watches.
+    changes: Vec<Change>,
+    /// The machine's timer and hash after the last entry.
+    timer: Option<Duration>,
+    state_hash: Option<u64>,
+}
+
+/// Runs entries in a transaction, in order. Stores the outcomes of those above `results_floor` in the same transaction,
+/// because the daemon may ask for them again. The only refusal is a panic of the author's code.
+fn run_entries(
+    transaction: &mut dyn Transaction,
+    entries: &[BatchEntry],
+    results_floor: u64,
+) -> Result<Effects, Failure> {
+    let mut effects = Effects::default();
+    effects.outcomes.reserve_exact(entries.len());
+    effects.timer = transaction.timer();
+    let mut to_store = OutcomeWriter::default();
+    for BatchEntry { entry, command } in entries {
+        let index = entry.index;
+        let timer_is_due = effects.timer.is_some_and(|timer| timer <= entry.log_time)
+            && (effects.outcomes.is_empty() || !mutant!(TimerOfBatch));
+        let (outcome, events) = match command {
+            None if !timer_is_due => (Outcome::Ok(Bytes::new()), Vec::new()),
+            command => run_entry(transaction, entry, command.as_ref(), timer_is_due)?,
+        };
+        effects.timer = transaction.timer();
+        if !events.is_empty() {
+            effects.changes.push(Change { index, events });
+        }
+        if index > results_floor && !mutant!(OutcomesNotKept) {
+            to_store.push((index, entry.term), &outcome, transaction)?;
+        }
+        effects.outcomes.push(Applied::Outcome(outcome));
+    }
+    effects.state_hash = transaction.state_hash()?;
+    to_store.store(transaction)?;
+    Ok(effects)
+}
+
+/// Wakes the machine if its timer is due, and then runs the command of the entry (rule: timers). Returns the outcome,
+/// and the events of both steps. If the author's code panics, the refusal names the entry.
 fn run_entry(
     transaction: &mut dyn Transaction,
     entry: &Entry,
     command: Option<&Bytes>,
-    is_due: bool,
-) -> Result<Result<(Outcome, Vec<Event>), StorageError>, String> {
-    let mut place = "";
-    let run = AssertUnwindSafe(|| {
-        if is_due {
-            place = "in wake, so correct the program, for to skip the entry does not help: ";
+    timer_is_due: bool,
+) -> Result<(Outcome, Vec<Event>), Failure> {
+    // Stands before the message of a panic.
+    let mut advice = "";
+    let ran = catch_panic(|| {
+        if timer_is_due {
+            advice = "in wake, so correct the program, for to skip the entry does not help: ";
             transaction.wake(entry)?;
-            place = "";
+            advice = "";
         }
         let outcome = match command {
             Some(command) => bounded(transaction.execute(entry, command)?),
@@ -527,7 +544,10 @@ fn run_entry(
         };
         Ok((outcome, transaction.take_events()))
     });
-    catch_unwind(run).map_err(|panic| format!("{place}{}", panic_message(&*panic)))
+    ran.map_err(|message| Refusal::Panicked {
+        index: entry.index,
+        message: format!("{advice}{message}"),
+    })?
 }
 
 /// Syncs a machine. Returns its sentence if another program has filled the disk since [`Engine::to_sync`].
@@ -538,19 +558,6 @@ pub(crate) fn sync(machine: &dyn DurableStateMachine) -> Result<Option<String>, 
     }
 }
 
-/// Runs `work` on the state after the latest commit.
-pub(crate) fn read<T>(
-    machine: &dyn DurableStateMachine,
-    mut work: impl FnMut(&dyn Snapshot) -> Result<T, StorageError>,
-) -> Result<T, StorageError> {
-    let mut done = None;
-    machine.read(&mut |snapshot| {
-        done = Some(work(snapshot)?);
-        Ok(())
-    })?;
-    done.ok_or_else(|| StorageError::new("the storage did not run the read that it was given"))
-}
-
 /// Answers a query from one snapshot. Also returns the index of that snapshot.
 ///
 /// # Errors
@@ -558,16 +565,11 @@ pub(crate) fn read<T>(
 pub fn query(machine: &dyn DurableStateMachine, query: &[u8]) -> Result<(u64, Outcome), Failure> {
     read(machine, |snapshot| {
         let header = Header::read(snapshot)?;
-        match catch_unwind(AssertUnwindSafe(|| snapshot.query(query))) {
+        match catch_panic(|| snapshot.query(query)) {
             Ok(outcome) => Ok(Ok((header.applied_index, bounded(outcome?)))),
-            Err(panic) => Ok(Err(Refusal::QueryPanicked(panic_message(&*panic)).into())),
+            Err(message) => Ok(Err(Refusal::QueryPanicked(message).into())),
         }
     })?
-}
-
-/// Also takes the lock after a panic of its holder: nothing that is behind these locks can be left half-way.
-pub(crate) fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Replaces an outcome that is too large by a sentence that says so.
@@ -585,10 +587,4 @@ fn bounded(outcome: Outcome) -> Outcome {
         Outcome::Rejected(_) => Outcome::Rejected(sentence),
         Outcome::NotFound(_) => Outcome::NotFound(sentence),
     }
-}
-
-pub(crate) fn panic_message(panic: &(dyn std::any::Any + Send)) -> String {
-    let message = panic.downcast_ref::<&str>().copied();
-    let message = message.or_else(|| panic.downcast_ref::<String>().map(String::as_str));
-    message.unwrap_or("without a message").to_owned()
 }

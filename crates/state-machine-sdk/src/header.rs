@@ -3,8 +3,7 @@
 
 use bytes::{Buf as _, BufMut as _};
 
-use crate::engine::read;
-use crate::{DurableStateMachine, Snapshot, StorageError};
+use crate::{DurableStateMachine, Snapshot, StorageError, read};
 
 /// The key of the header. Outcomes have keys from 1.
 pub(crate) const HEADER_KEY: u64 = 0;
@@ -40,20 +39,19 @@ pub struct Binding {
 impl Header {
     /// Writes the header as a record. Zero means "no owner"; no handshake may use zero as an id.
     pub(crate) fn encode(&self) -> Vec<u8> {
-        let owner = self
-            .binding
-            .map_or((0, 0), |it| (it.cluster_id, it.node_id));
+        let owner = self.binding.as_ref();
         let mut bytes = Vec::with_capacity(HEADER_BYTES);
         bytes.put_u8(FORMAT);
         bytes.put_u64(self.applied_index);
         bytes.put_u64(self.applied_term);
         bytes.put_u64(self.results_floor);
-        bytes.put_u128(owner.0);
-        bytes.put_u128(owner.1);
+        bytes.put_u128(owner.map_or(0, |owner| owner.cluster_id));
+        bytes.put_u128(owner.map_or(0, |owner| owner.node_id));
         bytes
     }
 
-    /// Reads a header.
+    /// Reads the record that [`Header::encode`] has written: one byte for the format, and then the fields. A cluster id
+    /// of 0 means that the state has no owner yet.
     ///
     /// # Errors
     /// When the bytes are not a header of this version.
@@ -103,7 +101,6 @@ impl Header {
 /// # Errors
 /// When the storage fails or was written in an unknown layout.
 pub fn bound_node_id(machine: &dyn DurableStateMachine) -> Result<Option<u128>, StorageError> {
-    Ok(Header::load(machine)?
-        .binding
-        .map(|binding| binding.node_id))
+    let binding = Header::load(machine)?.binding;
+    Ok(binding.map(|binding| binding.node_id))
 }

@@ -125,6 +125,7 @@ mod limits;
 #[cfg(test)]
 mod outcome_tests;
 mod outcomes;
+mod panics;
 mod queries;
 mod refusal;
 mod serve;
@@ -571,4 +572,17 @@ pub trait DurableStateMachine: Send + Sync + 'static {
             "snapshots are not supported".to_owned(),
         ))
     }
+}
+
+/// Runs `work` on the state after the latest commit.
+fn read<T>(
+    machine: &dyn DurableStateMachine,
+    mut work: impl FnMut(&dyn Snapshot) -> Result<T, StorageError>,
+) -> Result<T, StorageError> {
+    let mut done = None;
+    machine.read(&mut |snapshot| {
+        done = Some(work(snapshot)?);
+        Ok(())
+    })?;
+    done.ok_or_else(|| StorageError::new("the storage did not run the read that it was given"))
 }

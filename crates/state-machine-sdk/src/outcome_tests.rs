@@ -11,7 +11,7 @@ use crate::engine_tests::machines::{Counter, Ledger};
 use crate::engine_tests::{batch, engine, hello, ok, refusal};
 use crate::header::{HEADER_KEY, Header};
 use crate::limits::OUTCOMES_RECORD_BYTES;
-use crate::outcomes::{Gathered, Recall, Record};
+use crate::outcomes::{OutcomeWriter, Recall, Record};
 use crate::{
     DurableStateMachine, Entry, Limits, Outcome, Refusal, Snapshot, StateMachine, StorageError,
     Transaction, Volatile,
@@ -290,7 +290,7 @@ fn kept(lasts: &[u64], first: u64) -> Records {
     let mut records = Records::default();
     let mut from = first;
     for last in lasts {
-        let mut gathered = Gathered::default();
+        let mut gathered = OutcomeWriter::default();
         for index in from..=*last {
             let outcome = Outcome::ok(index.to_string());
             gathered.push((index, 3), &outcome, &mut records).unwrap();
@@ -338,7 +338,7 @@ fn what_has_no_record_is_not_found_and_the_header_is_none() {
 #[test]
 fn a_damaged_record_is_an_error() {
     let mut records = Records::default();
-    let mut gathered = Gathered::default();
+    let mut gathered = OutcomeWriter::default();
     let outcomes = [
         Outcome::ok(&b"\xff\0"[..]),
         Outcome::rejected("no"),

@@ -11,12 +11,12 @@ const PREFIX_BYTES: usize = 8 + 1 + 4;
 
 /// Collects the outcomes of one transaction, whose indices are consecutive.
 #[derive(Default)]
-pub(crate) struct Gathered {
+pub(crate) struct OutcomeWriter {
     last: u64,
     bytes: Vec<u8>,
 }
 
-impl Gathered {
+impl OutcomeWriter {
     /// Adds the outcome of the next index. If the record would become too large, the earlier outcomes are stored
     /// first. So only a single outcome can exceed [`OUTCOMES_RECORD_BYTES`].
     pub fn push(
@@ -91,7 +91,7 @@ pub(crate) struct Record {
 }
 
 impl Record {
-    /// Reads a record that [`Gathered`] stored under the key `last`.
+    /// Reads a record that [`OutcomeWriter`] stored under the key `last`.
     ///
     /// # Errors
     /// When the record is damaged.

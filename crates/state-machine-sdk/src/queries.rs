@@ -12,8 +12,9 @@ use tokio::time::timeout;
 use tonic::Status;
 use wire::state_machine as proto;
 
-use crate::engine::{self, Failure, locked};
+use crate::engine::{self, Failure};
 use crate::limits::{ANSWERS_BYTES, MAX_QUERIES, MAX_WAITING_QUERIES, QUERY_WAIT, SLOW_QUERY};
+use crate::panics::locked;
 use crate::refusal::Refusal;
 use crate::service::{Service, outcome_fields};
 

@@ -1,11 +1,9 @@
 //! The gRPC service around the engine: it checks fields, runs one call at a time, and uses the storage only on
 //! threads that may block.
 
-use std::any::Any;
 use std::fmt::Display;
 use std::fs::File;
 use std::io::{self, BufReader};
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant, SystemTime};
 
@@ -31,6 +29,7 @@ use crate::limits::{
     EXECUTE_WAIT, Limits, MANY_QUERIES, MAX_QUERIES, MAX_WAITING_QUERIES, MAX_WATCHES, QUICK_BYTES,
     SYNC_REST, TURN_WAIT,
 };
+use crate::panics::{catch_panic, locked};
 use crate::refusal::Refusal;
 use crate::watches::{Replies, Waiters};
 use crate::{DurableStateMachine, Entry, Outcome, StorageError};
@@ -91,7 +90,7 @@ pub(crate) struct Shared {
 impl Shared {
     /// Recent changes, for watches. Hold this lock only briefly.
     pub fn history(&self) -> std::sync::MutexGuard<'_, History> {
-        engine::locked(&self.history)
+        locked(&self.history)
     }
 }
 
@@ -101,8 +100,8 @@ impl Service {
         machine: Arc<dyn DurableStateMachine>,
         limits: Limits,
     ) -> Result<Self, StorageError> {
-        let open = AssertUnwindSafe(|| Engine::open(machine.clone(), limits));
-        let engine = catch_unwind(open).unwrap_or_else(|panic| Err(storage_panicked(&*panic)))?;
+        let engine = catch_panic(|| Engine::open(machine.clone(), limits));
+        let engine = engine.map_err(storage_panicked)??;
         let progress = Progress::of(&engine);
         let shared = Shared {
             version: version_of(&*machine),
@@ -576,15 +575,11 @@ fn checksum_of_program() -> io::Result<u32> {
 
 /// Runs the storage's code: after a panic there, the storage is not used again.
 pub(crate) fn guarded<T>(work: impl FnOnce() -> Result<T, Failure>) -> Result<T, Failure> {
-    catch_unwind(AssertUnwindSafe(work))
-        .unwrap_or_else(|panic| Err(storage_panicked(&*panic).into()))
+    catch_panic(work).map_err(storage_panicked)?
 }
 
-fn storage_panicked(panic: &(dyn Any + Send)) -> StorageError {
-    StorageError::new(format!(
-        "the storage panicked: {}",
-        engine::panic_message(panic)
-    ))
+fn storage_panicked(message: String) -> StorageError {
+    StorageError::new(format!("the storage panicked: {message}"))
 }
 
 /// Publishes a value, and wakes nobody if it is the same as before.

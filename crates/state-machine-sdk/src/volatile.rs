@@ -3,12 +3,11 @@
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
 use std::ops::RangeInclusive;
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::time::Duration;
 
-use crate::engine::panic_message;
 use crate::limits::MAX_VOLATILE_SNAPSHOT_BYTES;
+use crate::panics::catch_panic;
 use crate::{
     DurableStateMachine, Entry, Event, Filter, Finish, Outcome, Snapshot, SnapshotWork,
     StateMachine, StorageError, Transaction, TransactionWork, TransferError,
@@ -53,11 +52,17 @@ impl<M: StateMachine> Volatile<M> {
     }
 }
 
-fn half_applied() -> StorageError {
-    StorageError::new(
-        "a command was given up half-way and memory cannot be rolled back: the process must start \
-         again, from an empty state",
-    )
+impl<M> Memory<M> {
+    /// Fails if a transaction was not committed.
+    fn check_intact(&self) -> Result<(), StorageError> {
+        if !self.half_applied {
+            return Ok(());
+        }
+        Err(StorageError::new(
+            "a command was given up half-way and memory cannot be rolled back: the process must \
+             start again, from an empty state",
+        ))
+    }
 }
 
 impl<M: StateMachine> DurableStateMachine for Volatile<M> {
@@ -79,17 +84,10 @@ impl<M: StateMachine> DurableStateMachine for Volatile<M> {
 
     fn transact(&self, work: &mut TransactionWork<'_>) -> Result<(), StorageError> {
         let mut memory = self.exclusive();
-        if memory.half_applied {
-            return Err(half_applied());
-        }
+        memory.check_intact()?;
         memory.half_applied = true;
-        match work(&mut *memory)? {
-            Finish::Commit => {
-                memory.half_applied = false;
-                Ok(())
-            }
-            Finish::RollBack => Err(half_applied()),
-        }
+        memory.half_applied = work(&mut *memory)? == Finish::RollBack;
+        memory.check_intact()
     }
 
     fn sync(&self) -> Result<(), StorageError> {
@@ -98,9 +96,7 @@ impl<M: StateMachine> DurableStateMachine for Volatile<M> {
 
     fn read(&self, work: &mut SnapshotWork<'_>) -> Result<(), StorageError> {
         let memory = self.shared();
-        if memory.half_applied {
-            return Err(half_applied());
-        }
+        memory.check_intact()?;
         work(&*memory)
     }
 
@@ -112,7 +108,8 @@ impl<M: StateMachine> DurableStateMachine for Volatile<M> {
         self.shared().machine.snapshot_formats()
     }
 
-    /// Asks the machine for its snapshot, which is complete in memory, and writes it.
+    /// Runs `work` on the present state, and writes the machine's snapshot of that same state to `out`. The snapshot is
+    /// first made in memory.
     fn export(
         &self,
         work: &mut SnapshotWork<'_>,
@@ -121,17 +118,15 @@ impl<M: StateMachine> DurableStateMachine for Volatile<M> {
         // Release the lock before writing, because the reader may be slow.
         let bytes = {
             let memory = self.shared();
-            if memory.half_applied {
-                return Err(half_applied().into());
-            }
+            memory.check_intact()?;
             work(&*memory)?;
             memory.machine.snapshot()
         };
         Ok(out.write_all(&bytes)?)
     }
 
-    /// Reads the whole snapshot, makes a new machine from it, and replaces the present one if the transaction
-    /// commits.
+    /// Reads the whole snapshot, and makes a new machine from it. Runs `work` on the new machine, and replaces the
+    /// present one by it if `work` says to commit.
     fn import(
         &self,
         format: &str,
@@ -139,15 +134,11 @@ impl<M: StateMachine> DurableStateMachine for Volatile<M> {
         work: &mut TransactionWork<'_>,
     ) -> Result<(), TransferError> {
         let mut bytes = Vec::new();
-        source
-            .take(MAX_VOLATILE_SNAPSHOT_BYTES)
-            .read_to_end(&mut bytes)?;
+        let mut source = source.take(MAX_VOLATILE_SNAPSHOT_BYTES);
+        source.read_to_end(&mut bytes)?;
         // `restore` makes a new machine and does not change the present one, so a panic is only a refusal.
-        let restore = AssertUnwindSafe(|| self.shared().machine.restore(format, &bytes));
-        let machine = catch_unwind(restore).unwrap_or_else(|panic| {
-            let message = panic_message(&*panic);
-            Err(format!("the state machine's code panicked: {message}"))
-        });
+        let machine = catch_panic(|| self.shared().machine.restore(format, &bytes))
+            .unwrap_or_else(|why| Err(format!("the state machine's code panicked: {why}")));
         let mut new = Memory {
             machine: machine.map_err(TransferError::Content)?,
             records: BTreeMap::new(),
@@ -155,9 +146,7 @@ impl<M: StateMachine> DurableStateMachine for Volatile<M> {
         };
         if work(&mut new)? == Finish::Commit {
             let mut memory = self.exclusive();
-            if memory.half_applied {
-                return Err(half_applied().into());
-            }
+            memory.check_intact()?;
             *memory = new;
         }
         Ok(())

@@ -3,7 +3,6 @@
 //! A watch that has read everything waits. One task looks at each new change for all that wait, and wakes those whose filter wants it.
 //! So hundreds of watches cost little while other things change.
 
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
@@ -18,9 +17,9 @@ use tracing::debug;
 use wire::state_machine as proto;
 
 use crate::Filter;
-use crate::engine::{locked, panic_message};
 use crate::history::{Change, Compacted, Piece};
 use crate::limits::{MAX_WATCHES, WATCH_PIECE, WATCH_WAITING_BYTES, WATCH_WAITING_REPLIES};
+use crate::panics::{catch_panic, locked};
 use crate::refusal::Refusal;
 use crate::service::Service;
 
@@ -196,9 +195,8 @@ impl Service {
             let passed = waiter.passed.load(Relaxed);
             let new = piece.changes.iter().filter(|change| change.index > passed);
             let mut events = new.flat_map(|change| &change.events);
-            let wants = || events.any(|event| (waiter.filter)(event));
             // If the filter panics, the watch finds that out, too.
-            let wants = catch_unwind(AssertUnwindSafe(wants)).unwrap_or(true);
+            let wants = catch_panic(|| events.any(&*waiter.filter)).unwrap_or(true);
             if !wants && piece.up_to > passed {
                 waiter.passed.store(piece.up_to, Relaxed);
                 passes = true;
@@ -213,12 +211,9 @@ impl Service {
     /// locked by a batch.
     async fn filter(&self, query: Bytes) -> Result<Filter, Refusal> {
         let machine = self.shared.machine.clone();
-        let asked = spawn_blocking(move || {
-            catch_unwind(AssertUnwindSafe(|| machine.watch(&query)))
-                .map_err(|panic| Refusal::QueryPanicked(panic_message(&*panic)))
-        });
-        let asked = asked.await;
-        match asked.map_err(|error| Refusal::QueryPanicked(error.to_string()))?? {
+        let asked = spawn_blocking(move || catch_panic(|| machine.watch(&query))).await;
+        let asked = asked.unwrap_or_else(|error| Err(error.to_string()));
+        match asked.map_err(Refusal::QueryPanicked)? {
             None => Err(Refusal::NoWatches),
             Some(Err(sentence)) => Err(Refusal::BadWatch(sentence)),
             Some(Ok(filter)) => Ok(filter),
@@ -321,12 +316,11 @@ impl Watcher {
         Ok(())
     }
 
+    /// The data of those events that the filter wants.
     fn wanted(&self, change: &Change) -> Result<Vec<Bytes>, Refusal> {
-        let filter = AssertUnwindSafe(|| {
-            let wanted = change.events.iter().filter(|event| (self.filter)(event));
-            wanted.map(|event| event.data.clone()).collect()
-        });
-        catch_unwind(filter).map_err(|panic| Refusal::QueryPanicked(panic_message(&*panic)))
+        let wanted = change.events.iter().filter(|event| (self.filter)(event));
+        let data = wanted.map(|event| event.data.clone());
+        catch_panic(|| data.collect()).map_err(Refusal::QueryPanicked)
     }
 
     /// Sends one reply as soon as there is room for it.

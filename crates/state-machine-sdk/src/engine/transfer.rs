@@ -1,13 +1,14 @@
 //! Writes a snapshot from one view of the state, and reads one back in one transaction.
 
-use std::panic::{AssertUnwindSafe, catch_unwind};
-
-use super::{Engine, Failure, locked, panic_message, read};
+use super::{Engine, Failure, check_same_term};
 use crate::chunks::{Incoming, NextChunk, Outgoing, SendChunk};
 use crate::header::{HEADER_KEY, Header};
 use crate::limits::RESTORE_ROOM_BYTES;
+use crate::panics::{catch_panic, locked};
 use crate::refusal::Refusal;
-use crate::{DurableStateMachine, Finish, Snapshot, StorageError, TransferError};
+use crate::{
+    DurableStateMachine, Finish, Snapshot, StorageError, Transaction, TransferError, read,
+};
 
 /// The description of a restore, from its first chunk.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -34,13 +35,15 @@ pub fn export(machine: &dyn DurableStateMachine, send: &SendChunk<'_>) -> Result
         outgoing.begin((header.applied_index, header.applied_term));
         Ok(())
     };
-    let run = AssertUnwindSafe(|| machine.export(&mut begin, &mut &outgoing));
-    let exported = catch_unwind(run).unwrap_or_else(|panic| {
-        let message = panic_message(&*panic);
-        let sentence = format!("its code panicked: {message}");
-        Err(TransferError::Content(sentence))
-    });
+    let exported = catch_panic(|| machine.export(&mut begin, &mut &outgoing));
+    let panicked = |message| {
+        Err(TransferError::Content(format!(
+            "its code panicked: {message}"
+        )))
+    };
+    let exported = exported.unwrap_or_else(panicked);
     let exported = exported.and_then(|()| Ok(outgoing.finish()?));
+    // The machine passes on only the text of a refusal by `send`, so the refusal itself is better than its error.
     match (exported, outgoing.refusal()) {
         (Err(TransferError::Storage(error)), _) => Err(error.into()),
         (_, Some(refusal)) => Err(refusal.into()),
@@ -81,17 +84,11 @@ impl Engine {
             return Err(Refusal::Ahead { index, applied }.into());
         }
         if call.index == applied {
-            let (applied_term, given_term) = (self.header.applied_term, call.term);
-            if applied_term == given_term {
-                return Ok(());
-            }
-            let index = applied;
-            return Err(Refusal::OtherHistory {
-                index,
-                applied_term,
-                given_term,
-            }
-            .into());
+            return Ok(check_same_term(
+                applied,
+                self.header.applied_term,
+                call.term,
+            )?);
         }
         let formats = self.machine.snapshot_formats();
         if !formats.contains(&call.format.as_str()) {
@@ -103,19 +100,21 @@ impl Engine {
             results_floor: self.header.results_floor.max(call.index),
             ..self.header
         };
-        self.replace(call, header, next)?;
+        self.import(call, header, next)?;
         self.header = header;
         self.timer = read(&*self.machine, |snapshot| Ok(snapshot.timer()))?;
         self.state_hash = None;
         locked(&self.history).begin_again(header.applied_index);
-        self.committed(0, 0);
+        // An import is on the disk when it returns.
+        self.count_commit(0, 0);
         self.synced = self.commits;
         Ok(())
     }
 
-    /// Imports the snapshot and writes the new header, in one transaction. Then finds out which of the two
-    /// sides failed, if any: the storage, or the sender of the chunks.
-    fn replace<'a>(
+    /// Lets the machine read the snapshot from the chunks that `next` returns. In the same transaction, removes all
+    /// stored outcomes and writes the new `header`. A bad snapshot is only refused; an error of the storage, or any
+    /// error during the commit, ends the machine.
+    fn import<'a>(
         &self,
         call: &Restore,
         header: Header,
@@ -127,28 +126,30 @@ impl Engine {
             room.map_err(Refusal::NoRoom)
         };
         let incoming = Incoming::new((call.index, call.term), next, &room);
-        let mut committed = false;
-        let imported = self
-            .machine
-            .import(&call.format, &mut &incoming, &mut |transaction| {
-                if incoming.finish().is_err() {
-                    return Ok(Finish::RollBack);
-                }
-                transaction.remove_records(HEADER_KEY + 1, u64::MAX)?;
-                transaction.put_record(HEADER_KEY, &header.encode())?;
-                committed = true;
-                Ok(Finish::Commit)
-            });
+        let mut commit_began = false;
+        // The machine calls this in its transaction, after it has read the state.
+        let mut finish = |transaction: &mut dyn Transaction| {
+            if incoming.finish().is_err() {
+                return Ok(Finish::RollBack);
+            }
+            // The records after the header have the outcomes.
+            transaction.remove_records(HEADER_KEY + 1, u64::MAX)?;
+            transaction.put_record(HEADER_KEY, &header.encode())?;
+            commit_began = true;
+            Ok(Finish::Commit)
+        };
+        let source = &mut &incoming;
+        let imported = self.machine.import(&call.format, source, &mut finish);
         match (imported, incoming.refusal()) {
             (Err(TransferError::Storage(error)), _) => Err(error.into()),
             (_, Some(refusal)) => Err(refusal.into()),
-            (Err(error), None) if committed => Err(StorageError::new(error).into()),
+            (Err(error), None) if commit_began => Err(StorageError::new(error).into()),
             (Err(error), None) => Err(Refusal::BadSnapshot(error.to_string()).into()),
-            (Ok(()), None) if committed => Ok(()),
-            (Ok(()), None) => Err(StorageError::new(
-                "the storage did not run the end of the transaction that it was given",
-            )
-            .into()),
+            (Ok(()), None) if commit_began => Ok(()),
+            (Ok(()), None) => {
+                let why = "the storage did not run the end of the transaction that it was given";
+                Err(StorageError::new(why).into())
+            }
         }
     }
 }

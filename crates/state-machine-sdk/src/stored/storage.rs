@@ -27,7 +27,7 @@ use tracing::{info, warn};
 use super::timers::Timers;
 use super::tree::Tree;
 use super::{Changes, Item, Keys, Program, check_lengths, snapshot, stored_time};
-use crate::engine::locked;
+use crate::panics::locked;
 use crate::{
     DurableStateMachine, Entry, Event, Filter, Finish, Outcome, Snapshot, SnapshotWork,
     StorageError, Transaction, TransactionWork, TransferError, bound_node_id,

@@ -12,7 +12,7 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 
 use bytes::Bytes;
 use crc32c::crc32c;
@@ -20,6 +20,7 @@ use raft_disk::{Disk, DiskFile, is_full};
 
 use super::{files, frame};
 use crate::StorageError;
+use crate::panics::locked;
 
 const MAGIC: &[u8; 16] = b"leeky-kv-part-1\n";
 const HEAD_BYTES: usize = 24;
@@ -328,9 +329,8 @@ impl Part {
         Ok(&**file)
     }
 
-    // A poisoned lock only means that a thread panicked: nothing that changes the frames can panic half-way.
     fn frames(&self) -> MutexGuard<'_, Frames> {
-        self.frames.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.frames)
     }
 
     fn tried<T>(&self, action: &str, result: io::Result<T>) -> Result<T, StorageError> {
