@@ -74,7 +74,9 @@ impl<'a> Outgoing<'a> {
         self.refusal.into_inner()
     }
 
-    /// Sends the bytes of the buffer as one chunk. If it is refused, all later calls fail with the same refusal.
+    /// Sends the bytes of the buffer as the next chunk of the snapshot, and returns the last log index that the
+    /// snapshot includes. `last` marks the final chunk. Once a chunk could not be sent, nothing more is sent, and every
+    /// call fails for the same reason.
     fn send_buffer(&self, last: bool) -> io::Result<u64> {
         let Some((index, term)) = self.position.get() else {
             return Err(io::Error::other("the state was written before it was read"));
@@ -121,90 +123,84 @@ impl Write for &Outgoing<'_> {
 }
 
 /// Joins received chunks. `&Incoming` implements `Read`, so that its owner can also use it meanwhile.
-pub(crate) struct Incoming<'a> {
-    inner: RefCell<Inner<'a>>,
-}
+pub(crate) struct Incoming<'a>(RefCell<Reception<'a>>);
 
-struct Inner<'a> {
-    next: &'a mut NextChunk<'a>,
+struct Reception<'a> {
+    next_chunk: &'a mut NextChunk<'a>,
     /// Checks that there is room for all bytes received so far, before they are passed on.
-    room: &'a dyn Fn(u64) -> Result<(), Refusal>,
+    check_room: &'a dyn Fn(u64) -> Result<(), Refusal>,
     index: u64,
     term: u64,
     /// The number that the next chunk must have.
-    expected: u64,
+    next_number: u64,
     /// Bytes received so far.
-    received: u64,
+    received_bytes: u64,
     /// The part of the last chunk that was not read yet.
-    rest: Bytes,
+    unread: Bytes,
     last_seen: bool,
     refusal: Option<Refusal>,
 }
 
 impl<'a> Incoming<'a> {
-    /// Will read the snapshot that ends with the entry of this index and term. No chunk was received yet.
+    /// A reader for the snapshot that ends with the log entry of this index and term. It calls `next_chunk` whenever it
+    /// needs more bytes. After each chunk it calls `check_room` with the number of bytes so far, which refuses if the
+    /// disk is too full.
     pub fn new(
         (index, term): (u64, u64),
-        next: &'a mut NextChunk<'a>,
-        room: &'a dyn Fn(u64) -> Result<(), Refusal>,
+        next_chunk: &'a mut NextChunk<'a>,
+        check_room: &'a dyn Fn(u64) -> Result<(), Refusal>,
     ) -> Self {
-        Self {
-            inner: RefCell::new(Inner {
-                next,
-                room,
-                index,
-                term,
-                expected: 0,
-                received: 0,
-                rest: Bytes::new(),
-                last_seen: false,
-                refusal: None,
-            }),
-        }
+        Self(RefCell::new(Reception {
+            next_chunk,
+            check_room,
+            index,
+            term,
+            next_number: 0,
+            received_bytes: 0,
+            unread: Bytes::new(),
+            last_seen: false,
+            refusal: None,
+        }))
     }
 
     /// Checks that the whole snapshot was received and read.
     pub fn finish(&self) -> Result<(), Refusal> {
-        let mut inner = self.inner.borrow_mut();
-        match inner.fill() {
-            Err(refusal) => Err(refusal),
-            Ok(false) => Ok(()),
-            Ok(true) => Err(inner.refuse(Refusal::BadSnapshot(
-                "there are bytes after its end".to_owned(),
-            ))),
+        let mut reception = self.0.borrow_mut();
+        if !reception.fill()? {
+            return Ok(());
         }
+        let why = "there are bytes after its end".to_owned();
+        Err(reception.refuse(Refusal::BadSnapshot(why)))
     }
 
     /// Why reading had to stop, if it had to.
     pub fn refusal(self) -> Option<Refusal> {
-        self.inner.into_inner().refusal
+        self.0.into_inner().refusal
     }
 }
 
 impl Read for &Incoming<'_> {
     fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
-        let mut inner = self.inner.borrow_mut();
-        inner
-            .fill()
-            .map_err(|refusal| io::Error::other(refusal.to_string()))?;
-        let length = out.len().min(inner.rest.len());
-        let (to, _) = out.split_at_mut(length);
-        inner.rest.copy_to_slice(to);
+        let mut reception = self.0.borrow_mut();
+        let filled = reception.fill();
+        filled.map_err(|refusal| io::Error::other(refusal.to_string()))?;
+        let length = out.len().min(reception.unread.len());
+        reception.unread.copy_to_slice(&mut out[..length]);
         Ok(length)
     }
 }
 
-impl Inner<'_> {
+impl Reception<'_> {
     /// Receives chunks until there is a byte to read; false at the end.
     fn fill(&mut self) -> Result<bool, Refusal> {
         if let Some(refusal) = &self.refusal {
             return Err(refusal.clone());
         }
-        while self.rest.is_empty() && !self.last_seen {
-            let checked = (self.next)().and_then(|chunk| self.check(chunk));
-            self.rest = checked.map_err(|refusal| self.refuse(refusal))?;
+        while self.unread.is_empty() && !self.last_seen {
+            let checked = (self.next_chunk)().and_then(|chunk| self.check(chunk));
+            self.unread = checked.map_err(|refusal| self.refuse(refusal))?;
         }
-        Ok(!self.rest.is_empty())
+        Ok(!self.unread.is_empty())
     }
 
     fn refuse(&mut self, refusal: Refusal) -> Refusal {
@@ -212,23 +208,17 @@ impl Inner<'_> {
         refusal
     }
 
-    /// Checks a received chunk, and returns its bytes. It must be the next one of the same snapshot,
-    /// undamaged, and there must be room for it.
+    /// Checks a received chunk, and returns its bytes. It must be the next one of the same snapshot, undamaged, and the
+    /// disk must have room for it. `None` means that the sender has ended the stream, which is too early here.
     fn check(&mut self, chunk: Option<Chunk>) -> Result<Bytes, Refusal> {
-        let expected = self.expected;
+        let expected = self.next_number;
         let bad = |what: String| Err(Refusal::BadSnapshot(what));
         let Some(chunk) = chunk else {
             return bad(format!(
                 "it ends before chunk {expected}, and none was the last"
             ));
         };
-        let Chunk {
-            index,
-            term,
-            number,
-            data,
-            ..
-        } = chunk;
+        let (index, term, number, data) = (chunk.index, chunk.term, chunk.number, chunk.data);
         if number != expected {
             return bad(format!(
                 "chunk {number} came where chunk {expected} should be"
@@ -254,10 +244,9 @@ impl Inner<'_> {
                  {given:08x} came with them"
             ));
         }
-        let length = u64::try_from(data.len()).unwrap_or(u64::MAX);
-        self.received = self.received.saturating_add(length);
-        (self.room)(self.received)?;
-        self.expected += 1;
+        self.received_bytes = self.received_bytes.saturating_add(data.len() as u64);
+        (self.check_room)(self.received_bytes)?;
+        self.next_number += 1;
         self.last_seen = chunk.last;
         Ok(data)
     }

@@ -21,9 +21,7 @@ pub(crate) struct Change {
 impl Change {
     fn bytes(&self) -> usize {
         let bytes = |event: &Event| event.bytes().saturating_add(EVENT_OVERHEAD_BYTES);
-        self.events
-            .iter()
-            .fold(0, |sum, event| sum.saturating_add(bytes(event)))
+        self.events.iter().map(bytes).fold(0, usize::saturating_add)
     }
 }
 
@@ -87,8 +85,8 @@ impl History {
         self.applied
     }
 
-    /// Adds the changes of a committed batch that ends at `applied`, and drops the oldest ones if there are
-    /// too many. The newest is kept even if it is too large.
+    /// Remembers the changes of a committed batch for watches. `applied` is the last index of the batch. Then drops the
+    /// oldest changes while there are too many events or bytes. The newest change stays even if it is too large.
     pub fn push(&mut self, changes: Vec<Change>, applied: u64) {
         self.applied = applied;
         for change in changes {
@@ -98,10 +96,8 @@ impl History {
         }
         while self.changes.len() > 1
             && (self.events > self.max_events || self.bytes > self.max_bytes)
+            && let Some(oldest) = self.changes.pop_front()
         {
-            let Some(oldest) = self.changes.pop_front() else {
-                break;
-            };
             self.events = self.events.saturating_sub(oldest.events.len());
             self.bytes = self.bytes.saturating_sub(oldest.bytes());
             self.first = oldest.index.saturating_add(1);

@@ -17,8 +17,9 @@ pub(crate) struct OutcomeWriter {
 }
 
 impl OutcomeWriter {
-    /// Adds the outcome of the next index. If the record would become too large, the earlier outcomes are stored
-    /// first. So only a single outcome can exceed [`OUTCOMES_RECORD_BYTES`].
+    /// Appends the outcome of the next entry to the record that is being collected: term, kind, length and data. If the
+    /// record would become too large, the earlier outcomes are first stored in `transaction`. So only a single outcome
+    /// can exceed [`OUTCOMES_RECORD_BYTES`].
     pub fn push(
         &mut self,
         (index, term): (u64, u64),
@@ -103,8 +104,7 @@ impl Record {
         while outcomes.is_empty() || !bytes.is_empty() {
             outcomes.push(next_outcome(&mut bytes).ok_or_else(damaged)?);
         }
-        let count = u64::try_from(outcomes.len()).unwrap_or(u64::MAX);
-        if count > last {
+        if outcomes.len() as u64 > last {
             return Err(damaged());
         }
         Ok(Self { last, outcomes })
@@ -113,8 +113,8 @@ impl Record {
     fn outcome(&self, index: u64) -> Option<(u64, Outcome)> {
         // The key is the last index, so count from the end.
         let back = usize::try_from(self.last.checked_sub(index)?).ok()?;
-        let at = self.outcomes.len().checked_sub(back.checked_add(1)?)?;
-        self.outcomes.get(at).cloned()
+        let position = self.outcomes.len().checked_sub(back.checked_add(1)?)?;
+        self.outcomes.get(position).cloned()
     }
 }
 

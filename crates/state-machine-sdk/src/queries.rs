@@ -12,6 +12,7 @@ use tokio::time::timeout;
 use tonic::Status;
 use wire::state_machine as proto;
 
+use crate::DurableStateMachine;
 use crate::engine::{self, Failure};
 use crate::limits::{ANSWERS_BYTES, MAX_QUERIES, MAX_WAITING_QUERIES, QUERY_WAIT, SLOW_QUERY};
 use crate::panics::locked;
@@ -22,14 +23,16 @@ use crate::service::{Service, outcome_fields};
 pub(crate) struct Answers {
     service: Service,
     epoch: u64,
-    asked: Arc<Mutex<Asked>>,
+    queries: Arc<Mutex<Queries>>,
     /// Each of them answers one query after another.
     threads: FuturesUnordered<BoxFuture<'static, Result<(), Status>>>,
-    _places: OwnedSemaphorePermit,
+    /// Counts these queries against [`MAX_WAITING_QUERIES`].
+    _permit: OwnedSemaphorePermit,
 }
 
+/// The queries of one call and their replies, which its threads share.
 #[derive(Default)]
-struct Asked {
+struct Queries {
     /// Those that were not begun yet, with their numbers.
     left: Enumerate<vec::IntoIter<Bytes>>,
     /// What was not sent yet.
@@ -40,39 +43,39 @@ struct Asked {
 }
 
 impl Service {
-    /// Begins to answer queries when the state has reached the index that the caller asks for. The number of waiting
-    /// queries is limited.
+    /// Waits until the state has applied `min_index`, and then starts one thread that answers the queries. The caller
+    /// takes the answers from the returned value. Refuses if too many queries wait already, or if `epoch` is not that
+    /// of the daemon's present connection.
     pub(crate) async fn answers(
         &self,
         epoch: u64,
         min_index: u64,
         queries: Vec<Bytes>,
     ) -> Result<Answers, Refusal> {
-        self.usable()?;
+        self.check_not_failed()?;
         let count = u32::try_from(queries.len()).unwrap_or(u32::MAX);
-        let places = self.shared.queries_here.clone();
-        let places = places
-            .try_acquire_many_owned(count)
-            .map_err(|_| Refusal::Overloaded(MAX_WAITING_QUERIES))?;
-        self.reach(epoch, min_index).await?;
-        let asked = Asked {
+        let admitted = self.shared.queries_admitted.clone();
+        let permit = admitted.try_acquire_many_owned(count);
+        let permit = permit.map_err(|_| Refusal::Overloaded(MAX_WAITING_QUERIES))?;
+        self.wait_until_applied(epoch, min_index).await?;
+        let shared = Queries {
             replies: Vec::with_capacity(queries.len()),
             left: queries.into_iter().enumerate(),
-            ..Asked::default()
+            ..Queries::default()
         };
         let answers = Answers {
             service: self.clone(),
             epoch,
-            asked: Arc::new(Mutex::new(asked)),
+            queries: Arc::new(Mutex::new(shared)),
             threads: FuturesUnordered::new(),
-            _places: places,
+            _permit: permit,
         };
-        answers.begin(1);
+        answers.start_threads(1);
         Ok(answers)
     }
 
     /// Waits until `min_index` is applied, but not longer than [`QUERY_WAIT`], and only while `epoch` is the latest.
-    async fn reach(&self, epoch: u64, min_index: u64) -> Result<(), Refusal> {
+    async fn wait_until_applied(&self, epoch: u64, min_index: u64) -> Result<(), Refusal> {
         let mut progress = self.shared.progress.subscribe();
         let reached = progress.wait_for(|now| now.epoch != epoch || now.applied_index >= min_index);
         let is_late = timeout(QUERY_WAIT, reached).await.is_err();
@@ -86,25 +89,29 @@ impl Service {
 }
 
 impl Answers {
-    /// The answers that are ready, as soon as there are some. `None`: no further one will come.
+    /// Returns the answers that are ready, as soon as there are some. `None`: no further one will come.
+    ///
+    /// Usually one thread answers all queries. Each time that no thread has ended for [`SLOW_QUERY`], the number of threads
+    /// is doubled and the answers so far are returned, so that a slow query does not hold up the others.
     pub async fn next(&mut self) -> Option<Result<Vec<proto::QueryReply>, Status>> {
         loop {
-            // If a query takes longer, the answers before it leave now, and other threads go on with those behind it.
             let ended = timeout(SLOW_QUERY, self.threads.next()).await;
-            self.begin(match ended {
+            self.start_threads(match ended {
+                // A thread also ends when many answers wait to be sent. Another one goes on in its place.
                 Ok(_) => 1,
-                Err(_) => self.threads.len(),
+                Err(_elapsed) => self.threads.len(),
             });
-            let replies = locked(&self.asked).take_replies();
+            let replies = locked(&self.queries).take_replies();
             match ended {
                 Ok(Some(Err(status))) => return Some(Err(status)),
-                // If the epoch has ended meanwhile, do not answer: the daemon has asked again.
+                // If the daemon has connected anew meanwhile, do not answer: it has asked again.
                 _ if !replies.is_empty() => {
                     let checked = self.service.check_epoch(self.epoch);
                     return Some(checked.map(|()| replies).map_err(Status::from));
                 }
+                // No thread is left. If a query was refused, that is the last item.
                 Ok(None) => {
-                    let refusal = locked(&self.asked).refusal.take();
+                    let refusal = locked(&self.queries).refusal.take();
                     return refusal.map(|refusal| Err(refusal.into()));
                 }
                 _ => {}
@@ -112,63 +119,70 @@ impl Answers {
         }
     }
 
-    /// Begins so many more threads, if queries are left for them.
-    fn begin(&self, threads: usize) {
-        let left = locked(&self.asked).left.len();
+    /// Starts so many more threads, if queries are left for them.
+    fn start_threads(&self, threads: usize) {
+        let left = locked(&self.queries).left.len();
         let room = MAX_QUERIES - self.threads.len();
         for _ in 0..threads.min(left).min(room) {
             self.threads.push(self.thread());
         }
     }
 
-    /// Answers queries on a thread that may block, until none is left, or enough answers wait to be sent.
+    /// Answers queries on a thread that may block, as soon as fewer than [`MAX_QUERIES`] such threads run.
     fn thread(&self) -> BoxFuture<'static, Result<(), Status>> {
-        let (service, epoch) = (self.service.clone(), self.epoch);
-        let asked = self.asked.clone();
+        let (service, epoch, queries) = (self.service.clone(), self.epoch, self.queries.clone());
         let thread = async move {
             let _running = service.shared.queries_running.acquire().await.ok();
-            service.usable()?;
+            service.check_not_failed()?;
             let (machine, nonce) = (service.shared.machine.clone(), service.nonce());
-            let answer = move || {
-                let next = || locked(&asked).next();
-                while let Some((number, query)) = next() {
-                    let answer = engine::query(&*machine, &query);
-                    let mut asked = locked(&asked);
-                    let (applied_index, outcome) = match answer {
-                        Ok(answer) => answer,
-                        Err(Failure::Refused(refusal)) => {
-                            asked.refusal = Some(refusal);
-                            continue;
-                        }
-                        Err(failure) => return Err(failure),
-                    };
-                    let (kind, data) = outcome_fields(outcome);
-                    asked.reply_bytes += data.len();
-                    asked.replies.push(proto::QueryReply {
-                        epoch,
-                        nonce,
-                        applied_index,
-                        kind: kind.into(),
-                        data,
-                        number,
-                    });
-                }
-                Ok(())
-            };
+            let answer = move || answer_queries(&*machine, &queries, epoch, nonce);
             service.blocking(answer).await
         };
         thread.boxed()
     }
 }
 
+/// Takes one query after another from `queries`, runs it, and puts the reply there. Ends when none is left, or enough
+/// replies wait to be sent. Each reply names the connection (`epoch`) and the start of this process (`nonce`).
+fn answer_queries(
+    machine: &dyn DurableStateMachine,
+    queries: &Mutex<Queries>,
+    epoch: u64,
+    nonce: u64,
+) -> Result<(), Failure> {
+    // The lock is not held while a query runs.
+    let next = || locked(queries).next();
+    while let Some((number, query)) = next() {
+        let answer = engine::query(machine, &query);
+        let mut queries = locked(queries);
+        match answer {
+            Ok((applied_index, outcome)) => {
+                let (kind, data) = outcome_fields(outcome);
+                queries.reply_bytes += data.len();
+                queries.replies.push(proto::QueryReply {
+                    epoch,
+                    nonce,
+                    applied_index,
+                    kind: kind.into(),
+                    data,
+                    number,
+                });
+            }
+            Err(Failure::Refused(refusal)) => queries.refusal = Some(refusal),
+            Err(failure) => return Err(failure),
+        }
+    }
+    Ok(())
+}
+
 impl Drop for Answers {
     /// Leaves no query to the threads. A thread cannot be stopped while it answers one.
     fn drop(&mut self) {
-        *locked(&self.asked) = Asked::default();
+        *locked(&self.queries) = Queries::default();
     }
 }
 
-impl Asked {
+impl Queries {
     /// The next query for a thread, with its number.
     fn next(&mut self) -> Option<(u32, Bytes)> {
         if self.reply_bytes >= ANSWERS_BYTES {

@@ -9,9 +9,11 @@ use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use futures_util::FutureExt as _;
 use tokio::net::{TcpListener, TcpStream, UnixListener};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::oneshot;
+use tokio::task::JoinHandle;
 use tokio::time::timeout;
 use tonic::service::Routes;
 use tracing::{debug, info, warn};
@@ -187,50 +189,20 @@ pub async fn serve(
 
     let (health, health_service) = tonic_health::server::health_reporter();
     health.set_serving::<StateMachineServer<Service>>().await;
-    let largest = usize::try_from(limits.max_batch_bytes).unwrap_or(usize::MAX);
-    let largest = largest
-        .max(SNAPSHOT_CHUNK_BYTES)
-        .saturating_add(MESSAGE_MARGIN_BYTES);
-    let state_machine = StateMachineServer::new(service.clone()).max_decoding_message_size(largest);
-    let routes = Routes::new(health_service).add_service(state_machine);
-    let routes = routes.prepare().into_axum_router();
-    let allowed = listen::Limits {
-        connections: MAX_CONNECTIONS.min(descriptors::for_connections()),
-        held_bytes: HELD_BYTES.max(largest.saturating_mul(2)),
-        message_bytes: largest,
-        streams: MAX_STREAMS,
-        windows: WINDOW_BYTES,
-        ..listen::Limits::default()
-    };
-    let door = Door::new("StateMachinePort", Protocol::Grpc, allowed);
-
-    let (stop, stopped) = oneshot::channel::<()>();
-    let stopped = async {
-        // An error means that the sender was dropped, which also means "stop".
-        let _ = stopped.await;
-    };
-    let cannot_listen = |reason| ServeError::Listen {
-        at: listen.clone(),
-        reason,
-    };
-    let mut server = match &listen {
-        Listen::Tcp(address) => {
-            let listener = listen_locally(*address).await.map_err(cannot_listen)?;
-            tokio::spawn(door.serve(OfThisMachine(listener), routes, stopped))
-        }
-        Listen::Unix(path) => {
-            let listener = bind_unix(path).map_err(cannot_listen)?;
-            tokio::spawn(door.serve(listener, routes, stopped))
-        }
-    };
+    // The server also stops when `stop` is dropped.
+    let (stop, stopped) = oneshot::channel();
+    let server = start_server(&service, Routes::new(health_service), &listen, stopped).await;
+    let at = listen.clone();
+    let mut server = server.map_err(|reason| ServeError::Listen { at, reason })?;
+    let (applied_index, _) = service.indices().await;
     info!(
-        "[STATEMACHINE] [ONLINE] {} {} on {listen}, at index {}, instance {:016x}",
+        "[STATEMACHINE] [ONLINE] {} {} on {listen}, at index {applied_index}, instance {:016x}",
         machine.name(),
         machine.version(),
-        service.indices().await.0,
         service.nonce()
     );
 
+    // Serve until the caller asks for the end, or the machine fails.
     let syncing = tokio::spawn(service.clone().sync_when_dirty());
     let failure = tokio::select! {
         () = shutdown => None,
@@ -242,6 +214,7 @@ pub async fn serve(
         }
     };
 
+    // End the open calls.
     health
         .set_not_serving::<StateMachineServer<Service>>()
         .await;
@@ -256,33 +229,64 @@ pub async fn serve(
     if let Listen::Unix(path) = &listen
         && let Err(error) = std::fs::remove_file(path)
     {
-        warn!(
-            "[STATEMACHINE] the socket {} could not be removed: {error}",
-            path.display()
-        );
+        let path = path.display();
+        warn!("[STATEMACHINE] the socket {path} could not be removed: {error}");
     }
-    if failure.is_none() {
-        let synced = timeout(SHUTDOWN_SYNC_WAIT, service.sync()).await;
-        // If this sync fails, the match below returns the error.
-        if let Ok(Some(reason)) = synced.map_err(|_| ServeError::StillBusy)? {
-            let (applied_index, durable_index) = service.indices().await;
-            return Err(ServeError::NotSynced {
-                reason,
-                durable_index,
-                applied_index,
-            });
-        }
-    }
-    match failure.or_else(|| service.failed()) {
+    match failure {
         Some(error) => Err(error.into()),
-        None => {
-            info!(
-                "[STATEMACHINE] [OFFLINE] at index {}",
-                service.indices().await.0
-            );
-            Ok(())
-        }
+        None => last_sync(&service).await,
     }
+}
+
+/// Listens at `listen`, and starts a task that answers the calls of `service` and of `other_routes` there, until `stop`
+/// gets a value or loses its sender.
+async fn start_server(
+    service: &Service,
+    other_routes: Routes,
+    listen: &Listen,
+    stop: oneshot::Receiver<()>,
+) -> io::Result<JoinHandle<()>> {
+    let batch_bytes = usize::try_from(service.shared.limits.max_batch_bytes).unwrap_or(usize::MAX);
+    let payload_bytes = batch_bytes.max(SNAPSHOT_CHUNK_BYTES);
+    let message_bytes = payload_bytes.saturating_add(MESSAGE_MARGIN_BYTES);
+    let calls = StateMachineServer::new(service.clone()).max_decoding_message_size(message_bytes);
+    let routes = other_routes.add_service(calls).prepare().into_axum_router();
+    let allowed = listen::Limits {
+        connections: MAX_CONNECTIONS.min(descriptors::for_connections()),
+        held_bytes: HELD_BYTES.max(message_bytes.saturating_mul(2)),
+        message_bytes,
+        streams: MAX_STREAMS,
+        windows: WINDOW_BYTES,
+        ..listen::Limits::default()
+    };
+    let door = Door::new("StateMachinePort", Protocol::Grpc, allowed);
+    Ok(match listen {
+        Listen::Tcp(address) => {
+            let listener = OfThisMachine(listen_locally(*address).await?);
+            tokio::spawn(door.serve(listener, routes, stop.map(drop)))
+        }
+        Listen::Unix(path) => tokio::spawn(door.serve(bind_unix(path)?, routes, stop.map(drop))),
+    })
+}
+
+/// Brings all commits to the disk before the process ends, and logs that it ends.
+async fn last_sync(service: &Service) -> Result<(), ServeError> {
+    let synced = timeout(SHUTDOWN_SYNC_WAIT, service.sync()).await;
+    // `Some` is the storage's sentence about a full disk. After any other error, the service counts as failed.
+    if let Ok(Some(reason)) = synced.map_err(|_| ServeError::StillBusy)? {
+        let (applied_index, durable_index) = service.indices().await;
+        return Err(ServeError::NotSynced {
+            reason,
+            durable_index,
+            applied_index,
+        });
+    }
+    if let Some(error) = service.failed() {
+        return Err(error.into());
+    }
+    let (applied_index, _) = service.indices().await;
+    info!("[STATEMACHINE] [OFFLINE] at index {applied_index}");
+    Ok(())
 }
 
 /// Listens at `address`. Containers may support IPv6 without an IPv6 loopback address. Then the IPv4 loopback address
@@ -325,10 +329,8 @@ impl Listener for OfThisMachine {
 fn bind_unix(path: &Path) -> io::Result<UnixListener> {
     match std::fs::symlink_metadata(path) {
         Ok(found) if !found.file_type().is_socket() => {
-            return Err(io::Error::new(
-                io::ErrorKind::AlreadyExists,
-                "there is a file of that name which is no socket",
-            ));
+            let why = "there is a file of that name which is no socket";
+            return Err(io::Error::new(io::ErrorKind::AlreadyExists, why));
         }
         Ok(_) => match UnixStream::connect(path) {
             Ok(_) => return Err(io::ErrorKind::AddrInUse.into()),

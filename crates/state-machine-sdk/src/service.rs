@@ -55,10 +55,11 @@ impl Progress {
 /// A machine behind gRPC. Clones are cheap, and are the same machine.
 #[derive(Clone)]
 pub(crate) struct Service {
-    pub(crate) shared: Arc<Shared>,
+    pub(crate) shared: Arc<ServiceState>,
 }
 
-pub(crate) struct Shared {
+/// What all calls and tasks of one [`Service`] share.
+pub(crate) struct ServiceState {
     pub machine: Arc<dyn DurableStateMachine>,
     pub limits: Limits,
     /// See [`version_of`].
@@ -70,7 +71,7 @@ pub(crate) struct Shared {
     pub epoch: watch::Sender<u64>,
     /// The largest epoch that a waiting handshake wants to open. A restore ends when it sees a larger epoch than its
     /// own.
-    pub wanted: watch::Sender<u64>,
+    pub wanted_epoch: watch::Sender<u64>,
     /// Set when the server is about to end: all snapshots stop.
     pub ending: watch::Sender<bool>,
     /// Allows one snapshot to be sent at a time.
@@ -80,14 +81,17 @@ pub(crate) struct Shared {
     unsynced: watch::Sender<Unsynced>,
     /// Held by the one sync that runs.
     syncing: Mutex<()>,
+    /// A permit for each thread that answers queries.
     pub queries_running: Semaphore,
-    pub queries_here: Arc<Semaphore>,
+    /// A permit for each query that runs or waits.
+    pub queries_admitted: Arc<Semaphore>,
     history: Arc<std::sync::Mutex<History>>,
+    /// A permit for each open watch.
     pub watchers: Arc<Semaphore>,
     pub waiters: std::sync::Mutex<Waiters>,
 }
 
-impl Shared {
+impl ServiceState {
     /// Recent changes, for watches. Hold this lock only briefly.
     pub fn history(&self) -> std::sync::MutexGuard<'_, History> {
         locked(&self.history)
@@ -95,7 +99,8 @@ impl Shared {
 }
 
 impl Service {
-    /// Opens a machine and reads its header.
+    /// Opens a machine, and makes the locks, limits and channels that its gRPC calls share. Starts no task. A panic of
+    /// the storage becomes an error.
     pub fn open(
         machine: Arc<dyn DurableStateMachine>,
         limits: Limits,
@@ -103,7 +108,7 @@ impl Service {
         let engine = catch_panic(|| Engine::open(machine.clone(), limits));
         let engine = engine.map_err(storage_panicked)??;
         let progress = Progress::of(&engine);
-        let shared = Shared {
+        let shared = ServiceState {
             version: version_of(&*machine),
             machine,
             limits,
@@ -114,18 +119,17 @@ impl Service {
             engine: Arc::new(Mutex::new(engine)),
             progress: watch::Sender::new(progress),
             epoch: watch::Sender::new(progress.epoch),
-            wanted: watch::Sender::new(0),
+            wanted_epoch: watch::Sender::new(0),
             ending: watch::Sender::new(false),
             sending: Arc::new(Semaphore::new(1)),
             failed: watch::Sender::new(None),
             unsynced: watch::Sender::new(Unsynced::Nothing),
             syncing: Mutex::new(()),
             queries_running: Semaphore::new(MAX_QUERIES),
-            queries_here: Arc::new(Semaphore::new(MAX_WAITING_QUERIES)),
+            queries_admitted: Arc::new(Semaphore::new(MAX_WAITING_QUERIES)),
         };
-        Ok(Self {
-            shared: Arc::new(shared),
-        })
+        let shared = Arc::new(shared);
+        Ok(Self { shared })
     }
 
     pub fn nonce(&self) -> u64 {
@@ -159,31 +163,32 @@ impl Service {
         }
     }
 
-    /// Runs until the machine fails: syncs some time after a commit, or as soon as much is unsynced, and then lets the
-    /// machine tidy. Nothing happens while everything is synced and tidy. When the disk is full, it tries again after the same time.
+    /// The background task that brings commits to the disk. It runs until the machine fails.
+    ///
+    /// After a commit it waits a while, so that one sync serves many batches, or less long if much is unsynced. After the
+    /// sync it lets the machine tidy its files. While there are no commits, it only tidies, when the machine has asked for that.
     pub async fn sync_when_dirty(self) {
-        let mut wait = self.shared.limits.sync_after;
+        let mut pause = self.shared.limits.sync_after;
         let mut unsynced = self.shared.unsynced.subscribe();
-        // The process may have ended before everything was tidy.
-        let mut tidy_after = Some(wait);
+        // The last process may have ended before everything was tidy.
+        let mut tidy_after = Some(pause);
         loop {
-            // The node's log gets the disk meanwhile, and what had no room may have some later.
-            let rest = tidy_after.map_or(Duration::MAX, |after| after.max(wait));
-            let is_idle = timeout(rest, unsynced.wait_for(|now| *now > Unsynced::Nothing))
-                .await
-                .is_err();
-            if is_idle {
+            // Tidying pauses no less than syncing, so that the node's log gets the disk meanwhile.
+            let until_tidy = tidy_after.map_or(Duration::MAX, |after| after.max(pause));
+            let commit = unsynced.wait_for(|amount| *amount > Unsynced::Nothing);
+            if timeout(until_tidy, commit).await.is_err() {
                 tidy_after = self.tidy().await;
                 continue;
             }
-            let _ = timeout(wait, unsynced.wait_for(|now| *now >= Unsynced::Much)).await;
+            let _ = timeout(pause, unsynced.wait_for(|amount| *amount >= Unsynced::Much)).await;
             let began = Instant::now();
             match self.sync().await {
                 Ok(None) => {
                     tidy_after = self.tidy().await;
-                    wait = (began.elapsed() * SYNC_REST).max(self.shared.limits.sync_after);
+                    // The slower the disk, the longer the next pause.
+                    pause = (began.elapsed() * SYNC_REST).max(self.shared.limits.sync_after);
                 }
-                Ok(Some(_no_room)) => tokio::time::sleep(wait).await,
+                Ok(Some(_no_room)) => tokio::time::sleep(pause).await,
                 Err(_) => return,
             }
         }
@@ -198,13 +203,16 @@ impl Service {
         ended.unwrap_or_else(|error| Err(self.status(StorageError::new(error).into())))
     }
 
-    /// Waits for the sync before this one, and then syncs what was committed until now. Returns a sentence if the disk
-    /// has no room for that.
+    /// Waits for the sync before this one, and then syncs what was committed until now. Returns the storage's sentence
+    /// if the disk has no room for that, and otherwise `None`.
+    ///
+    /// The engine is locked twice, briefly: to ask which commits are unsynced, and to tell it that they are on the
+    /// disk. In between, batches go on.
     async fn sync_in_turn(self) -> Result<Option<String>, Status> {
         let _syncing = self.shared.syncing.lock().await;
         let engine = self.shared.engine.clone().lock_owned().await;
         // The machine may have failed while this waited.
-        self.usable()?;
+        self.check_not_failed()?;
         let to_sync = self.with_engine(engine, |engine| Ok(engine.to_sync()));
         let commits = match to_sync.await? {
             Ok(None) => return Ok(None),
@@ -230,7 +238,7 @@ impl Service {
         loop {
             // Whoever waits for this lock gets it before the next call.
             let _syncing = self.shared.syncing.lock().await;
-            self.usable().ok()?;
+            self.check_not_failed().ok()?;
             let machine = self.shared.machine.clone();
             let tidied = self.blocking(move || Ok(machine.tidy()?)).await;
             // An error has ended the machine already.
@@ -241,7 +249,7 @@ impl Service {
         }
     }
 
-    pub(crate) fn usable(&self) -> Result<(), Refusal> {
+    pub(crate) fn check_not_failed(&self) -> Result<(), Refusal> {
         match &*self.shared.failed.borrow() {
             Some(error) => Err(Refusal::Stopping(error.to_string())),
             None => Ok(()),
@@ -259,21 +267,24 @@ impl Service {
     }
 
     /// Waits until the previous call has ended, and locks the engine.
-    pub(crate) async fn turn(&self, wait: Duration) -> Result<OwnedMutexGuard<Engine>, Refusal> {
-        self.usable()?;
+    pub(crate) async fn lock_engine(
+        &self,
+        wait: Duration,
+    ) -> Result<OwnedMutexGuard<Engine>, Refusal> {
+        self.check_not_failed()?;
         let turn = timeout(wait, self.shared.engine.clone().lock_owned()).await;
         // The previous call may have failed the machine.
-        self.usable()?;
+        self.check_not_failed()?;
         turn.map_err(|_| Refusal::Busy)
     }
 
     /// A restore holds the lock for as long as its stream takes. This tells it to end, because a new epoch is about
     /// to begin. A handshake that will be refused does not end a restore.
-    fn make_room_for(&self, call: &Handshake) {
+    fn interrupt_restore_for(&self, call: &Handshake) {
         let now = *self.shared.progress.borrow();
         let ours = now.binding.is_none_or(|bound| bound == call.binding);
         if ours && call.epoch > now.epoch && call.speaks_our_protocol() {
-            let wanted = &self.shared.wanted;
+            let wanted = &self.shared.wanted_epoch;
             wanted.send_modify(|wanted| *wanted = call.epoch.max(*wanted));
         }
     }
@@ -286,11 +297,12 @@ impl Service {
         work: impl FnOnce(&mut Engine) -> Result<T, Failure> + Send + 'static,
     ) -> Result<T, Status> {
         let service = self.clone();
-        self.blocking(move || service.at_once(engine, work)).await
+        self.blocking(move || service.with_engine_here(engine, work))
+            .await
     }
 
     /// Runs `work` on this thread.
-    fn at_once<T>(
+    fn with_engine_here<T>(
         &self,
         mut engine: OwnedMutexGuard<Engine>,
         work: impl FnOnce(&mut Engine) -> Result<T, Failure>,
@@ -301,8 +313,8 @@ impl Service {
             self.fail(error.clone());
         }
         self.shared.progress.send_replace(Progress::of(&engine));
-        tell(&self.shared.epoch, engine.epoch());
-        tell(&self.shared.unsynced, engine.unsynced());
+        publish(&self.shared.epoch, engine.epoch());
+        publish(&self.shared.unsynced, engine.unsynced());
         result
     }
 
@@ -334,27 +346,24 @@ impl Service {
         }
     }
 
-    /// Runs one batch, and returns the outcomes of its entries. Waits first if too much is not yet synced.
+    /// Checks one batch of committed entries from the daemon, waits for the batch before it, applies it, and returns
+    /// the outcomes. A small batch of a machine that does not block runs on this thread, which saves a wake-up. Others
+    /// run on a thread that may block.
     async fn execute_batch(
         &self,
         call: proto::ExecuteRequest,
     ) -> Result<proto::ExecuteReply, Status> {
-        let batch = match batch(call, &self.shared.limits) {
-            Ok(batch) => batch,
-            Err(refusal) => {
-                warn!("[STATEMACHINE] [EXECUTE-X] {refusal}");
-                return Err(refusal.into());
-            }
-        };
+        let batch = read_batch(call, &self.shared.limits)
+            .inspect_err(|refusal| warn!("[STATEMACHINE] [EXECUTE-X] {refusal}"))?;
         let (epoch, nonce) = (batch.epoch, self.shared.nonce);
         let began = Instant::now();
         if *self.shared.unsynced.borrow() == Unsynced::TooMuch {
-            // The disk does not keep up, and what waits for it in memory must not grow for ever.
+            // The disk does not keep up, and what waits for it in memory must not grow for ever. Wait for the sync under way.
             let synced = timeout(EXECUTE_WAIT, self.shared.syncing.lock()).await;
             drop(synced.map_err(|_| Refusal::Busy)?);
         }
         let wait = EXECUTE_WAIT.saturating_sub(began.elapsed());
-        let engine = self.turn(wait).await?;
+        let engine = self.lock_engine(wait).await?;
         let is_small = bytes_of(&batch.entries) <= QUICK_BYTES;
         let is_quick = is_small && self.shared.machine.is_quick();
         let work = move |engine: &mut Engine| {
@@ -372,13 +381,11 @@ impl Service {
                 state_hash: engine.state_hash(),
             })
         };
-        match is_quick {
-            true => {
-                let reply = self.at_once(engine, work);
-                reply.map_err(|failure| self.status(failure))
-            }
-            false => self.with_engine(engine, work).await,
+        if !is_quick {
+            return self.with_engine(engine, work).await;
         }
+        let reply = self.with_engine_here(engine, work);
+        reply.map_err(|failure| self.status(failure))
     }
 
     /// Answers the batches of a stream one after another; the next batch is read after the previous answer. The
@@ -388,45 +395,42 @@ impl Service {
         calls: Streaming<proto::ExecuteRequest>,
     ) -> BoxStream<'static, Result<proto::ExecuteReply, Status>> {
         let ending = self.shared.ending.subscribe();
-        stream::try_unfold(
-            (self, calls, ending),
-            |(service, mut calls, mut ending)| async move {
-                let call = tokio::select! {
-                    call = calls.message() => call?,
-                    _ = ending.wait_for(|ending| *ending) => None,
-                };
-                let Some(call) = call else { return Ok(None) };
-                let reply = service.execute_batch(call).await?;
-                Ok(Some((reply, (service, calls, ending))))
-            },
-        )
-        .boxed()
+        let state = (self, calls, ending);
+        let replies = stream::try_unfold(state, |(service, mut calls, mut ending)| async move {
+            let call = tokio::select! {
+                call = calls.message() => call?,
+                _ = ending.wait_for(|ending| *ending) => None,
+            };
+            let Some(call) = call else { return Ok(None) };
+            let reply = service.execute_batch(call).await?;
+            Ok(Some((reply, (service, calls, ending))))
+        });
+        replies.boxed()
     }
 }
 
 #[tonic::async_trait]
 impl StateMachine for Service {
-    /// Begins a new epoch for the calling daemon, and tells it what this state machine has applied and what
-    /// it can do.
+    /// The first call of each connection of the `raft` daemon. Opens a new epoch, so that calls of earlier connections
+    /// are refused from now on. The reply tells the daemon what this state machine has applied, and what it can do.
     async fn handshake(
         &self,
         request: Request<proto::HandshakeRequest>,
     ) -> Result<Response<proto::HandshakeReply>, Status> {
         let caller = request.extensions().get::<Arc<Call>>().cloned();
-        let call = handshake(&request.into_inner())?;
-        self.make_room_for(&call);
-        let engine = self.turn(TURN_WAIT).await?;
-        let (header, timer_ms) = self
-            .with_engine(engine, move |engine| {
-                let done = engine.handshake(&call);
-                let done = done.map(|()| (*engine.header(), engine.timer_ms()));
-                if let Err(Failure::Refused(refusal)) = &done {
-                    warn!("[STATEMACHINE] [HANDSHAKE-X] {refusal}");
-                }
-                done
-            })
-            .await?;
+        let call = read_handshake(&request.into_inner())?;
+        self.interrupt_restore_for(&call);
+        let engine = self.lock_engine(TURN_WAIT).await?;
+        let open_epoch = move |engine: &mut Engine| {
+            let opened = engine.handshake(&call);
+            if let Err(Failure::Refused(refusal)) = &opened {
+                warn!("[STATEMACHINE] [HANDSHAKE-X] {refusal}");
+            }
+            opened.map(|()| (*engine.header(), engine.timer_ms()))
+        };
+        let (header, timer_ms) = self.with_engine(engine, open_epoch).await?;
         if let Some(caller) = caller {
+            // The daemon's connection must not be closed to make room for another.
             caller.connection().keep();
         }
         info!(
@@ -434,27 +438,18 @@ impl StateMachine for Service {
              index {}",
             call.epoch, call.binding.node_id, call.binding.cluster_id, header.applied_index
         );
-        let Shared {
-            machine,
-            limits,
-            version,
-            nonce,
-            ..
-        } = &*self.shared;
+        let (machine, limits) = (&self.shared.machine, &self.shared.limits);
+        let formats = machine.snapshot_formats().iter();
         Ok(Response::new(proto::HandshakeReply {
             protocol: PROTOCOL,
-            nonce: *nonce,
+            nonce: self.nonce(),
             applied_index: header.applied_index,
             applied_term: header.applied_term,
             durable: machine.durable(),
             cluster_id: wire::id_bytes(call.binding.cluster_id),
             name: machine.name().to_owned(),
-            version: version.clone(),
-            snapshot_formats: machine
-                .snapshot_formats()
-                .iter()
-                .map(ToString::to_string)
-                .collect(),
+            version: self.shared.version.clone(),
+            snapshot_formats: formats.map(ToString::to_string).collect(),
             max_batch_bytes: limits.max_batch_bytes,
             max_batch_entries: limits.max_batch_entries,
             results_floor: header.results_floor,
@@ -470,9 +465,8 @@ impl StateMachine for Service {
         &self,
         request: Request<proto::ExecuteRequest>,
     ) -> Result<Response<proto::ExecuteReply>, Status> {
-        self.execute_batch(request.into_inner())
-            .await
-            .map(Response::new)
+        let reply = self.execute_batch(request.into_inner()).await;
+        reply.map(Response::new)
     }
 
     type ExecuteStreamStream = BoxStream<'static, Result<proto::ExecuteReply, Status>>;
@@ -493,13 +487,13 @@ impl StateMachine for Service {
         let mut answers = self.answers(call.epoch, call.min_index, queries).await?;
         let replies = answers.next().await.transpose()?;
         let reply = replies.and_then(|mut replies| replies.pop());
-        reply
-            .map(Response::new)
-            .ok_or_else(|| Status::internal("the query was not answered"))
+        let reply = reply.ok_or_else(|| Status::internal("the query was not answered"))?;
+        Ok(Response::new(reply))
     }
 
     type QueryManyStream = BoxStream<'static, Result<proto::QueryManyReply, Status>>;
 
+    /// Answers many queries of one call. Each message of the returned stream has the answers that were ready by then.
     async fn query_many(
         &self,
         request: Request<proto::QueryManyRequest>,
@@ -507,7 +501,7 @@ impl StateMachine for Service {
         let call = request.into_inner();
         let answers = self.answers(call.epoch, call.min_index, call.queries);
         let mut answers = answers.await?;
-        // They leave together with the headers.
+        // Wait for the first answers here, so that they leave in one write with the headers of the response.
         let first = answers.next().await;
         let rest = stream::unfold(answers, |mut answers| async move {
             Some((answers.next().await?, answers))
@@ -534,7 +528,7 @@ impl StateMachine for Service {
         &self,
         request: Request<Streaming<proto::RestoreChunk>>,
     ) -> Result<Response<proto::RestoreReply>, Status> {
-        let restored = self.take_snapshot(request.into_inner()).await;
+        let restored = self.receive_snapshot(request.into_inner()).await;
         if let Err(status) = &restored {
             warn!("[STATEMACHINE] [RESTORE-X] {}", status.message());
         }
@@ -557,12 +551,10 @@ impl StateMachine for Service {
 fn version_of(machine: &dyn DurableStateMachine) -> String {
     static BUILD: OnceLock<Option<u32>> = OnceLock::new();
     let version = machine.version();
-    match BUILD.get_or_init(|| checksum_of_program().ok()) {
-        Some(build) => format!("{version} build {build:08x}")
-            .trim_start()
-            .to_owned(),
-        None => version.to_owned(),
-    }
+    let Some(build) = BUILD.get_or_init(|| checksum_of_program().ok()) else {
+        return version.to_owned();
+    };
+    format!("{version} build {build:08x}").trim_start().into()
 }
 
 fn checksum_of_program() -> io::Result<u32> {
@@ -583,12 +575,8 @@ fn storage_panicked(message: String) -> StorageError {
 }
 
 /// Publishes a value, and wakes nobody if it is the same as before.
-fn tell<T: PartialEq>(those_who_wait: &watch::Sender<T>, now: T) {
-    those_who_wait.send_if_modified(|before| {
-        let is_new = *before != now;
-        *before = now;
-        is_new
-    });
+fn publish<T: PartialEq + Copy>(channel: &watch::Sender<T>, value: T) {
+    channel.send_if_modified(|held| std::mem::replace(held, value) != value);
 }
 
 fn log_execute<T>(batch: &Batch, result: &Result<T, Failure>) {
@@ -602,8 +590,8 @@ fn log_execute<T>(batch: &Batch, result: &Result<T, Failure>) {
     warn!("[STATEMACHINE] [EXECUTE-X] entries {first} to {last}: {why}");
 }
 
-/// Reads a handshake, and refuses invalid fields.
-fn handshake(call: &proto::HandshakeRequest) -> Result<Handshake, Refusal> {
+/// Converts the daemon's handshake message for the engine. Refuses ids that are malformed or zero.
+fn read_handshake(call: &proto::HandshakeRequest) -> Result<Handshake, Refusal> {
     let id = |field, bytes: &[u8]| {
         let id = wire::id_from_bytes(field, bytes)
             .map_err(|error| Refusal::Malformed(error.to_string()))?;
@@ -617,73 +605,64 @@ fn handshake(call: &proto::HandshakeRequest) -> Result<Handshake, Refusal> {
         cluster_id: id("cluster_id", &call.cluster_id)?,
         node_id: id("node_id", &call.node_id)?,
     };
-    let (protocol_min, protocol_max) = (call.protocol_min, call.protocol_max);
     Ok(Handshake {
-        protocol_min,
-        protocol_max,
+        protocol_min: call.protocol_min,
+        protocol_max: call.protocol_max,
         binding,
         epoch: call.epoch,
     })
 }
 
-/// Reads a batch, and refuses invalid fields.
-fn batch(call: proto::ExecuteRequest, limits: &Limits) -> Result<Batch, Refusal> {
-    let count = call.entries.len();
-    if count > usize::try_from(limits.max_batch_entries).unwrap_or(usize::MAX) {
-        let most = limits.max_batch_entries;
-        return Err(Refusal::TooLarge(format!(
-            "{count} entries in a batch of at most {most}"
-        )));
-    }
+/// Converts the daemon's Execute message for the engine. Refuses a batch that is too large, or has an invalid entry.
+fn read_batch(call: proto::ExecuteRequest, limits: &Limits) -> Result<Batch, Refusal> {
+    let check_limit = |count: u64, what: &str, most: u64| match count > most {
+        true => Err(format!("{count} {what} in a batch of at most {most}")),
+        false => Ok(()),
+    };
+    let (count, most) = (call.entries.len(), limits.max_batch_entries.into());
+    check_limit(count as u64, "entries", most).map_err(Refusal::TooLarge)?;
     let mut entries = Vec::<BatchEntry>::with_capacity(count);
-    for wire_entry in call.entries {
-        let (index, term) = (wire_entry.index, wire_entry.term);
-        let malformed = |what: &str| Refusal::Malformed(format!("entry {index} {what}"));
-        if index == 0 || term == 0 {
-            return Err(malformed("has index or term 0: both begin at 1"));
-        }
-        if let Some(BatchEntry { entry: before, .. }) = entries.last() {
-            if Some(index) != before.index.checked_add(1) {
-                return Err(malformed(&format!(
-                    "comes after entry {} of its batch",
-                    before.index
-                )));
-            }
-            if term < before.term {
-                return Err(malformed("has a lower term than the entry before it"));
-            }
-        }
-        let command = match wire_entry.payload {
-            Some(proto::entry::Payload::Command(command)) => Some(command),
-            Some(proto::entry::Payload::Empty(_)) => None,
-            None => return Err(malformed("has neither a command nor `empty`")),
-        };
-        let log_time = Duration::from_millis(wire_entry.log_time_ms);
-        let since_1970 = Duration::from_millis(wire_entry.unix_time_ms);
-        entries.push(BatchEntry {
-            entry: Entry {
-                index,
-                term,
-                log_time,
-                date: SystemTime::UNIX_EPOCH + since_1970,
-                // An older daemon names no version, and knows only the first one.
-                version: wire_entry.version.max(1),
-            },
-            command,
-        });
+    for message in call.entries {
+        let before = entries.last().map(|before| &before.entry);
+        entries.push(read_entry(message, before)?);
     }
-    let bytes = bytes_of(&entries);
-    if bytes > limits.max_batch_bytes {
-        let most = limits.max_batch_bytes;
-        return Err(Refusal::TooLarge(format!(
-            "{bytes} bytes in a batch of at most {most}"
-        )));
-    }
+    check_limit(bytes_of(&entries), "bytes", limits.max_batch_bytes).map_err(Refusal::TooLarge)?;
     Ok(Batch {
         epoch: call.epoch,
         results_floor: call.results_floor,
         entries,
     })
+}
+
+/// Converts one entry of a batch. It must follow the entry `before` it without a gap, and its term must not be lower.
+fn read_entry(message: proto::Entry, before: Option<&Entry>) -> Result<BatchEntry, Refusal> {
+    let (index, term) = (message.index, message.term);
+    let malformed = |what: &str| Err(Refusal::Malformed(format!("entry {index} {what}")));
+    if index == 0 || term == 0 {
+        return malformed("has index or term 0: both begin at 1");
+    }
+    if let Some(before) = before {
+        if Some(index) != before.index.checked_add(1) {
+            return malformed(&format!("comes after entry {} of its batch", before.index));
+        }
+        if term < before.term {
+            return malformed("has a lower term than the entry before it");
+        }
+    }
+    let command = match message.payload {
+        Some(proto::entry::Payload::Command(command)) => Some(command),
+        Some(proto::entry::Payload::Empty(_)) => None,
+        None => return malformed("has neither a command nor `empty`"),
+    };
+    let entry = Entry {
+        index,
+        term,
+        log_time: Duration::from_millis(message.log_time_ms),
+        date: SystemTime::UNIX_EPOCH + Duration::from_millis(message.unix_time_ms),
+        // An older daemon names no version, and knows only the first one.
+        version: message.version.max(1),
+    };
+    Ok(BatchEntry { entry, command })
 }
 
 fn outcome((index, applied): (u64, Applied)) -> proto::Outcome {

@@ -1,9 +1,9 @@
 //! Sends and receives snapshots over gRPC, with their time limits.
 
-use std::cell::RefCell;
+use std::cell::Cell;
 
 use tokio::runtime::Handle;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{OwnedMutexGuard, mpsc, watch};
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
@@ -12,22 +12,24 @@ use tracing::{info, warn};
 use wire::state_machine as proto;
 
 use crate::chunks::Chunk;
-use crate::engine::{self, Restore};
+use crate::engine::{self, Engine, Restore};
 use crate::limits::{SNAPSHOT_TURN_WAIT, SNAPSHOT_WAITING_CHUNKS, TURN_WAIT};
 use crate::refusal::Refusal;
 use crate::service::{Service, guarded};
 
-type SnapshotStream = ReceiverStream<Result<proto::SnapshotChunk, Status>>;
+/// One item of the stream that answers a Snapshot call.
+type ChunkOrError = Result<proto::SnapshotChunk, Status>;
 
 impl Service {
-    /// Opens a view of the state, and sends it on its own thread. Applying waits only until the view is open.
+    /// Answers the daemon's call for a snapshot: checks the format and the connection's epoch, and starts a thread that
+    /// writes the state into the returned stream. Only one snapshot is sent at a time. If it fails later, the error is
+    /// the last item of the stream.
     pub(crate) async fn send_snapshot(
         &self,
         call: proto::SnapshotRequest,
-    ) -> Result<SnapshotStream, Status> {
-        self.usable()?;
-        let formats = self.shared.machine.snapshot_formats();
-        match formats.first() {
+    ) -> Result<ReceiverStream<ChunkOrError>, Status> {
+        self.check_not_failed()?;
+        match self.shared.machine.snapshot_formats().first() {
             None => return Err(Refusal::NoSnapshots.into()),
             Some(written) if *written == call.format => {}
             Some(written) => return Err(Refusal::format(&call.format, &[written]).into()),
@@ -38,50 +40,60 @@ impl Service {
         let Ok(Ok(sending)) = timeout(SNAPSHOT_TURN_WAIT, sending).await else {
             return Err(Refusal::SnapshotUnderWay.into());
         };
-        let engine = self.turn(TURN_WAIT).await?;
+        let engine = self.lock_engine(TURN_WAIT).await?;
         engine.check_epoch(call.epoch)?;
 
         let (sender, receiver) = mpsc::channel(SNAPSHOT_WAITING_CHUNKS + 1);
         // Reserve a place for the error, so that it can be sent even when the channel is full.
-        let Ok(place_for_error) = sender.clone().reserve_owned().await else {
+        let Ok(slot_for_error) = sender.clone().reserve_owned().await else {
             return Err(Refusal::HungUp.into());
         };
-        let (service, handle, epoch) = (self.clone(), Handle::current(), call.epoch);
+        let service = self.clone();
         spawn_blocking(move || {
             // Released when this thread ends.
             let _sending = sending;
-            let engine = RefCell::new(Some(engine));
-            let send = |chunk: Chunk| {
-                if chunk.last {
-                    // The log up to the snapshot may go once the snapshot is complete. So the state after a crash must
-                    // be no older, or the node would need a restore. If the disk has no room, the sync is done later;
-                    // the snapshot is still valid.
-                    let _no_room = handle.block_on(service.sync());
-                    service.usable()?;
-                }
-                let sent = handle.block_on(service.send_chunk(epoch, &sender, chunk));
-                // The view is open, so commands may run again.
-                drop(engine.borrow_mut().take());
-                sent
-            };
-            match guarded(|| engine::export(&*service.shared.machine, &send)) {
+            match service.export(engine, call.epoch, &sender) {
                 Ok(index) => info!("[STATEMACHINE] [SNAPSHOT] as of entry {index} was sent"),
-                Err(failure) => {
-                    let status = service.status(failure);
+                Err(status) => {
                     warn!("[STATEMACHINE] [SNAPSHOT-X] {}", status.message());
-                    place_for_error.send(Err(status));
+                    slot_for_error.send(Err(status));
                 }
             }
         });
         Ok(ReceiverStream::new(receiver))
     }
 
-    /// Sends one chunk. Gives up if the caller does not read for too long, or if another call needs this one
-    /// to end.
+    /// Writes the state as chunks to `sender`, and returns the index of the snapshot. Blocks this thread. `engine` keeps
+    /// batches out only until the first chunk is sent: by then the machine has a view of its state that does not change.
+    fn export(
+        &self,
+        engine: OwnedMutexGuard<Engine>,
+        epoch: u64,
+        sender: &mpsc::Sender<ChunkOrError>,
+    ) -> Result<u64, Status> {
+        let (runtime, engine) = (Handle::current(), Cell::new(Some(engine)));
+        let send = |chunk: Chunk| {
+            if chunk.last {
+                // The log up to the snapshot may go once the snapshot is complete. So the state after a crash must be no
+                // older, or the node would need a restore. If the disk has no room, the sync is done later; the snapshot
+                // is still valid.
+                let _no_room = runtime.block_on(self.sync());
+                self.check_not_failed()?;
+            }
+            let sent = runtime.block_on(self.send_chunk(epoch, sender, chunk));
+            drop(engine.take());
+            sent
+        };
+        // `status` records a failure of the storage, before the engine is released.
+        guarded(|| engine::export(&*self.shared.machine, &send)).map_err(|why| self.status(why))
+    }
+
+    /// Sends one chunk of a snapshot to the daemon. Gives up if the daemon does not read for too long, if it has
+    /// connected anew (with a later epoch), or if this process ends.
     async fn send_chunk(
         &self,
         epoch: u64,
-        sender: &mpsc::Sender<Result<proto::SnapshotChunk, Status>>,
+        sender: &mpsc::Sender<ChunkOrError>,
         chunk: Chunk,
     ) -> Result<(), Refusal> {
         let chunk = proto::SnapshotChunk {
@@ -95,50 +107,46 @@ impl Service {
         let waited = self.shared.limits.chunk_wait;
         tokio::select! {
             biased;
-            refusal = self.must_end(epoch) => Err(refusal),
+            refusal = self.epoch_ends(epoch) => Err(refusal),
             sent = timeout(waited, sender.send(Ok(chunk))) => match sent {
-                Ok(Ok(())) => Ok(()),
-                Ok(Err(_)) => Err(Refusal::HungUp),
-                Err(_) => {
-                    let what = "it took no chunk of the snapshot";
-                    Err(Refusal::Slow { what, waited })
-                }
+                Ok(sent) => sent.map_err(|_| Refusal::HungUp),
+                Err(_) => Err(Refusal::Slow { what: "it took no chunk of the snapshot", waited }),
             },
         }
     }
 
-    /// Replaces the state by the snapshot in the stream. The engine is locked from the first chunk to the commit. A
-    /// waiting handshake ends the restore.
-    pub(crate) async fn take_snapshot(
+    /// Answers the daemon's Restore call: replaces the state by the snapshot in `stream`. The first chunk describes the
+    /// snapshot. The engine is locked from then until the commit, and pulls the other chunks on a thread that may
+    /// block.
+    pub(crate) async fn receive_snapshot(
         &self,
         mut stream: Streaming<proto::RestoreChunk>,
     ) -> Result<proto::RestoreReply, Status> {
-        self.usable()?;
-        let formats = self.shared.machine.snapshot_formats();
-        if formats.is_empty() {
+        self.check_not_failed()?;
+        if self.shared.machine.snapshot_formats().is_empty() {
             return Err(Refusal::NoSnapshots.into());
         }
         let first = self.next_chunk(&mut stream).await?.ok_or_else(|| {
             Refusal::BadSnapshot("the stream ended before its first chunk".to_owned())
         })?;
-        let call = restore(&first)?;
-        let engine = self.turn(TURN_WAIT).await?;
-        let (service, handle) = (self.clone(), Handle::current());
-        let work = move |engine: &mut engine::Engine| {
+        let call = read_restore(&first)?;
+        let engine = self.lock_engine(TURN_WAIT).await?;
+        let (service, runtime) = (self.clone(), Handle::current());
+        let work = move |engine: &mut Engine| {
             let mut first = Some(first);
             let mut next = || {
                 let chunk = match first.take() {
                     Some(first) => Some(first),
-                    None => handle.block_on(async {
+                    None => runtime.block_on(async {
                         tokio::select! {
                             biased;
-                            // A handshake needs the lock.
-                            refusal = service.gives_way(call.epoch, &service.shared.wanted) => Err(refusal),
+                            // A handshake of a new connection waits for the engine: give up.
+                            refusal = service.later_epoch(call.epoch, &service.shared.wanted_epoch) => Err(refusal),
                             chunk = service.next_chunk(&mut stream) => chunk,
                         }
                     })?,
                 };
-                chunk.map(|chunk| chunk_of(&call, chunk)).transpose()
+                chunk.map(|chunk| read_chunk(&call, chunk)).transpose()
             };
             engine.restore(&call, &mut next)?;
             let (index, term) = (engine.header().applied_index, engine.header().applied_term);
@@ -151,43 +159,40 @@ impl Service {
         self.with_engine(engine, work).await
     }
 
-    /// Receives one chunk. `None`: the stream has ended.
+    /// Receives one chunk of a snapshot, but does not wait for ever. `None`: the stream has ended.
     async fn next_chunk(
         &self,
         stream: &mut Streaming<proto::RestoreChunk>,
     ) -> Result<Option<proto::RestoreChunk>, Refusal> {
-        let waited = self.shared.limits.chunk_wait;
-        match timeout(waited, stream.message()).await {
-            Ok(Ok(chunk)) => Ok(chunk),
-            Ok(Err(status)) => Err(Refusal::BadSnapshot(format!(
-                "the stream broke: {}",
-                status.message()
-            ))),
-            Err(_) => {
-                let what = "no chunk of the snapshot came";
-                Err(Refusal::Slow { what, waited })
-            }
-        }
+        let (what, waited) = (
+            "no chunk of the snapshot came",
+            self.shared.limits.chunk_wait,
+        );
+        let chunk = timeout(waited, stream.message()).await;
+        let chunk = chunk.map_err(|_| Refusal::Slow { what, waited })?;
+        chunk
+            .map_err(|error| Refusal::BadSnapshot(format!("the stream broke: {}", error.message())))
     }
 
     /// Waits until nothing more may be sent in this epoch, and returns the reason.
-    pub(crate) async fn must_end(&self, epoch: u64) -> Refusal {
-        self.gives_way(epoch, &self.shared.epoch).await
+    pub(crate) async fn epoch_ends(&self, epoch: u64) -> Refusal {
+        self.later_epoch(epoch, &self.shared.epoch).await
     }
 
     /// Waits until there is a later epoch, or this process is about to end.
-    async fn gives_way(&self, given: u64, epochs: &watch::Sender<u64>) -> Refusal {
+    async fn later_epoch(&self, given: u64, epochs: &watch::Sender<u64>) -> Refusal {
         let mut epochs = epochs.subscribe();
         tokio::select! {
             // `wait_for` cannot fail, because the sender lives as long as `self`.
             Ok(latest) = epochs.wait_for(|latest| *latest > given) => {
                 Refusal::StaleEpoch { given, latest: *latest }
             }
-            refusal = self.stops() => refusal,
+            refusal = self.stopping() => refusal,
         }
     }
 
-    pub(crate) async fn stops(&self) -> Refusal {
+    /// Waits until this process is about to end, and returns the reason.
+    pub(crate) async fn stopping(&self) -> Refusal {
         let mut ending = self.shared.ending.subscribe();
         tokio::select! {
             _ = ending.wait_for(|ending| *ending) => {
@@ -199,7 +204,7 @@ impl Service {
 }
 
 /// Reads the first chunk of a restore, and refuses invalid fields.
-fn restore(first: &proto::RestoreChunk) -> Result<Restore, Refusal> {
+fn read_restore(first: &proto::RestoreChunk) -> Result<Restore, Refusal> {
     if first.index == 0 || first.term == 0 {
         let sentence = "a snapshot has index or term 0: both begin at 1";
         return Err(Refusal::Malformed(sentence.to_owned()));
@@ -212,9 +217,10 @@ fn restore(first: &proto::RestoreChunk) -> Result<Restore, Refusal> {
     })
 }
 
-/// Converts a chunk. If a chunk names an epoch or a format, it must be that of the first chunk. Index and term are
-/// compared later, in [`crate::chunks`].
-fn chunk_of(call: &Restore, chunk: proto::RestoreChunk) -> Result<Chunk, Refusal> {
+/// Converts a chunk of the restore `call`. A chunk may leave out the fields that the first chunk had; they are 0 or
+/// empty then. If it names an epoch or a format, it must be that of the first chunk. Index and term are compared later,
+/// in [`crate::chunks`].
+fn read_chunk(call: &Restore, chunk: proto::RestoreChunk) -> Result<Chunk, Refusal> {
     if chunk.epoch != call.epoch && chunk.epoch != 0 {
         let (given, latest) = (chunk.epoch, call.epoch);
         return Err(Refusal::StaleEpoch { given, latest });
@@ -225,11 +231,9 @@ fn chunk_of(call: &Restore, chunk: proto::RestoreChunk) -> Result<Chunk, Refusal
             "chunk {number} is of another format than the first one"
         )));
     }
-    let unsaid = chunk.index == 0 && chunk.term == 0;
-    let (index, term) = if unsaid {
-        (call.index, call.term)
-    } else {
-        (chunk.index, chunk.term)
+    let (index, term) = match (chunk.index, chunk.term) {
+        (0, 0) => (call.index, call.term),
+        named => named,
     };
     Ok(Chunk {
         index,

@@ -3,6 +3,7 @@
 //! A watch that has read everything waits. One task looks at each new change for all that wait, and wakes those whose filter wants it.
 //! So hundreds of watches cost little while other things change.
 
+use std::mem::{replace, take};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
@@ -40,9 +41,9 @@ pub(crate) type Replies = BoxStream<'static, Result<proto::WatchReply, Status>>;
 #[derive(Default)]
 pub(crate) struct Waiters {
     /// The task that looks for them runs.
-    is_attended: bool,
+    is_scanning: bool,
     /// That task has looked at all changes up to this index.
-    looked: u64,
+    scanned: u64,
     waiters: Vec<Waiter>,
 }
 
@@ -51,9 +52,18 @@ struct Waiter {
     /// The watch has read the changes up to this index, or its filter does not want them.
     passed: Arc<AtomicU64>,
     /// The index of the last reply to its reader, when the watch began to wait.
-    told: u64,
+    reported: u64,
     /// The watch goes on when this is dropped.
-    waits: oneshot::Sender<()>,
+    wake: oneshot::Sender<()>,
+}
+
+/// The result of one look at the next changes.
+#[derive(Default)]
+struct Scan {
+    /// Some watch wanted none of them, and goes on waiting at a later index.
+    skipped: bool,
+    /// There may be more changes behind them.
+    has_more: bool,
 }
 
 /// One watch, and what it has sent.
@@ -66,7 +76,7 @@ struct Watcher {
     /// The next index to read from the history.
     next: u64,
     /// The index of the last reply. The reader has received all events up to it.
-    told: u64,
+    reported: u64,
     /// When the next *mark* is due: a reply without events, which only tells the reader how far the watch has come.
     mark_due: Instant,
     sender: mpsc::Sender<Waiting>,
@@ -74,16 +84,18 @@ struct Watcher {
 }
 
 impl Service {
-    /// Opens a watch. When this returns, its first reply is ready.
+    /// Opens a watch: starts a task that sends the events which the call's query selects, from `from_index` on (0: from
+    /// now on). Returns the stream of replies. Its first reply has no events, and names the index after which the watch
+    /// begins. If the watch ends, the last item says why.
     pub(crate) async fn watch_from(&self, call: proto::WatchRequest) -> Result<Replies, Status> {
-        self.usable()?;
+        self.check_not_failed()?;
         let epoch = call.epoch;
         self.check_epoch(epoch)?;
         let permit = self.shared.watchers.clone().try_acquire_owned();
         let permit = permit.map_err(|_| Refusal::TooManyWatches(MAX_WATCHES))?;
         let filter = self.filter(call.query).await?;
 
-        self.attend_waiters();
+        self.start_scanning();
         let (from, restores) = {
             let history = self.shared.history();
             let from = match call.from_index {
@@ -97,7 +109,7 @@ impl Service {
         };
         // One extra place, which is reserved at once, so that the final error can always be sent.
         let (sender, receiver) = mpsc::channel(WATCH_WAITING_REPLIES + 1);
-        let Ok(place_for_error) = sender.clone().try_reserve_owned() else {
+        let Ok(slot_for_error) = sender.clone().try_reserve_owned() else {
             return Err(Refusal::HungUp.into());
         };
         let mut watcher = Watcher {
@@ -106,13 +118,13 @@ impl Service {
             filter: Arc::new(filter),
             restores,
             next: from,
-            told: from.saturating_sub(1),
+            reported: from.saturating_sub(1),
             mark_due: Instant::now() + self.shared.limits.watch_mark_interval,
             sender,
             room: Arc::new(Semaphore::new(WATCH_WAITING_BYTES)),
         };
         let mark = proto::WatchReply {
-            index: watcher.told,
+            index: watcher.reported,
             events: Vec::new(),
             nonce: self.nonce(),
         };
@@ -123,44 +135,50 @@ impl Service {
             let _permit = permit;
             let refusal = watcher.run().await;
             debug!("[STATEMACHINE] [WATCH-X] {refusal}");
-            place_for_error.send((Err(refusal.into()), None));
+            slot_for_error.send((Err(refusal.into()), None));
         });
         let replies = ReceiverStream::new(receiver);
         Ok(replies.map(|(reply, _room)| reply).boxed())
     }
 
     /// Starts the task that looks for the watches that wait, if it does not run yet.
-    fn attend_waiters(&self) {
-        if !std::mem::replace(&mut locked(&self.shared.waiters).is_attended, true) {
-            tokio::spawn(self.clone().look_for_waiters());
+    fn start_scanning(&self) {
+        if !replace(&mut locked(&self.shared.waiters).is_scanning, true) {
+            tokio::spawn(self.clone().scan_for_waiters());
         }
     }
 
-    async fn look_for_waiters(self) {
+    /// The one task that reads new changes for all watches that have caught up and wait. It wakes only those whose filter
+    /// wants a change. To wake a watch is to remove it from the list. Runs until the process ends.
+    ///
+    /// A watch that wants none of the changes must still tell its reader now and then how far it has come (a *mark*), so
+    /// it is woken for that after `watch_mark_interval`.
+    async fn scan_for_waiters(self) {
         let mut progress = self.shared.progress.subscribe();
-        let (mut mark_at, mut behind) = (None, 0);
+        let (mut marks_due, mut rounds_behind) = (None, 0);
         loop {
-            let (passes, has_more) = self.look_at_changes();
-            if passes && mark_at.is_none() {
-                mark_at = Some(Instant::now() + self.shared.limits.watch_mark_interval);
+            let Scan { skipped, has_more } = self.scan_changes();
+            if skipped && marks_due.is_none() {
+                marks_due = Some(Instant::now() + self.shared.limits.watch_mark_interval);
             }
-            behind = if has_more { behind + 1 } else { 0 };
-            if behind >= MOST_BEHIND {
+            rounds_behind = if has_more { rounds_behind + 1 } else { 0 };
+            if rounds_behind >= MOST_BEHIND {
+                // Some filter is too slow. Let each watch read by itself, so that it delays only its own watch.
                 self.wake_all();
-                behind = 0;
+                rounds_behind = 0;
             }
-            if behind > 0 {
+            if rounds_behind > 0 {
                 tokio::task::yield_now().await;
                 continue;
             }
             tokio::select! {
-                // This cannot fail, because its sender lives as long as the service.
+                // A batch was applied. This cannot fail, because its sender lives as long as the service.
                 _ = progress.changed() => {}
-                _ = self.stops() => return,
-                () = sleep_until(mark_at.unwrap_or_else(Instant::now)), if mark_at.is_some() => {
-                    mark_at = None;
-                    let is_told = |waiter: &Waiter| waiter.passed.load(Relaxed) <= waiter.told;
-                    locked(&self.shared.waiters).waiters.retain(is_told);
+                _ = self.stopping() => return,
+                () = sleep_until(marks_due.unwrap_or_else(Instant::now)), if marks_due.is_some() => {
+                    marks_due = None;
+                    let needs_no_mark = |waiter: &Waiter| waiter.passed.load(Relaxed) <= waiter.reported;
+                    locked(&self.shared.waiters).waiters.retain(needs_no_mark);
                 }
             }
         }
@@ -170,41 +188,43 @@ impl Service {
     fn wake_all(&self) {
         let mut waiters = locked(&self.shared.waiters);
         waiters.waiters.clear();
-        waiters.looked = self.shared.history().applied();
+        waiters.scanned = self.shared.history().applied();
     }
 
-    /// Looks at the next changes, and wakes the watches that want one of them. Returns whether any other watch has passed some, and
-    /// whether there are more.
-    fn look_at_changes(&self) -> (bool, bool) {
-        let (piece, mut old) = {
+    /// Reads the next piece of the history of changes, and shows it to the filter of each watch that waits. A watch
+    /// that wants an event is removed from the list, which wakes it. For the others, notes that they have passed these
+    /// changes.
+    fn scan_changes(&self) -> Scan {
+        let (piece, mut waiting) = {
             let mut waiters = locked(&self.shared.waiters);
-            let read = self.shared.history().read(waiters.looked + 1, WATCH_PIECE);
+            let read = self.shared.history().read(waiters.scanned + 1, WATCH_PIECE);
             let Ok(piece) = read else {
                 drop(waiters);
-                // There were too many, or a snapshot has replaced the state. Each watch finds out what that means for it.
+                // The history has dropped these changes, or a snapshot has replaced the state. Each watch finds out what that means for it.
                 self.wake_all();
-                return (false, false);
+                return Scan::default();
             };
             // Who begins to wait from now on has read these changes.
-            waiters.looked = piece.up_to;
-            (piece, std::mem::take(&mut waiters.waiters))
+            waiters.scanned = piece.up_to;
+            (piece, take(&mut waiters.waiters))
         };
-        let mut passes = false;
-        // A filter may take its time, so the others can begin to wait meanwhile.
-        old.retain(|waiter| {
+        let mut skipped = false;
+        // A filter may be slow, so the list is not locked meanwhile.
+        waiting.retain(|waiter| {
             let passed = waiter.passed.load(Relaxed);
             let new = piece.changes.iter().filter(|change| change.index > passed);
             let mut events = new.flat_map(|change| &change.events);
-            // If the filter panics, the watch finds that out, too.
+            // If the filter panics, wake the watch: it runs the filter again, and reports the panic.
             let wants = catch_panic(|| events.any(&*waiter.filter)).unwrap_or(true);
             if !wants && piece.up_to > passed {
                 waiter.passed.store(piece.up_to, Relaxed);
-                passes = true;
+                skipped = true;
             }
-            !wants && !waiter.waits.is_closed()
+            !wants && !waiter.wake.is_closed()
         });
-        locked(&self.shared.waiters).waiters.append(&mut old);
-        (passes, piece.changes.len() == WATCH_PIECE)
+        locked(&self.shared.waiters).waiters.append(&mut waiting);
+        let has_more = piece.changes.len() == WATCH_PIECE;
+        Scan { skipped, has_more }
     }
 
     /// Gets the author's filter for a query. It runs on a thread that may block, because a machine in memory may be
@@ -222,53 +242,14 @@ impl Service {
 }
 
 impl Watcher {
-    /// Sends events until something ends the watch, and returns the reason, with the index from which the reader can
-    /// resume. If the history no longer has the change at `next`, that is `next`, and the function returns at once.
-    /// All other reasons leave the loop. With them the reader resumes after the last reply, at `told + 1`.
+    /// Sends events until something ends the watch. Returns the reason, with the index from which the reader can resume.
     async fn run(&mut self) -> Refusal {
         let why = loop {
-            let (piece, restores) = {
-                let history = self.service.shared.history();
-                (history.read(self.next, WATCH_PIECE), history.restores())
-            };
-            let piece = match piece {
+            let piece = match self.read_piece() {
                 Ok(piece) => piece,
-                Err(Compacted(first)) if restores != self.restores => {
-                    return Refusal::WatchEnded {
-                        resume: self.next,
-                        why: format!(
-                            "the state was replaced by a snapshot, and what changed before index \
-                             {first} is not known here"
-                        ),
-                    };
-                }
-                Err(Compacted(first)) => {
-                    let (resume, kept_from) = (self.next, Some(first));
-                    return Refusal::SlowWatcher { resume, kept_from };
-                }
+                Err(refusal) => return refusal,
             };
-            self.restores = restores;
-            let up_to = piece.up_to;
-            if let Err(refusal) = self.tell(piece).await {
-                break refusal;
-            }
-            self.next = self.next.max(up_to.saturating_add(1));
-            let (next, service, epoch) = (self.next, self.service.clone(), self.epoch);
-            // If the filter did not want the last changes, the reader does not know yet that the watch has passed
-            // them.
-            let needs_mark = self.told.saturating_add(1) < next;
-            let (passed, change) = self.wait();
-            let mark_is_due = tokio::select! {
-                biased;
-                refusal = service.must_end(epoch) => break refusal,
-                () = self.sender.closed() => break Refusal::HungUp,
-                _ = change => false,
-                () = sleep_until(self.mark_due), if needs_mark => true,
-            };
-            self.next = self.next.max(passed.load(Relaxed).saturating_add(1));
-            if mark_is_due
-                && let Err(refusal) = self.send(self.next.saturating_sub(1), Vec::new()).await
-            {
+            if let Err(refusal) = self.send_and_wait(piece).await {
                 break refusal;
             }
             // Let other tasks run, in case many events did not match.
@@ -277,43 +258,80 @@ impl Watcher {
         match why {
             slow @ Refusal::SlowWatcher { .. } => slow,
             why => Refusal::WatchEnded {
-                resume: self.told.saturating_add(1),
+                resume: self.reported.saturating_add(1),
                 why: why.to_string(),
             },
         }
     }
 
-    /// The watch has read everything before `next`. Returns what resolves when it must read on, and up to where its filter wants
-    /// nothing meanwhile.
-    fn wait(&self) -> (Arc<AtomicU64>, oneshot::Receiver<()>) {
-        let passed = Arc::new(AtomicU64::new(self.next.saturating_sub(1)));
-        let (waits, change) = oneshot::channel();
-        let mut waiters = locked(&self.service.shared.waiters);
-        // Otherwise there are newer changes at which nobody would look for this watch.
-        if waiters.looked < self.next {
-            if waiters.waiters.len() >= 2 * MAX_WATCHES {
-                waiters.waiters.retain(|waiter| !waiter.waits.is_closed());
+    /// Reads the next changes from the history. Fails if it has them no more: a snapshot has replaced the state since the
+    /// last read, or this watch was too slow.
+    fn read_piece(&mut self) -> Result<Piece, Refusal> {
+        let history = self.service.shared.history();
+        let was_restored = replace(&mut self.restores, history.restores()) != self.restores;
+        let resume = self.next;
+        history.read(resume, WATCH_PIECE).map_err(|Compacted(first)| {
+            if !was_restored {
+                let kept_from = Some(first);
+                return Refusal::SlowWatcher { resume, kept_from };
             }
-            waiters.waiters.push(Waiter {
-                filter: self.filter.clone(),
-                passed: passed.clone(),
-                told: self.told,
-                waits,
-            });
-        }
-        (passed, change)
+            let why = format!(
+                "the state was replaced by a snapshot, and what changed before index {first} is not known here"
+            );
+            Refusal::WatchEnded { resume, why }
+        })
     }
 
-    /// Sends those events of the piece that the filter wants.
-    async fn tell(&mut self, piece: Piece) -> Result<(), Refusal> {
-        for change in &piece.changes {
-            let events = self.wanted(change)?;
+    /// Sends those events of `piece` that the filter wants, and waits until there may be more. If the filter did not want
+    /// the last changes, the reader does not know that the watch has passed them. Then the wait also ends when it is time
+    /// to tell it so, by a reply without events (a *mark*).
+    async fn send_and_wait(&mut self, piece: Piece) -> Result<(), Refusal> {
+        for change in piece.changes {
+            let events = self.wanted(&change)?;
             if !events.is_empty() {
                 self.send(change.index, events).await?;
             }
             self.next = change.index.saturating_add(1);
         }
+        self.next = self.next.max(piece.up_to.saturating_add(1));
+        let needs_mark = self.reported.saturating_add(1) < self.next;
+        let (passed, woken) = self.enlist();
+        let mark_is_due = tokio::select! {
+            biased;
+            refusal = self.service.epoch_ends(self.epoch) => return Err(refusal),
+            () = self.sender.closed() => return Err(Refusal::HungUp),
+            _ = woken => false,
+            () = sleep_until(self.mark_due), if needs_mark => true,
+        };
+        self.next = self.next.max(passed.load(Relaxed).saturating_add(1));
+        if mark_is_due {
+            let last_read = self.next.saturating_sub(1);
+            self.send(last_read, Vec::new()).await?;
+        }
         Ok(())
+    }
+
+    /// Puts this watch, which has read everything before `next`, into the list of those that wait. One task looks at
+    /// new changes for all of them. Returns a cell in which that task notes up to which index the filter wants nothing,
+    /// and a receiver that resolves when the watch must read on.
+    fn enlist(&self) -> (Arc<AtomicU64>, oneshot::Receiver<()>) {
+        let passed = Arc::new(AtomicU64::new(self.next.saturating_sub(1)));
+        let (wake, woken) = oneshot::channel();
+        let mut waiters = locked(&self.service.shared.waiters);
+        // If that task is further already, `wake` is dropped here, and the watch reads on at once.
+        if waiters.scanned < self.next {
+            // Watches that have ended leave their entries behind.
+            if waiters.waiters.len() >= 2 * MAX_WATCHES {
+                waiters.waiters.retain(|waiter| !waiter.wake.is_closed());
+            }
+            waiters.waiters.push(Waiter {
+                filter: self.filter.clone(),
+                passed: passed.clone(),
+                reported: self.reported,
+                wake,
+            });
+        }
+        (passed, woken)
     }
 
     /// The data of those events that the filter wants.
@@ -323,7 +341,9 @@ impl Watcher {
         catch_panic(|| data.collect()).map_err(Refusal::QueryPanicked)
     }
 
-    /// Sends one reply as soon as there is room for it.
+    /// Sends the events of the entry at `index` to the reader of this watch, as soon as its queue has room for one more
+    /// reply and for these bytes. Fails if the reader is too slow or gone, the daemon has connected anew, or this
+    /// process ends.
     async fn send(&mut self, index: u64, events: Vec<Bytes>) -> Result<(), Refusal> {
         let bytes = events.iter().map(Bytes::len).sum::<usize>();
         let reply = proto::WatchReply {
@@ -340,18 +360,17 @@ impl Watcher {
         let limits = &self.service.shared.limits;
         tokio::select! {
             biased;
-            refusal = self.service.must_end(self.epoch) => return Err(refusal),
+            refusal = self.service.epoch_ends(self.epoch) => return Err(refusal),
             () = self.sender.closed() => return Err(Refusal::HungUp),
             sent = timeout(limits.watch_wait, sent) => match sent {
-                Ok(Ok(())) => {}
-                Ok(Err(_)) => return Err(Refusal::HungUp),
+                Ok(sent) => sent.map_err(|_| Refusal::HungUp)?,
                 Err(_) => {
-                    let (resume, kept_from) = (self.told.saturating_add(1), None);
+                    let (resume, kept_from) = (self.reported.saturating_add(1), None);
                     return Err(Refusal::SlowWatcher { resume, kept_from });
                 }
             },
         }
-        self.told = index;
+        self.reported = index;
         self.mark_due = Instant::now() + limits.watch_mark_interval;
         Ok(())
     }
