@@ -223,11 +223,9 @@ fn stored_time(at: Duration) -> u64 {
 
 /// Panics on a key or value that could not be in a snapshot.
 fn check_lengths(key: &[u8], value: &[u8]) {
-    let lengths = (key.len(), value.len());
+    let (key, value) = (key.len(), value.len());
     assert!(
-        (1..=MAX_KEY_BYTES).contains(&lengths.0) && lengths.1 <= MAX_VALUE_BYTES,
-        "a key has {} bytes and may have 1 to {MAX_KEY_BYTES}, and its value has {} and may have {MAX_VALUE_BYTES}",
-        lengths.0,
-        lengths.1
+        (1..=MAX_KEY_BYTES).contains(&key) && value <= MAX_VALUE_BYTES,
+        "a key has {key} bytes and may have 1 to {MAX_KEY_BYTES}, and its value has {value} and may have {MAX_VALUE_BYTES}"
     );
 }

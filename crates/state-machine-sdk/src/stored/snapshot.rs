@@ -37,11 +37,10 @@ impl<'a> Encoder<'a> {
     /// The errors of `out`, and an error when the key or value is too long to be read again.
     pub fn pair(&mut self, key: &[u8], value: &[u8]) -> io::Result<()> {
         for part in [key, value] {
-            let length = u32::try_from(part.len())
-                .ok()
-                .filter(|_| part.len() <= MAX_VALUE_BYTES)
-                .ok_or_else(|| io::Error::other("a value is too long for a snapshot"))?;
-            self.out.write_all(&length.to_be_bytes())?;
+            if part.len() > MAX_VALUE_BYTES {
+                return Err(io::Error::other("a value is too long for a snapshot"));
+            }
+            self.out.write_all(&(part.len() as u32).to_be_bytes())?;
         }
         self.out.write_all(key)?;
         self.out.write_all(value)?;
@@ -73,8 +72,9 @@ impl<'a> Encoder<'a> {
 /// The function that receives each key with its value, and then each key with its timer.
 pub(super) type Each<'a> = dyn FnMut(Item<'_>) -> Result<(), TransferError> + 'a;
 
-/// Reads a whole snapshot, and calls `each` with everything in it. Only one pair is in memory at a time, and a wrong length reserves no
-/// memory.
+/// Reads a whole snapshot, and calls `each` with everything in it. The snapshot has a line with the name of its
+/// `format`; pairs of key and value, in ascending order; a key length of 0; the number of pairs; and perhaps timers.
+/// Only one pair is in memory at a time, and a wrong length reserves no memory.
 ///
 /// # Errors
 /// The errors of `source` and of `each`, unchanged, and [`TransferError::Content`] when the bytes are not a snapshot
@@ -87,82 +87,82 @@ pub(super) fn decode(
     let mut begin = vec![0; format.len() + 1];
     source.read_exact(&mut begin)?;
     if begin.strip_suffix(b"\n") != Some(format.as_bytes()) {
-        return Err(content(0, "does not begin as a snapshot in this format"));
+        return Err(malformed(0, "does not begin as a snapshot in this format"));
     }
-    let (mut before, mut key, mut value) = (Vec::new(), Vec::new(), Vec::new());
+    let (mut previous_key, mut key, mut value) = (Vec::new(), Vec::new(), Vec::new());
     let mut pairs = 0_u64;
     loop {
-        let key_length = read_length(source)?;
+        let key_length = u32::from_be_bytes(read_array(source)?);
         if key_length == 0 {
             break;
         }
-        let value_length = read_length(source)?;
+        let value_length = u32::from_be_bytes(read_array(source)?);
         if key_length as usize > MAX_KEY_BYTES {
-            return Err(content(pairs, "has a key that is too long"));
+            return Err(malformed(pairs, "has a key that is too long"));
         }
         if value_length as usize > MAX_VALUE_BYTES {
-            return Err(content(pairs, "has a value that is too long"));
+            return Err(malformed(pairs, "has a value that is too long"));
         }
-        read_part(source, key_length, &mut key)?;
-        read_part(source, value_length, &mut value)?;
-        if key <= before {
-            return Err(content(
-                pairs,
-                "has a key that does not come after the one before it",
-            ));
+        read_bytes(source, key_length, &mut key)?;
+        read_bytes(source, value_length, &mut value)?;
+        if key <= previous_key {
+            let what = "has a key that does not come after the one before it";
+            return Err(malformed(pairs, what));
         }
         each(Item::Value(&key, &value))?;
-        std::mem::swap(&mut before, &mut key);
+        std::mem::swap(&mut previous_key, &mut key);
         pairs += 1;
     }
-    let mut counted = [0; 8];
-    source.read_exact(&mut counted)?;
-    if u64::from_be_bytes(counted) != pairs {
-        return Err(content(pairs, "counts another number of pairs than it has"));
+    if u64::from_be_bytes(read_array(source)?) != pairs {
+        return Err(malformed(
+            pairs,
+            "counts another number of pairs than it has",
+        ));
     }
     decode_timers(source, pairs, each)
 }
 
-/// Reads the second list, which is missing if no key has a timer.
+/// Reads the timers at the end of a snapshot, and calls `each` with them. Each has the length of its key, its time, and
+/// the key. The keys ascend, and a length of 0 ends the list. If there are no timers, the snapshot ends before the list.
+/// `pairs`, the number of pairs before the list, is only for the error message.
 fn decode_timers(
     source: &mut dyn Read,
     pairs: u64,
     each: &mut Each<'_>,
 ) -> Result<(), TransferError> {
-    // No key is empty, so this is the first one.
-    let (mut before, mut key) = (Vec::new(), Vec::new());
-    let mut length = Vec::new();
+    let (mut previous_key, mut key, mut length) = (Vec::new(), Vec::new(), Vec::new());
     loop {
+        let is_first = previous_key.is_empty();
         length.clear();
         source.take(4).read_to_end(&mut length)?;
         let key_length = match length[..].try_into().map(u32::from_be_bytes) {
-            Ok(0) if !before.is_empty() => return Ok(()),
+            // An empty list is never written. It is refused below, as an empty key.
+            Ok(0) if !is_first => return Ok(()),
             Ok(length) => length,
-            Err(_) if before.is_empty() && length.is_empty() => return Ok(()),
+            Err(_) if is_first && length.is_empty() => return Ok(()),
             Err(_) => return Err(io::Error::from(io::ErrorKind::UnexpectedEof).into()),
         };
-        let mut at = [0; 8];
-        source.read_exact(&mut at)?;
-        read_part(source, key_length.min(MAX_KEY_BYTES as u32 + 1), &mut key)?;
-        if key <= before || key.len() > MAX_KEY_BYTES {
-            return Err(content(pairs, "has a wrong list of timers"));
+        let time_ms = u64::from_be_bytes(read_array(source)?);
+        // One byte more than is allowed shows that a key is too long.
+        read_bytes(source, key_length.min(MAX_KEY_BYTES as u32 + 1), &mut key)?;
+        if key <= previous_key || key.len() > MAX_KEY_BYTES {
+            return Err(malformed(pairs, "has a wrong list of timers"));
         }
-        each(Item::Timer(&key, u64::from_be_bytes(at)))?;
-        std::mem::swap(&mut before, &mut key);
+        each(Item::Timer(&key, time_ms))?;
+        std::mem::swap(&mut previous_key, &mut key);
     }
 }
 
-fn content(pairs: u64, what: &str) -> TransferError {
+fn malformed(pairs: u64, what: &str) -> TransferError {
     TransferError::Content(format!("the snapshot, after {pairs} pairs, {what}"))
 }
 
-fn read_length(source: &mut dyn Read) -> io::Result<u32> {
-    let mut length = [0; 4];
-    source.read_exact(&mut length)?;
-    Ok(u32::from_be_bytes(length))
+fn read_array<const N: usize>(source: &mut dyn Read) -> io::Result<[u8; N]> {
+    let mut bytes = [0; N];
+    source.read_exact(&mut bytes).map(|()| bytes)
 }
 
-fn read_part(source: &mut dyn Read, length: u32, part: &mut Vec<u8>) -> io::Result<()> {
+fn read_bytes(source: &mut dyn Read, length: u32, part: &mut Vec<u8>) -> io::Result<()> {
     part.clear();
     // The buffer grows only with the bytes that arrive.
     let read = source.take(length.into()).read_to_end(part)?;

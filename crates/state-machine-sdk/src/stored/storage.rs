@@ -21,6 +21,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use bytes::Bytes;
+use raft_disk::retired::RETIRED_FILE;
 use raft_disk::{DirectoryLock, Disk, RealDisk, read_small};
 use tracing::{info, warn};
 
@@ -32,20 +33,17 @@ use crate::{
     DurableStateMachine, Entry, Event, Filter, Finish, Outcome, Snapshot, SnapshotWork,
     StorageError, Transaction, TransactionWork, TransferError, bound_node_id,
 };
-use files::{Files, sync_folder, tried};
+use files::{Files, sync_folder, with_path};
 use frame::{CHANGE_BYTES, Frame, changes};
 use new_state::NewState;
-use part::{Part, Place};
-use state::{State, TIMER, VALUE, file_key, keys_in, record_key};
+use part::{Location, Part};
+use state::{StoredState, TIMER, VALUE, file_key, keys_in, record_key};
 
 /// The folder of a node's state, in that of its state machine.
 const STATE: &str = "state";
 
 /// The same one, when it belongs to an id that the node has given up.
 const ASIDE: &str = "state.retired";
-
-/// The file in the data folder that names this id, in hexadecimal digits.
-const RETIRED: &str = "retired";
 
 /// Free space that is never used, in bytes, because other files grow, too. On a small file system this is a 64th of its
 /// size. `raft` stops accepting entries while more space than this is free, so accepted entries can still be applied.
@@ -96,7 +94,7 @@ pub struct Stored {
     /// Snapshots have this format.
     formats: &'static [&'static str],
     /// Locked only for moments, and never while a file is read or written.
-    state: Arc<Mutex<State>>,
+    state: Arc<Mutex<StoredState>>,
     /// Whoever writes files locks them. `None` after a write that failed.
     files: Mutex<Option<Files>>,
     disk: Arc<dyn Disk>,
@@ -110,7 +108,7 @@ pub struct Stored {
 
 /// Reads the state while it is served, in the same process. A clone reads the same one.
 #[derive(Clone)]
-pub struct Reader(Arc<Mutex<State>>);
+pub struct Reader(Arc<Mutex<StoredState>>);
 
 impl Reader {
     /// Runs `work` on the state after the latest commit. Others follow meanwhile, and `work` does not see them.
@@ -135,9 +133,9 @@ pub fn wait_for_room(folder: &Path) {
 
 /// Waits until the disk has `bytes` free in addition to the reserve.
 fn wait_for_bytes(disk: &dyn Disk, bytes: u64) {
-    let mut told = false;
+    let mut warned = false;
     while let Err(sentence) = check_room(disk, bytes) {
-        if !std::mem::replace(&mut told, true) {
+        if !std::mem::replace(&mut warned, true) {
             warn!("[STATEMACHINE] {sentence}. This state machine waits until there is room");
         }
         std::thread::sleep(ROOM_INTERVAL);
@@ -152,7 +150,8 @@ fn lock(folder: &Path) -> Result<(RealDisk, DirectoryLock), StorageError> {
     Ok((disk, lock))
 }
 
-/// The id that the node with this data folder has given up, if there is one. The daemon `raft` writes it to a file.
+/// A node that was removed from its cluster gives up its id, and `raft` writes that id to a file in the data folder.
+/// Returns the id in that file; `None` if there is no such file.
 ///
 /// # Errors
 /// When the file cannot be read, or has something else in it.
@@ -160,13 +159,13 @@ fn lock(folder: &Path) -> Result<(RealDisk, DirectoryLock), StorageError> {
 pub fn retired_node_id(data: &Path) -> Result<Option<u128>, StorageError> {
     const MOST_BYTES: u64 = 64;
     let disk = RealDisk::read_only(data);
-    let marker = read_small(&disk, RETIRED, MOST_BYTES).map_err(StorageError::new)?;
+    let marker = read_small(&disk, RETIRED_FILE, MOST_BYTES).map_err(StorageError::new)?;
     let Some(marker) = marker else {
         return Ok(None);
     };
     let text = String::from_utf8_lossy(&marker);
     let node_id = u128::from_str_radix(text.trim(), 16).map_err(|_| {
-        let path = disk.path(RETIRED);
+        let path = disk.path(RETIRED_FILE);
         StorageError::new(format!(
             "{path} should name the node_id that was given up, in hexadecimal digits, and holds {text:?}"
         ))
@@ -225,8 +224,11 @@ impl Stored {
         Self { _lock, ..self }
     }
 
-    /// Opens the state of a node in its data folder, which is in the variable `LEEKY_DATA_DIR` when the node starts this program. If
-    /// the node has given up its id, the state of that one is moved aside, and a new one begins.
+    /// Opens the state of a node in its data folder, which is in the variable `LEEKY_DATA_DIR` when the node starts
+    /// this program.
+    ///
+    /// A node that was removed from its cluster gives up its id, and starts again under a new one. If the stored state
+    /// belongs to the id that was given up, it is moved aside, and an empty one begins.
     ///
     /// # Errors
     /// As [`Stored::open`].
@@ -245,9 +247,9 @@ impl Stored {
             let program = opened.close();
             let aside = home.join(ASIDE);
             if aside.exists() {
-                tried("remove", &disk, ASIDE, std::fs::remove_dir_all(&aside))?;
+                with_path("remove", &disk, ASIDE, std::fs::remove_dir_all(&aside))?;
             }
-            tried("rename", &disk, STATE, disk.rename(STATE, ASIDE))?;
+            with_path("rename", &disk, STATE, disk.rename(STATE, ASIDE))?;
             sync_folder(&disk)?;
             info!(
                 "[STATEMACHINE] [RETIRED] node {retired:032x} was given up: its state is now in {}, and this one starts empty",
@@ -278,6 +280,8 @@ impl Stored {
         Self::with(disk, Box::new(program), part_bytes, source)
     }
 
+    /// As [`Stored::on`]: reads the state from the files on `disk`, or writes new files with the state of `source`, or
+    /// with an empty state. `part_bytes` is the size at which a file is full.
     fn with(
         disk: Arc<dyn Disk>,
         program: Box<dyn Program>,
@@ -285,27 +289,23 @@ impl Stored {
         source: Option<&mut Source<'_>>,
     ) -> Result<Self, StorageError> {
         let mut files = Files::open(disk.clone())?;
-        let state = match source {
-            Some(source) => {
-                files.save(&[])?;
-                let mut bytes = 0;
-                source(&mut |item| {
-                    bytes += CHANGE_BYTES + item.bytes();
-                    Ok(())
-                })?;
-                wait_for_bytes(&*disk, bytes);
-                let first = Part::new(disk.clone(), files.listed.end);
-                let mut new = NewState::begin(&mut files, first, part_bytes);
-                source(&mut |item| new.put(item))?;
-                new.take_place()?
-            }
-            None => match State::open(&files, part_bytes)? {
-                Some(state) => state,
-                None => {
-                    let first = Part::new(disk.clone(), files.listed.end);
-                    NewState::begin(&mut files, first, part_bytes).take_place()?
-                }
-            },
+        let unused_number = files.listed.end;
+        let state = if let Some(source) = source {
+            // Remove the present files, and wait until there is room for the new ones.
+            files.save(&[])?;
+            let mut bytes = 0;
+            source(&mut |item| {
+                bytes += CHANGE_BYTES + item.bytes();
+                Ok(())
+            })?;
+            wait_for_bytes(&*disk, bytes);
+            let mut new = NewState::begin(&mut files, unused_number, part_bytes);
+            source(&mut |item| new.put(item))?;
+            new.install()?
+        } else if let Some(state) = StoredState::open(&files, part_bytes)? {
+            state
+        } else {
+            NewState::begin(&mut files, unused_number, part_bytes).install()?
         };
         Ok(Self {
             // The SDK asks for a slice that lives as long as the process. A process opens its state once.
@@ -326,11 +326,11 @@ impl Stored {
     }
 
     /// The state after the latest commit.
-    fn state(&self) -> State {
+    fn state(&self) -> StoredState {
         self.state_mut().clone()
     }
 
-    fn state_mut(&self) -> MutexGuard<'_, State> {
+    fn state_mut(&self) -> MutexGuard<'_, StoredState> {
         locked(&self.state)
     }
 
@@ -339,54 +339,71 @@ impl Stored {
         self.state_mut().parts.clone()
     }
 
-    /// While too much of the files is no longer needed, removes the first ones, and copies what is needed of them. Reads about
-    /// `bytes` bytes, or fewer if the disk has no room now.
-    fn clean(&self, files: &mut Files, bytes: u64) -> Result<(), StorageError> {
-        // The copies are written after so many bytes.
-        let piece = (self.state_mut().part_bytes / 4) as usize;
-        let mut cleaned = 0;
-        while cleaned < bytes && self.is_wasteful() {
+    /// Gives disk space back while too much of the data files (*parts*) is overwritten or deleted values. It copies what is
+    /// still needed from the oldest part to the end of the newest, piece by piece, and removes old parts in which nothing
+    /// is needed any more. Stops after it has read about `max_bytes`, or when the disk has no room for the next step.
+    fn clean(&self, files: &mut Files, max_bytes: u64) -> Result<(), StorageError> {
+        let piece_bytes = (self.state_mut().part_bytes / 4) as usize;
+        let mut read_bytes = 0;
+        while read_bytes < max_bytes && self.is_wasteful() {
             let state = self.state_mut();
-            let (parts, useless) = (state.parts.clone(), state.useless_parts());
+            let (parts, unneeded) = (state.parts.clone(), state.unneeded_parts());
             drop(state);
-            let first = &parts[0];
+            let oldest = &parts[0];
             if parts.len() == 1 {
+                // The copies need another part to go to.
                 self.state_mut().begin_part();
-                continue;
-            }
-            if useless > 0 {
-                // This writes only the new list, and what waits in memory. A part of the reserve is for that.
-                let waiting = parts.iter().map(|part| part.waiting()).sum::<u64>();
-                let is_full = |(free, total)| free < reserve(total) / 4 + waiting;
-                if self.disk.room().is_some_and(is_full) {
+            } else if unneeded > 0 {
+                if !self.has_room_to_save(&parts) {
                     break;
                 }
-                files.save(&parts[useless..])?;
-                self.state_mut().remove_parts(useless);
-                continue;
-            }
-            // The copies come before the room that they give back.
-            let copies = match Arc::strong_count(&self.snapshots) {
-                1 => first.needed(),
-                // A snapshot reads all files of before it, so their room comes back when it ends, and `raft` needs room for it.
-                _ => self.state_mut().needed(),
-            };
-            if check_room(&*self.disk, copies).is_err() {
+                files.save(&parts[unneeded..])?;
+                self.state_mut().remove_parts(unneeded);
+            } else if self.has_room_to_copy(oldest) {
+                read_bytes += self.clean_piece(files, oldest, piece_bytes)?;
+            } else {
                 break;
             }
-            // Frames may have come since the last sync, and after them the next part.
-            files.written += first.write(None)?;
-            let frames = first.read_frames(files.cleaned, piece)?;
-            if frames.is_empty() {
-                return Err(first.damaged(files.cleaned));
-            }
-            let copied = self.copy_needed(first, files.cleaned, &frames)?;
-            files.cleaned += frames.len() as u32;
-            cleaned += frames.len() as u64;
-            files.save(&self.parts())?;
-            files.written -= copied;
         }
         Ok(())
+    }
+
+    /// Whether the disk has room for the commits that wait in memory, and for a new list. They may use most of the reserve.
+    fn has_room_to_save(&self, parts: &[Arc<Part>]) -> bool {
+        let waiting = parts.iter().map(|part| part.waiting()).sum::<u64>();
+        let is_enough = |(free, total)| free >= reserve(total) / 4 + waiting;
+        self.disk.room().is_none_or(is_enough)
+    }
+
+    /// Whether the disk has room to clean a part: the copies are written before the room comes back.
+    fn has_room_to_copy(&self, part: &Part) -> bool {
+        let copies = match Arc::strong_count(&self.snapshots) {
+            1 => part.needed(),
+            // A snapshot reads all files of before it, so their room comes back when it ends, and `raft` needs room for it.
+            _ => self.state_mut().needed(),
+        };
+        check_room(&*self.disk, copies).is_ok()
+    }
+
+    /// Reads about `bytes` more bytes of the oldest part, and writes what is needed of them to the newest one. Returns how
+    /// many bytes it has read.
+    fn clean_piece(
+        &self,
+        files: &mut Files,
+        part: &Part,
+        bytes: usize,
+    ) -> Result<u64, StorageError> {
+        // Frames may have come since the last sync, and after them the next part.
+        files.written += part.write(None)?;
+        let frames = part.read_frames(files.cleaned_up_to, bytes)?;
+        if frames.is_empty() {
+            return Err(part.damaged(files.cleaned_up_to));
+        }
+        let copied = self.copy_needed(part, files.cleaned_up_to, &frames)?;
+        files.cleaned_up_to += frames.len() as u32;
+        files.save(&self.parts())?;
+        files.written -= copied;
+        Ok(frames.len() as u64)
     }
 
     /// Whether too much of the files is no longer needed.
@@ -398,17 +415,20 @@ impl Stored {
         self.state_mut().is_wasteful(free)
     }
 
-    /// Copies what is still needed of these frames to the end. Returns how many bytes the copies have.
-    fn copy_needed(&self, part: &Part, at: u32, frames: &[u8]) -> Result<u64, StorageError> {
+    /// `frames` are old commits, read from the offset `start` of the file `part`. Commits once more each value in them
+    /// that is still the latest one of its key, so that the old file can be removed. Returns how many bytes the copies
+    /// have.
+    fn copy_needed(&self, part: &Part, start: u32, frames: &[u8]) -> Result<u64, StorageError> {
         let mut copied = 0;
-        let mut changes = changes(frames).ok_or_else(|| part.damaged(at))?;
+        let mut changes = changes(frames).ok_or_else(|| part.damaged(start))?;
         // It is faster to look for neighbours in the tree one after the other.
         changes.sort_unstable_by(|a, b| a.key.cmp(b.key));
+        // The state is locked for a few changes at a time, because batches and reads wait meanwhile.
         for changes in changes.chunks(CHANGES_AT_ONCE) {
             let mut state = self.state_mut();
             let mut copy = Frame::new();
             for change in changes {
-                if state.has_at(change.key, part, at + change.at) {
+                if state.has_at(change.key, part, start + change.offset) {
                     copy.push(change.key, change.value);
                 }
             }
@@ -423,35 +443,35 @@ impl Stored {
 
 /// Runs `work`, which writes files. If it fails or panics, nothing is written any more, because the next write could succeed and
 /// build on what is lost (rule: failed sync). If there was no room, nothing is lost.
-fn write<T>(
-    mut place: MutexGuard<'_, Option<Files>>,
+fn write_files<T>(
+    mut guard: MutexGuard<'_, Option<Files>>,
     work: impl FnOnce(&mut Files) -> Result<T, StorageError>,
 ) -> Result<T, StorageError> {
-    let mut files = place.take().ok_or_else(write_failed)?;
+    let mut files = guard.take().ok_or_else(write_failed)?;
     let done = work(&mut files);
     if done.as_ref().err().is_none_or(StorageError::is_no_room) {
-        *place = Some(files);
+        *guard = Some(files);
     }
     done
 }
 
 /// An open transaction. Only one is open at a time, so the state before it is that of the store.
-struct Open<'s> {
+struct OpenTransaction<'s> {
     program: &'s dyn Program,
-    before: State,
+    before: StoredState,
     frame: Frame,
     /// Where the new values are in the frame, by their keys; `None` stands for a removed one.
     changed: BTreeMap<Box<[u8]>, Option<Range<usize>>>,
     timers: Timers,
-    /// All keys with the changes. Their places mean nothing. It is made when the program first looks for the next key, since most
+    /// All keys with the changes. Their locations mean nothing. It is made when the program first looks for the next key, since most
     /// commands do not.
-    keys: OnceCell<Tree<Place>>,
+    keys: OnceCell<Tree<Location>>,
     /// The events since the last call of `take_events`.
     events: Vec<Event>,
 }
 
-impl<'s> Open<'s> {
-    fn after(before: State, frame: Frame, program: &'s dyn Program) -> Self {
+impl<'s> OpenTransaction<'s> {
+    fn after(before: StoredState, frame: Frame, program: &'s dyn Program) -> Self {
         Self {
             program,
             timers: before.timers.clone(),
@@ -464,11 +484,11 @@ impl<'s> Open<'s> {
     }
 
     fn change(&mut self, key: Box<[u8]>, value: Option<&[u8]>) {
-        let place = self.frame.push(&key, value);
+        let range = self.frame.push(&key, value);
         if let Some(keys) = self.keys.get_mut() {
-            keys.set(&key, value.map(|_| Place::default()));
+            keys.set(&key, value.map(|_| Location::default()));
         }
-        self.changed.insert(key, value.map(|_| place));
+        self.changed.insert(key, value.map(|_| range));
     }
 
     /// The changes, and the buffer in which they were collected. The state before them is given back, because a commit has to copy
@@ -479,11 +499,11 @@ impl<'s> Open<'s> {
     }
 }
 
-impl Keys for Open<'_> {
+impl Keys for OpenTransaction<'_> {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
         let key = file_key(VALUE, key);
         match self.changed.get(&key) {
-            Some(place) => Ok(place.clone().map(|place| self.frame.value(place))),
+            Some(range) => Ok(range.clone().map(|range| self.frame.value(range))),
             None => self.before.value(&key),
         }
     }
@@ -491,8 +511,8 @@ impl Keys for Open<'_> {
     fn next(&self, from: Bound<&[u8]>) -> Option<&[u8]> {
         let keys = self.keys.get_or_init(|| {
             let mut keys = self.before.entries.clone();
-            for (key, place) in &self.changed {
-                keys.set(key, place.as_ref().map(|_| Place::default()));
+            for (key, range) in &self.changed {
+                keys.set(key, range.as_ref().map(|_| Location::default()));
             }
             keys
         });
@@ -516,7 +536,7 @@ impl Keys for Open<'_> {
     }
 }
 
-impl Changes for Open<'_> {
+impl Changes for OpenTransaction<'_> {
     fn put(&mut self, key: &[u8], value: &[u8]) -> Result<(), StorageError> {
         check_lengths(key, value);
         self.change(file_key(VALUE, key), Some(value));
@@ -527,7 +547,7 @@ impl Changes for Open<'_> {
         self.set_timer(key, None);
         let key = file_key(VALUE, key);
         let found = match self.changed.get(&key) {
-            Some(place) => place.is_some(),
+            Some(range) => range.is_some(),
             None => self.before.has(&key),
         };
         if found {
@@ -552,7 +572,7 @@ impl Changes for Open<'_> {
     }
 }
 
-impl Transaction for Open<'_> {
+impl Transaction for OpenTransaction<'_> {
     fn execute(&mut self, entry: &Entry, command: &[u8]) -> Result<Outcome, StorageError> {
         let program = self.program;
         program.execute(self, entry, command)
@@ -594,7 +614,7 @@ impl Transaction for Open<'_> {
 /// The state after one commit, for the SDK.
 struct View<'s> {
     program: &'s dyn Program,
-    state: State,
+    state: StoredState,
 }
 
 impl Snapshot for View<'_> {
@@ -607,11 +627,11 @@ impl Snapshot for View<'_> {
     }
 
     fn record_from(&self, key: u64) -> Result<Option<(u64, Vec<u8>)>, StorageError> {
-        let Some((key, place)) = self.state.records(key..=u64::MAX).next() else {
+        let Some((key, location)) = self.state.records(key..=u64::MAX).next() else {
             return Ok(None);
         };
         let number = key[1..].try_into().map(u64::from_be_bytes);
-        let record = self.state.value_at(place)?.to_vec();
+        let record = self.state.value_at(location)?.to_vec();
         Ok(Some((number.map_err(StorageError::new)?, record)))
     }
 }
@@ -635,6 +655,8 @@ impl DurableStateMachine for Stored {
         check_room(&*self.disk, QUICK_ROOM_BYTES).is_ok()
     }
 
+    /// Checks that the disk has room for a batch with so many entries and bytes of commands, by an estimate. If it has
+    /// not, cleans a little of the old files, and checks again.
     fn room_for(&self, entries: u64, bytes: u64) -> Result<(), String> {
         let entries = entries.saturating_mul(ROOM_PER_ENTRY);
         let bytes = bytes.saturating_mul(ROOM_PER_BYTE);
@@ -642,15 +664,15 @@ impl DurableStateMachine for Stored {
         let Err(full) = check_room(&*self.disk, wanted) else {
             return Ok(());
         };
-        // Without room there is no batch, and without a batch nobody cleans. If this is locked, files are written or cleaned now, or
-        // this call comes from an import.
+        // Files are usually cleaned after a sync, but without room there is no batch and so no sync. If the files are
+        // locked, they are being written or cleaned now, or this call comes from an import.
         let Ok(files) = self.files.try_lock() else {
             return Err(full);
         };
-        // The next call goes on.
+        // One short step. The daemon sends the batch again, and then the next step follows.
         let step = u64::from(self.parts()[0].end()).min(STEP_BYTES);
-        if let Err(error) = write(files, |files| self.clean(files, step)) {
-            // An error here would only delay the batch, for ever. The next sync fails, too, and ends the process.
+        if let Err(error) = write_files(files, |files| self.clean(files, step)) {
+            // A refusal would only delay the batch, for ever. Let it pass: its sync fails, too, and ends the process.
             warn!("[STATEMACHINE] {error}");
             return Ok(());
         }
@@ -659,7 +681,7 @@ impl DurableStateMachine for Stored {
 
     fn transact(&self, work: &mut TransactionWork<'_>) -> Result<(), StorageError> {
         let frame = Frame::in_buffer(std::mem::take(&mut *locked(&self.buffer)));
-        let mut open = Open::after(self.state(), frame, &*self.program);
+        let mut open = OpenTransaction::after(self.state(), frame, &*self.program);
         if work(&mut open)? == Finish::Commit {
             let (changes, used) = open.finish()?;
             *locked(&self.buffer) = used;
@@ -671,26 +693,30 @@ impl DurableStateMachine for Stored {
     }
 
     fn sync(&self) -> Result<(), StorageError> {
-        write(locked(&self.files), |files| {
+        write_files(locked(&self.files), |files| {
             files.save(&self.parts())?;
-            files.owed += CLEANED_PER_BYTE * std::mem::take(&mut files.written);
+            files.bytes_to_clean += CLEANED_PER_BYTE * std::mem::take(&mut files.written);
             Ok(())
         })
     }
 
+    /// Cleans some of the old files, to give disk space back. Each sync adds to `bytes_to_clean`, in proportion to what
+    /// it has written; each call here does a limited share of that, or the size of one file if nothing is due. Returns
+    /// when to call again: at once if more is due, and `None` if not before the next sync.
     fn tidy(&self) -> Result<Option<Duration>, StorageError> {
-        let tidied = write(locked(&self.files), |files| {
-            let bytes = match files.owed.min(TIDY_BYTES) {
+        let tidied = write_files(locked(&self.files), |files| {
+            let bytes = match files.bytes_to_clean.min(TIDY_BYTES) {
                 0 => self.state_mut().part_bytes,
-                owed => owed,
+                bytes_to_clean => bytes_to_clean,
             };
-            files.owed = files.owed.saturating_sub(bytes);
+            files.bytes_to_clean = files.bytes_to_clean.saturating_sub(bytes);
             self.clean(files, bytes)?;
             if !self.is_wasteful() {
-                files.owed = 0;
+                files.bytes_to_clean = 0;
             }
-            Ok(match files.owed {
+            Ok(match files.bytes_to_clean {
                 // Others may fill the disk. Then `raft` sends no batch, and no sync comes after which files are cleaned.
+                // So look again later, if there would be something to clean on a disk with 0 free bytes.
                 0 => (self.state_mut().is_wasteful(0)).then_some(TIDY_INTERVAL),
                 _ => Some(Duration::ZERO),
             })
@@ -713,11 +739,15 @@ impl DurableStateMachine for Stored {
         self.formats
     }
 
+    /// Runs `work` on the state after the latest commit, and then writes that same state to `out` as a snapshot: all
+    /// keys with their values in the order of the keys, and then the timers. The values are in files, and are read in
+    /// groups of limited size.
     fn export(
         &self,
         work: &mut SnapshotWork<'_>,
         out: &mut dyn Write,
     ) -> Result<(), TransferError> {
+        // Tells the cleaning that the old files are still being read.
         let _snapshot = self.snapshots.clone();
         let view = self.view();
         work(&view)?;
@@ -727,15 +757,15 @@ impl DurableStateMachine for Stored {
         while keys.peek().is_some() {
             let mut bytes = 0;
             let next = std::iter::from_fn(|| {
-                let (key, place) = keys.next_if(|_| bytes < EXPORTED_AT_ONCE)?;
-                bytes += MEMORY_PER_KEY + key.len() as u64 + u64::from(place.length);
-                Some((key, place, Bytes::new()))
+                let (key, location) = keys.next_if(|_| bytes < EXPORTED_AT_ONCE)?;
+                bytes += MEMORY_PER_KEY + key.len() as u64 + u64::from(location.length);
+                Some((key, location, Bytes::new()))
             });
             let mut pairs = next.collect::<Vec<_>>();
-            // A slow disk finds neighbours much faster.
-            pairs.sort_unstable_by_key(|(_, place, _)| (place.part, place.at));
-            for (_, place, value) in &mut pairs {
-                *value = state.value_at(place)?;
+            // Read the values in the order in which they lie in the files: a slow disk does that much faster.
+            pairs.sort_unstable_by_key(|(_, location, _)| (location.part, location.offset));
+            for (_, location, value) in &mut pairs {
+                *value = state.value_at(location)?;
             }
             pairs.sort_unstable_by_key(|(key, ..)| *key);
             for (key, _, value) in pairs {
@@ -753,8 +783,8 @@ impl DurableStateMachine for Stored {
         source: &mut dyn Read,
         work: &mut TransactionWork<'_>,
     ) -> Result<(), TransferError> {
-        write(locked(&self.files), |files| {
-            match self.replace(files, format, source, work) {
+        write_files(locked(&self.files), |files| {
+            match self.import_into(files, format, source, work) {
                 Err(TransferError::Storage(error)) => Err(error),
                 // A bad snapshot is no reason to stop.
                 done => Ok(done),
@@ -771,7 +801,10 @@ impl Stored {
         }
     }
 
-    fn replace(
+    /// Reads the snapshot in `source` into new files, beside those of the present state. Then runs `work` as a
+    /// transaction on the new state. If that commits, the new state replaces the present one, on the disk and in
+    /// memory. Otherwise the new files are removed.
+    fn import_into(
         &self,
         files: &mut Files,
         format: &str,
@@ -779,17 +812,17 @@ impl Stored {
         work: &mut TransactionWork<'_>,
     ) -> Result<(), TransferError> {
         let before = self.state();
-        let first = before.parts[before.parts.len() - 1].next();
-        let mut new = NewState::begin(files, first, before.part_bytes);
-        fill(&mut new, format, source)?;
-        let mut open = Open::after(new.state.clone(), Frame::new(), &*self.program);
+        let unused_number = before.last_part().number + 1;
+        let mut new = NewState::begin(files, unused_number, before.part_bytes);
+        read_snapshot(&mut new, format, source)?;
+        let mut open = OpenTransaction::after(new.state.clone(), Frame::new(), &*self.program);
         if work(&mut open)? == Finish::Commit {
             if let (Some(changes), _) = open.finish()? {
                 new.state.commit(changes)?;
             }
-            let new = new.take_place()?;
+            let new = new.install()?;
             let old = std::mem::replace(&mut *self.state_mut(), new);
-            // This may take a while, since it has many keys.
+            // To free many keys takes a while, so it is done without the lock.
             drop(old);
         }
         Ok(())
@@ -797,7 +830,11 @@ impl Stored {
 }
 
 /// Adds the keys of a snapshot.
-fn fill(new: &mut NewState<'_>, format: &str, source: &mut dyn Read) -> Result<(), TransferError> {
+fn read_snapshot(
+    new: &mut NewState<'_>,
+    format: &str,
+    source: &mut dyn Read,
+) -> Result<(), TransferError> {
     let mut source = BufReader::new(source);
     snapshot::decode(format, &mut source, &mut |item| Ok(new.put(item)?))?;
     new.write()?;

@@ -40,17 +40,20 @@ impl<V: Clone> Tree<V> {
         found.filter(|found| found.0 == key).map(|found| found.1)
     }
 
-    /// Sets the value of a key, or removes the key. Returns the value that it had.
+    /// Sets the value of a key, or removes the key if `value` is `None`. Returns the value that it had. Nodes that a
+    /// clone of this B-tree shares are copied first. If the root becomes full, it is split, and the tree grows by one
+    /// level.
     pub fn set(&mut self, key: &[u8], value: Option<V>) -> Option<V> {
         let root = Arc::make_mut(&mut self.0);
         let before = root.set(key, value);
         match root.len() {
             0 => *self = Self::default(),
             FULL.. => {
-                let (first, half) = root.halve();
+                let (first_key, second_half) = root.split_off_half();
                 let mut halves = Row::new();
+                // The key of a first child is never looked at.
                 halves.insert(0, &[], std::mem::take(self).0);
-                halves.insert(1, &first, Arc::new(half));
+                halves.insert(1, &first_key, Arc::new(second_half));
                 self.0 = Arc::new(Node::Branch(halves));
             }
             _ => {}
@@ -93,33 +96,35 @@ impl<V: Clone> Node<V> {
         }
     }
 
+    /// Sets or removes (`None`) a key below this node of the B-tree, and returns the value that it had. A child that
+    /// becomes empty is removed, and one that becomes full is split. For this node itself, the caller does that.
     fn set(&mut self, key: &[u8], value: Option<V>) -> Option<V> {
         match self {
             Self::Leaf(keys) => {
-                let at = keys.count(&|other: &[u8]| other < key);
-                let is_there = at < keys.entries.len() && keys.key(at) == key;
+                let index = keys.partition_point(&|other: &[u8]| other < key);
+                let is_there = index < keys.entries.len() && keys.key(index) == key;
                 match value {
                     Some(value) if is_there => {
-                        Some(std::mem::replace(&mut keys.entries[at].1, value))
+                        Some(std::mem::replace(&mut keys.entries[index].1, value))
                     }
                     Some(value) => {
-                        keys.insert(at, key, value);
+                        keys.insert(index, key, value);
                         None
                     }
-                    None => is_there.then(|| keys.remove(at)),
+                    None => is_there.then(|| keys.remove(index)),
                 }
             }
             Self::Branch(children) => {
-                let at = children
-                    .count(&|first: &[u8]| first <= key)
-                    .saturating_sub(1);
-                let child = Arc::make_mut(&mut children.entries[at].1);
+                // The last child that begins at or before the key, or else the first one.
+                let not_after = children.partition_point(&|first_key: &[u8]| first_key <= key);
+                let index = not_after.saturating_sub(1);
+                let child = Arc::make_mut(&mut children.entries[index].1);
                 let before = child.set(key, value);
                 match child.len() {
-                    0 => drop(children.remove(at)),
+                    0 => drop(children.remove(index)),
                     FULL.. => {
-                        let (first, half) = child.halve();
-                        children.insert(at + 1, &first, Arc::new(half));
+                        let (first_key, second_half) = child.split_off_half();
+                        children.insert(index + 1, &first_key, Arc::new(second_half));
                     }
                     _ => {}
                 }
@@ -129,14 +134,14 @@ impl<V: Clone> Node<V> {
     }
 
     /// Takes the second half away, and returns it with its first key.
-    fn halve(&mut self) -> (Vec<u8>, Self) {
+    fn split_off_half(&mut self) -> (Vec<u8>, Self) {
         match self {
             Self::Leaf(keys) => {
-                let half = keys.halve();
+                let half = keys.split_off_half();
                 (half.key(0).to_vec(), Self::Leaf(half))
             }
             Self::Branch(children) => {
-                let half = children.halve();
+                let half = children.split_off_half();
                 (half.key(0).to_vec(), Self::Branch(half))
             }
         }
@@ -146,13 +151,13 @@ impl<V: Clone> Node<V> {
     fn first_not(&self, is_before: &impl Fn(&[u8]) -> bool) -> Option<(&[u8], &V)> {
         match self {
             Self::Leaf(keys) => {
-                let at = keys.count(is_before);
-                let (_, value) = keys.entries.get(at)?;
-                Some((keys.key(at), value))
+                let index = keys.partition_point(is_before);
+                let (_, value) = keys.entries.get(index)?;
+                Some((keys.key(index), value))
             }
             Self::Branch(children) => {
-                let at = children.count(is_before).saturating_sub(1);
-                let mut children = children.entries[at..].iter();
+                let index = children.partition_point(is_before).saturating_sub(1);
+                let mut children = children.entries[index..].iter();
                 children.find_map(|(_, child)| child.first_not(is_before))
             }
         }
@@ -167,19 +172,19 @@ impl<V> Row<V> {
         }
     }
 
-    fn begin(&self, at: usize) -> usize {
-        match at {
+    fn begin(&self, index: usize) -> usize {
+        match index {
             0 => 0,
-            _ => self.entries[at - 1].0 as usize,
+            _ => self.entries[index - 1].0 as usize,
         }
     }
 
-    fn key(&self, at: usize) -> &[u8] {
-        &self.keys[self.begin(at)..self.entries[at].0 as usize]
+    fn key(&self, index: usize) -> &[u8] {
+        &self.keys[self.begin(index)..self.entries[index].0 as usize]
     }
 
     /// For how many keys `is_before` is true. They are the first ones.
-    fn count(&self, is_before: &impl Fn(&[u8]) -> bool) -> usize {
+    fn partition_point(&self, is_before: &impl Fn(&[u8]) -> bool) -> usize {
         let (mut least, mut most) = (0, self.entries.len());
         while least < most {
             let middle = usize::midpoint(least, most);
@@ -192,20 +197,20 @@ impl<V> Row<V> {
         least
     }
 
-    fn insert(&mut self, at: usize, key: &[u8], value: V) {
-        let begin = self.begin(at);
+    fn insert(&mut self, index: usize, key: &[u8], value: V) {
+        let begin = self.begin(index);
         self.keys.splice(begin..begin, key.iter().copied());
-        self.entries.insert(at, (begin as u32, value));
-        for (end, _) in &mut self.entries[at..] {
+        self.entries.insert(index, (begin as u32, value));
+        for (end, _) in &mut self.entries[index..] {
             *end += key.len() as u32;
         }
     }
 
-    fn remove(&mut self, at: usize) -> V {
-        let begin = self.begin(at);
-        let (end, value) = self.entries.remove(at);
+    fn remove(&mut self, index: usize) -> V {
+        let begin = self.begin(index);
+        let (end, value) = self.entries.remove(index);
         self.keys.drain(begin..end as usize);
-        for (later, _) in &mut self.entries[at..] {
+        for (later, _) in &mut self.entries[index..] {
             *later -= end - begin as u32;
         }
         // Otherwise a few keys that stay could hold the memory of all that have gone.
@@ -217,12 +222,12 @@ impl<V> Row<V> {
     }
 
     /// Takes the second half away.
-    fn halve(&mut self) -> Self {
-        let at = self.entries.len() / 2;
-        let begin = self.begin(at);
+    fn split_off_half(&mut self) -> Self {
+        let index = self.entries.len() / 2;
+        let begin = self.begin(index);
         let mut half = Self {
             keys: self.keys.split_off(begin),
-            entries: self.entries.split_off(at),
+            entries: self.entries.split_off(index),
         };
         for (end, _) in &mut half.entries {
             *end -= begin as u32;

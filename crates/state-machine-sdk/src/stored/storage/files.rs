@@ -7,7 +7,7 @@ use std::io;
 use std::ops::Range;
 use std::sync::Arc;
 
-use super::part::{FIRST, Part, number_of};
+use super::part::{FIRST_FRAME, Part, number_of};
 use crate::StorageError;
 use crc32c::crc32c;
 use raft_disk::{Disk, read_small, replace};
@@ -24,38 +24,40 @@ pub(super) struct Files {
     /// The numbers in the list.
     pub listed: Range<u32>,
     /// Up to here, nobody needs the frames of the first part any more.
-    pub cleaned: u32,
+    pub cleaned_up_to: u32,
     /// How many bytes of commits were written since the last sync ended. The copies of a cleaning do not count.
     pub written: u64,
     /// How many bytes are still to be cleaned for what was synced.
-    pub owed: u64,
+    pub bytes_to_clean: u64,
 }
 
 impl Files {
-    /// Reads the list, and makes an empty one in an empty folder.
+    /// Reads the file [`LIST`], which says which of the numbered data files (*parts*) make up the state. In an empty
+    /// folder, writes an empty list. Removes the parts that are not in the list: a crash has left them.
     ///
     /// # Errors
     /// When the disk refuses, or the list is damaged or missing.
     pub fn open(disk: Arc<dyn Disk>) -> Result<Self, StorageError> {
-        // A process that was killed may have named files, and the names may be in memory alone.
+        // A process that was killed may have created or renamed files, and not synced the folder.
         sync_folder(&*disk)?;
+        // With one byte more, a list that is too long is noticed.
         let list = read_small(&*disk, LIST, LIST_BYTES as u64 + 1).map_err(StorageError::new)?;
         let listed = match list {
             Some(list) => numbers_in(&list),
-            // The list comes before the first part.
+            // The list is written before the first part, so it may be missing only if there are no parts.
             None if parts_in(&*disk)?.is_empty() => {
                 replace(&*disk, LIST, &list_of(&(1..1))).map_err(StorageError::new)?;
                 Some(1..1)
             }
             None => None,
         };
-        let listed = listed.ok_or_else(|| useless(&*disk, LIST, "is damaged or missing", ""))?;
+        let listed = listed.ok_or_else(|| unusable(&*disk, LIST, "is damaged or missing"))?;
         let files = Self {
             disk,
             listed,
-            cleaned: FIRST,
+            cleaned_up_to: FIRST_FRAME,
             written: 0,
-            owed: 0,
+            bytes_to_clean: 0,
         };
         files.remove_others()?;
         Ok(files)
@@ -80,10 +82,12 @@ impl Files {
     /// When the disk refuses.
     pub fn save(&mut self, parts: &[Arc<Part>]) -> Result<(), StorageError> {
         self.written += self.write(parts)?;
-        self.list(parts)
+        self.write_list(parts)
     }
 
-    fn list(&mut self, parts: &[Arc<Part>]) -> Result<(), StorageError> {
+    /// Makes these data files (*parts*) the state on the disk: replaces the file [`LIST`], which has the range of their
+    /// numbers, and then removes all other parts. Does nothing if the range is the same as before.
+    fn write_list(&mut self, parts: &[Arc<Part>]) -> Result<(), StorageError> {
         let listed = match parts {
             [first, .., last] => first.number..last.number + 1,
             [part] => part.number..part.number + 1,
@@ -92,14 +96,15 @@ impl Files {
         if listed == self.listed {
             return Ok(());
         }
-        // The parts must have their names before the list names them.
+        // The parts must survive a power cut before the list names them.
         sync_folder(&*self.disk)?;
         // If this fails, the list may be the old one or the new one. So the parts of both must stay.
         let both = self.listed.start.min(listed.start)..self.listed.end.max(listed.end);
         let before = std::mem::replace(&mut self.listed, both);
         replace(&*self.disk, LIST, &list_of(&listed)).map_err(StorageError::new)?;
         if before.start != listed.start {
-            self.cleaned = FIRST;
+            // Cleaning works on the first part, and that is another one now.
+            self.cleaned_up_to = FIRST_FRAME;
         }
         self.listed = listed;
         self.remove_others()
@@ -112,7 +117,7 @@ impl Files {
     pub fn remove_others(&self) -> Result<(), StorageError> {
         for (number, name) in parts_in(&*self.disk)? {
             if !self.listed.contains(&number) {
-                tried("remove", &*self.disk, &name, self.disk.remove(&name))?;
+                with_path("remove", &*self.disk, &name, self.disk.remove(&name))?;
             }
         }
         Ok(())
@@ -121,7 +126,7 @@ impl Files {
 
 /// The numbers and names of all parts in a folder.
 fn parts_in(disk: &dyn Disk) -> Result<Vec<(u32, String)>, StorageError> {
-    let names = tried("list", disk, "", disk.list())?.into_iter();
+    let names = with_path("list", disk, "", disk.list())?.into_iter();
     let parts = names.filter_map(|name| Some((number_of(&name)?, name)));
     Ok(parts.collect())
 }
@@ -131,11 +136,11 @@ fn parts_in(disk: &dyn Disk) -> Result<Vec<(u32, String)>, StorageError> {
 /// # Errors
 /// When the disk refuses.
 pub(super) fn sync_folder(disk: &dyn Disk) -> Result<(), StorageError> {
-    tried("sync", disk, "", disk.sync_dir())
+    with_path("sync", disk, "", disk.sync_dir())
 }
 
 /// The result of an action on a file, or on the folder if the name is empty.
-pub(super) fn tried<T>(
+pub(super) fn with_path<T>(
     action: &str,
     disk: &dyn Disk,
     name: &str,
@@ -145,11 +150,11 @@ pub(super) fn tried<T>(
     result.map_err(|error| StorageError::new(cannot(error)))
 }
 
-/// The error of a file that cannot be used, with what a person can do. `aside` is the file too, or it is empty for the whole folder.
-pub(super) fn useless(disk: &dyn Disk, name: &str, why: &str, aside: &str) -> StorageError {
-    let (path, aside) = (disk.path(name), disk.path(aside));
+/// The error of a file that cannot be used, with what a person can do.
+pub(super) fn unusable(disk: &dyn Disk, name: &str, why: &str) -> StorageError {
+    let (path, folder) = (disk.path(name), disk.path(""));
     StorageError::new(format!(
-        "{path} {why}. Rename {aside} and start again. The node then builds the state from its snapshot and log"
+        "{path} {why}. Rename {folder} and start again. The node then builds the state from its snapshot and log"
     ))
 }
 

@@ -131,22 +131,25 @@ pub(super) struct Change<'f> {
     /// `None`: the key is removed.
     pub value: Option<&'f [u8]>,
     /// Where the value is, counted from the beginning of the first frame.
-    pub at: u32,
+    pub offset: u32,
 }
 
-/// All changes in frames that follow each other, in their order. `None`: these are no frames.
+/// Decodes frames that follow each other, and returns all their changes in order. A frame is one commit: a head with
+/// its length, and then keys with their new values. Each change also gets the offset of its value in `frames`. `None`:
+/// a head or a length is damaged.
 pub(super) fn changes(frames: &[u8]) -> Option<Vec<Change<'_>>> {
     let mut changes = Vec::new();
-    let mut later = frames;
-    while !later.is_empty() {
+    let mut later_frames = frames;
+    while !later_frames.is_empty() {
         let frame;
-        (frame, later) = later.split_at_checked(length_of(later)?)?;
+        (frame, later_frames) = later_frames.split_at_checked(length_of(later_frames)?)?;
         let mut rest = &frame[HEAD_BYTES..];
         while !rest.is_empty() {
             let (key, value) = take_change(&mut rest)?;
-            let behind = value.map_or(0, <[u8]>::len) + rest.len() + later.len();
-            let at = (frames.len() - behind) as u32;
-            changes.push(Change { key, value, at });
+            // A change ends with its value.
+            let end = frames.len() - later_frames.len() - rest.len();
+            let offset = (end - value.map_or(0, <[u8]>::len)) as u32;
+            changes.push(Change { key, value, offset });
         }
     }
     Some(changes)

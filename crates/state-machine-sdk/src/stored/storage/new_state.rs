@@ -7,23 +7,24 @@ use super::check_room;
 use super::files::Files;
 use super::frame::Frame;
 use super::part::{PIECE_BYTES, Part};
-use super::state::{State, TIMER, VALUE, file_key, record_key};
+use super::state::{StoredState, TIMER, VALUE, file_key, record_key};
 use crate::StorageError;
 use crate::stored::Item;
 
 /// The new state. Until it takes the place of the present one, a crash leaves only files that the next start removes.
 pub(super) struct NewState<'f> {
     files: &'f mut Files,
-    pub state: State,
+    pub state: StoredState,
     frame: Frame,
 }
 
 impl<'f> NewState<'f> {
-    /// Begins with no keys. `first` is the first part, which no other state has.
-    pub fn begin(files: &'f mut Files, first: Part, part_bytes: u64) -> Self {
+    /// Begins with no keys. No other state may have a part with the number `first_part` or a higher one.
+    pub fn begin(files: &'f mut Files, first_part: u32, part_bytes: u64) -> Self {
+        let part = Part::new(files.disk.clone(), first_part);
         Self {
             files,
-            state: State::new(vec![Arc::new(first)], part_bytes),
+            state: StoredState::new(vec![Arc::new(part)], part_bytes),
             frame: Frame::new(),
         }
     }
@@ -35,10 +36,9 @@ impl<'f> NewState<'f> {
     pub fn put(&mut self, item: Item<'_>) -> Result<(), StorageError> {
         match item {
             Item::Value(key, value) => self.frame.push(&file_key(VALUE, key), Some(value)),
-            Item::Timer(key, at) => {
-                let at = at.to_be_bytes();
-                self.frame.push(&file_key(TIMER, key), Some(&at))
-            }
+            Item::Timer(key, ms) => self
+                .frame
+                .push(&file_key(TIMER, key), Some(&ms.to_be_bytes())),
             Item::Record(key, record) => self.frame.push(&record_key(key), Some(record)),
         };
         if self.frame.len() < PIECE_BYTES {
@@ -64,7 +64,7 @@ impl<'f> NewState<'f> {
     ///
     /// # Errors
     /// As [`NewState::put`].
-    pub fn take_place(mut self) -> Result<State, StorageError> {
+    pub fn install(mut self) -> Result<StoredState, StorageError> {
         self.write()?;
         self.files.save(&self.state.parts)?;
         Ok(self.state.clone())

@@ -2,7 +2,7 @@
 //!
 //! | part | bytes |
 //! |---|---|
-//! | head | [`MAGIC`]; up to which place the file is synced; a checksum of both; zeros up to [`FIRST`] |
+//! | head | [`MAGIC`]; up to which offset the file is synced; a checksum of both; zeros up to [`FIRST_FRAME`] |
 //! | frames | one after the other ([`frame`]) |
 //!
 //! Frames are only appended. After a power cut, those that were not synced may be there in part: a torn tail. So the last file
@@ -26,7 +26,7 @@ const MAGIC: &[u8; 16] = b"leeky-kv-part-1\n";
 const HEAD_BYTES: usize = 24;
 
 /// Where the first frame begins. The head has a page for itself, because it is written again after each sync.
-pub(super) const FIRST: u32 = 4096;
+pub(super) const FIRST_FRAME: u32 = 4096;
 
 /// A file is written in pieces of about this size, each with a sync, so that the log of the node, which may be on the same
 /// disk, never waits for a long one.
@@ -46,22 +46,22 @@ pub(super) struct Part {
 }
 
 struct Frames {
-    /// Those that are not in the file yet, by their places in it.
+    /// Those that are not in the file yet, by their offsets in it.
     waiting: BTreeMap<u32, Bytes>,
     /// Where the next one goes.
     end: u32,
 }
 
-/// Where a value is.
+/// Where a value is: the number of its part, and its offset there.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Place {
+pub(super) struct Location {
     pub part: u32,
-    pub at: u32,
+    pub offset: u32,
     pub length: u32,
     pub checksum: u32,
 }
 
-/// Receives frames that follow each other, and the place of the first one in the part.
+/// Receives frames that follow each other, and the offset of the first one in the part.
 pub(super) type EachFrames<'a> = dyn FnMut(u32, &[u8]) -> Result<(), StorageError> + 'a;
 
 /// The name of a part's file.
@@ -79,7 +79,7 @@ impl Part {
     pub fn new(disk: Arc<dyn Disk>, number: u32) -> Self {
         let frames = Frames {
             waiting: BTreeMap::new(),
-            end: FIRST,
+            end: FIRST_FRAME,
         };
         Self {
             disk,
@@ -103,9 +103,9 @@ impl Part {
         let part = Self::new(disk, number);
         let file = match part.disk.open(&name_of(number)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                return Err(part.useless("is missing"));
+                return Err(part.unusable("is missing"));
             }
-            file => part.tried("open", file)?,
+            file => part.with_path("open", file)?,
         };
         part.file.get_or_init(|| file);
         Ok(part)
@@ -116,21 +116,23 @@ impl Part {
     /// # Errors
     /// When the disk refuses.
     pub fn length(&self) -> Result<u64, StorageError> {
-        self.tried("read", self.file()?.len())
+        self.with_path("read", self.file()?.len())
     }
 
-    /// Calls `each` with all frames of an opened file, many at a time. Everything that it has found survives a power cut.
+    /// At the start: reads this file of the store, and calls `each` with its intact frames (commits), many at a time,
+    /// and with their offset. `is_last`: no other file follows this one. Only that file may end in a frame that was
+    /// torn by a crash. It is cut there, and what is kept is synced.
     ///
     /// # Errors
     /// The errors of `each`, and when the file cannot be read or is damaged.
     pub fn load(&self, is_last: bool, each: &mut EachFrames<'_>) -> Result<(), StorageError> {
         let length = self.length()?;
-        let mut begin = [0; HEAD_BYTES];
-        self.read_at(0, &mut begin)?;
-        if !begin.starts_with(MAGIC) || length > u64::from(u32::MAX) {
+        let mut first_bytes = [0; HEAD_BYTES];
+        self.read_at(0, &mut first_bytes)?;
+        if !first_bytes.starts_with(MAGIC) || length > u64::from(u32::MAX) {
             return Err(self.damaged(0));
         }
-        let mut end = FIRST;
+        let mut end = FIRST_FRAME;
         while u64::from(end) < length {
             let left = (length - u64::from(end)) as usize;
             let frames = self.read_frames(end, left.min(READ_BYTES))?;
@@ -140,19 +142,18 @@ impl Part {
             each(end, &frames)?;
             end += frames.len() as u32;
         }
-        // If the power was cut while the head was written, it says nothing.
-        let synced = synced_in(&begin);
-        let is_whole = if is_last {
-            synced <= Some(end)
-        } else {
-            synced == Some(end) && length == u64::from(end)
+        // The head says up to which offset the file was synced. `None`: the power was cut while the head was written.
+        let synced = synced_in(&first_bytes);
+        let is_complete = match is_last {
+            true => synced.is_none_or(|synced| synced <= end),
+            false => synced == Some(end) && length == u64::from(end),
         };
-        if !is_whole {
+        if !is_complete {
             return Err(self.damaged(end));
         }
         self.frames().end = end;
         if is_last {
-            self.settle(synced.unwrap_or(FIRST), end)?;
+            self.repair_tail(synced.unwrap_or(FIRST_FRAME), end)?;
         }
         Ok(())
     }
@@ -187,38 +188,38 @@ impl Part {
     /// Adds a frame. Until the next write it is only in memory.
     pub fn append(&self, frame: Bytes) {
         let mut frames = self.frames();
-        let at = frames.end;
+        let offset = frames.end;
         frames.end += frame.len() as u32;
-        frames.waiting.insert(at, frame);
+        frames.waiting.insert(offset, frame);
     }
 
     /// Reads a value.
     ///
     /// # Errors
     /// When the file cannot be read, or is damaged there.
-    pub fn read(&self, place: &Place) -> Result<Bytes, StorageError> {
-        let length = place.length as usize;
-        if let Some((at, frame)) = self.frames().waiting.range(..=place.at).next_back() {
-            let begin = (place.at - at) as usize;
+    pub fn read(&self, location: &Location) -> Result<Bytes, StorageError> {
+        let length = location.length as usize;
+        if let Some((offset, frame)) = self.frames().waiting.range(..=location.offset).next_back() {
+            let begin = (location.offset - offset) as usize;
             return Ok(frame.slice(begin..begin + length));
         }
         let mut value = vec![0; length];
-        let read = self.read_at(place.at, &mut value)?;
-        if read < length || crc32c(&value) != place.checksum {
-            return Err(self.damaged(place.at));
+        let read = self.read_at(location.offset, &mut value)?;
+        if read < length || crc32c(&value) != location.checksum {
+            return Err(self.damaged(location.offset));
         }
         Ok(value.into())
     }
 
-    /// Reads intact frames from the file, from this place on: about so many bytes, but at least one frame. Returns nothing if the
+    /// Reads intact frames from the file, from this offset on: about so many bytes, but at least one frame. Returns nothing if the
     /// next frame is not intact.
     ///
     /// # Errors
     /// When the file cannot be read.
-    pub fn read_frames(&self, at: u32, mut bytes: usize) -> Result<Vec<u8>, StorageError> {
+    pub fn read_frames(&self, offset: u32, mut bytes: usize) -> Result<Vec<u8>, StorageError> {
         loop {
             let mut frames = vec![0; bytes];
-            let read = self.read_at(at, &mut frames)?;
+            let read = self.read_at(offset, &mut frames)?;
             frames.truncate(read);
             let (intact, first) = frame::intact(&frames);
             if intact > 0 || first <= bytes {
@@ -229,53 +230,54 @@ impl Part {
         }
     }
 
-    /// Writes and syncs the frames that were added before this call. Returns how many bytes they have. `before` is the part
-    /// before this one; it gets no more frames.
+    /// Writes the frames (commits) that wait in memory to this file of the store, in pieces, with a sync after each.
+    /// Returns how many bytes they have. Creates the file if this is its first write. `before` is the file before this
+    /// one; it gets no more frames.
     ///
     /// # Errors
     /// When the disk refuses. Then the file may lack any part of what was written, and nothing may follow (rule: failed sync).
     pub fn write(&self, before: Option<&Self>) -> Result<u64, StorageError> {
         let end = self.end();
         if self.file.get().is_none() {
-            // From now on, every frame of the part before is needed. Its head must say so for good.
+            // Only the last file may have a torn end, so the one before must be complete on the disk first.
             before.map_or(Ok(()), Self::sync)?;
-            let file = self.disk.create(&name_of(self.number), FIRST.into());
-            let file = self.tried("create", file)?;
+            let file = self.disk.create(&name_of(self.number), FIRST_FRAME.into());
+            let file = self.with_path("create", file)?;
             self.file.get_or_init(|| file);
-            self.write_head(FIRST)?;
+            self.write_head(FIRST_FRAME)?;
             self.sync()?;
         }
         let mut bytes = 0;
-        while let Some((at, piece)) = self.next_piece(end) {
-            let written = self.file()?.write_at(at.into(), &piece);
-            let has_room = !written.as_ref().is_err_and(is_full);
-            self.tried("write", written)
-                .map_err(|error| match has_room {
-                    true => error,
-                    // The frames stay in memory, and the next call writes them to the same place.
-                    false => StorageError::no_room(error),
-                })?;
+        while let Some((offset, piece)) = self.next_piece(end) {
+            let written = self.file()?.write_at(offset.into(), &piece);
+            let disk_is_full = written.as_ref().is_err_and(is_full);
+            match self.with_path("write", written) {
+                // The frames stay in memory, and the next call writes them to the same offset.
+                Err(error) if disk_is_full => return Err(StorageError::no_room(error)),
+                written => written?,
+            }
             self.sync()?;
             bytes += piece.len() as u64;
             // From now on they are read from the file.
             let mut frames = self.frames();
-            let later = frames.waiting.split_off(&(at + piece.len() as u32));
+            let later = frames.waiting.split_off(&(offset + piece.len() as u32));
             let written = std::mem::replace(&mut frames.waiting, later);
+            // Their memory is freed without the lock.
             drop(frames);
             drop(written);
         }
         if bytes > 0 {
-            // The next sync brings this to the disk. Until then, damage to the last frames looks like a power cut.
+            // The head says how far the file is synced. The next sync brings it to the disk. Until then, damage to the last frames looks like a power cut.
             self.write_head(end)?;
         }
         Ok(bytes)
     }
 
-    /// The next frames to write, and their place.
+    /// The next frames to write, and their offset.
     fn next_piece(&self, end: u32) -> Option<(u32, Vec<u8>)> {
         let frames = self.frames();
         let mut waiting = frames.waiting.range(..end).peekable();
-        let at = *waiting.peek()?.0;
+        let offset = *waiting.peek()?.0;
         let mut bytes = 0;
         let piece = waiting.map(|(_, frame)| frame.clone()).take_while(|frame| {
             let is_in = bytes < PIECE_BYTES;
@@ -284,24 +286,25 @@ impl Part {
         });
         let piece = piece.collect::<Vec<_>>();
         drop(frames);
-        Some((at, piece.concat()))
+        Some((offset, piece.concat()))
     }
 
-    /// Makes an opened file end at `end`, and makes everything durable that was not certainly synced: the head, and the frames from
-    /// `synced` on. A process that was killed may have left them in memory, and may have failed to sync them: then another sync
-    /// would succeed without storing them. So they are written again (rule: failed sync).
-    fn settle(&self, synced: u32, end: u32) -> Result<(), StorageError> {
-        // Otherwise new frames could end where an old one begins.
-        self.tried("cut", self.file()?.set_len(end.into()))?;
-        let mut at = synced;
-        while at < end {
-            let mut piece = vec![0; PIECE_BYTES.min((end - at) as usize)];
-            if self.read_at(at, &mut piece)? < piece.len() {
-                return Err(self.damaged(at));
+    /// At the start: cuts the last file of the store at the offset `end`, behind its last intact frame, and makes it
+    /// durable. The bytes from `synced` on are written once more. The last process may have failed to sync them; then
+    /// they are only in the system's cache, and another sync alone would succeed without storing them (rule: failed
+    /// sync).
+    fn repair_tail(&self, synced: u32, end: u32) -> Result<(), StorageError> {
+        // An old frame behind the torn one must not become valid again when new frames fill the gap.
+        self.with_path("cut", self.file()?.set_len(end.into()))?;
+        let mut offset = synced;
+        while offset < end {
+            let mut piece = vec![0; PIECE_BYTES.min((end - offset) as usize)];
+            if self.read_at(offset, &mut piece)? < piece.len() {
+                return Err(self.damaged(offset));
             }
-            self.write_at(at, &piece)?;
+            self.write_at(offset, &piece)?;
             self.sync()?;
-            at += piece.len() as u32;
+            offset += piece.len() as u32;
         }
         self.sync()?;
         self.write_head(end)
@@ -311,21 +314,21 @@ impl Part {
         self.write_at(0, &head(synced))
     }
 
-    fn read_at(&self, at: u32, into: &mut [u8]) -> Result<usize, StorageError> {
-        self.tried("read", self.file()?.read_at(at.into(), into))
+    fn read_at(&self, offset: u32, into: &mut [u8]) -> Result<usize, StorageError> {
+        self.with_path("read", self.file()?.read_at(offset.into(), into))
     }
 
-    fn write_at(&self, at: u32, bytes: &[u8]) -> Result<(), StorageError> {
-        self.tried("write", self.file()?.write_at(at.into(), bytes))
+    fn write_at(&self, offset: u32, bytes: &[u8]) -> Result<(), StorageError> {
+        self.with_path("write", self.file()?.write_at(offset.into(), bytes))
     }
 
     fn sync(&self) -> Result<(), StorageError> {
-        self.tried("sync", self.file()?.sync())
+        self.with_path("sync", self.file()?.sync())
     }
 
     /// The file. Only frames that wait need none.
     fn file(&self) -> Result<&dyn DiskFile, StorageError> {
-        let file = self.file.get().ok_or_else(|| self.useless("is missing"))?;
+        let file = self.file.get().ok_or_else(|| self.unusable("is missing"))?;
         Ok(&**file)
     }
 
@@ -333,21 +336,21 @@ impl Part {
         locked(&self.frames)
     }
 
-    fn tried<T>(&self, action: &str, result: io::Result<T>) -> Result<T, StorageError> {
-        files::tried(action, &*self.disk, &name_of(self.number), result)
+    fn with_path<T>(&self, action: &str, result: io::Result<T>) -> Result<T, StorageError> {
+        files::with_path(action, &*self.disk, &name_of(self.number), result)
     }
 
     /// The error of everybody who finds something else than was written.
-    pub fn damaged(&self, at: u32) -> StorageError {
-        self.useless(&format!("is damaged at byte {at}"))
+    pub fn damaged(&self, offset: u32) -> StorageError {
+        self.unusable(&format!("is damaged at byte {offset}"))
     }
 
-    fn useless(&self, why: &str) -> StorageError {
-        files::useless(&*self.disk, &name_of(self.number), why, "")
+    fn unusable(&self, why: &str) -> StorageError {
+        files::unusable(&*self.disk, &name_of(self.number), why)
     }
 }
 
-/// The head of a file that is synced up to this place.
+/// The head of a file that is synced up to this offset.
 fn head(synced: u32) -> [u8; HEAD_BYTES] {
     let mut head = [0; HEAD_BYTES];
     head[..16].copy_from_slice(MAGIC);
@@ -357,8 +360,8 @@ fn head(synced: u32) -> [u8; HEAD_BYTES] {
     head
 }
 
-/// Up to which place the file with this head is synced. `None`: a power cut has damaged the head.
-fn synced_in(begin: &[u8; HEAD_BYTES]) -> Option<u32> {
-    let place = u32::from_be_bytes(*begin[16..].first_chunk()?);
-    (head(place) == *begin).then_some(place)
+/// Up to which offset the file with this head is synced. `None`: a power cut has damaged the head.
+fn synced_in(first_bytes: &[u8; HEAD_BYTES]) -> Option<u32> {
+    let synced = u32::from_be_bytes(*first_bytes[16..].first_chunk()?);
+    (head(synced) == *first_bytes).then_some(synced)
 }

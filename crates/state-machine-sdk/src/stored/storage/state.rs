@@ -1,4 +1,4 @@
-//! The state after one commit: all keys in memory, with the places of their values in the files.
+//! The state after one commit: all keys in memory, with the locations of their values in the files.
 
 use std::ops::{Bound, RangeInclusive};
 use std::sync::Arc;
@@ -9,8 +9,8 @@ use crc32c::crc32c;
 use tracing::info;
 
 use super::files::Files;
-use super::frame::{self, CHANGE_BYTES, Change};
-use super::part::{FIRST, Part, Place};
+use super::frame::{self, CHANGE_BYTES};
+use super::part::{FIRST_FRAME, Location, Part};
 use crate::StorageError;
 use crate::stored::Keys;
 use crate::stored::timers::Timers;
@@ -26,13 +26,13 @@ pub(super) const TIMER: u8 = 2;
 /// A part of a large state has this share of it, so that there are not too many files.
 const PART_OF_STATE: u64 = 64;
 
-/// No part gets another frame when it has so many bytes. Places in it have 4 bytes.
+/// No part gets another frame when it has so many bytes. Offsets in it have 4 bytes.
 const MAX_PART_BYTES: u64 = 1 << 30;
 
 /// The state after one commit. A clone is cheap, and later commits do not change it.
 #[derive(Clone)]
-pub(super) struct State {
-    pub entries: Tree<Place>,
+pub(super) struct StoredState {
+    pub entries: Tree<Location>,
     /// All of this is in memory, too.
     pub timers: Timers,
     /// Their numbers follow each other. There is always one: the next frame goes to the last.
@@ -54,7 +54,7 @@ pub(super) fn record_key(key: u64) -> Box<[u8]> {
     file_key(RECORD, &key.to_be_bytes())
 }
 
-impl State {
+impl StoredState {
     /// No keys yet. There must be a part.
     pub fn new(parts: Vec<Arc<Part>>, part_bytes: u64) -> Self {
         Self {
@@ -65,7 +65,8 @@ impl State {
         }
     }
 
-    /// The state in the files. `None`: they have none.
+    /// At the start: rebuilds the state in memory by reading all data files (*parts*) in order, and applying their
+    /// commits again. `None`: there are no such files yet. `part_bytes` is the size at which a part is full.
     ///
     /// # Errors
     /// When the files cannot be read, or are damaged.
@@ -85,37 +86,38 @@ impl State {
         let mut state = Self::new(parts.clone(), part_bytes);
         for part in &parts {
             let is_last = part.number + 1 == files.listed.end;
-            part.load(is_last, &mut |at, frames| state.make(part, at, frames))?;
+            part.load(is_last, &mut |offset, frames| {
+                state.apply(part, offset, frames)
+            })?;
         }
         Ok(Some(state))
     }
 
-    /// Makes the changes of frames that are at this place. This is the only way to change a state: a commit does it, and a start does
-    /// it again.
-    fn make(&mut self, part: &Part, at: u32, frames: &[u8]) -> Result<(), StorageError> {
-        let mut changes = frame::changes(frames).ok_or_else(|| part.damaged(at))?;
+    /// Applies commits (`frames`) that are at `offset` in the file `part`. Only keys, timers and the locations of values are
+    /// kept in memory. Also counts for each file how many of its bytes are still needed, so that it can be removed when none is.
+    ///
+    /// This is the only way to change a state: a commit does it, and a start does it again.
+    fn apply(&mut self, part: &Part, offset: u32, frames: &[u8]) -> Result<(), StorageError> {
+        let mut changes = frame::changes(frames).ok_or_else(|| part.damaged(offset))?;
         // A start makes many changes at once. It is much faster to change neighbours in the tree one after the other, because then the
-        // processor has most of the way in its cache.
-        changes.sort_unstable_by_key(|change| (change.key, change.at));
-        for Change {
-            key,
-            value,
-            at: place,
-        } in changes
-        {
+        // processor has most of the way in its cache. The changes of one key keep their order.
+        changes.sort_unstable_by_key(|change| (change.key, change.offset));
+        for change in changes {
+            let key = change.key;
+            // The first byte of a key says what it is for.
             if let Some((&TIMER, key)) = key.split_first() {
-                let at = value.and_then(|at| at.try_into().ok());
-                self.timers.set(key, at.map(u64::from_be_bytes));
+                let time_ms = change.value.and_then(|bytes| bytes.try_into().ok());
+                self.timers.set(key, time_ms.map(u64::from_be_bytes));
             }
-            let place = value.map(|value| Place {
+            let location = change.value.map(|value| Location {
                 part: part.number,
-                at: at + place,
+                offset: offset + change.offset,
                 length: value.len() as u32,
                 checksum: crc32c(value),
             });
-            let bytes = |place: Place| CHANGE_BYTES + key.len() as u64 + u64::from(place.length);
-            part.need(place.map_or(0, bytes));
-            if let Some(old) = self.entries.set(key, place) {
+            let bytes = |of: Location| CHANGE_BYTES + key.len() as u64 + u64::from(of.length);
+            part.need(location.map_or(0, bytes));
+            if let Some(old) = self.entries.set(key, location) {
                 self.part_of(&old).release(bytes(old));
             }
         }
@@ -132,29 +134,27 @@ impl State {
             self.begin_part();
         }
         let part = self.last_part().clone();
-        self.make(&part, part.end(), &frame)?;
+        self.apply(&part, part.end(), &frame)?;
         part.append(frame);
         Ok(())
     }
 
     /// How many bytes of the parts are still needed. Only the latest state knows.
     pub fn needed(&self) -> u64 {
-        let needed = self.parts.iter().map(|part| part.needed());
-        needed.sum()
+        self.parts.iter().map(|part| part.needed()).sum()
     }
 
     /// How many of the first parts have nothing that is needed. The last part does not count, because it gets the next frame.
-    pub fn useless_parts(&self) -> usize {
+    pub fn unneeded_parts(&self) -> usize {
         let before_last = self.parts[..self.parts.len() - 1].iter();
-        let useless = before_last.take_while(|part| part.needed() == 0);
-        useless.count()
+        before_last.take_while(|part| part.needed() == 0).count()
     }
 
-    fn part_of(&self, place: &Place) -> &Part {
-        &self.parts[(place.part - self.parts[0].number) as usize]
+    fn part_of(&self, location: &Location) -> &Part {
+        &self.parts[(location.part - self.parts[0].number) as usize]
     }
 
-    fn last_part(&self) -> &Arc<Part> {
+    pub fn last_part(&self) -> &Arc<Part> {
         &self.parts[self.parts.len() - 1]
     }
 
@@ -185,26 +185,26 @@ impl State {
     }
 
     /// Whether the value of a key is at this place.
-    pub fn has_at(&self, key: &[u8], part: &Part, at: u32) -> bool {
-        let place = self.entries.get(key);
-        place.is_some_and(|place| (place.part, place.at) == (part.number, at))
+    pub fn has_at(&self, key: &[u8], part: &Part, offset: u32) -> bool {
+        let location = self.entries.get(key);
+        location.is_some_and(|location| (location.part, location.offset) == (part.number, offset))
     }
 
     pub fn value(&self, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
-        let place = self.entries.get(key);
-        place.map(|place| self.value_at(place)).transpose()
+        let location = self.entries.get(key);
+        location.map(|location| self.value_at(location)).transpose()
     }
 
     /// Reads the value at a place of this state.
     ///
     /// # Errors
     /// When the file cannot be read, or is damaged there.
-    pub fn value_at(&self, place: &Place) -> Result<Bytes, StorageError> {
-        self.part_of(place).read(place)
+    pub fn value_at(&self, location: &Location) -> Result<Bytes, StorageError> {
+        self.part_of(location).read(location)
     }
 
     /// The keys of the records in this range.
-    pub fn records(&self, range: RangeInclusive<u64>) -> impl Iterator<Item = (&[u8], &Place)> {
+    pub fn records(&self, range: RangeInclusive<u64>) -> impl Iterator<Item = (&[u8], &Location)> {
         let first = record_key(*range.start());
         let last = record_key(*range.end());
         let keys = self.entries.from(Bound::Included(&first[..]));
@@ -214,24 +214,24 @@ impl State {
 
 /// How many bytes the frames of a part have.
 fn bytes_of(part: &Part) -> u64 {
-    (part.end() - FIRST).into()
+    (part.end() - FIRST_FRAME).into()
 }
 
 /// The program's keys from `from` on, in order.
 pub(super) fn keys_in<'t>(
-    entries: &'t Tree<Place>,
+    entries: &'t Tree<Location>,
     from: Bound<&[u8]>,
-) -> impl Iterator<Item = (&'t [u8], &'t Place)> + use<'t> {
+) -> impl Iterator<Item = (&'t [u8], &'t Location)> + use<'t> {
     let from = match from {
         Bound::Unbounded => Bound::Included(&[][..]),
         from => from,
     };
     let from = from.map(|key| file_key(VALUE, key));
     let keys = entries.from(from.as_ref().map(|key| &key[..]));
-    keys.map_while(|(key, place)| Some((key.strip_prefix(&[VALUE])?, place)))
+    keys.map_while(|(key, location)| Some((key.strip_prefix(&[VALUE])?, location)))
 }
 
-impl Keys for State {
+impl Keys for StoredState {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
         self.value(&file_key(VALUE, key))
     }
