@@ -40,6 +40,7 @@
 //! is `-- more: LIST prefix after key`, which contains the query for the next keys. It cannot be a key, because keys
 //! contain no spaces. Each query sees the state at its own time.
 
+mod command;
 mod ends;
 mod list;
 mod lock;
@@ -48,17 +49,19 @@ mod operand;
 mod tests;
 mod watch;
 
-use std::borrow::Cow;
 use std::ops::RangeInclusive;
+use std::time::Duration;
 
 use bytes::Bytes;
 use state_machine_sdk::stored::{Changes, Keys};
 use state_machine_sdk::{Entry, Outcome, StorageError};
 use tracing::debug;
 
+use command::Action;
+pub use command::parse_command;
 pub use ends::{MAX_ENDING_BYTES, MAX_ENDING_KEYS, end_keys};
 pub use list::{MAX_LIST_BYTES, MAX_LIST_KEYS};
-use operand::{number, two_operands};
+use operand::number;
 pub use watch::{delete_event, parse_watch, put_event, watch};
 
 /// The name of its snapshots.
@@ -83,72 +86,9 @@ const VERBS_OF_VERSION_2: [&[u8]; 5] = [b"SETEX", b"TTL", b"LOCK", b"RENEW", b"U
 /// The verbs of the first version. All replicas must answer nonsense with the same sentence, so this text never changes.
 const VERBS: &str = "PUT key value, DELETE key, CAS key old new, INCR key [n], and as queries GET key, \
                      LIST [prefix], and as a watch WATCH [prefix]";
-const INCR: &str = "INCR key [n]";
 
-/// The command in an entry.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Command<'a> {
-    /// Sets a key to a value.
-    Put {
-        /// The key.
-        key: &'a [u8],
-        /// The value; it may be empty.
-        value: &'a [u8],
-    },
-    /// Removes a key.
-    Delete {
-        /// The key.
-        key: &'a [u8],
-    },
-    /// Sets a key to a new value if it has the expected one.
-    CompareAndSwap {
-        /// The key.
-        key: &'a [u8],
-        /// The expected value.
-        old: Cow<'a, [u8]>,
-        /// The new value.
-        new: Cow<'a, [u8]>,
-    },
-    /// Adds to the number in a key.
-    Increment {
-        /// The key.
-        key: &'a [u8],
-        /// The number to add; it may be negative.
-        by: i64,
-    },
-    /// Sets a key that ends.
-    PutFor {
-        /// The key.
-        key: &'a [u8],
-        /// For how many milliseconds.
-        time: u64,
-        /// The value; it may be empty.
-        value: &'a [u8],
-    },
-    /// Asks when a key ends.
-    TimeToLive {
-        /// The key.
-        key: &'a [u8],
-    },
-    /// Takes a lock.
-    Lock {
-        /// The key.
-        key: &'a [u8],
-        /// For how many milliseconds.
-        time: u64,
-        /// Words about the client; there may be none.
-        holder: &'a [u8],
-    },
-    /// Keeps a lock for longer, or gives it back.
-    Renew {
-        /// The key.
-        key: &'a [u8],
-        /// The answer to the LOCK.
-        token: &'a [u8],
-        /// For how many milliseconds from now on; `None` gives it back.
-        time: Option<u64>,
-    },
-}
+/// The outcome for the client, or the failure of the storage.
+type Executed = Result<Outcome, StorageError>;
 
 /// A query.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -167,77 +107,79 @@ pub enum Query<'a> {
     },
 }
 
-/// Applies one entry. An entry that is not understood also has an outcome, which is the same on every replica. So do
-/// not change the sentences of outcomes: replicas with different versions would disagree.
+/// Applies the command of one committed log entry to the key-value store. A command that is not understood also has an
+/// outcome, which is the same on every replica. So do not change the sentences of outcomes: replicas with different
+/// versions would disagree.
 ///
 /// # Errors
 /// When the store fails.
-pub fn execute(
-    store: &mut dyn Changes,
-    entry: &Entry,
-    command: &[u8],
-) -> Result<Outcome, StorageError> {
+pub fn execute(store: &mut dyn Changes, entry: &Entry, command: &[u8]) -> Executed {
     if let Some(verb) = verb_of_later_version(entry, command) {
         return Ok(Outcome::Rejected(unknown(verb)));
     }
-    match parse_command(command) {
-        Ok(Command::Put { key, value }) => {
-            put(store, key, value)?;
-            // A key that was set does not end any more.
-            store.set_timer(key, None);
-            Ok(Outcome::Ok(Bytes::from_static(SET)))
-        }
-        Ok(Command::Delete { key }) => Ok(if delete(store, key)? {
-            Outcome::Ok(said(&[b"Success! Deleted \"", key, b"\""]))
-        } else {
-            not_found(key)
+    let (key, action) = match parse_command(command) {
+        Ok(parsed) => parsed,
+        Err(sentence) => return Ok(Outcome::Rejected(sentence)),
+    };
+    let end_after = |time_ms| {
+        entry
+            .log_time
+            .saturating_add(Duration::from_millis(time_ms))
+    };
+    match action {
+        Action::Put { value } => set(store, key, value, None),
+        Action::PutFor { .. } if !ends::have_room_for(store, key) => Ok(no_room_to_end()),
+        Action::PutFor { time_ms, value } => set(store, key, value, Some(end_after(time_ms))),
+        Action::Delete => Ok(match delete(store, key)? {
+            true => Outcome::ok([b"Success! Deleted \"", key, b"\""].concat()),
+            false => not_found(key),
         }),
-        Ok(Command::PutFor { key, time, value }) => {
-            if !ends::have_room_for(store, key) {
-                return Ok(no_room_to_end());
-            }
-            put(store, key, value)?;
-            store.set_timer(key, Some(ends::after(entry, time)));
-            Ok(Outcome::Ok(Bytes::from_static(SET)))
+        Action::CompareAndSwap { old, new } => compare_and_swap(store, key, &old, &new),
+        Action::Increment { by } => increment(store, key, by),
+        Action::TimeToLive => time_to_live(store, key, entry.log_time),
+        Action::Lock { time_ms, holder } => {
+            lock::lock(store, key, holder, entry.index, end_after(time_ms))
         }
-        Ok(Command::TimeToLive { key }) => {
-            let Some(end) = store.timer(key) else {
-                let found = store.get(key)?.is_some();
-                return Ok(if found {
-                    Outcome::ok("-1")
-                } else {
-                    not_found(key)
-                });
-            };
-            let left = end.saturating_sub(entry.log_time).as_millis();
-            Ok(Outcome::ok(format!("{}.{:03}", left / 1000, left % 1000)))
+        Action::Renew { token, time_ms } => {
+            lock::renew(store, key, token, Some(end_after(time_ms)))
         }
-        Ok(Command::Lock { key, time, holder }) => lock::lock(store, entry, (key, time, holder)),
-        Ok(Command::Renew { key, token, time }) => lock::renew(store, entry, (key, token, time)),
-        Ok(Command::CompareAndSwap { key, old, new }) => {
-            let Some(present) = store.get(key)? else {
-                return Ok(not_found(key));
-            };
-            if *present != *old {
-                return Ok(Outcome::Rejected(format!(
-                    "Key {} holds {}, and not {}: nothing was changed",
-                    shown(key),
-                    shown_and_measured(&present),
-                    shown_and_measured(&old)
-                )));
-            }
-            put(store, key, &new)?;
-            Ok(Outcome::Ok(said(&[
-                b"Success! Set \"",
-                key,
-                b"\" to: \"",
-                &new,
-                b"\"",
-            ])))
-        }
-        Ok(Command::Increment { key, by }) => increment(store, key, by),
-        Err(sentence) => Ok(Outcome::Rejected(sentence)),
+        Action::Unlock { token } => lock::renew(store, key, token, None),
     }
+}
+
+/// PUT and SETEX: sets a key, and the log time at which it ends. `None`: it does not end, even if it did before.
+fn set(store: &mut dyn Changes, key: &[u8], value: &[u8], end: Option<Duration>) -> Executed {
+    put(store, key, value)?;
+    store.set_timer(key, end);
+    Ok(Outcome::Ok(Bytes::from_static(SET)))
+}
+
+/// CAS: sets a key to `new` if its value is `old`.
+fn compare_and_swap(store: &mut dyn Changes, key: &[u8], old: &[u8], new: &[u8]) -> Executed {
+    let Some(present) = store.get(key)? else {
+        return Ok(not_found(key));
+    };
+    if present != old {
+        let (present, old) = (shown_and_measured(&present), shown_and_measured(old));
+        let key = shown(key);
+        let sentence = format!("Key {key} holds {present}, and not {old}: nothing was changed");
+        return Ok(Outcome::Rejected(sentence));
+    }
+    put(store, key, new)?;
+    let result = [b"Success! Set \"", key, b"\" to: \"", new, b"\""];
+    Ok(Outcome::ok(result.concat()))
+}
+
+/// TTL: the seconds from the log time `now` until the key ends; -1 if it does not end.
+fn time_to_live(store: &dyn Keys, key: &[u8], now: Duration) -> Executed {
+    Ok(match store.timer(key) {
+        Some(end) => {
+            let left_ms = end.saturating_sub(now).as_millis();
+            Outcome::ok(format!("{}.{:03}", left_ms / 1000, left_ms % 1000))
+        }
+        None if store.get(key)?.is_some() => Outcome::ok("-1"),
+        None => not_found(key),
+    })
 }
 
 /// The verb, if it came with a later version than the one in force.
@@ -246,19 +188,14 @@ fn verb_of_later_version<'a>(entry: &Entry, command: &'a [u8]) -> Option<&'a [u8
         return None;
     }
     let (verb, _) = split_word(command);
-    let mut later = VERBS_OF_VERSION_2.iter();
-    later
-        .any(|later| verb.eq_ignore_ascii_case(later))
-        .then_some(verb)
+    let is_verb = |later: &&[u8]| verb.eq_ignore_ascii_case(later);
+    VERBS_OF_VERSION_2.iter().any(is_verb).then_some(verb)
 }
 
 /// Sets a key, and tells those who watch it.
 fn put(store: &mut dyn Changes, key: &[u8], value: &[u8]) -> Result<(), StorageError> {
-    debug!(
-        "[STATEMACHINE] [PUT] {} ({} bytes)",
-        shown(key),
-        value.len()
-    );
+    let length = value.len();
+    debug!("[STATEMACHINE] [PUT] {} ({length} bytes)", shown(key));
     store.put(key, value)?;
     store.emit(put_event(key, value));
     Ok(())
@@ -282,31 +219,22 @@ fn no_room_to_end() -> Outcome {
     ))
 }
 
-/// Adds `by` to the number under `key`. A missing key counts as 0. Changes nothing if the value is no number
+/// INCR: adds `by` to the number under `key`. A missing key counts as 0. Changes nothing if the value is no number
 /// or the sum is too large.
-fn increment(store: &mut dyn Changes, key: &[u8], by: i64) -> Result<Outcome, StorageError> {
-    let present = store.get(key)?;
-    let from = match &present {
-        None => Some(0),
-        Some(present) => number(present),
-    };
-    let Some(from) = from else {
-        let present = present.unwrap_or_default();
+fn increment(store: &mut dyn Changes, key: &[u8], by: i64) -> Executed {
+    let (min, max) = (i64::MIN, i64::MAX);
+    let present = store.get(key)?.unwrap_or(Bytes::from_static(b"0"));
+    let Some(from) = number(&present) else {
+        let (key, present) = (shown(key), shown_and_measured(&present));
         return Ok(Outcome::Rejected(format!(
-            "Key {} holds {}, which is no whole number from {} to {}: nothing was changed",
-            shown(key),
-            shown_and_measured(&present),
-            i64::MIN,
-            i64::MAX
+            "Key {key} holds {present}, which is no whole number from {min} to {max}: nothing was changed"
         )));
     };
     let Some(sum) = from.checked_add(by) else {
+        let key = shown(key);
         return Ok(Outcome::Rejected(format!(
-            "Key {} holds {from}, and with {by} added it would not be between {} and {}: nothing \
-             was changed",
-            shown(key),
-            i64::MIN,
-            i64::MAX
+            "Key {key} holds {from}, and with {by} added it would not be between {min} and {max}: nothing \
+             was changed"
         )));
     };
     let sum = sum.to_string();
@@ -318,7 +246,7 @@ fn increment(store: &mut dyn Changes, key: &[u8], by: i64) -> Result<Outcome, St
 ///
 /// # Errors
 /// When the store fails.
-pub fn query(store: &dyn Keys, query: &[u8]) -> Result<Outcome, StorageError> {
+pub fn query(store: &dyn Keys, query: &[u8]) -> Executed {
     match parse_query(query) {
         Ok(Query::Get { key }) => {
             let value = store.get(key)?;
@@ -331,97 +259,7 @@ pub fn query(store: &dyn Keys, query: &[u8]) -> Result<Outcome, StorageError> {
     }
 }
 
-/// Reads an entry.
-///
-/// # Errors
-/// A sentence for the client: what was wrong, and how to write it.
-pub fn parse_command(entry: &[u8]) -> Result<Command<'_>, String> {
-    let (verb, rest) = split_word(entry);
-    match verb.to_ascii_uppercase().as_slice() {
-        b"PUT" => {
-            let (key, value) = rest.map(split_word).unwrap_or_default();
-            check_key("PUT key value", key)?;
-            // A missing value is more likely a mistake than a wish to store an empty value.
-            let value = value.ok_or_else(|| {
-                format!(
-                    "there is no value for {}: write PUT key value; a space after the key and \
-                     nothing else sets an empty value",
-                    shown(key)
-                )
-            })?;
-            Ok(Command::Put { key, value })
-        }
-        b"DELETE" => {
-            let key = lone_key("DELETE key", rest)?;
-            Ok(Command::Delete { key })
-        }
-        b"CAS" => {
-            let (key, values) = rest.map(split_word).unwrap_or_default();
-            check_key("CAS key old new", key)?;
-            let (old, new) = two_operands(values.unwrap_or_default())?;
-            Ok(Command::CompareAndSwap { key, old, new })
-        }
-        b"INCR" => {
-            let (key, by) = rest.map(split_word).unwrap_or_default();
-            check_key(INCR, key)?;
-            let by = by.map_or(Ok(1), |by| {
-                number(by).ok_or_else(|| {
-                    format!(
-                        "{} is no whole number from {} to {}: write {INCR}, such as INCR visits 5",
-                        shown(by),
-                        i64::MIN,
-                        i64::MAX
-                    )
-                })
-            })?;
-            Ok(Command::Increment { key, by })
-        }
-        b"SETEX" => {
-            const USAGE: &str = "SETEX key time value";
-            let (key, rest) = rest.map(split_word).unwrap_or_default();
-            check_key(USAGE, key)?;
-            let (time, value) = rest.map(split_word).unwrap_or_default();
-            let time = ends::time(time)?;
-            let value = value
-                .ok_or_else(|| format!("there is no value for {}: write {USAGE}", shown(key)))?;
-            Ok(Command::PutFor { key, time, value })
-        }
-        b"TTL" => {
-            let key = lone_key("TTL key", rest)?;
-            Ok(Command::TimeToLive { key })
-        }
-        b"LOCK" => {
-            let (key, rest) = rest.map(split_word).unwrap_or_default();
-            check_key("LOCK key time [holder]", key)?;
-            let (time, holder) = rest.map(split_word).unwrap_or_default();
-            let (time, holder) = (ends::time(time)?, holder.unwrap_or_default());
-            Ok(Command::Lock { key, time, holder })
-        }
-        b"RENEW" => {
-            let (key, rest) = rest.map(split_word).unwrap_or_default();
-            check_key("RENEW key token time", key)?;
-            let (token, time) = rest.map(split_word).unwrap_or_default();
-            let time = Some(ends::time(time.unwrap_or_default())?);
-            Ok(Command::Renew { key, token, time })
-        }
-        b"UNLOCK" => {
-            let (key, token) = rest.map(split_word).unwrap_or_default();
-            check_key("UNLOCK key token", key)?;
-            let (token, time) = (token.unwrap_or_default(), None);
-            Ok(Command::Renew { key, token, time })
-        }
-        b"GET" | b"LIST" => {
-            let verb = String::from_utf8_lossy(verb).to_ascii_uppercase();
-            Err(format!(
-                "{verb} reads and changes nothing, so it is a query and no entry: send it as a query"
-            ))
-        }
-        b"WATCH" => Err(no_watch("entry")),
-        _ => Err(unknown(verb)),
-    }
-}
-
-/// Reads a query.
+/// Reads a query of the key-value store: `GET key`, or a `LIST`. Other verbs are refused, with a hint how to send them.
 ///
 /// # Errors
 /// A sentence for the client: what was wrong, and how to write it.
@@ -508,14 +346,8 @@ fn unknown(verb: &[u8]) -> String {
 }
 
 fn not_found(key: &[u8]) -> Outcome {
-    Outcome::NotFound(format!(
-        "Key \"{}\" was not found",
-        String::from_utf8_lossy(key)
-    ))
-}
-
-fn said(parts: &[&[u8]]) -> Bytes {
-    parts.concat().into()
+    let key = String::from_utf8_lossy(key);
+    Outcome::NotFound(format!("Key \"{key}\" was not found"))
 }
 
 /// A client's input, quoted, shortened, and without control characters.

@@ -3,8 +3,6 @@
 //! An end is the timer of a key, which is a log time. Before the store runs the first entry that has reached it, it removes the key, so no command
 //! and no query ever has to compare times.
 
-use std::time::Duration;
-
 use state_machine_sdk::stored::{Changes, Keys};
 use state_machine_sdk::{Entry, StorageError};
 
@@ -40,20 +38,14 @@ pub fn end_keys(store: &mut dyn Changes, entry: &Entry) -> Result<(), StorageErr
     Ok(())
 }
 
-/// The log time that is so many milliseconds after this entry.
-pub(super) fn after(entry: &Entry, time_ms: u64) -> Duration {
-    let time = Duration::from_millis(time_ms);
-    entry.log_time.saturating_add(time)
-}
-
 /// Reads a time to live, in milliseconds: a whole number of seconds, or of another unit behind the number.
 ///
 /// # Errors
 /// A sentence for the client.
-pub(super) fn time(word: &[u8]) -> Result<u64, String> {
+pub(super) fn parse_time(word: &[u8]) -> Result<u64, String> {
     let text = std::str::from_utf8(word).unwrap_or_default();
     let digits = text.trim_end_matches(|letter: char| letter.is_ascii_alphabetic());
-    let unit = match &text[digits.len()..] {
+    let unit_ms = match &text[digits.len()..] {
         "ms" => Some(1),
         "" | "s" => Some(1000),
         "m" => Some(60_000),
@@ -62,7 +54,7 @@ pub(super) fn time(word: &[u8]) -> Result<u64, String> {
         _ => None,
     };
     let number = digits.parse::<u64>().ok();
-    let time = number.zip(unit).and_then(|(n, unit)| n.checked_mul(unit));
+    let time = number.zip(unit_ms).and_then(|(n, ms)| n.checked_mul(ms));
     let time = time.filter(|time| (1..=MAX_TIME_MS).contains(time));
     time.ok_or_else(|| {
         format!(

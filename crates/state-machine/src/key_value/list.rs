@@ -39,37 +39,28 @@ fn is_after(word: &[u8]) -> bool {
     word.eq_ignore_ascii_case(b"after")
 }
 
-/// Returns the keys, one on each line. If there are more keys, a last line contains the query for them.
+/// Answers LIST: the keys that begin with `prefix` and come after the key `after`, in order, one on each line. If they
+/// are too many for one answer, a last line contains the query for the next ones.
 pub(super) fn list(store: &dyn Keys, prefix: &[u8], after: Option<&[u8]>) -> Outcome {
     let from = match after {
         Some(after) if after >= prefix => Bound::Excluded(after),
         _ => Bound::Included(prefix),
     };
-    let (mut lines, mut count, mut more) = (Vec::new(), 0, false);
-    // Where the last key begins.
-    let mut last_at = 0;
-    let keys = store.walk(from);
-    for key in keys.take_while(|key| key.starts_with(prefix)) {
-        more = count == MAX_LIST_KEYS || lines.len() + 1 + key.len() > MAX_LIST_BYTES;
-        if more {
+    let keys = store.walk(from).take_while(|key| key.starts_with(prefix));
+    let (mut lines, mut last_key) = (Vec::new(), &b""[..]);
+    for (count, key) in keys.enumerate() {
+        if count == MAX_LIST_KEYS || lines.len() + b"\n".len() + key.len() > MAX_LIST_BYTES {
+            let space: &[u8] = if prefix.is_empty() { b"" } else { b" " };
+            for part in [b"\n-- more: LIST ", prefix, space, b"after ", last_key] {
+                lines.extend_from_slice(part);
+            }
             break;
         }
         if count > 0 {
             lines.push(b'\n');
         }
-        last_at = lines.len();
         lines.extend_from_slice(key);
-        count += 1;
-    }
-    if more {
-        let last = lines.get(last_at..).unwrap_or_default().to_vec();
-        lines.extend_from_slice(b"\n-- more: LIST ");
-        if !prefix.is_empty() {
-            lines.extend_from_slice(prefix);
-            lines.push(b' ');
-        }
-        lines.extend_from_slice(b"after ");
-        lines.extend_from_slice(&last);
+        last_key = key;
     }
     Outcome::ok(lines)
 }

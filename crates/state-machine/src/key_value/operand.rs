@@ -5,7 +5,7 @@ use std::borrow::Cow;
 use super::shown;
 
 /// A value as in the command, or decoded from a JSON string.
-type Value<'a> = Cow<'a, [u8]>;
+pub type Value<'a> = Cow<'a, [u8]>;
 
 /// Reads a whole 64-bit number in decimal digits, with or without a sign.
 pub(super) fn number(bytes: &[u8]) -> Option<i64> {
@@ -37,7 +37,8 @@ pub(super) fn two_operands(bytes: &[u8]) -> Result<(Value<'_>, Value<'_>), Strin
     })
 }
 
-/// Reads one value. Also returns the bytes after the next space, if there is one.
+/// Reads one value of a CAS command: a word, or a JSON string in double quotes. Also returns the bytes after the space
+/// that follows it; `None` if the command ends with this value.
 fn operand(bytes: &[u8]) -> Result<(Value<'_>, Option<&[u8]>), String> {
     let Some(quoted) = bytes.strip_prefix(b"\"") else {
         let (word, rest) = super::split_word(bytes);
@@ -75,11 +76,9 @@ fn unquote(bytes: &[u8]) -> Result<(Vec<u8>, &[u8]), String> {
                 rest = after;
             }
             [0..0x20, ..] => {
-                return Err(
-                    "a string has a control character in it; write it as \\n, \\t, \\r or \
-                            \\u0000"
-                        .to_owned(),
-                );
+                let sentence =
+                    "a string has a control character in it; write it as \\n, \\t, \\r or \\u0000";
+                return Err(sentence.to_owned());
             }
             [byte, after @ ..] => {
                 value.push(*byte);
@@ -89,13 +88,14 @@ fn unquote(bytes: &[u8]) -> Result<(Vec<u8>, &[u8]), String> {
     }
 }
 
-/// Reads the character after a backslash. Also returns the bytes after it.
-fn escape(bytes: &[u8]) -> Result<(char, &[u8]), String> {
-    let unknown = || {
-        "a string has a backslash that begins no escape; a backslash itself is written as two"
-            .to_owned()
-    };
-    let (kind, rest) = bytes.split_first().ok_or_else(unknown)?;
+/// Reads an escape of a JSON string. `bytes` begin after the backslash. Returns the character, and the bytes after the
+/// escape.
+fn escape(bytes: &[u8]) -> Result<(char, &[u8]), &'static str> {
+    const UNKNOWN: &str =
+        "a string has a backslash that begins no escape; a backslash itself is written as two";
+    const NO_CHARACTER: &str = "a string has a \\u that is not followed by the four hexadecimal digits of a \
+                                character, or by those of a pair of surrogates";
+    let (kind, rest) = bytes.split_first().ok_or(UNKNOWN)?;
     let character = match kind {
         b'"' | b'\\' | b'/' => char::from(*kind),
         b'b' => '\u{8}',
@@ -103,14 +103,8 @@ fn escape(bytes: &[u8]) -> Result<(char, &[u8]), String> {
         b'n' => '\n',
         b'r' => '\r',
         b't' => '\t',
-        b'u' => {
-            return unicode(rest).ok_or_else(|| {
-                "a string has a \\u that is not followed by the four hexadecimal digits of a \
-             character, or by those of a pair of surrogates"
-                    .to_owned()
-            });
-        }
-        _ => return Err(unknown()),
+        b'u' => return unicode(rest).ok_or(NO_CHARACTER),
+        _ => return Err(UNKNOWN),
     };
     Ok((character, rest))
 }
