@@ -59,11 +59,12 @@ static ERRORS: Queue = Queue::new(
 /// Why a program ends: its exit code, and the sentence for standard error.
 pub type Failure = (u8, String);
 
-/// Runs a whole program, says why it has ended, and gives its last lines a moment to be read.
+/// Runs the `main` of a program, and returns its exit code. Its error, or a panic, is written to standard error. Both
+/// outputs are written by threads of their own, so this waits a moment for their last lines.
 pub fn run(program: impl FnOnce() -> Result<(), Failure>) -> ExitCode {
     panic::set_hook(Box::new(say_panic));
     let result = panic::catch_unwind(AssertUnwindSafe(program));
-    // What is said on standard error comes after the log, if one file takes both.
+    // The log first, so that the error is the last line if one file takes both.
     LOG.flush(LAST_LINES);
     let code = match result {
         Ok(Ok(())) => ExitCode::SUCCESS,
@@ -136,9 +137,8 @@ impl Level {
     /// # Errors
     /// The sentence says what is wrong with the filter. The old filter stays.
     pub fn set(&self, level: &str) -> Result<(), String> {
-        self.0
-            .reload(filter(level)?)
-            .map_err(|error| error.to_string())
+        let reloaded = self.0.reload(filter(level)?);
+        reloaded.map_err(|error| error.to_string())
     }
 }
 
@@ -199,10 +199,10 @@ impl Write for Line {
 pub fn prepare_exec(verb: &str) -> io::Result<()> {
     flush();
     let (log, errors) = (io::stdout(), io::stderr());
-    let place = |output: BorrowedFd<'_>| fstat(output).map(|file| (file.st_dev, file.st_ino));
-    let are_one = place(log.as_fd())? == place(errors.as_fd())?;
+    let file_id = |output: BorrowedFd<'_>| fstat(output).map(|file| (file.st_dev, file.st_ino));
+    let is_same_file = file_id(log.as_fd())? == file_id(errors.as_fd())?;
     let log = relay(verb, log.as_fd().try_clone_to_owned()?)?;
-    let errors = match are_one {
+    let errors = match is_same_file {
         true => log.try_clone()?,
         false => relay(verb, errors.as_fd().try_clone_to_owned()?)?,
     };
@@ -227,16 +227,17 @@ fn relay(verb: &str, output: OwnedFd) -> io::Result<OwnedFd> {
 }
 
 /// Passes on what another program writes to this end of a pipe, until all have closed the other end.
-pub fn pass_on(program: impl Read) {
-    let mut program = BufReader::new(program);
+pub fn pass_on(mut program: impl Read) {
+    each_line(&mut program, &|line| LOG.push(line));
+}
+
+/// Calls `each` with the lines that another program writes, until it has ended. A very long line comes in several parts.
+pub fn each_line(program: &mut dyn Read, each: &dyn Fn(&[u8])) {
+    let mut program = BufReader::new(program).take(PASSED_LINE_BYTES_MAX);
     let mut line = Vec::new();
-    let mut next = |line: &mut Vec<u8>| {
+    while let Ok(1..) = program.read_until(b'\n', &mut line) {
+        each(&line);
         line.clear();
-        (&mut program)
-            .take(PASSED_LINE_BYTES_MAX)
-            .read_until(b'\n', line)
-    };
-    while next(&mut line).is_ok_and(|length| length > 0) {
-        LOG.push(&line);
+        program.set_limit(PASSED_LINE_BYTES_MAX);
     }
 }

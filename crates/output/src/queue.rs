@@ -22,7 +22,7 @@ const TOGETHER_BYTES_MAX: usize = 4096;
 pub struct Queue {
     write: fn(&[u8]) -> io::Result<usize>,
     say_missing: fn(u64),
-    state: Mutex<State>,
+    backlog: Mutex<Backlog>,
     /// There is something to do for the thread.
     more: Condvar,
     /// The thread has nothing left to do.
@@ -30,7 +30,8 @@ pub struct Queue {
     thread: Once,
 }
 
-struct State {
+/// What is still to be written.
+struct Backlog {
     waiting: Vec<u8>,
     /// How many bytes the thread is writing.
     writing: usize,
@@ -46,7 +47,7 @@ impl Queue {
         Queue {
             write,
             say_missing,
-            state: Mutex::new(State {
+            backlog: Mutex::new(Backlog {
                 waiting: Vec::new(),
                 writing: 0,
                 missing: 0,
@@ -58,23 +59,25 @@ impl Queue {
         }
     }
 
-    /// Takes whole lines, or drops them. Never waits for the output.
+    /// Queues complete lines for the thread that writes them, which the first call starts. Never waits for the output.
+    /// If the queue is full, the lines are dropped and counted, and so are all later ones until the thread has reported
+    /// that count.
     pub fn push(&'static self, lines: &[u8]) {
         self.thread.call_once(|| {
             let thread = thread::Builder::new().name("output".to_owned());
             // Without a thread the lines are dropped when the queue is full, and the daemon fails where it needs threads.
             let _ = thread.spawn(|| self.run());
         });
-        let mut state = self.locked();
-        let held = state.waiting.len() + state.writing;
-        if state.missing > 0 || held + lines.len() > WAITING_BYTES_MAX {
-            let ends = lines.iter().filter(|byte| **byte == b'\n').count();
-            state.missing += u64::try_from(ends).unwrap_or(u64::MAX).max(1);
+        let mut backlog = self.locked();
+        let held = backlog.waiting.len() + backlog.writing;
+        if backlog.missing > 0 || held + lines.len() > WAITING_BYTES_MAX {
+            let line_count = lines.iter().filter(|byte| **byte == b'\n').count();
+            backlog.missing += line_count.max(1) as u64;
         } else {
-            state.waiting.extend_from_slice(lines);
+            backlog.waiting.extend_from_slice(lines);
         }
-        let is_idle = state.is_idle;
-        drop(state);
+        let is_idle = backlog.is_idle;
+        drop(backlog);
         if is_idle {
             self.more.notify_one();
         }
@@ -82,11 +85,11 @@ impl Queue {
 
     /// Waits until all lines are written, but no longer than `patience`.
     pub fn flush(&self, patience: Duration) {
-        let is_busy =
-            |state: &mut State| !state.is_idle || !state.waiting.is_empty() || state.missing > 0;
-        let _ = self
-            .done
-            .wait_timeout_while(self.locked(), patience, is_busy);
+        let is_busy = |backlog: &mut Backlog| {
+            !backlog.is_idle || !backlog.waiting.is_empty() || backlog.missing > 0
+        };
+        let backlog = self.locked();
+        let _ = self.done.wait_timeout_while(backlog, patience, is_busy);
     }
 
     /// Writes until all is written, however long that takes. Only for the thread of this queue.
@@ -101,36 +104,36 @@ impl Queue {
         }
     }
 
+    /// The thread of this queue: writes the lines that wait; when there are none, reports how many were dropped; and
+    /// otherwise sleeps. It never holds the lock while it writes, so nobody else has to wait for the output.
     fn run(&self) {
-        let mut state = self.locked();
-        state.is_idle = false;
+        let mut backlog = self.locked();
+        backlog.is_idle = false;
         loop {
-            if !state.waiting.is_empty() {
-                let lines = take(&mut state.waiting);
-                state.writing = lines.len();
-                drop(state);
+            if !backlog.waiting.is_empty() {
+                let lines = take(&mut backlog.waiting);
+                backlog.writing = lines.len();
+                drop(backlog);
                 self.write_all(&lines);
-                state = self.locked();
-                state.writing = 0;
-            } else if state.missing > 0 {
-                let missing = take(&mut state.missing);
-                drop(state);
+                backlog = self.locked();
+                backlog.writing = 0;
+            } else if backlog.missing > 0 {
+                let missing = take(&mut backlog.missing);
+                drop(backlog);
                 (self.say_missing)(missing);
-                state = self.locked();
+                backlog = self.locked();
             } else {
-                state.is_idle = true;
+                backlog.is_idle = true;
                 self.done.notify_all();
-                state = self
-                    .more
-                    .wait(state)
-                    .unwrap_or_else(PoisonError::into_inner);
-                state.is_idle = false;
+                let woken = self.more.wait(backlog);
+                backlog = woken.unwrap_or_else(PoisonError::into_inner);
+                backlog.is_idle = false;
             }
         }
     }
 
-    fn locked(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    fn locked(&self) -> MutexGuard<'_, Backlog> {
+        self.backlog.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -184,9 +187,9 @@ mod tests {
         for number in 0..pushed {
             queue.push(line(number).as_bytes());
         }
-        let state = queue.locked();
-        assert!(state.waiting.len() + state.writing <= WAITING_BYTES_MAX);
-        drop(state);
+        let backlog = queue.locked();
+        assert!(backlog.waiting.len() + backlog.writing <= WAITING_BYTES_MAX);
+        drop(backlog);
         let mut reader = BufReader::new(reader);
         let mut read = 0;
         let end = loop {

@@ -21,8 +21,10 @@ const STORE_FOLDER: &str = "state";
 /// How many digits of a retired node_id are in the name of its folder.
 const RETIRED_DIGITS: usize = 8;
 
-/// Creates, locks and opens the state machine's folder in `data_dir`. If its state belongs to the node_id that the node has
-/// given up, the folder is renamed first, and an empty one is opened.
+/// Creates, locks and opens the state machine's folder in `data_dir`.
+///
+/// A node that was removed from its cluster gives up (*retires*) its id, and starts again under a new one. If the
+/// stored state belongs to the retired id, the folder is renamed first, and an empty one is opened.
 ///
 /// # Errors
 /// When the process cannot use this folder. The sentence is for the person who started the process.

@@ -5,11 +5,10 @@
 //! sending them ahead would not make them faster.
 
 use std::borrow::Cow;
-
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
-use std::process::{ChildStdin, ChildStdout, Stdio};
+use std::process::{ChildStderr, ChildStdin, ChildStdout, Stdio};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc};
 use std::thread;
@@ -22,7 +21,7 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 use raft_disk::DirectoryLock;
 use rustix::io::ioctl_fionread;
 use rustix::process::Signal;
-use serde_json::{Map, Value, json};
+use serde_json::json;
 use state_machine::directory;
 use state_machine_sdk::{Entry, MAX_VOLATILE_SNAPSHOT_BYTES, Outcome, ProcessGroup, StateMachine};
 use tracing::{error, info, warn};
@@ -48,7 +47,7 @@ const SNAPSHOT_PAUSE_MAX: Duration = Duration::from_secs(24 * 3600);
 const RESTORE_SILENCE: Duration = Duration::from_secs(600);
 
 /// How often the silence is measured.
-const LOOK_INTERVAL: Duration = Duration::from_millis(250);
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// How long the program may live on after it has closed its output, and its last words may take into the log.
 const LAST_WORDS: Duration = Duration::from_secs(1);
@@ -63,9 +62,6 @@ const ANSWER_BYTES_MAX: u64 = 16 << 20;
 /// So many bytes in a line may stand for one byte of its content: JSON writes a control character as `\u0001`.
 const ESCAPED_BYTES: u64 = 6;
 
-/// The longest line of standard error that the log takes as one, in bytes. The rest is in further lines.
-const ERROR_LINE_BYTES_MAX: u64 = 16 << 10;
-
 /// Some languages end a line here, and JSON may hold these characters as they are.
 const ENDS_OF_LINE: [char; 3] = ['\u{85}', '\u{2028}', '\u{2029}'];
 
@@ -74,6 +70,11 @@ const SHOWN_CHARACTERS: usize = 100;
 
 /// The exit code when the program has failed. Whoever has started this process starts it again, and the program too.
 const FAILED: i32 = 70;
+
+const NOT_A_LINE: &str = "this program takes one line of text of up to 1 MiB, without control characters: others need \
+                          `state-machine run --json`";
+
+const NOT_A_JSON_ANSWER: &str = r#"no object such as {"kind": "ok", "text": "5"}. Its kind is ok, rejected or not-found, and its text is a string"#;
 
 const FORMATS: [&str; 1] = ["leeky-lines-1"];
 
@@ -105,7 +106,70 @@ enum Request<'a> {
     Restore(&'a [u8]),
 }
 
-impl Request<'_> {
+impl<'a> Request<'a> {
+    /// The word by which the program knows the kind of the request, and the bytes that follow it.
+    fn kind_and_content(self) -> (&'static str, Option<&'a [u8]>) {
+        match self {
+            Self::Execute(_, command) => ("execute", Some(command)),
+            Self::Version(version) => ("version", Some(version.as_bytes())),
+            Self::Query(query) => ("query", Some(query)),
+            Self::Snapshot => ("snapshot", None),
+            Self::Restore(state) => ("restore", Some(state)),
+        }
+    }
+
+    /// The request as a line of text: its kind, and its content as it is. `None`: the content does not fit into a line.
+    fn plain_line(self) -> Option<Vec<u8>> {
+        let (kind, content) = self.kind_and_content();
+        let content = content.unwrap_or_default();
+        let fits = match self {
+            // The program's own line comes back as it was.
+            Self::Restore(state) => !state.contains(&b'\n'),
+            _ => content.len() <= LINE_BYTES_MAX && is_line(content),
+        };
+        let separator: &[u8] = if content.is_empty() { b"" } else { b" " };
+        fits.then(|| [kind.as_bytes(), separator, content, b"\n"].concat())
+    }
+
+    /// The request as a JSON object in one line, for the user's program. The content is under `text`, or under `base64`
+    /// if it is not UTF-8. A command also has the index and the times of its log entry.
+    fn json_line(self) -> Vec<u8> {
+        let (kind, content) = self.kind_and_content();
+        let mut object = json!({ "kind": kind });
+        if let Self::Execute(entry, _) = self {
+            let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
+            let date = entry.date.duration_since(SystemTime::UNIX_EPOCH);
+            object["index"] = json!(entry.index);
+            object["log_time_ms"] = json!(ms(entry.log_time));
+            object["time_ms"] = json!(ms(date.unwrap_or_default()));
+        }
+        if let Some(content) = content {
+            match std::str::from_utf8(content) {
+                Ok(text) => object["text"] = json!(text),
+                Err(_) => object["base64"] = json!(BASE64.encode(content)),
+            }
+        }
+        let mut line = format!("{object}\n");
+        // Escape the Unicode characters that some languages take for the end of a line.
+        for end in ENDS_OF_LINE {
+            if line.contains(end) {
+                line = line.replace(end, &format!("\\u{:04x}", u32::from(end)));
+            }
+        }
+        line.into_bytes()
+    }
+
+    /// What the log calls this request.
+    fn description(self) -> String {
+        match self {
+            Self::Execute(entry, _) => format!("entry {}", entry.index),
+            Self::Version(version) => format!("the news of version {version}"),
+            Self::Query(_) => "a query".to_owned(),
+            Self::Snapshot => "the request for a snapshot".to_owned(),
+            Self::Restore(_) => "a snapshot to restore".to_owned(),
+        }
+    }
+
     /// How long the program may take for its answer, and how many bytes the content of the answer may have.
     fn limits(self) -> (Duration, u64) {
         match self {
@@ -140,9 +204,9 @@ pub struct Program {
     /// Keeps other processes out of the folder above it.
     lock: Arc<DirectoryLock>,
     pipes: Mutex<Pipes>,
-    shared: Arc<Shared>,
+    supervisor: Arc<Supervisor>,
     /// Disconnected when all that the program wrote on standard error is in the log.
-    passed_on: Mutex<mpsc::Receiver<()>>,
+    errors_logged: Mutex<mpsc::Receiver<()>>,
     /// Set when the last snapshot took too long.
     pause: Mutex<Option<Pause>>,
 }
@@ -159,12 +223,13 @@ struct Pipes {
     output: BufReader<ChildStdout>,
 }
 
-/// What the threads beside the requests use.
-struct Shared {
+/// Watches over the program. The requests share it with the watchdog thread and the thread for standard error.
+struct Supervisor {
     /// The program, with all that it has started.
     group: Mutex<ProcessGroup>,
     work: Mutex<Work>,
-    is_silent: AtomicBool,
+    /// The program was killed because it did not answer in time.
+    timed_out: AtomicBool,
     /// The program is no longer needed, or has failed.
     is_over: AtomicBool,
 }
@@ -175,7 +240,7 @@ struct Work {
     /// The entry that it works at, or 0.
     entry: u64,
     /// Until when an answer is waited for.
-    until: Option<Instant>,
+    answer_due: Option<Instant>,
 }
 
 impl Program {
@@ -197,8 +262,9 @@ impl Program {
         Self::start_in(options, &parent, lock.into())
     }
 
-    /// Starts the program in a new folder, with a thread that watches over it and a thread that passes on
-    /// what it writes to stderr.
+    /// Starts the user's program in a new folder below `parent`, with pipes for its input and outputs. Also starts two
+    /// threads: one kills the program if it does not answer in time, and one copies its standard error to the log.
+    /// `lock` keeps other processes out of `parent`.
     fn start_in(options: Options, parent: &Path, lock: Arc<DirectoryLock>) -> anyhow::Result<Self> {
         // No folder is used twice: an earlier program may live for another moment, and write into its own.
         static STARTED: AtomicU64 = AtomicU64::new(1);
@@ -206,7 +272,7 @@ impl Program {
         let folder = parent.join(format!("{}-{number}", std::process::id()));
         fs::create_dir(&folder).with_context(|| format!("cannot make {}", folder.display()))?;
         // The program runs in another folder than ours: files that were named from here get their whole path.
-        let words: Vec<PathBuf> = options.command.iter().map(whole).collect();
+        let words: Vec<PathBuf> = options.command.iter().map(absolute_if_file).collect();
         let program = words
             .first()
             .context("name a program: state-machine run -- ./counter.sh")?;
@@ -216,41 +282,27 @@ impl Program {
         })
         .with_context(|| format!("cannot start {}", program.display()))?;
         let child = group.program();
-        let (input, output, errors) =
-            (child.stdin.take(), child.stdout.take(), child.stderr.take());
-        let (Some(input), Some(output), Some(errors)) = (input, output, errors) else {
+        let pipes = (child.stdin.take(), child.stdout.take(), child.stderr.take());
+        let (Some(input), Some(output), Some(errors)) = pipes else {
             anyhow::bail!("the program has no pipes");
         };
-        let shared = Arc::new(Shared {
+        let output = BufReader::new(output);
+        let supervisor = Arc::new(Supervisor {
             group: Mutex::new(group),
             work: Mutex::default(),
-            is_silent: false.into(),
+            timed_out: false.into(),
             is_over: false.into(),
         });
-        let (watched, named) = (Arc::downgrade(&shared), shared.clone());
-        thread::spawn(move || {
-            while let Some(shared) = watched.upgrade() {
-                shared.look();
-                drop(shared);
-                thread::sleep(LOOK_INTERVAL);
-            }
-        });
-        let (end, passed_on) = mpsc::channel();
-        thread::spawn(move || {
-            named.pass_on(BufReader::new(errors));
-            drop(end);
-        });
+        supervisor.start_watchdog();
+        let errors_logged = supervisor.clone().log_errors(errors);
         Ok(Self {
             options,
             version: 1,
             folder,
             lock,
-            pipes: Mutex::new(Pipes {
-                input,
-                output: BufReader::new(output),
-            }),
-            shared,
-            passed_on: Mutex::new(passed_on),
+            pipes: Mutex::new(Pipes { input, output }),
+            supervisor,
+            errors_logged: Mutex::new(errors_logged),
             pause: Mutex::new(None),
         })
     }
@@ -264,128 +316,84 @@ impl Program {
         })
     }
 
-    /// Sends a request as `ask` does. But if the program fails, it is only killed, and the error says why.
+    /// Sends a request to the user's program, and waits for its answer. If the program fails, it is killed, and the error
+    /// names the request and what the program did.
     fn try_ask(&self, request: Request<'_>) -> Result<Outcome, String> {
-        let line = match self.line_of(request) {
-            Ok(line) => line,
-            Err(sentence) => return Ok(Outcome::rejected(sentence)),
+        let line = match self.options.json {
+            true => request.json_line(),
+            false => match request.plain_line() {
+                Some(line) => line,
+                None => return Ok(Outcome::rejected(NOT_A_LINE)),
+            },
         };
-        let (patience, bytes_max) = request.limits();
         let mut pipes = locked(&self.pipes);
-        self.shared.begin(request);
+        self.exchange(&mut pipes, request, &line).map_err(|fault| {
+            self.supervisor.is_over.store(true, Ordering::Relaxed);
+            locked(&self.supervisor.group).signal(Signal::KILL);
+            // The program's own last lines come first in the log.
+            let _ = locked(&self.errors_logged).recv_timeout(LAST_WORDS);
+            format!("{}: {} {fault}", request.description(), self.name())
+        })
+    }
+
+    /// Writes the `line` of a request to the user's program, and reads one line of answer. The error says what the program
+    /// did wrong, as the end of a sentence that begins with its name.
+    fn exchange(
+        &self,
+        pipes: &mut Pipes,
+        request: Request<'_>,
+        line: &[u8],
+    ) -> Result<Outcome, String> {
+        let (patience, bytes_max) = request.limits();
+        self.supervisor.begin(request);
         let unasked = pipes.unasked();
-        let answer = if unasked.is_empty() {
-            pipes.exchange(&line, bytes_max * ESCAPED_BYTES)
-        } else {
-            Ok(None)
-        };
-        let wrong = match answer {
-            _ if !unasked.is_empty() => format!(
+        if !unasked.is_empty() {
+            return Err(format!(
                 "wrote {} before this request was sent. It must answer each line once, and write nothing else",
                 shown(&unasked)
-            ),
-            _ if self.shared.is_silent.load(Ordering::Relaxed) => format!(
+            ));
+        }
+        let answer = pipes.exchange(line, bytes_max * ESCAPED_BYTES);
+        // The watchdog thread sets this before it kills the program.
+        if self.supervisor.timed_out.load(Ordering::Relaxed) {
+            return Err(format!(
                 "has not answered for {} s. Does it keep its output in a buffer? Python needs print(..., flush=True), Perl \
                  $| = 1, Ruby $stdout.sync = true, and C fflush(stdout)",
                 patience.as_secs()
-            ),
-            Ok(Some(answer)) => match self.outcome_of(request, &answer, bytes_max) {
-                Some(outcome) => {
-                    locked(&self.shared.work).until = None;
-                    return Ok(outcome);
-                }
-                None if self.options.json => format!(
-                    "answered {}, which is no object such as {}. Its kind is ok, rejected or not-found, and its text is a string",
-                    shown(&answer),
-                    r#"{"kind": "ok", "text": "5"}"#
-                ),
-                None => format!(
-                    "answered {}, which is none of: ok, rejected, not-found",
-                    shown(&answer)
-                ),
-            },
-            Ok(None) => self.shared.end_of_program(),
-            Err(error) if error.kind() == io::ErrorKind::BrokenPipe => self.shared.end_of_program(),
-            Err(error) => format!("cannot be reached ({error})"),
-        };
-        self.shared.is_over.store(true, Ordering::Relaxed);
-        let place = match request {
-            Request::Execute(entry, _) => format!("entry {}", entry.index),
-            Request::Version(version) => format!("the news of version {version}"),
-            Request::Query(_) => "a query".to_owned(),
-            Request::Snapshot => "the request for a snapshot".to_owned(),
-            Request::Restore(_) => "a snapshot to restore".to_owned(),
-        };
-        locked(&self.shared.group).signal(Signal::KILL);
-        // First what the program itself had to say of it.
-        let _ = locked(&self.passed_on).recv_timeout(LAST_WORDS);
-        Err(format!("{place}: {} {wrong}", self.name()))
-    }
-
-    /// The line that the program reads for a request: JSON if the option says so, or else the kind and the
-    /// content as they are.
-    fn line_of(&self, request: Request<'_>) -> Result<Vec<u8>, &'static str> {
-        let (kind, content) = match request {
-            Request::Execute(_, command) => ("execute", Some(command)),
-            Request::Version(version) => ("version", Some(version.as_bytes())),
-            Request::Query(query) => ("query", Some(query)),
-            Request::Snapshot => ("snapshot", None),
-            Request::Restore(state) => ("restore", Some(state)),
-        };
-        let mut line = if self.options.json {
-            let mut object = Map::from_iter([("kind".to_owned(), json!(kind))]);
-            if let Request::Execute(entry, _) = request {
-                let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
-                let date = entry.date.duration_since(SystemTime::UNIX_EPOCH);
-                object.insert("index".to_owned(), json!(entry.index));
-                object.insert("log_time_ms".to_owned(), json!(ms(entry.log_time)));
-                object.insert("time_ms".to_owned(), json!(ms(date.unwrap_or_default())));
+            ));
+        }
+        let answer = match answer {
+            Ok(Some(answer)) => answer,
+            Err(error) if error.kind() != io::ErrorKind::BrokenPipe => {
+                return Err(format!("cannot be reached ({error})"));
             }
-            if let Some(content) = content {
-                let (name, text) = match std::str::from_utf8(content) {
-                    Ok(text) => ("text", text.to_owned()),
-                    Err(_) => ("base64", BASE64.encode(content)),
-                };
-                object.insert(name.to_owned(), json!(text));
-            }
-            let mut line = Value::from(object).to_string();
-            for end in ENDS_OF_LINE {
-                if line.contains(end) {
-                    line = line.replace(end, &format!("\\u{:04x}", u32::from(end)));
-                }
-            }
-            line.into_bytes()
-        } else {
-            let content = content.unwrap_or_default();
-            let fits = match request {
-                // The program's own line comes back as it was.
-                Request::Restore(state) => !state.contains(&b'\n'),
-                _ => content.len() <= LINE_BYTES_MAX && is_line(content),
+            _ => return Err(self.supervisor.end_of_program()),
+        };
+        let Some(outcome) = self.outcome_of(request, &answer, bytes_max) else {
+            let form = match self.options.json {
+                true => NOT_A_JSON_ANSWER,
+                false => "none of: ok, rejected, not-found",
             };
-            if !fits {
-                return Err(
-                    "this program takes one line of text of up to 1 MiB, without control characters: others need \
-                     `state-machine run --json`",
-                );
-            }
-            let separator: &[u8] = if content.is_empty() { b"" } else { b" " };
-            [kind.as_bytes(), separator, content].concat()
+            return Err(format!("answered {}, which is {form}", shown(&answer)));
         };
-        line.push(b'\n');
-        Ok(line)
+        locked(&self.supervisor.work).answer_due = None;
+        Ok(outcome)
     }
 
-    /// Reads an answer. `None`: it has another form. Whatever a program makes of a client's bytes must be no failure,
-    /// because all nodes would fail at it for ever.
+    /// Reads the line with which the user's program has answered: a kind (`ok`, `rejected` or `not-found`) and a
+    /// content, as plain text or as a JSON object. `None`: the line has another form, and the program counts as failed.
+    ///
+    /// A content of more than `bytes_max` bytes is only rejected. A client's command may have caused it, and then all
+    /// nodes would fail at that entry for ever.
     fn outcome_of(&self, request: Request<'_>, answer: &[u8], bytes_max: u64) -> Option<Outcome> {
-        let is_long = |bytes: &[u8], max: u64| u64::try_from(bytes.len()).is_ok_and(|n| n > max);
         let too_long = || {
             Outcome::rejected(format!(
                 "the program's answer is longer than {} MiB. If it was asked to change something, it has done so",
                 bytes_max >> 20
             ))
         };
-        if is_long(answer, bytes_max * ESCAPED_BYTES) {
+        // Such a line was cut when it was read, so it cannot be parsed.
+        if answer.len() as u64 > bytes_max * ESCAPED_BYTES {
             return Some(too_long());
         }
         let parsed: JsonAnswer<'_>;
@@ -393,7 +401,7 @@ impl Program {
             parsed = serde_json::from_slice(answer).ok()?;
             let content = match (&parsed.text, &parsed.base64) {
                 (None, None) => Vec::new(),
-                // With a replaced character it would be another state.
+                // Invalid UTF-8 is replaced below. That would change the state in a snapshot.
                 (Some(Text(text)), None)
                     if matches!(request, Request::Snapshot)
                         && std::str::from_utf8(text).is_err() =>
@@ -412,9 +420,10 @@ impl Program {
             let kind = parts.next().unwrap_or_default();
             (kind, parts.next().unwrap_or_default().to_vec())
         };
+        let is_long = content.len() as u64 > bytes_max;
         let sentence = |content: &[u8]| String::from_utf8_lossy(content).into_owned();
         match kind {
-            b"ok" | b"rejected" | b"not-found" if is_long(&content, bytes_max) => Some(too_long()),
+            b"ok" | b"rejected" | b"not-found" if is_long => Some(too_long()),
             b"ok" => Some(Outcome::ok(content)),
             b"rejected" => Some(Outcome::rejected(sentence(&content))),
             b"not-found" => Some(Outcome::not_found(sentence(&content))),
@@ -446,13 +455,15 @@ impl StateMachine for Program {
     }
 
     fn snapshot_formats(&self) -> &'static [&'static str] {
-        if self.options.snapshots {
-            &FORMATS
-        } else {
-            &[]
+        match self.options.snapshots {
+            true => &FORMATS,
+            false => &[],
         }
     }
 
+    /// Asks the user's program for its state. No command can run meanwhile, so after a snapshot that took too long the
+    /// program is not asked again for a while. This function of the trait cannot return an error. It panics instead,
+    /// which the SDK catches and reports to the daemon as a failed snapshot.
     fn snapshot(&self) -> Vec<u8> {
         let last = *locked(&self.pause);
         if let Some(rest) = last.and_then(|last| last.length.checked_sub(last.began.elapsed())) {
@@ -477,10 +488,8 @@ impl StateMachine for Program {
                 SILENCE.as_secs(),
                 length.as_secs()
             );
-            Pause {
-                began: Instant::now(),
-                length,
-            }
+            let began = Instant::now();
+            Pause { began, length }
         });
         match answer {
             Outcome::Ok(state) => state.into(),
@@ -504,8 +513,8 @@ impl StateMachine for Program {
 
 impl Drop for Program {
     fn drop(&mut self) {
-        self.shared.is_over.store(true, Ordering::Relaxed);
-        locked(&self.shared.group).end();
+        self.supervisor.is_over.store(true, Ordering::Relaxed);
+        locked(&self.supervisor.group).end();
         let _ = fs::remove_dir_all(&self.folder);
     }
 }
@@ -539,14 +548,39 @@ impl Pipes {
     }
 }
 
-impl Shared {
+impl Supervisor {
+    /// Starts the thread that checks on the program, for as long as anybody else holds this value.
+    fn start_watchdog(self: &Arc<Self>) {
+        let weak = Arc::downgrade(self);
+        thread::spawn(move || {
+            while weak.upgrade().map(|this| this.check()).is_some() {
+                thread::sleep(CHECK_INTERVAL);
+            }
+        });
+    }
+
+    /// Starts the thread that writes the program's standard error to the log, with the entry that the program works at.
+    /// The returned channel is disconnected when that thread has ended.
+    fn log_errors(self: Arc<Self>, mut errors: ChildStderr) -> mpsc::Receiver<()> {
+        let (running, ended) = mpsc::channel();
+        thread::spawn(move || {
+            output::each_line(&mut errors, &|line| {
+                let text = String::from_utf8_lossy(line);
+                info!("[PROGRAM] {}{}", self.at_entry(), text.trim_end());
+            });
+            drop(running);
+        });
+        ended
+    }
+
+    /// The program gets a request now: notes which entry it works at, and when its answer is due.
     fn begin(&self, request: Request<'_>) {
         let entry = match request {
             Request::Execute(entry, _) => entry.index,
             _ => 0,
         };
-        let until = Some(Instant::now() + request.limits().0);
-        *locked(&self.work) = Work { entry, until };
+        let answer_due = Some(Instant::now() + request.limits().0);
+        *locked(&self.work) = Work { entry, answer_due };
     }
 
     /// The beginning of a sentence in the log about what the program works at.
@@ -570,23 +604,25 @@ impl Shared {
         }
     }
 
-    /// Kills a program that is silent for too long, which ends the wait for its answer. If the program has ended while it
-    /// had nothing to do, this process ends too, so that another one is ready for the next request.
-    fn look(&self) {
-        // Whoever ends the program because it is no longer needed says so before taking this lock.
+    /// The watchdog thread calls this several times a second. It kills the user's program if its answer is overdue,
+    /// which ends the wait for that answer. It ends this whole process if the program has ended while it had no
+    /// request, or if the wait goes on even after the kill. Whoever has started this process then starts both again.
+    fn check(&self) {
+        // Whoever ends the program on purpose sets `is_over` before taking this lock.
         let mut group = locked(&self.group);
         if self.is_over.load(Ordering::Relaxed) {
             return;
         }
-        let Some(until) = locked(&self.work).until else {
+        let Some(answer_due) = locked(&self.work).answer_due else {
             if let Ok(Some(status)) = group.try_wait() {
                 error!("[STATEMACHINE] the program ended ({status}) while it had nothing to do");
                 output::exit(FAILED);
             }
             return;
         };
-        let late = until.elapsed();
-        if late > LAST_WORDS && self.is_silent.load(Ordering::Relaxed) {
+        // Zero until the answer is due.
+        let late = answer_due.elapsed();
+        if late > LAST_WORDS && self.timed_out.load(Ordering::Relaxed) {
             error!(
                 "[STATEMACHINE] {}the program did not answer in time and was killed, but a process that it started, and \
                  that left its process group, still holds its output: end that one",
@@ -595,22 +631,8 @@ impl Shared {
             output::exit(FAILED);
         }
         if !late.is_zero() {
-            self.is_silent.store(true, Ordering::Relaxed);
+            self.timed_out.store(true, Ordering::Relaxed);
             group.signal(Signal::KILL);
-        }
-    }
-
-    /// Writes what the program says on standard error to the log, with the entry that it works at.
-    fn pass_on(&self, mut errors: impl BufRead) {
-        let mut line = Vec::new();
-        while (&mut errors)
-            .take(ERROR_LINE_BYTES_MAX)
-            .read_until(b'\n', &mut line)
-            .is_ok_and(|length| length > 0)
-        {
-            let text = String::from_utf8_lossy(&line);
-            info!("[PROGRAM] {}{}", self.at_entry(), text.trim_end());
-            line.clear();
         }
     }
 }
@@ -631,7 +653,7 @@ fn shown(written: &[u8]) -> String {
 }
 
 /// The whole path of a file that exists here, and any other word as it is.
-fn whole(word: &String) -> PathBuf {
+fn absolute_if_file(word: &String) -> PathBuf {
     let path = Path::new(word);
     match env::current_dir() {
         Ok(here) if path.is_file() => here.join(path),

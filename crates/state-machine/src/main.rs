@@ -54,11 +54,13 @@ fn main() -> ExitCode {
             let _ = writeln!(io::stdout(), "{}", config.describe());
             return Ok(());
         }
-        begin(&config, verb).map_err(|error| (FAILED, format!("[STATEMACHINE] {error:#}")))
+        start(&config, verb).map_err(|error| (FAILED, format!("[STATEMACHINE] {error:#}")))
     })
 }
 
-fn begin(config: &Config, verb: Option<Verb>) -> anyhow::Result<()> {
+/// Decides what this process is, and runs that. It serves a state machine; or, if the configuration names the user's
+/// own program, it becomes that program; or it is the helper process that passes that program's output on to the log.
+fn start(config: &Config, verb: Option<Verb>) -> anyhow::Result<()> {
     if let Some(Verb::PassOn) = verb {
         log_to_stdout(config)?;
         output::pass_on(io::stdin());
@@ -66,17 +68,16 @@ fn begin(config: &Config, verb: Option<Verb>) -> anyhow::Result<()> {
     }
     if let Err(error) = config::keep_private(&config.data_dir) {
         let data = config.data_dir.display();
-        output::complain(format_args!(
-            "[STATEMACHINE] others may read {data}: {error}"
-        ));
+        output::complain(format!("[STATEMACHINE] others may read {data}: {error}"));
     }
     if verb.is_none() && !config.state_machine_command.0.is_empty() {
         output::prepare_exec(PASS_ON).context("cannot pass on what the program will write")?;
-        anyhow::bail!(own_program::become_it(config));
+        anyhow::bail!(own_program::exec(config));
     }
     run(config, verb)
 }
 
+/// Starts the log and the runtime, and serves the key-value store or the program of `run`.
 fn run(config: &Config, verb: Option<Verb>) -> anyhow::Result<()> {
     log_to_stdout(config)?;
     // One thread is enough for the network, because the calls on it are short and the storage has its own threads.
@@ -91,7 +92,8 @@ fn run(config: &Config, verb: Option<Verb>) -> anyhow::Result<()> {
     result
 }
 
-/// Opens the state, or starts the program to serve, and answers the daemon until SIGTERM.
+/// Waits until the disk has room. Then opens the key-value store, or starts the program that the verb `run` names, and
+/// answers the `raft` daemon until SIGTERM.
 async fn open_and_serve(config: &Config, verb: Option<Verb>) -> anyhow::Result<()> {
     // Listen to signals first, so that SIGTERM also ends a long start cleanly.
     let termination = termination().context("cannot listen to signals")?;
@@ -102,11 +104,8 @@ async fn open_and_serve(config: &Config, verb: Option<Verb>) -> anyhow::Result<(
         waited = room => waited?,
         () = &mut termination => return Ok(()),
     }
-    let listen = Listen::at(
-        config.bind_ip,
-        config.state_machine_port,
-        config.state_machine_socket.as_deref(),
-    );
+    let socket = config.state_machine_socket.as_deref();
+    let listen = Listen::at(config.bind_ip, config.state_machine_port, socket);
     if let Some(Verb::Run(options)) = verb {
         let program = Volatile::new(lines::Program::start(options, &config.data_dir)?);
         return Ok(serve(program, listen, limits(config), termination).await?);
@@ -124,15 +123,10 @@ async fn open_and_serve(config: &Config, verb: Option<Verb>) -> anyhow::Result<(
 
 /// A batch may have one entry of any allowed size in addition to the daemon's usual batch size.
 fn limits(config: &Config) -> Limits {
-    let largest = config
-        .max_entry_bytes
-        .saturating_add(config.max_batch_bytes);
-    let usual = Limits::default();
-    let largest = u64::try_from(largest).unwrap_or(u64::MAX);
-    Limits {
-        max_batch_bytes: usual.max_batch_bytes.max(largest),
-        ..usual
-    }
+    let largest = config.max_entry_bytes + config.max_batch_bytes;
+    let mut limits = Limits::default();
+    limits.max_batch_bytes = limits.max_batch_bytes.max(largest as u64);
+    limits
 }
 
 /// Starts the log, in the level and format of the configuration.

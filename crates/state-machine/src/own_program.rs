@@ -6,24 +6,21 @@ use std::process::Command;
 
 use config::Config;
 
-/// Becomes the program. Returns only if that fails, with a sentence for the person who configured it.
+/// Replaces this process by the user's own state machine, which the setting `StateMachineCommand` names. Returns only
+/// if that fails, with a sentence for the person who configured it.
 ///
-/// The program finds its address and its folder in the environment, even if they are in the file, too.
-pub fn become_it(config: &Config) -> String {
+/// The program gets its address and its folder in environment variables, so that it need not read the configuration
+/// file.
+pub fn exec(config: &Config) -> String {
     let [program, arguments @ ..] = &*config.state_machine_command.0 else {
         return "StateMachineCommand is empty".to_owned();
     };
-    let socket = config
-        .state_machine_socket
-        .as_deref()
-        .unwrap_or("".as_ref());
+    let socket = config.state_machine_socket.clone().unwrap_or_default();
+    let port = config.state_machine_port.to_string();
     let error = Command::new(program)
         .args(arguments)
         .env("LEEKY_BIND_IP", config.bind_ip.to_string())
-        .env(
-            "LEEKY_STATE_MACHINE_PORT",
-            config.state_machine_port.to_string(),
-        )
+        .env("LEEKY_STATE_MACHINE_PORT", port)
         .env("LEEKY_STATE_MACHINE_SOCKET", socket)
         .env("LEEKY_DATA_DIR", &config.data_dir)
         .exec();

@@ -25,31 +25,32 @@ const VERSION: &str = "2";
 /// # Errors
 /// When the files cannot be created, written or read.
 pub fn open(path: &Path) -> Result<Stored, StorageError> {
-    let beside = match path.parent() {
+    let parent = match path.parent() {
         Some(folder) if folder != Path::new("") => folder,
         _ => Path::new("."),
     };
-    let beside = RealDisk::open(beside).map_err(StorageError::new)?;
+    let parent = RealDisk::open(parent).map_err(StorageError::new)?;
     let disk = RealDisk::open(path).map_err(StorageError::new)?;
-    open_on(Arc::new(disk), &beside, PART_BYTES)
+    open_on(Arc::new(disk), &parent, PART_BYTES)
 }
 
+/// Opens the store on `disk`, whose files are full at `part_bytes`. Earlier versions kept the state in one database
+/// file in the `parent` folder. If that file is there, its state is copied to `disk` first, and then it is removed.
 fn open_on(
     disk: Arc<dyn Disk>,
-    beside: &dyn Disk,
+    parent: &dyn Disk,
     part_bytes: u64,
 ) -> Result<Stored, StorageError> {
     // A process that was killed may have made the folder of `disk`, and its name may be in memory alone.
-    earlier::sync_folder(beside)?;
-    // While its file is there, it has the state, whatever else there is: an earlier version has made the file, and it is
-    // removed before this version changes anything.
-    let Some(database) = earlier::open(beside)? else {
+    earlier::sync_folder(parent)?;
+    // As long as the old file is there, it has the state, even if a crash has left a part of the copy on `disk`.
+    let Some(database) = earlier::open(parent)? else {
         return Stored::on(disk, KeyValue, part_bytes, None);
     };
-    let source = &mut |each: &mut EachItem<'_>| earlier::each(beside, &database, each);
+    let source = &mut |each: &mut EachItem<'_>| earlier::each(parent, &database, each);
     let store = Stored::on(disk, KeyValue, part_bytes, Some(source))?;
     drop(database);
-    earlier::remove(beside)?;
+    earlier::remove(parent)?;
     info!("[STATEMACHINE] the state of an earlier version was taken over");
     Ok(store)
 }

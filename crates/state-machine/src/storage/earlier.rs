@@ -1,11 +1,11 @@
 //! Reads the file of earlier versions of the store, a `redb` database. When no such file is left anywhere, remove this module
 //! and the dependency.
 
-use std::fmt::Display;
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
+use anyhow::{Context as _, anyhow, ensure};
 use raft_disk::{Disk, DiskFile};
 use redb::{
     Database, Key, ReadOnlyTable, ReadTransaction, ReadableDatabase as _, StorageBackend,
@@ -20,8 +20,7 @@ pub(super) const FILE: &str = "state.redb";
 type Table<K> = TableDefinition<'static, K, &'static [u8]>;
 
 /// Receives the pairs of a table.
-type EachPair<'a, K> =
-    dyn FnMut(<K as Value>::SelfType<'_>, &[u8]) -> Result<(), StorageError> + 'a;
+type EachPair<'a, K> = dyn FnMut(<K as Value>::SelfType<'_>, &[u8]) -> anyhow::Result<()> + 'a;
 
 pub(super) const VALUES: Table<&[u8]> = TableDefinition::new("values");
 pub(super) const RECORDS: Table<u64> = TableDefinition::new("records");
@@ -33,11 +32,13 @@ pub(super) const HEADER: u64 = 0;
 /// No key is empty. A program that does not know this table changes the record, and not the copy.
 pub(super) const COPY: &[u8] = b"";
 
+const DAMAGED: &str = "it is damaged";
+
 /// The memory for pages of the file, in bytes.
 const CACHE_BYTES: usize = 64 << 20;
 
-/// Opens the file, if there is one in this folder. One that is not complete, because its program was killed while it made the file,
-/// is none: `redb` writes the first bytes last. One without a header is removed: an earlier version has started and found no state.
+/// Opens the `redb` database in which earlier versions kept the store. `None`: this folder has none with a state in it.
+/// A database that was never used is removed.
 ///
 /// # Errors
 /// When the file cannot be read, or is damaged.
@@ -46,6 +47,7 @@ pub(super) fn open(folder: &dyn Disk) -> Result<Option<Database>, StorageError> 
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         file => file.map_err(|error| cannot("open", folder, FILE, error))?,
     };
+    // `redb` writes its magic number last. Without it, the program was killed while it made the file.
     let mut head = [0; 9];
     let read = file.read_at(0, &mut head);
     read.map_err(|error| cannot("read", folder, FILE, error))?;
@@ -55,15 +57,13 @@ pub(super) fn open(folder: &dyn Disk) -> Result<Option<Database>, StorageError> 
     let database = guarded(folder, || {
         let mut options = Database::builder();
         let options = options.set_cache_size(CACHE_BYTES);
-        let database = options.create_with_backend(Backend(file));
-        let database = database.map_err(|error| unusable(folder, error))?;
-        let file = database.begin_read();
-        let file = file.map_err(|error| unusable(folder, error))?;
-        let Some(records) = open_table(folder, &file, RECORDS)? else {
+        let database = options.create_with_backend(Backend(file))?;
+        let transaction = database.begin_read()?;
+        let Some(records) = open_table(&transaction, RECORDS)? else {
             return Ok(None);
         };
-        let header = records.get(HEADER);
-        let header = header.map_err(|error| unusable(folder, error))?;
+        // Without this record, no daemon has ever used the state.
+        let header = records.get(HEADER)?;
         Ok(header.map(|_| database))
     })?;
     if database.is_none() {
@@ -82,20 +82,20 @@ pub(super) fn remove(folder: &dyn Disk) -> Result<(), StorageError> {
     sync_folder(folder)
 }
 
-/// `redb` panics on some kinds of damage.
+/// Runs `work`, which reads the database. A [`StorageError`] is passed on. Any other error, and a panic, which `redb`
+/// has on some kinds of damage, becomes a sentence that tells a person what to do.
 fn guarded<T>(
     folder: &dyn Disk,
-    work: impl FnOnce() -> Result<T, StorageError>,
+    work: impl FnOnce() -> anyhow::Result<T>,
 ) -> Result<T, StorageError> {
-    let done = catch_unwind(AssertUnwindSafe(work));
-    done.unwrap_or_else(|_| Err(unusable(folder, "it is damaged")))
-}
-
-fn unusable(folder: &dyn Disk, why: impl Display) -> StorageError {
+    let done = catch_unwind(AssertUnwindSafe(work)).unwrap_or_else(|_| Err(anyhow!(DAMAGED)));
     let path = folder.path(FILE);
-    StorageError::new(format!(
-        "{path} cannot be used: {why}. Rename {path} and start again. The node then builds the state from its snapshot and log"
-    ))
+    done.map_err(|error| match error.downcast() {
+        Ok(error) => error,
+        Err(why) => StorageError::new(format!(
+            "{path} cannot be used: {why}. Rename {path} and start again. The node then builds the state from its snapshot and log"
+        )),
+    })
 }
 
 /// Makes the names in a folder survive a power cut.
@@ -151,70 +151,60 @@ pub(super) fn each(
     database: &Database,
     each: &mut EachItem<'_>,
 ) -> Result<(), StorageError> {
-    guarded(folder, || each_undamaged(folder, database, each))
+    guarded(folder, || read_tables(database, each))
 }
 
-fn each_undamaged(
-    folder: &dyn Disk,
-    database: &Database,
-    each: &mut EachItem<'_>,
-) -> Result<(), StorageError> {
-    let file = database.begin_read();
-    let file = file.map_err(|error| unusable(folder, error))?;
-    let mut header = None;
-    each_pair(folder, &file, RECORDS, &mut |key, record| {
+/// Calls `each` with the contents of the three tables of the old database: the SDK's records, the values, and the
+/// times at which keys end.
+///
+/// The table of ends begins with a copy of the header record, which changes with each batch. If the two differ, an even
+/// older program has written since, and the ends may be wrong.
+fn read_tables(database: &Database, each: &mut EachItem<'_>) -> anyhow::Result<()> {
+    let transaction = database.begin_read()?;
+    let (mut header, mut header_copy) = (None, None);
+    each_pair(&transaction, RECORDS, &mut |key, record| {
         if key == HEADER {
             header = Some(record.to_vec());
         }
-        each(Item::Record(key, record))
+        Ok(each(Item::Record(key, record))?)
     })?;
-    each_pair(folder, &file, VALUES, &mut |key, value| {
-        each(Item::Value(key, value))
+    each_pair(&transaction, VALUES, &mut |key, value| {
+        Ok(each(Item::Value(key, value))?)
     })?;
-    let mut copy = None;
-    each_pair(folder, &file, ENDS, &mut |key, end| {
+    each_pair(&transaction, ENDS, &mut |key, end| {
         if key == COPY {
-            copy = Some(end.to_vec());
+            header_copy = Some(end.to_vec());
             return Ok(());
         }
-        if copy != header {
-            let why = "an older program, which does not know that keys can end, has written to it";
-            return Err(unusable(folder, why));
-        }
-        let end = end.try_into().map(u64::from_be_bytes);
-        each(Item::Timer(
-            key,
-            end.map_err(|_| unusable(folder, "it is damaged"))?,
-        ))
+        let why = "an older program, which does not know that keys can end, has written to it";
+        ensure!(header_copy == header, why);
+        let end_ms = u64::from_be_bytes(end.try_into().context(DAMAGED)?);
+        Ok(each(Item::Timer(key, end_ms))?)
     })
 }
 
 /// Opens a table. Some versions did not have all tables.
 fn open_table<K: Key + 'static>(
-    folder: &dyn Disk,
-    file: &ReadTransaction,
+    transaction: &ReadTransaction,
     table: Table<K>,
-) -> Result<Option<ReadOnlyTable<K, &'static [u8]>>, StorageError> {
-    match file.open_table(table) {
+) -> Result<Option<ReadOnlyTable<K, &'static [u8]>>, TableError> {
+    match transaction.open_table(table) {
         Err(TableError::TableDoesNotExist(_)) => Ok(None),
-        table => table.map(Some).map_err(|error| unusable(folder, error)),
+        table => table.map(Some),
     }
 }
 
-/// Calls `each` with all pairs of a table.
+/// Calls `each` with all pairs of a table, if the database has that table.
 fn each_pair<K: Key + 'static>(
-    folder: &dyn Disk,
-    file: &ReadTransaction,
+    transaction: &ReadTransaction,
     table: Table<K>,
     each: &mut EachPair<'_, K>,
-) -> Result<(), StorageError> {
-    let Some(table) = open_table(folder, file, table)? else {
-        return Ok(());
-    };
-    let pairs = table.range::<K::SelfType<'_>>(..);
-    for pair in pairs.map_err(|error| unusable(folder, error))? {
-        let (key, value) = pair.map_err(|error| unusable(folder, error))?;
-        each(key.value(), value.value())?;
+) -> anyhow::Result<()> {
+    if let Some(table) = open_table(transaction, table)? {
+        for pair in table.range::<K::SelfType<'_>>(..)? {
+            let (key, value) = pair?;
+            each(key.value(), value.value())?;
+        }
     }
     Ok(())
 }
