@@ -21,6 +21,7 @@ use crate::event::Event;
 use crate::identity::{Incarnation, MAX_BOOT_EPOCH, MAX_EPOCH_LEAP};
 use crate::member::Member;
 use crate::packet::{Body, Header};
+use crate::pending::Duplicate;
 use crate::record::{Record, State, Update};
 
 /// Pings of one challenge.
@@ -28,26 +29,6 @@ const CHALLENGE_PINGS: u32 = 6;
 
 /// How many pings are remembered, so that an answer to them counts.
 const MAX_OPEN_PINGS: usize = 32;
-
-/// A question to another process that uses this node id.
-#[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub(crate) struct Duplicate {
-    address: SocketAddr,
-    /// The highest incarnation that was named with another nonce than ours.
-    claimed: Incarnation,
-    until: Duration,
-    next_at: Duration,
-    /// The stamps of our pings: an answer repeats one of them.
-    asked: BTreeSet<u64>,
-    /// The other process answered, and started later: this one is silent.
-    superseded: bool,
-}
-
-impl Duplicate {
-    pub(crate) fn deadline(&self) -> Duration {
-        self.next_at.min(self.until)
-    }
-}
 
 impl Member {
     pub(crate) fn is_superseded(&self) -> bool {

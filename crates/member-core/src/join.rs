@@ -10,10 +10,9 @@ use std::time::Duration;
 use crate::event::Event;
 use crate::identity::NodeId;
 use crate::member::Member;
-use crate::options::{
-    JOIN_FANOUT, JOIN_PAUSE_MAX, JOIN_PAUSE_MIN, LEAVE_ACKS, LEAVE_TIMEOUT, MAX_JOIN_ADDRESSES,
-};
+use crate::options::{JOIN_FANOUT, JOIN_PAUSE_MAX, LEAVE_ACKS, LEAVE_TIMEOUT, MAX_JOIN_ADDRESSES};
 use crate::packet::{Body, Header};
+use crate::pending::{Joining, Leaving};
 use crate::record::State;
 
 /// How many neighbours of the joiner, and how many other members, a JOINREPLY should name. The rest follows
@@ -26,42 +25,6 @@ const LEAVE_PAUSE: Duration = Duration::from_millis(200);
 
 /// Members beside the neighbours that are told of a leave directly.
 const LEAVE_OTHERS: usize = 3;
-
-#[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub(crate) struct Joining {
-    next_at: Duration,
-    pause: Duration,
-}
-
-impl Joining {
-    pub(crate) fn begin(now: Duration) -> Self {
-        Self {
-            next_at: now,
-            pause: JOIN_PAUSE_MIN,
-        }
-    }
-
-    pub(crate) fn deadline(&self) -> Duration {
-        self.next_at
-    }
-}
-
-#[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub(crate) struct Leaving {
-    /// The members that get a LEAVE.
-    targets: Vec<NodeId>,
-    acknowledged: BTreeSet<NodeId>,
-    began: Duration,
-    next_at: Duration,
-    until: Duration,
-    done: bool,
-}
-
-impl Leaving {
-    pub(crate) fn deadline(&self) -> Option<Duration> {
-        (!self.done).then(|| self.next_at.min(self.until))
-    }
-}
 
 impl Member {
     /// Sets the addresses of the introducers, as they resolve now. A new one is tried at once.

@@ -63,11 +63,13 @@ mod map;
 mod member;
 mod options;
 mod packet;
+mod pending;
 mod receiving;
 mod record;
 mod ring;
 mod seal;
 mod sending;
+mod update_queue;
 mod view;
 mod watch;
 
@@ -81,10 +83,12 @@ pub use options::{
     LEAVE_TIMEOUT, MAX_DELTA_PACKETS, MAX_JOIN_ADDRESSES, MAX_MEMBERS, MAX_TOMBSTONES, Options,
     WATCHERS_PER_SIDE,
 };
-pub use packet::{BUCKETS, Body, Buckets, DecodeError, Header, MAX_PACKET_BYTES, Origin, Packet};
+pub use packet::{
+    BUCKETS, Body, Buckets, DecodeError, Header, MAX_PACKET_BYTES, NONCE_BYTES, Origin, Packet,
+};
 pub use record::{
     MAX_ACCUSERS, MAX_NAME_BYTES, Metadata, Record, State, Update, is_usable_address, usable_name,
 };
 pub use ring::{Finger, Ring};
-pub use seal::{NONCE_BYTES, Seal};
+pub use seal::Seal;
 pub use view::{View, ViewedMember, ViewedSuspicion};

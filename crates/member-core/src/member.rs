@@ -4,16 +4,14 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use crate::duplicate_id::Duplicate;
 use crate::event::{Counters, Event, Output};
-use crate::gossip::UpdateQueue;
 use crate::identity::{ClusterId, Incarnation, NodeId, Random};
-use crate::join::{Joining, Leaving};
 use crate::map::{MemberMap, Merged, Retired};
 use crate::options::{MAX_JOIN_ADDRESSES, Options};
 use crate::packet::{DecodeError, Packet};
+use crate::pending::{Duplicate, Joining, Leaving, Probe, Suspicion};
 use crate::record::{MAX_ACCUSERS, Metadata, Record, State, Update, usable_name};
-use crate::watch::{Probe, Suspicion};
+use crate::update_queue::UpdateQueue;
 
 /// What a member knows about itself when it starts.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -199,10 +197,10 @@ impl Member {
     pub fn next_deadline(&self) -> Duration {
         let mut deadline = self.beat_at;
         let mut consider = |at: Option<Duration>| deadline = deadline.min(at.unwrap_or(deadline));
-        consider(self.duplicate.as_ref().map(Duplicate::deadline));
+        consider(self.duplicate.as_ref().map(|it| it.next_at.min(it.until)));
         consider(self.leaving.as_ref().and_then(Leaving::deadline));
         if !self.is_silent() {
-            consider(self.joining.as_ref().map(Joining::deadline));
+            consider(self.joining.as_ref().map(|joining| joining.next_at));
             consider(self.map.next_retirement());
             consider(self.next_watch_deadline());
             consider(self.gossip_at);

@@ -31,7 +31,6 @@ use crate::identity::{ClusterId, Incarnation, NodeId};
 use crate::record::{
     MAX_ACCUSERS, MAX_NAME_BYTES, Metadata, Record, State, Update, is_usable_address,
 };
-use crate::seal::SEAL_BYTES;
 
 /// Largest payload of a datagram: below one MTU everywhere, so that nothing is fragmented.
 pub const MAX_PACKET_BYTES: usize = 1200;
@@ -41,6 +40,12 @@ pub const BUCKETS: usize = 64;
 
 /// One hash per part of the ring.
 pub type Buckets = [u64; BUCKETS];
+
+/// By how much a [seal](crate::Seal) lets a packet grow: magic and version, number of the key, nonce, and tag.
+pub(crate) const SEAL_BYTES: usize = 3 + 4 + NONCE_BYTES + 16;
+
+/// Random bytes in each seal.
+pub const NONCE_BYTES: usize = 24;
 
 /// What a member writes is smaller than [`MAX_PACKET_BYTES`], so that there is room for a seal.
 const MAX_WRITTEN_BYTES: usize = MAX_PACKET_BYTES - SEAL_BYTES;

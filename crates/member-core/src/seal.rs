@@ -13,16 +13,11 @@
 use chacha20poly1305::aead::{Aead, KeyInit, Payload};
 use chacha20poly1305::{XChaCha20Poly1305, XNonce};
 
-use crate::packet::{DecodeError, MAX_PACKET_BYTES, SEALED_MAGIC, set_checksum};
-
-/// Random bytes in each seal.
-pub const NONCE_BYTES: usize = 24;
+use crate::packet::{DecodeError, MAX_PACKET_BYTES, set_checksum};
+use crate::packet::{NONCE_BYTES, SEAL_BYTES, SEALED_MAGIC};
 
 /// Magic, and version 1. The number of the key follows.
 const HEAD: [u8; 3] = [SEALED_MAGIC[0], SEALED_MAGIC[1], 1];
-
-/// By how much a packet grows.
-pub(crate) const SEAL_BYTES: usize = HEAD.len() + 4 + NONCE_BYTES + 16;
 
 /// The keys of a secure cluster, as one member uses them.
 pub struct Seal {

@@ -5,11 +5,11 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use crate::event::{Event, Output};
-use crate::gossip::UpdateQueue;
 use crate::identity::{ClusterId, NodeId};
 use crate::member::Member;
 use crate::packet::{Body, Header, PacketWriter};
 use crate::record::{Record, State};
+use crate::update_queue::UpdateQueue;
 
 impl Member {
     pub(crate) fn event(&mut self, event: Event) {

@@ -13,6 +13,7 @@ use crate::identity::NodeId;
 use crate::member::Member;
 use crate::options::{INDIRECT_PROBES, WATCHERS_PER_SIDE};
 use crate::packet::{Body, Origin};
+use crate::pending::{Probe, Suspicion};
 use crate::record::{State, Update};
 
 /// Steps of a probe; after the last one comes the verdict.
@@ -24,21 +25,6 @@ const MAX_WALK: usize = 16;
 /// After so many heartbeats a random member is probed. If the views differ, there may be a member that nobody
 /// watches.
 const RANDOM_PROBE_BEATS: u64 = 5;
-
-/// A member that is being probed.
-#[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub(crate) struct Probe {
-    started: Duration,
-    step: u32,
-    next_at: Duration,
-}
-
-/// A member that is accused.
-#[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub(crate) struct Suspicion {
-    pub(crate) since: Duration,
-    pub(crate) accusers: BTreeSet<NodeId>,
-}
 
 impl Member {
     /// Sends heartbeats to the watched members, if it is time for that. Now and then also probes a random
