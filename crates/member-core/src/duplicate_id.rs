@@ -20,25 +20,25 @@ use std::time::Duration;
 use crate::event::Event;
 use crate::identity::{Incarnation, MAX_BOOT_EPOCH, MAX_EPOCH_LEAP};
 use crate::member::Member;
-use crate::packet::{Body, Header};
+use crate::packet::{Body, Packet};
 use crate::pending::Duplicate;
-use crate::record::{Record, State, Update};
+use crate::record::{Record, State};
 
-/// Pings of one challenge.
-const CHALLENGE_PINGS: u32 = 6;
+/// How many PINGs another process under our id gets before it counts as gone.
+const DUPLICATE_PINGS: u32 = 6;
 
 /// How many pings are remembered, so that an answer to them counts.
 const MAX_OPEN_PINGS: usize = 32;
 
 impl Member {
     pub(crate) fn is_superseded(&self) -> bool {
-        self.duplicate
-            .as_ref()
-            .is_some_and(|duplicate| duplicate.superseded)
+        self.duplicate.as_ref().is_some_and(|it| it.superseded)
     }
 
-    /// A record of this member itself has arrived: perhaps somebody accuses it, or another process runs under
-    /// its id.
+    /// Gossip has brought a record about this member itself. If it accuses this member, this member refutes it with a
+    /// higher incarnation. If it is of another start of this node, a second process may run under our id, so this
+    /// member first asks at that address. It also asks first if the refutation needs a new boot epoch, since that must
+    /// be written to the disk.
     pub(crate) fn on_record_of_me(&mut self, now: Duration, record: &Record) {
         let claimed = record.incarnation;
         if self.leaving.is_some() || claimed < self.me.incarnation {
@@ -51,7 +51,7 @@ impl Member {
         let costs_an_epoch = self.above(claimed).epochs_above(self.me.incarnation) > 0;
         let same_boot = record.metadata.boot_nonce == self.me.metadata.boot_nonce;
         if !same_boot || (is_accused && costs_an_epoch) {
-            self.challenge(now, record.metadata.address, claimed);
+            self.ask_duplicate(now, record.metadata.address, claimed);
         } else if is_accused {
             self.counters.refutations += 1;
             self.go_above(now, claimed);
@@ -94,9 +94,9 @@ impl Member {
         }
     }
 
-    /// Begins to ask the process at `address`, which runs under our node id, whether it is still there.
-    /// `claimed` is its incarnation.
-    fn challenge(&mut self, now: Duration, address: SocketAddr, claimed: Incarnation) {
+    /// Another process may run under our node id at `address`, with the incarnation `claimed`. Begins to send PINGs
+    /// there, to find out whether it lives. If that is under way already, only notes the higher incarnation.
+    fn ask_duplicate(&mut self, now: Duration, address: SocketAddr, claimed: Incarnation) {
         if let Some(duplicate) = &mut self.duplicate {
             duplicate.claimed = duplicate.claimed.max(claimed);
             return;
@@ -113,18 +113,15 @@ impl Member {
         self.tick_duplicate(now);
     }
 
-    /// Asks the other process under our node id again, if it is time for that. If it has not answered for
-    /// long enough, it is gone: this member takes a higher incarnation, and speaks again if it was silent.
+    /// While another process may run under our node id: sends it a PING, if it is time for that, and remembers the
+    /// PING's stamp to recognise the answer. If it has not answered for long enough, it is gone. Then this member takes
+    /// a higher incarnation than that one had, and joins again if it was silent because of it (`superseded`).
     pub(crate) fn tick_duplicate(&mut self, now: Duration) {
         let Some(duplicate) = &mut self.duplicate else {
             return;
         };
         if now >= duplicate.until {
-            let Duplicate {
-                claimed,
-                superseded,
-                ..
-            } = *duplicate;
+            let (claimed, superseded) = (duplicate.claimed, duplicate.superseded);
             self.duplicate = None;
             if self.leaving.is_some() {
                 return;
@@ -132,14 +129,14 @@ impl Member {
             self.go_above(now, claimed);
             if superseded {
                 self.version += 1;
-                self.drop_pending_verdicts(now);
+                self.restart_timeouts(now);
                 self.begin_joining(now);
                 self.event(Event::CollisionOver);
             }
             return;
         }
         if now >= duplicate.next_at {
-            duplicate.next_at = now + self.options.duplicate_timeout() / CHALLENGE_PINGS;
+            duplicate.next_at = now + self.options.duplicate_timeout() / DUPLICATE_PINGS;
             let address = duplicate.address;
             let stamp = Self::stamp(now);
             duplicate.asked.insert(stamp);
@@ -154,47 +151,44 @@ impl Member {
     fn write_to_duplicate(&mut self, address: SocketAddr, body: &Body) {
         let cluster = self.me.metadata.cluster_id;
         let writer = self.writer(Some(self.me.node_id), cluster, body);
-        self.put_out(address, writer);
+        self.emit_packet(address, writer);
     }
 
-    /// A packet has arrived whose sender has our own node id: another process runs under it. Answers its questions. If
-    /// it started later than this one, asks whether it still lives, because this one must be silent then.
-    pub(crate) fn on_packet_of_duplicate(
-        &mut self,
-        now: Duration,
-        from: SocketAddr,
-        header: &Header,
-        body: &Body,
-        updates: &[Update],
-    ) {
-        if header.boot_nonce == self.me.metadata.boot_nonce || self.leaving.is_some() {
-            // We sent this packet ourselves.
+    /// A packet has arrived whose sender has our own node id: another process runs under it. Of two such processes, the
+    /// one that started earlier must be silent. A packet may be forged, so only an answer to our own PING decides that.
+    pub(crate) fn on_packet_of_own_id(&mut self, now: Duration, from: SocketAddr, packet: &Packet) {
+        let (header, me) = (&packet.header, &self.me);
+        // With our nonce, it is a packet that we have sent ourselves.
+        if header.boot_nonce == me.metadata.boot_nonce || self.leaving.is_some() {
             return;
         }
         if !self.is_credible(header.incarnation) {
             return self.refuse_leap(header.sender, header.incarnation);
         }
-        let theirs = (header.incarnation.boot_epoch(), header.boot_nonce);
-        let me = &self.me;
+        // The random nonce decides between equal boot epochs.
         let ours = (me.incarnation.boot_epoch(), me.metadata.boot_nonce);
-        match *body {
+        let started_later = (header.incarnation.boot_epoch(), header.boot_nonce) > ours;
+        match packet.body {
             Body::Ping { stamp, .. } => {
                 let (echo, origin) = (stamp, None);
                 self.write_to_duplicate(from, &Body::Ack { echo, origin });
-                self.raise_alarm(from, theirs > ours);
+                self.raise_alarm(from, started_later);
             }
             Body::Ack { echo, .. } if self.has_asked_duplicate(echo) => {
-                self.raise_alarm(from, theirs > ours);
-                self.settle_claim(now, from, header.incarnation, theirs > ours);
-                return;
+                self.raise_alarm(from, started_later);
+                return match started_later {
+                    true => self.yield_to_duplicate(now, from, header.incarnation),
+                    false => self.outrank_duplicate(now, from, header.incarnation),
+                };
             }
             _ => {}
         }
-        if theirs > ours {
-            let mut records = updates.iter().map(|update| &update.record);
+        if started_later {
+            // Send it a PING, at the address in its own record if the packet has that.
+            let mut records = packet.updates.iter().map(|update| &update.record);
             let theirs = records.find(|record| record.node_id == self.me.node_id);
             let address = theirs.map_or(from, |theirs| theirs.metadata.address);
-            self.challenge(now, address, header.incarnation);
+            self.ask_duplicate(now, address, header.incarnation);
         }
     }
 
@@ -213,40 +207,28 @@ impl Member {
         });
     }
 
-    /// The other process under our node id lives. If it started later, this one is silent until the other is
-    /// gone.
-    fn settle_claim(
-        &mut self,
-        now: Duration,
-        from: SocketAddr,
-        theirs: Incarnation,
-        started_later: bool,
-    ) {
-        if !started_later {
-            if self.above(theirs).epochs_above(self.me.incarnation) > 0 {
-                // This needs a new boot epoch, so wait until the question was not answered.
-                return self.challenge(now, from, theirs);
-            }
-            self.duplicate = None;
-            if theirs >= self.me.incarnation {
-                self.go_above(now, theirs);
-            }
-            return;
+    /// The other process under our node id lives, and started earlier. This member goes on, above its incarnation.
+    fn outrank_duplicate(&mut self, now: Duration, from: SocketAddr, theirs: Incarnation) {
+        if self.above(theirs).epochs_above(self.me.incarnation) > 0 {
+            // This needs a new boot epoch, so wait until the question was not answered.
+            return self.ask_duplicate(now, from, theirs);
         }
+        self.duplicate = None;
+        if theirs >= self.me.incarnation {
+            self.go_above(now, theirs);
+        }
+    }
+
+    /// The other process under our node id has answered our PING, and started later. This one is silent until that one is gone.
+    fn yield_to_duplicate(&mut self, now: Duration, from: SocketAddr, theirs: Incarnation) {
         let timeout = self.options.duplicate_timeout();
-        if !self.is_superseded() {
-            self.version += 1;
-        }
-        let before = self.duplicate.take();
-        let claimed_before = before.as_ref().map(|duplicate| duplicate.claimed);
-        self.duplicate = Some(Duplicate {
-            address: from,
-            claimed: claimed_before.map_or(theirs, |claimed| claimed.max(theirs)),
-            asked: before.map(|duplicate| duplicate.asked).unwrap_or_default(),
+        if let Some(duplicate) = &mut self.duplicate {
+            self.version += u64::from(!duplicate.superseded);
+            duplicate.superseded = true;
+            duplicate.address = from;
+            duplicate.claimed = duplicate.claimed.max(theirs);
             // Ask again later, and then wait for the whole time.
-            until: now + timeout * 3,
-            next_at: now + timeout,
-            superseded: true,
-        });
+            (duplicate.next_at, duplicate.until) = (now + timeout, now + timeout * 3);
+        }
     }
 }

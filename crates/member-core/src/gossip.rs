@@ -14,7 +14,7 @@ use crate::identity::NodeId;
 use crate::map::bucket_of;
 use crate::member::Member;
 use crate::options::MAX_DELTA_PACKETS;
-use crate::packet::{BUCKETS, Body, Buckets, Header};
+use crate::packet::{BUCKETS, Body, Buckets, Header, Packet};
 use crate::record::State;
 
 /// Members that a round of gossip goes to: two along the ring, one anywhere.
@@ -25,12 +25,13 @@ const RANDOM_TARGETS: usize = 1;
 const SEEKERS: u64 = 3;
 
 impl Member {
-    /// Sends waiting news to some members, if it is time for that, and sets the time of the next round.
+    /// If a round of gossip is due: sends the changed records that wait in the queue to a few members, and sets the
+    /// time of the next round. There is no next round if the queue is empty.
     pub(crate) fn tick_gossip(&mut self, now: Duration) {
         if self.gossip_at.is_none_or(|at| now < at) {
             return;
         }
-        // Members that join later get the whole view anyway.
+        // Drop news that no present member needs. Members that join later get the whole view anyway.
         let needless = self.queue.iter().filter(|id| !self.has_audience(*id));
         for node_id in needless.collect::<Vec<_>>() {
             self.queue.remove(node_id);
@@ -40,6 +41,7 @@ impl Member {
             return;
         }
         for node_id in self.gossip_targets() {
+            // Every packet takes news from the queue. A DELTA has nothing else.
             self.send_to_member(node_id, &Body::Delta);
         }
         self.gossiped_at = Some(now);
@@ -50,10 +52,9 @@ impl Member {
     /// Whether any member needs this record. A living member needs no news of itself, and members of other clusters
     /// do not get it.
     fn has_audience(&self, node_id: NodeId) -> bool {
-        let Some(entry) = self.map.get(node_id) else {
+        let Some(record) = self.map.record(node_id) else {
             return false;
         };
-        let record = &entry.record;
         let is_other = node_id != self.me.node_id && record.state == State::Alive;
         let without = usize::from(self.me.state.is_live()) + usize::from(is_other);
         self.map.audience(record.metadata.cluster_id) > without
@@ -73,30 +74,28 @@ impl Member {
         targets
     }
 
-    /// If the sender's view differs from ours, sends it a digest, so that both can find the differences.
-    pub(crate) fn compare_views(
-        &mut self,
-        now: Duration,
-        from: SocketAddr,
-        header: &Header,
-        body: &Body,
-    ) {
+    /// Every packet has a hash of the members that its sender knows. If ours differs, sends the sender a *digest*: a
+    /// hash for each of 64 parts (`buckets`) of the ring, by which it finds the parts that differ. Digests are limited
+    /// to one in each `digest_pause`.
+    pub(crate) fn compare_views(&mut self, now: Duration, from: SocketAddr, packet: &Packet) {
+        let Packet { header, body, .. } = packet;
         let cluster = self.shared_cluster(header.cluster_id);
         // A digest has been answered already, and a member that leaves needs no news.
         if matches!(body, Body::Digest { .. } | Body::Leave { .. })
-            || now < self.digest_from
+            || now < self.next_digest_at
             || header.view_hash == self.map.view_hash(cluster)
         {
             return;
         }
-        self.digest_from = now + self.options.digest_pause();
+        self.next_digest_at = now + self.options.digest_pause();
         self.counters.digests_sent += 1;
         let (reply, buckets) = (false, Box::new(self.map.buckets(cluster)));
-        self.answer(from, header, &Body::Digest { reply, buckets });
+        self.answer(from, header, &Body::Digest { reply, buckets }, &[]);
     }
 
-    /// Answers a digest with our records of the parts that differ, and with our own digest, so that
-    /// the other side does the same.
+    /// A digest has arrived: a hash of the sender's records for each of 64 parts (buckets) of the ring. Sends it our
+    /// records of the parts that differ. Also sends our own digest, so that the other side does the same, unless its
+    /// digest was already the `reply` to ours.
     pub(crate) fn on_digest(
         &mut self,
         from: SocketAddr,
@@ -112,58 +111,55 @@ impl Member {
         self.send_differing(from, header, &ours, theirs);
         if !reply {
             let (reply, buckets) = (true, Box::new(ours));
-            self.answer(from, header, &Body::Digest { reply, buckets });
+            self.answer(from, header, &Body::Digest { reply, buckets }, &[]);
         }
     }
 
-    /// The buckets of two views have different hashes. Sends the sender all records of those buckets, because
-    /// the hash does not tell which record differs.
+    /// Sends the sender of `header` all our records in those parts (buckets) of the ring whose hash differs between its
+    /// digest and ours, because a hash does not tell which record differs. The number of packets is limited.
     fn send_differing(
         &mut self,
-        from: SocketAddr,
+        to: SocketAddr,
         header: &Header,
         ours: &Buckets,
         theirs: &Buckets,
     ) {
         let cluster = self.shared_cluster(header.cluster_id);
         let shown = self.map.iter().filter(|entry| !entry.hidden);
-        let records = shown.map(|entry| &entry.record);
-        let records = records.filter(|record| {
+        let records = shown.map(|entry| &entry.record).filter(|record| {
             let bucket = bucket_of(record.pid());
             record.belongs_with(cluster) && ours[bucket] != theirs[bucket]
         });
-        let mut records: Vec<NodeId> = records.map(|record| record.node_id).collect();
-        // The answer to a digest has a limited number of packets. Begin with another bucket each time, so that after
-        // some answers all records have been sent.
+        let mut ids: Vec<NodeId> = records.map(|record| record.node_id).collect();
+        // Perhaps not all fit. Begin with a random bucket, so that after some answers all records have been sent.
         let first = self.random.index(BUCKETS);
-        records.sort_by_key(|id| ((bucket_of(id.pid()) + BUCKETS - first) % BUCKETS, *id));
-        let mut records = records.into_iter().peekable();
+        ids.sort_by_key(|id| ((bucket_of(id.pid()) + BUCKETS - first) % BUCKETS, *id));
+        let mut ids = ids.into_iter().peekable();
         for _ in 0..MAX_DELTA_PACKETS {
-            if records.peek().is_none() {
+            if ids.peek().is_none() {
                 return;
             }
-            let mut writer = self.writer(Some(header.sender), cluster, &Body::Delta);
-            while let Some(entry) = records.peek().and_then(|id| self.map.get(*id)) {
-                if !writer.push(&entry.record, &self.accusers_of(entry.record.node_id)) {
-                    break;
-                }
-                records.next();
+            let mut writer = self.delta_for(header);
+            while let Some(record) = ids.peek().and_then(|id| self.map.record(*id))
+                && self.add_record(&mut writer, record)
+            {
+                ids.next();
             }
-            self.put_out(from, writer);
+            self.emit_packet(to, writer);
         }
     }
 
     /// Contacts a dead member, which may only have been cut off, or an introducer or former member at whose
     /// address no living member is known. So partitions heal by themselves. In each interval a few members of
     /// the cluster do this.
-    pub(crate) fn seek_the_lost(&mut self, now: Duration) {
+    pub(crate) fn contact_lost_members(&mut self, now: Duration) {
         let alive = self.others_alive().count() as u64 + 1;
         if self.random.below(alive) >= SEEKERS {
             return;
         }
         let dead = self.map.in_state(|state| state == State::Dead);
         let dead: Vec<NodeId> = dead.map(|record| record.node_id).collect();
-        let strangers = self.unknown_places();
+        let strangers = self.unknown_addresses();
         let choice = self.random.index(dead.len() + strangers.len());
         if let Some(node_id) = dead.get(choice) {
             self.send_to_member(*node_id, &Self::ping(now));
@@ -174,17 +170,17 @@ impl Member {
 
     /// Addresses without a known living member, where one may be: all introducers, and one address of a former
     /// member.
-    fn unknown_places(&mut self) -> Vec<SocketAddr> {
+    fn unknown_addresses(&mut self) -> Vec<SocketAddr> {
         let living = self.map.in_state(State::is_live);
         let known: BTreeSet<SocketAddr> = living.map(|it| it.metadata.address).collect();
-        let unknown = |places: &[SocketAddr]| -> Vec<SocketAddr> {
-            let unknown = places.iter().filter(|place| !known.contains(place));
+        let unknown = |addresses: &[SocketAddr]| -> Vec<SocketAddr> {
+            let unknown = addresses.iter().filter(|address| !known.contains(address));
             unknown.copied().collect()
         };
-        let mut places = unknown(&self.introducers);
+        let mut addresses = unknown(&self.introducers);
         let once_known = unknown(&self.last_known);
-        places.extend(self.random.pick(&once_known, 1));
-        places
+        addresses.extend(self.random.pick(&once_known, 1));
+        addresses
     }
 
     /// Joins again if no other member is left, or if none has been heard for long.

@@ -1,25 +1,25 @@
-//! The numbers that identify a member: its id, its place on the ring, and its incarnation.
+//! The numbers that identify a member: its id, its position on the ring, and its incarnation.
 
 use std::fmt;
 
 /// The identity of a node: 128 random bits, made once, kept for as long as its data directory lives.
 /// Addresses may change with every restart; this does not.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct NodeId(pub u128);
 
 /// The identity of a cluster, which founding mints.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ClusterId(pub u128);
 
-/// A place on the ring of 2^64: a hash of the node id.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+/// A position on the ring of 2^64: a hash of the node id.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Pid(pub u64);
 
 /// How many bits a [`Pid`] has (m in the Go original).
 pub const RING_BITS: u32 = 64;
 
 impl NodeId {
-    /// The place of this node on the ring.
+    /// The position of this node on the ring.
     ///
     /// The hash is two rounds of the SplitMix64 finaliser, first over the upper half, then over
     /// that and the lower half. It is part of the protocol: every member must order the ring alike,
@@ -45,7 +45,7 @@ pub(crate) fn mix(value: u64) -> u64 {
 ///
 /// Only the member itself raises it: the boot epoch, which is durable, by a restart; the lower half, which is
 /// in memory, when it answers an accusation or changes its record.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Incarnation(u64);
 
 /// Boot epochs above this are refused in packets: no node starts that often, and the owner must
@@ -138,19 +138,9 @@ impl fmt::Display for NodeId {
         write!(f, "{:032x}", self.0)
     }
 }
-impl fmt::Debug for NodeId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "node {self}")
-    }
-}
 impl fmt::Display for ClusterId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:032x}", self.0)
-    }
-}
-impl fmt::Debug for ClusterId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "cluster {self}")
     }
 }
 impl fmt::Display for Pid {
@@ -158,19 +148,9 @@ impl fmt::Display for Pid {
         write!(f, "{:016x}", self.0)
     }
 }
-impl fmt::Debug for Pid {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "pid {self}")
-    }
-}
 impl fmt::Display for Incarnation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}.{}", self.boot_epoch(), self.0 as u32)
-    }
-}
-impl fmt::Debug for Incarnation {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "incarnation {self}")
     }
 }
 

@@ -51,9 +51,9 @@ impl Member {
         }
         self.notice_pause(now);
         self.refresh_watched(now);
+        // Tell the neighbours on the ring, who would otherwise miss our heartbeats, and a few others.
         let mut targets: Vec<NodeId> = self.watched.keys().copied().collect();
-        let others = self.others_alive();
-        let others = others.filter(|node_id| !targets.contains(node_id));
+        let others = self.others_alive().filter(|id| !targets.contains(id));
         let others: Vec<NodeId> = others.collect();
         targets.extend(self.random.pick(&others, LEAVE_OTHERS));
         self.me.state = State::Left;
@@ -70,15 +70,12 @@ impl Member {
         self.note_next_deadline(now);
     }
 
-    /// Sends LEAVE again to the members that have not acknowledged it. Ends when enough of them have, or when
-    /// the time is over.
+    /// While this member leaves: sends LEAVE, again and again, to the members that have not acknowledged it. Reports
+    /// the end as an event when enough of them have, or when the time is over.
     pub(crate) fn tick_leave(&mut self, now: Duration) {
-        let Some(leaving) = &mut self.leaving else {
+        let Some(leaving) = self.leaving.as_mut().filter(|leaving| !leaving.done) else {
             return;
         };
-        if leaving.done {
-            return;
-        }
         let wanted = LEAVE_ACKS.min(leaving.targets.len());
         if leaving.acknowledged.len() >= wanted || now >= leaving.until {
             leaving.done = true;
@@ -91,16 +88,10 @@ impl Member {
         leaving.next_at = now + LEAVE_PAUSE;
         let mut missing = leaving.targets.clone();
         missing.retain(|id| !leaving.acknowledged.contains(id));
+        let stamp = Self::stamp(now);
         for node_id in missing {
-            let Some(entry) = self.map.get(node_id) else {
-                continue;
-            };
-            let address = entry.record.metadata.address;
-            let cluster = self.shared_cluster(entry.record.metadata.cluster_id);
-            let body = Body::Leave {
-                stamp: Self::stamp(now),
-            };
-            self.send(address, Some(node_id), cluster, &body, &[self.me.node_id]);
+            // Our own record says that we have left.
+            self.send_with_records(node_id, &Body::Leave { stamp }, &[self.me.node_id]);
         }
     }
 
@@ -131,15 +122,12 @@ impl Member {
         self.joining = Some(Joining::begin(now));
     }
 
-    /// Asks all known addresses to let this node in, if it is time for that. Each pause is twice as long as
-    /// the one before, up to a limit.
+    /// While this member is joining: sends JOIN to some introducers and some members that it has known, if it is time
+    /// for that. Each pause is about twice as long as the one before, up to a limit.
     pub(crate) fn tick_join(&mut self, now: Duration) {
-        let Some(joining) = &mut self.joining else {
+        let Some(joining) = self.joining.as_mut().filter(|it| it.next_at <= now) else {
             return;
         };
-        if now < joining.next_at {
-            return;
-        }
         // Between three and five quarters of the pause, so that members that start at the same time do not all ask at
         // the same time.
         let jitter = self.random.below(joining.pause.as_micros() as u64 / 2);
@@ -164,8 +152,7 @@ impl Member {
         once_known.dedup();
         let own = self.me.metadata.address;
         once_known.retain(|address| *address != own && !self.introducers.contains(address));
-        let introducers = self.introducers.clone();
-        let mut addresses = self.random.pick(&introducers, JOIN_FANOUT * 2 / 3);
+        let mut addresses = self.random.pick(&self.introducers, JOIN_FANOUT * 2 / 3);
         addresses.extend(self.random.pick(&once_known, JOIN_FANOUT - addresses.len()));
         addresses
     }
@@ -174,31 +161,25 @@ impl Member {
     /// cluster. If it does not, the answer and the digests exchange the other records.
     pub(crate) fn send_join(&mut self, now: Duration, address: SocketAddr) {
         let cluster = self.me.metadata.cluster_id;
-        let body = Body::Join {
-            stamp: Self::stamp(now),
-        };
-        let mut writer = self.writer(None, cluster, &body);
+        let stamp = Self::stamp(now);
+        let mut writer = self.writer(None, cluster, &Body::Join { stamp });
         writer.push(&self.me, &BTreeSet::new());
-        self.put_out(address, writer);
+        self.emit_packet(address, writer);
     }
 
-    /// Answers a JOIN with the joiner's neighbours. The rest follows when the views are compared.
-    pub(crate) fn on_join(&mut self, from: SocketAddr, header: &Header, stamp: u64, rejoin: bool) {
+    /// Answers a JOIN, and reports it as an event. The answer has the records of the joiner, of this member, of the
+    /// joiner's neighbours on the ring and of a few others; the rest follows when the two compare their views. `echo`
+    /// is the time in the JOIN, which the answer repeats. `rejoin`: the joiner was known here from an earlier start.
+    pub(crate) fn on_join(&mut self, from: SocketAddr, header: &Header, echo: u64, rejoin: bool) {
         let joiner = header.sender;
         let ring = self.map.ring();
-        let mut first = vec![joiner, self.me.node_id];
-        first.extend(ring.successors(joiner).take(JOIN_REPLY_NEIGHBOURS));
-        first.extend(ring.predecessors(joiner).take(JOIN_REPLY_NEIGHBOURS));
+        let mut members = vec![joiner, self.me.node_id];
+        members.extend(ring.successors(joiner).take(JOIN_REPLY_NEIGHBOURS));
+        members.extend(ring.predecessors(joiner).take(JOIN_REPLY_NEIGHBOURS));
         let others: Vec<NodeId> = ring.iter().collect();
-        first.extend(self.random.pick(&others, JOIN_REPLY_OTHERS));
-        let cluster = self.shared_cluster(header.cluster_id);
-        let body = Body::JoinReply {
-            echo: stamp,
-            rejoin,
-        };
-        self.send(from, Some(joiner), cluster, &body, &first);
-        if let Some(entry) = self.map.get(joiner) {
-            let record = entry.record.clone();
+        members.extend(self.random.pick(&others, JOIN_REPLY_OTHERS));
+        self.answer(from, header, &Body::JoinReply { echo, rejoin }, &members);
+        if let Some(record) = self.map.record(joiner).cloned() {
             self.event(Event::Join {
                 record,
                 from,

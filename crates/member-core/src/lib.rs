@@ -79,16 +79,12 @@ pub use identity::{
 };
 pub use member::{Identity, Member};
 pub use options::{
-    FORGET_TIMEOUT, INDIRECT_PROBES, JOIN_FANOUT, JOIN_PAUSE_MAX, JOIN_PAUSE_MIN, LEAVE_ACKS,
-    LEAVE_TIMEOUT, MAX_DELTA_PACKETS, MAX_JOIN_ADDRESSES, MAX_MEMBERS, MAX_TOMBSTONES, Options,
-    WATCHERS_PER_SIDE,
+    FORGET_TIMEOUT, LEAVE_TIMEOUT, MAX_DELTA_PACKETS, MAX_MEMBERS, Options, WATCHERS_PER_SIDE,
 };
 pub use packet::{
     BUCKETS, Body, Buckets, DecodeError, Header, MAX_PACKET_BYTES, NONCE_BYTES, Origin, Packet,
 };
-pub use record::{
-    MAX_ACCUSERS, MAX_NAME_BYTES, Metadata, Record, State, Update, is_usable_address, usable_name,
-};
-pub use ring::{Finger, Ring};
+pub use record::{MAX_ACCUSERS, MAX_NAME_BYTES, Metadata, Record, State, Update};
+pub use ring::Finger;
 pub use seal::Seal;
 pub use view::{View, ViewedMember, ViewedSuspicion};

@@ -95,6 +95,10 @@ impl MemberMap {
         self.entries.get(&node_id)
     }
 
+    pub(crate) fn record(&self, node_id: NodeId) -> Option<&Record> {
+        self.get(node_id).map(|entry| &entry.record)
+    }
+
     pub(crate) fn get_mut(&mut self, node_id: NodeId) -> Option<&mut Entry> {
         self.entries.get_mut(&node_id)
     }
@@ -125,11 +129,14 @@ impl MemberMap {
         held.or_else(|| self.tombstone(node_id))
     }
 
-    /// Merges what somebody says about a member: the newer record is kept. If there is no room for a new member,
-    /// forgets the one that has been gone for longest.
+    /// Takes in what somebody says about a member, and returns what came of it. Of two records the greater one is kept:
+    /// by incarnation, and then by state. A member that was forgotten comes back only with a higher incarnation than
+    /// its tombstone has. If the map is full, the member that has been gone for longest is forgotten. `cleanup` is how
+    /// long a dead or departed member is still shown.
     pub(crate) fn merge(&mut self, record: &Record, now: Duration, cleanup: Duration) -> Merged {
         let node_id = record.node_id;
         let known = self.last_incarnation(node_id);
+        // No node restarts that often, so the record is forged or damaged.
         if known.is_some_and(|known| record.incarnation.epochs_above(known) > MAX_EPOCH_LEAP) {
             return Merged::Leap;
         }
@@ -161,46 +168,41 @@ impl MemberMap {
         Merged::New { instead_of }
     }
 
-    /// Puts `record` in the place of the one that is known of this member, if there is one, and keeps what
-    /// was noted about the member itself.
+    /// Stores `record` instead of the one that is known of this member, if there is one. Keeps what this node has noted
+    /// about the member, such as when it was last heard. A live member goes onto the ring. One that is gone gets a time
+    /// at which it is hidden (after `cleanup`) or, if it is hidden already, forgotten.
     fn replace(&mut self, record: Record, now: Duration, cleanup: Duration) {
-        let node_id = record.node_id;
+        let (node_id, is_live) = (record.node_id, record.state.is_live());
         let old = self.take(node_id);
         // A member that was never seen alive here is remembered, and not shown.
-        let hidden = match &old {
-            Some(old) => old.hidden && !record.state.is_live(),
-            None => !record.state.is_live(),
-        };
-        let retires_at =
-            (!record.state.is_live()).then(|| now + if hidden { FORGET_TIMEOUT } else { cleanup });
-        let (proved_at, its_stamp) = match &old {
-            // Stamps of an earlier start do not count.
-            Some(old) if old.record.metadata.boot_nonce == record.metadata.boot_nonce => {
-                (old.proved_at, old.its_stamp)
-            }
-            _ => (now, 0),
-        };
-        if record.state.is_live() {
+        let hidden = !is_live && old.as_ref().is_none_or(|old| old.hidden);
+        let retires_at = (!is_live).then(|| now + if hidden { FORGET_TIMEOUT } else { cleanup });
+        if let Some(at) = retires_at {
+            self.retirements_mut(hidden).insert((at, node_id));
+        } else {
             self.ring.insert(node_id);
             self.toggle_hash(&record, true);
         }
-        if let Some(at) = retires_at {
-            self.retirements_mut(hidden).insert((at, node_id));
-        }
-        // An accusation is no sign of life.
-        let heard_at = match &old {
-            Some(old) if record.state != State::Alive => old.heard_at,
-            _ => now,
-        };
-        let entry = Entry {
+        let mut entry = Entry {
             record,
-            heard_at,
-            proved_at,
-            its_stamp,
-            corrected_at: old.and_then(|old| old.corrected_at),
+            heard_at: now,
+            proved_at: now,
+            its_stamp: 0,
+            corrected_at: None,
             hidden,
             retires_at,
         };
+        if let Some(old) = old {
+            entry.corrected_at = old.corrected_at;
+            // An accusation is no sign of life.
+            if entry.record.state != State::Alive {
+                entry.heard_at = old.heard_at;
+            }
+            // Times from an earlier start of that member do not count.
+            if entry.record.metadata.boot_nonce == old.record.metadata.boot_nonce {
+                (entry.proved_at, entry.its_stamp) = (old.proved_at, old.its_stamp);
+            }
+        }
         self.entries.insert(node_id, entry);
     }
 
@@ -243,22 +245,17 @@ impl MemberMap {
         firsts.map(|(at, _)| *at).min()
     }
 
-    /// Hides the members that have been gone for the time of cleanup, and forgets those that have been gone for a
-    /// day. Returns both. Also removes old tombstones.
+    /// A dead or departed member goes in three steps: it is hidden from the view; a day later it is forgotten, but for
+    /// a tombstone; and another day later the tombstone is removed. Takes the steps that are due, and returns the
+    /// members that were hidden or forgotten.
     pub(crate) fn retire(&mut self, now: Duration) -> Vec<Retired> {
         let mut retired = Vec::new();
-        while let Some(&(at, node_id)) = self.forgettings.first()
-            && at <= now
-        {
-            // `forget` removes the id from this list, too.
+        while let Some(node_id) = pop_due(&mut self.forgettings, now) {
             if let Some(entry) = self.forget(node_id, now) {
                 retired.push(Retired::Forgotten(entry.record));
             }
         }
-        while let Some(&(at, node_id)) = self.hidings.first()
-            && at <= now
-        {
-            self.hidings.remove(&(at, node_id));
+        while let Some(node_id) = pop_due(&mut self.hidings, now) {
             if let Some(entry) = self.entries.get_mut(&node_id) {
                 let forget_at = now + FORGET_TIMEOUT;
                 entry.hidden = true;
@@ -267,9 +264,7 @@ impl MemberMap {
                 retired.push(Retired::Hidden(entry.record.clone()));
             }
         }
-        while let Some(&(at, node_id)) = self.tombstone_ends.first()
-            && at <= now
-        {
+        while let Some(node_id) = pop_due(&mut self.tombstone_ends, now) {
             self.remove_tombstone(node_id);
         }
         retired
@@ -357,7 +352,13 @@ impl MemberMap {
     }
 }
 
-/// The part of the ring that a place lies in: its top six bits.
+/// Removes the first member from a list of times, if its time has come.
+fn pop_due(times: &mut BTreeSet<(Duration, NodeId)>, now: Duration) -> Option<NodeId> {
+    times.first().filter(|(at, _)| *at <= now)?;
+    times.pop_first().map(|(_, node_id)| node_id)
+}
+
+/// The part of the ring that a position lies in: its top six bits.
 pub(crate) fn bucket_of(pid: Pid) -> usize {
     (pid.0 >> (64 - BUCKETS.trailing_zeros())) as usize
 }

@@ -52,7 +52,7 @@ pub struct Member {
     /// When the caller should call again at the latest. If the call comes much later, the process was paused.
     pub(crate) expected_call: Duration,
     /// After a pause, no member is accused before this time.
-    pub(crate) verdicts_from: Duration,
+    pub(crate) may_accuse_from: Duration,
     /// News that is still to be sent.
     pub(crate) queue: UpdateQueue,
     /// When the next heartbeats are due, and how many rounds of them there were.
@@ -62,7 +62,7 @@ pub struct Member {
     pub(crate) gossip_at: Option<Duration>,
     pub(crate) gossiped_at: Option<Duration>,
     /// No digest is sent before this time.
-    pub(crate) digest_from: Duration,
+    pub(crate) next_digest_at: Duration,
     pub(crate) joining: Option<Joining>,
     pub(crate) leaving: Option<Leaving>,
     pub(crate) introducers: Vec<SocketAddr>,
@@ -87,7 +87,7 @@ impl Member {
     pub fn new(
         identity: Identity,
         options: Options,
-        last_known: Vec<SocketAddr>,
+        mut last_known: Vec<SocketAddr>,
         now: Duration,
         seed: u64,
     ) -> Self {
@@ -107,9 +107,8 @@ impl Member {
         };
         let mut map = MemberMap::default();
         map.merge(&me, now, options.cleanup_timeout);
-        let interval = options.interval();
-        let stagger = Duration::from_micros(random.below(interval.as_micros() as u64));
-        let mut last_known = last_known;
+        // So that members which start together do not send their heartbeats together.
+        let stagger = Duration::from_micros(random.below(options.interval().as_micros() as u64));
         last_known.truncate(MAX_JOIN_ADDRESSES);
         Self {
             options,
@@ -120,13 +119,13 @@ impl Member {
             probes: BTreeMap::new(),
             suspicions: BTreeMap::new(),
             expected_call: now,
-            verdicts_from: now,
+            may_accuse_from: now,
             queue: UpdateQueue::default(),
             beat_at: now + stagger,
             beats: 0,
             gossip_at: None,
             gossiped_at: None,
-            digest_from: now,
+            next_digest_at: now,
             joining: Some(Joining::begin(now)),
             leaving: None,
             introducers: Vec::new(),
@@ -183,7 +182,7 @@ impl Member {
         if self.is_silent() {
             self.tick_leave(now);
             // A silent member does not run the other timers. Move them on, or they would stay overdue.
-            self.rest_timers(now);
+            self.reschedule_heartbeat(now);
             return;
         }
         self.tick_join(now);
@@ -213,38 +212,27 @@ impl Member {
         self.output.pop_front()
     }
 
-    /// Sets what gossip says about this node's `raft`. A change raises the incarnation. Members of another
-    /// cluster than `cluster_id` are dropped from this view.
+    /// Sets what gossip says about this node's `raft`: its port and its cluster. A change raises the incarnation. Members
+    /// of another cluster than `cluster_id` are dropped from this view. A member that leaves changes nothing.
     pub fn announce(&mut self, now: Duration, raft_port: u16, cluster_id: Option<ClusterId>) {
         self.notice_pause(now);
-        self.set_announcement(now, raft_port, cluster_id);
-        self.note_next_deadline(now);
-    }
-
-    /// See [`Member::announce`]. Does nothing if gossip says the same already, or if this node is leaving.
-    fn set_announcement(&mut self, now: Duration, raft_port: u16, cluster_id: Option<ClusterId>) {
-        let metadata = &self.me.metadata;
-        let said = (
-            metadata.raft_announced,
-            metadata.raft_port,
-            metadata.cluster_id,
-        );
-        if self.leaving.is_some() || said == (true, raft_port, cluster_id) {
-            return;
-        }
-        self.me.metadata.raft_announced = true;
-        self.me.metadata.raft_port = raft_port;
-        self.me.metadata.cluster_id = cluster_id;
-        self.publish_myself(now, self.me.incarnation.next());
-        if let Some(cluster_id) = cluster_id {
-            for node_id in self.map.remove_foreign(cluster_id, now) {
-                self.counters.refused_foreign_records += 1;
-                self.suspicions.remove(&node_id);
-                self.probes.remove(&node_id);
-                self.queue.remove(node_id);
+        let own = &mut self.me.metadata;
+        let is_same =
+            own.raft_announced && (own.raft_port, own.cluster_id) == (raft_port, cluster_id);
+        if self.leaving.is_none() && !is_same {
+            (own.raft_announced, own.raft_port, own.cluster_id) = (true, raft_port, cluster_id);
+            self.publish_myself(now, self.me.incarnation.next());
+            if let Some(cluster_id) = cluster_id {
+                for node_id in self.map.remove_foreign(cluster_id, now) {
+                    self.counters.refused_foreign_records += 1;
+                    self.suspicions.remove(&node_id);
+                    self.probes.remove(&node_id);
+                    self.queue.remove(node_id);
+                }
+                self.refresh_watched(now);
             }
-            self.refresh_watched(now);
         }
+        self.note_next_deadline(now);
     }
 
     /// This member has a new address. It joins again, so that all who knew the old address hear of the new one
@@ -261,8 +249,9 @@ impl Member {
         self.note_next_deadline(now);
     }
 
-    /// Notices that the process was paused, and returns whether it was. Then it must not accuse members that it could
-    /// not hear meanwhile. The caller must call [`Self::note_next_deadline`] afterwards, or the same pause is noticed
+    /// Returns whether this process has stood still, which shows in a call that comes much later than it was due.
+    /// Others were not heard during that time, but that is not their fault. So all timeouts begin anew, and nobody is
+    /// accused for a while. The caller must call [`Self::note_next_deadline`] afterwards, or the same pause is noticed
     /// twice.
     pub(crate) fn notice_pause(&mut self, now: Duration) -> bool {
         let late = now.saturating_sub(self.expected_call);
@@ -270,18 +259,17 @@ impl Member {
             return false;
         }
         self.counters.pauses += 1;
-        self.event(Event::Paused {
-            late_ms: late.as_millis() as u64,
-        });
-        self.drop_pending_verdicts(now);
+        let late_ms = late.as_millis() as u64;
+        self.event(Event::Paused { late_ms });
+        self.restart_timeouts(now);
         self.ask_duplicate_anew(now);
         self.heard_anyone_at = now;
         // An overdue heartbeat is sent once, not once for every missed interval.
-        self.rest_timers(now);
+        self.reschedule_heartbeat(now);
         true
     }
 
-    fn rest_timers(&mut self, now: Duration) {
+    fn reschedule_heartbeat(&mut self, now: Duration) {
         if self.beat_at <= now {
             self.beat_at = match self.is_silent() {
                 true => now + self.options.interval(),
@@ -290,19 +278,9 @@ impl Member {
         }
     }
 
-    /// Merges updates, and returns the records that correct them.
-    pub(crate) fn learn_all(
-        &mut self,
-        now: Duration,
-        via: NodeId,
-        updates: Vec<Update>,
-    ) -> Vec<Record> {
-        let updates = updates.into_iter();
-        updates.filter_map(|it| self.learn(now, via, it)).collect()
-    }
-
-    /// Merges one update. If the sender believes that a member lives, and this member knows better, the better
-    /// record is returned. In this way a member that counts as dead hears of it, and can refute it.
+    /// Takes in what the member `via` says about some member (`update`). If `via` believes that a member lives, and
+    /// this member knows that it is dead or has left, returns that record, for the caller to send back. In this way a
+    /// member that counts as dead hears of it, and can refute it.
     pub(crate) fn learn(&mut self, now: Duration, via: NodeId, update: Update) -> Option<Record> {
         let Update { record, accusers } = update;
         let node_id = record.node_id;
@@ -328,10 +306,8 @@ impl Member {
             Merged::Same => self.add_accusers(now, node_id, &accusers),
             Merged::Older => {
                 // The sender believes that a member lives, and it has died or left since.
-                let held = self.map.get(node_id).map(|entry| &entry.record);
-                return held
-                    .filter(|held| !held.state.is_live() && record.state.is_live())
-                    .cloned();
+                let held = self.map.record(node_id)?;
+                return (!held.state.is_live() && record.state.is_live()).then(|| held.clone());
             }
             Merged::Forgotten(known) => {
                 // The sender itself is the forgotten member. Only a higher incarnation can bring it back, so it must
@@ -352,7 +328,9 @@ impl Member {
         None
     }
 
-    /// A record has changed: updates all that depends on it.
+    /// The map has a new record of a member, which the member `via` has told us. `before` is its state until now;
+    /// `None` if it was unknown. Ends or begins its suspicion, reports the change as an event, queues it for gossip,
+    /// and chooses anew which neighbours to watch.
     fn on_new_record(
         &mut self,
         now: Duration,
@@ -376,11 +354,11 @@ impl Member {
                 }
                 let accuser = accusers.first().copied().unwrap_or(via);
                 let since = now;
-                self.suspicions
-                    .insert(node_id, Suspicion { since, accusers });
+                let suspicion = Suspicion { since, accusers };
+                self.suspicions.insert(node_id, suspicion);
                 self.event(Event::Suspected { record, accuser });
             }
-            (State::Dead, None) | (State::Left, None) => {}
+            (State::Dead | State::Left, None) => {}
             (State::Dead, Some(_)) => {
                 self.counters.failures += 1;
                 self.event(Event::Failure(record));
@@ -439,7 +417,7 @@ impl Member {
                 Retired::Hidden(record) => self.event(Event::FailureClean(record)),
                 Retired::Forgotten(record) => {
                     if record.state == State::Dead {
-                        self.remember_place(record.metadata.address);
+                        self.remember_address(record.metadata.address);
                     }
                     self.on_forgotten(record.node_id);
                 }
@@ -449,7 +427,7 @@ impl Member {
 
     /// Remembers the address of a dead member whose record is dropped. It may only be cut off, and perhaps no
     /// introducer is left through which the two sides could meet again.
-    fn remember_place(&mut self, address: SocketAddr) {
+    fn remember_address(&mut self, address: SocketAddr) {
         self.last_known.retain(|known| *known != address);
         if self.last_known.len() >= MAX_JOIN_ADDRESSES {
             self.last_known.remove(0);

@@ -226,22 +226,6 @@ impl Body {
             Self::Delta => 9,
         }
     }
-
-    /// The name as it is logged.
-    pub fn name(&self) -> &'static str {
-        match self {
-            Self::Join { .. } => "JOIN",
-            Self::JoinReply { .. } => "JOINREPLY",
-            Self::Leave { .. } => "LEAVE",
-            Self::Heartbeat { .. } => "HEARTBEAT",
-            Self::Ping { .. } => "PING",
-            Self::Ack { .. } => "ACK",
-            Self::PingReq { .. } => "PINGREQ",
-            Self::Relayed { .. } => "RELAYED",
-            Self::Digest { .. } => "DIGEST",
-            Self::Delta => "DELTA",
-        }
-    }
 }
 
 /// Writes one packet: header and body first, then updates while they fit.
@@ -251,7 +235,8 @@ pub(crate) struct PacketWriter {
 }
 
 impl PacketWriter {
-    /// Writes the header and the body. The checksum and the number of updates are 0 until they are known.
+    /// Begins a gossip packet: writes the prefix, the header and the body. The four bytes of the checksum and the
+    /// number of updates are 0 for now: [`Self::push`] counts the updates, and [`Self::finish`] writes the checksum.
     pub(crate) fn new(header: &Header, body: &Body) -> Self {
         let mut bytes = Vec::with_capacity(MAX_PACKET_BYTES);
         bytes.put_slice(&MAGIC);
@@ -274,7 +259,8 @@ impl PacketWriter {
         Self { bytes, count_at }
     }
 
-    /// Adds an update; `false` when it does not fit any more.
+    /// Appends the news about one member to the packet, with its accusers if it is suspected, and counts it. Returns
+    /// `false`, and leaves the packet as it was, if there is no room for it.
     pub(crate) fn push(&mut self, record: &Record, accusers: &BTreeSet<NodeId>) -> bool {
         let length_before = self.bytes.len();
         write_record(&mut self.bytes, record);
@@ -312,7 +298,7 @@ fn checksum(bytes: &[u8]) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c(&bytes[..4]), &bytes[PREFIX_BYTES..])
 }
 
-/// Writes the fields of a body. [`Reader::body`] reads them in the same order.
+/// Appends the fields of a gossip packet that depend on its type. [`Reader::body`] reads them in the same order.
 fn write_body(bytes: &mut Vec<u8>, body: &Body) {
     match body {
         Body::Join { stamp } | Body::Leave { stamp } => bytes.put_u64(*stamp),
@@ -324,30 +310,14 @@ fn write_body(bytes: &mut Vec<u8>, body: &Body) {
             bytes.put_u64(*stamp);
             bytes.put_u64(*echo);
         }
-        Body::Ping {
-            stamp: value,
-            origin,
+        Body::Ping { stamp, origin } => write_ping(bytes, *stamp, *origin),
+        Body::Ack { echo, origin } => write_ping(bytes, *echo, *origin),
+        Body::PingReq { stamp, subject } => {
+            bytes.put_u64(*stamp);
+            bytes.put_u128(subject.0);
         }
-        | Body::Ack {
-            echo: value,
-            origin,
-        } => {
-            bytes.put_u64(*value);
-            bytes.push(u8::from(origin.is_some()));
-            if let Some(origin) = origin {
-                bytes.put_u128(origin.node_id.0);
-                bytes.put_u64(origin.stamp);
-            }
-        }
-        Body::PingReq {
-            stamp: value,
-            subject,
-        }
-        | Body::Relayed {
-            echo: value,
-            subject,
-        } => {
-            bytes.put_u64(*value);
+        Body::Relayed { echo, subject } => {
+            bytes.put_u64(*echo);
             bytes.put_u128(subject.0);
         }
         Body::Digest { reply, buckets } => {
@@ -360,17 +330,23 @@ fn write_body(bytes: &mut Vec<u8>, body: &Body) {
     }
 }
 
-/// A record as bytes. The hash of a view is made of these, so that equal hashes mean equal records.
+/// Writes the body of a PING, or of its ACK.
+fn write_ping(bytes: &mut Vec<u8>, stamp: u64, origin: Option<Origin>) {
+    bytes.put_u64(stamp);
+    bytes.push(u8::from(origin.is_some()));
+    if let Some(origin) = origin {
+        bytes.put_u128(origin.node_id.0);
+        bytes.put_u64(origin.stamp);
+    }
+}
+
+/// Appends what gossip says about one member: id, incarnation, state, flags for the optional fields, and what the
+/// member says of itself. The hash of a view is made of these bytes, too, so that equal hashes mean equal records.
 pub(crate) fn write_record(bytes: &mut Vec<u8>, record: &Record) {
     let metadata = &record.metadata;
     bytes.put_u128(record.node_id.0);
     bytes.put_u64(record.incarnation.value());
-    bytes.push(match record.state {
-        State::Alive => 0,
-        State::Suspect => 1,
-        State::Dead => 2,
-        State::Left => 3,
-    });
+    bytes.push(record.state as u8);
     let flags = u8::from(metadata.address.is_ipv6()) * RECORD_V6
         + u8::from(metadata.cluster_id.is_some()) * RECORD_CLUSTER
         + u8::from(metadata.raft_announced) * RECORD_RAFT_ANNOUNCED;
@@ -409,6 +385,23 @@ impl Reader<'_> {
             .ok_or(DecodeError::Impossible("incarnation"))
     }
 
+    /// Reads an id that is only there if a flag says so.
+    fn id_if(&mut self, is_there: bool) -> Result<Option<u128>, TryGetError> {
+        is_there.then(|| self.bytes.try_get_u128()).transpose()
+    }
+
+    fn name(&mut self) -> Result<String, DecodeError> {
+        let length = usize::from(self.bytes.try_get_u8()?);
+        if length > MAX_NAME_BYTES {
+            return Err(DecodeError::Impossible("length of a name"));
+        }
+        let bytes = self.bytes.split_off(..length);
+        match str::from_utf8(bytes.ok_or(DecodeError::TooShort)?) {
+            Ok(name) if !name.chars().any(char::is_control) => Ok(name.to_owned()),
+            _ => Err(DecodeError::Impossible("name of a member")),
+        }
+    }
+
     fn origin(&mut self) -> Result<Option<Origin>, DecodeError> {
         if !self.flag()? {
             return Ok(None);
@@ -426,19 +419,14 @@ impl Reader<'_> {
             sender: NodeId(self.bytes.try_get_u128()?),
             incarnation: self.incarnation()?,
             boot_nonce: self.bytes.try_get_u64()?,
-            cluster_id: match flags & FLAG_CLUSTER {
-                0 => None,
-                _ => Some(ClusterId(self.bytes.try_get_u128()?)),
-            },
-            target: match flags & FLAG_TARGET {
-                0 => None,
-                _ => Some(NodeId(self.bytes.try_get_u128()?)),
-            },
+            cluster_id: self.id_if(flags & FLAG_CLUSTER != 0)?.map(ClusterId),
+            target: self.id_if(flags & FLAG_TARGET != 0)?.map(NodeId),
             view_hash: self.bytes.try_get_u64()?,
         })
     }
 
-    /// Reads the body of a packet whose type has this code.
+    /// Reads the body of a gossip packet whose type has this code ([`Body::code`]). A `stamp` is a time of the sender's
+    /// clock, and an `echo` repeats a stamp of the receiver.
     fn body(&mut self, code: u8) -> Result<Body, DecodeError> {
         Ok(match code {
             0 => Body::Join {
@@ -505,29 +493,14 @@ impl Reader<'_> {
         if !is_usable_address(&address) {
             return Err(DecodeError::Impossible("address of a member"));
         }
-        let raft_port = self.bytes.try_get_u16()?;
-        let cluster_id = match flags & RECORD_CLUSTER {
-            0 => None,
-            _ => Some(ClusterId(self.bytes.try_get_u128()?)),
-        };
-        let name_length = usize::from(self.bytes.try_get_u8()?);
-        if name_length > MAX_NAME_BYTES {
-            return Err(DecodeError::Impossible("length of a name"));
-        }
-        let name = self.bytes.split_off(..name_length);
-        let name = str::from_utf8(name.ok_or(DecodeError::TooShort)?)
-            .ok()
-            .filter(|name| !name.chars().any(char::is_control))
-            .ok_or(DecodeError::Impossible("name of a member"))?
-            .to_owned();
-        let raft_announced = flags & RECORD_RAFT_ANNOUNCED != 0;
+        // The fields are read in the order in which they stand here.
         let metadata = Metadata {
             boot_nonce,
             address,
-            raft_port,
-            raft_announced,
-            name,
-            cluster_id,
+            raft_announced: flags & RECORD_RAFT_ANNOUNCED != 0,
+            raft_port: self.bytes.try_get_u16()?,
+            cluster_id: self.id_if(flags & RECORD_CLUSTER != 0)?.map(ClusterId),
+            name: self.name()?,
         };
         Ok(Record {
             node_id,
@@ -554,7 +527,8 @@ impl Reader<'_> {
 }
 
 impl Packet {
-    /// Reads a datagram.
+    /// Reads a gossip datagram: checks its size, magic, version and checksum, and then reads the header, the body, and
+    /// the news about members (`updates`).
     ///
     /// # Errors
     /// [`DecodeError`] for everything that no member of this version sends.

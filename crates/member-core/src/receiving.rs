@@ -10,14 +10,11 @@ use crate::packet::{Body, Header, Packet};
 use crate::record::{State, Update};
 
 impl Member {
-    /// Handles one packet: refuses it if it is not for this node, or else takes the news from it and answers
-    /// it.
-    pub(crate) fn on_packet(&mut self, now: Duration, from: SocketAddr, packet: Packet) {
-        let Packet {
-            header,
-            body,
-            updates,
-        } = packet;
+    /// Handles one gossip packet. First come the packets that get a special treatment: those for another node, with our
+    /// own id, from another cluster, or from an earlier start of their sender. Of all others, this member takes in the
+    /// news, corrects what is out of date, answers the question, and checks whether the two know the same members.
+    pub(crate) fn on_packet(&mut self, now: Duration, from: SocketAddr, mut packet: Packet) {
+        let header = &packet.header;
         // This comes first: whoever listens can send this member what it once sent to others.
         if let Some(target) = header.target
             && target != self.me.node_id
@@ -26,108 +23,87 @@ impl Member {
             return self.event(Event::OtherTarget { from, target });
         }
         if header.sender == self.me.node_id {
-            return self.on_packet_of_duplicate(now, from, &header, &body, &updates);
+            return self.on_packet_of_own_id(now, from, &packet);
         }
         if let (Some(theirs), Some(ours)) = (header.cluster_id, self.me.metadata.cluster_id)
             && theirs != ours
         {
             self.counters.refused_other_cluster += 1;
             self.event(Event::OtherCluster { from, theirs, ours });
-            return self.on_packet_of_other_cluster(now, from, &header, &body);
+            return self.on_packet_of_other_cluster(now, from, &packet);
         }
         if self.is_silent() {
-            return self.on_packet_while_silent(now, &header, &body);
+            return self.on_packet_while_silent(now, header, &packet.body);
         }
-        if self.is_of_stale_boot(&header) {
-            return self.on_packet_of_stale_boot(now, from, &header, updates);
+        if self.is_of_stale_boot(header) {
+            return self.on_packet_of_stale_boot(now, from, &packet);
         }
-        let known_from_before = self.is_known_from_before(&header);
-        self.note_heard(now, &header, &body);
-        let answers = self.learn_all(now, header.sender, updates);
-        self.answer_old_news(now, from, &header, answers);
-        self.on_body(now, from, &header, &body, known_from_before);
-        self.compare_views(now, from, &header, &body);
+        let rejoin = self.is_known_from_before(header);
+        self.note_heard(now, header, &packet.body);
+        let updates = packet.updates.drain(..);
+        let corrections = updates.filter_map(|update| self.learn(now, header.sender, update));
+        let corrections = corrections.collect();
+        self.answer_old_news(now, from, header, corrections);
+        self.on_body(now, from, &packet, rejoin);
+        self.compare_views(now, from, &packet);
     }
 
-    /// The packet is of an earlier start than the known one: it is late, or the sender's disk was restored and
-    /// the sender must raise its boot epoch. Its news about this member is read all the same, because perhaps
-    /// nobody else can tell it.
-    fn on_packet_of_stale_boot(
-        &mut self,
-        now: Duration,
-        from: SocketAddr,
-        header: &Header,
-        updates: Vec<Update>,
-    ) {
-        let sender = header.sender;
+    /// The packet is from an earlier start of its sender than the one that is known here. Either it is late, or the
+    /// sender's disk was restored from an image. So the sender gets our record of it, and can raise its boot epoch above
+    /// that. Of the packet's news, only that about this member is read, because perhaps nobody else can tell it.
+    fn on_packet_of_stale_boot(&mut self, now: Duration, from: SocketAddr, packet: &Packet) {
+        let node_id = packet.header.sender;
         self.counters.refused_stale_boot += 1;
-        self.event(Event::StaleBoot {
-            node_id: sender,
-            from,
-        });
-        let me = self.me.node_id;
-        let of_us = updates.into_iter().map(|update| update.record);
-        for record in of_us.filter(|record| record.node_id == me) {
-            self.on_record_of_me(now, &record);
+        self.event(Event::StaleBoot { node_id, from });
+        for Update { record, .. } in &packet.updates {
+            if record.node_id == self.me.node_id {
+                self.on_record_of_me(now, record);
+            }
         }
-        if self.may_correct(now, sender) {
-            let cluster = self.shared_cluster(header.cluster_id);
-            self.send(from, Some(sender), cluster, &Body::Delta, &[sender]);
+        if self.may_correct(now, node_id) {
+            self.answer(from, &packet.header, &Body::Delta, &[node_id]);
         }
     }
 
     /// The sender belongs to another cluster. If it is still in our map, it has left for that cluster, and is
     /// marked so, because it would count as dead later. If it sent a heartbeat or a question, we are still in
     /// its map, and the header of our answer tells it our cluster.
-    fn on_packet_of_other_cluster(
-        &mut self,
-        now: Duration,
-        from: SocketAddr,
-        header: &Header,
-        body: &Body,
-    ) {
+    fn on_packet_of_other_cluster(&mut self, now: Duration, from: SocketAddr, packet: &Packet) {
         if self.is_silent() {
             return;
         }
-        let sender = header.sender;
-        let held = self.map.get(sender).map(|entry| &entry.record);
-        let has_moved = held.is_some_and(|held| {
+        let header = &packet.header;
+        // The packet is newer than our record, but not so much that it must be forged.
+        let has_moved = self.map.record(header.sender).is_some_and(|held| {
             header.incarnation > held.incarnation
                 && header.incarnation.epochs_above(held.incarnation) <= MAX_EPOCH_LEAP
         });
         if has_moved {
-            self.judge(now, sender, State::Left);
+            self.declare(now, header.sender, State::Left);
         }
-        if matches!(body, Body::Ping { .. } | Body::Heartbeat { .. }) {
-            let cluster = self.me.metadata.cluster_id;
-            let writer = self.writer(Some(sender), cluster, &Body::Delta);
-            self.put_out(from, writer);
+        if matches!(packet.body, Body::Ping { .. } | Body::Heartbeat { .. }) {
+            self.emit_packet(from, self.delta_for(header));
         }
     }
 
-    /// Does what the packet asks for. `rejoin`: the sender was known here from an earlier start.
-    fn on_body(
-        &mut self,
-        now: Duration,
-        from: SocketAddr,
-        header: &Header,
-        body: &Body,
-        rejoin: bool,
-    ) {
-        let sender = header.sender;
+    /// Does what a gossip packet asks for, by its type. A `stamp` is a time of the sender's clock, which the answer
+    /// repeats as its `echo`. So an echo proves that its sender has heard us. `origin` is set if a PING was sent for a
+    /// third member. `rejoin`: the sender was known here from an earlier start.
+    fn on_body(&mut self, now: Duration, from: SocketAddr, packet: &Packet, rejoin: bool) {
+        let (header, sender) = (&packet.header, packet.header.sender);
         let acknowledge = |member: &mut Self, echo, origin| {
-            member.answer(from, header, &Body::Ack { echo, origin });
+            member.answer(from, header, &Body::Ack { echo, origin }, &[]);
         };
-        match *body {
+        match packet.body {
             Body::Join { stamp } => self.on_join(from, header, stamp, rejoin),
             Body::JoinReply { echo, rejoin } => {
-                self.prove(now, sender, echo);
+                self.on_echo(now, sender, echo);
                 self.on_join_reply(from, sender, rejoin);
             }
             Body::Leave { stamp } => acknowledge(self, stamp, None),
             Body::Heartbeat { stamp, echo } => {
                 self.event(Event::Heartbeat(sender));
-                self.prove(now, sender, echo);
+                self.on_echo(now, sender, echo);
                 // A member that we do not watch gets no heartbeats from us, so it needs an answer.
                 if !self.watched.contains_key(&sender) {
                     acknowledge(self, stamp, None);
@@ -135,16 +111,14 @@ impl Member {
             }
             Body::Ping { stamp, origin } => acknowledge(self, stamp, origin),
             Body::Ack { echo, origin } => {
-                self.prove(now, sender, echo);
+                self.on_echo(now, sender, echo);
                 if let Some(origin) = origin {
                     self.relay_answer(sender, origin);
                 }
             }
             Body::PingReq { stamp, subject } => self.probe_for(now, sender, stamp, subject),
-            Body::Relayed { echo, subject } => self.prove(now, subject, echo),
-            Body::Digest { reply, ref buckets } => {
-                self.on_digest(from, header, reply, buckets);
-            }
+            Body::Relayed { echo, subject } => self.on_echo(now, subject, echo),
+            Body::Digest { reply, ref buckets } => self.on_digest(from, header, reply, buckets),
             Body::Delta => {}
         }
     }

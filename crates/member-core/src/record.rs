@@ -12,17 +12,17 @@ pub const MAX_NAME_BYTES: usize = 64;
 pub const MAX_ACCUSERS: usize = 4;
 
 /// The state of a member, as others see it. Within one incarnation a state that is later in this list replaces an
-/// earlier one.
+/// earlier one. The numbers are those in packets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum State {
     /// It answers, or nobody has noticed that it does not.
-    Alive,
+    Alive = 0,
     /// It does not answer a watcher, and can still refute that.
-    Suspect,
+    Suspect = 1,
     /// It did not refute the suspicion in time.
-    Dead,
+    Dead = 2,
     /// It said goodbye.
-    Left,
+    Left = 3,
 }
 
 impl State {

@@ -7,8 +7,8 @@ use crate::identity::{NodeId, Pid, RING_BITS};
 
 /// Live members in ring order. The pid alone may be shared by two nodes; the pair never is.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
-pub struct Ring {
-    places: BTreeSet<(Pid, NodeId)>,
+pub(crate) struct Ring {
+    members: BTreeSet<(Pid, NodeId)>,
 }
 
 /// One entry of a finger table: the first live member at or after `start`.
@@ -27,64 +27,41 @@ pub struct Finger {
 impl Ring {
     /// Puts a member on the ring.
     pub fn insert(&mut self, node_id: NodeId) {
-        self.places.insert((node_id.pid(), node_id));
+        self.members.insert((node_id.pid(), node_id));
     }
 
     /// Takes a member off the ring.
     pub fn remove(&mut self, node_id: NodeId) {
-        self.places.remove(&(node_id.pid(), node_id));
-    }
-
-    /// Whether the member is on the ring.
-    pub fn contains(&self, node_id: NodeId) -> bool {
-        self.places.contains(&(node_id.pid(), node_id))
+        self.members.remove(&(node_id.pid(), node_id));
     }
 
     /// How many members are on the ring.
     pub fn len(&self) -> usize {
-        self.places.len()
-    }
-
-    /// Whether no member is on the ring.
-    pub fn is_empty(&self) -> bool {
-        self.places.is_empty()
+        self.members.len()
     }
 
     /// All members in ring order, from pid 0.
     pub fn iter(&self) -> impl Iterator<Item = NodeId> {
-        self.places.iter().map(|(_, node_id)| *node_id)
+        self.members.iter().map(|(_, node_id)| *node_id)
     }
 
     /// The members after `node_id`, nearest first, once around, without itself.
-    pub fn successors(&self, node_id: NodeId) -> impl Iterator<Item = NodeId> {
-        let place = (node_id.pid(), node_id);
-        let after = self
-            .places
-            .range((Bound::Excluded(place), Bound::Unbounded));
-        let around = self
-            .places
-            .range((Bound::Unbounded, Bound::Excluded(place)));
+    pub fn successors(&self, node_id: NodeId) -> impl DoubleEndedIterator<Item = NodeId> {
+        let own = (node_id.pid(), node_id);
+        let after = self.members.range((Bound::Excluded(own), Bound::Unbounded));
+        let around = self.members.range(..own);
         after.chain(around).map(|(_, node_id)| *node_id)
     }
 
     /// The members before `node_id`, nearest first, once around, without itself.
     pub fn predecessors(&self, node_id: NodeId) -> impl Iterator<Item = NodeId> {
-        let place = (node_id.pid(), node_id);
-        let before = self
-            .places
-            .range((Bound::Unbounded, Bound::Excluded(place)))
-            .rev();
-        let around = self
-            .places
-            .range((Bound::Excluded(place), Bound::Unbounded))
-            .rev();
-        before.chain(around).map(|(_, node_id)| *node_id)
+        self.successors(node_id).rev()
     }
 
     /// The first member at or after a point of the ring; `None` when the ring is empty.
     pub fn at_or_after(&self, point: Pid) -> Option<(Pid, NodeId)> {
-        let from_point = self.places.range((point, NodeId(0))..).next();
-        from_point.or_else(|| self.places.first()).copied()
+        let from_point = self.members.range((point, NodeId(0))..).next();
+        from_point.or_else(|| self.members.first()).copied()
     }
 
     /// The finger table of a place on this ring, as Chord defines it: a pure function of the map.

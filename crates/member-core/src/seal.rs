@@ -47,12 +47,11 @@ impl Seal {
     }
 
     /// What to send instead of `packet`. The `nonce` must be random.
-    pub fn write(&self, packet: Vec<u8>, nonce: [u8; NONCE_BYTES]) -> Vec<u8> {
+    pub fn write(&self, mut packet: Vec<u8>, nonce: [u8; NONCE_BYTES]) -> Vec<u8> {
         if self.refuses_plain {
             return self.sealed(&packet, &[], nonce);
         }
         let seal = self.sealed(&[], &packet, nonce);
-        let mut packet = packet;
         packet.extend(seal);
         set_checksum(&mut packet);
         packet
@@ -86,7 +85,8 @@ impl Seal {
         cipher.decrypt(&XNonce::from(*nonce), payload).ok()
     }
 
-    /// The packet in a datagram, for [`Member::handle`](crate::Member::handle).
+    /// Returns the gossip packet in a received datagram, for [`Member::handle`](crate::Member::handle). It has one of
+    /// three forms: encrypted; plain with a seal behind it, which older programs can read too; or plain alone.
     ///
     /// # Errors
     /// The datagram lacks the seal of this cluster, and this member refuses plain text.
@@ -100,6 +100,7 @@ impl Seal {
         let seal_at = datagram.len().saturating_sub(SEAL_BYTES);
         let (packet, seal) = datagram.split_at(seal_at);
         let mut packet = packet.to_vec();
+        // The sender has sealed the packet with its own checksum, and then made that one cover the seal, too.
         set_checksum(&mut packet);
         match self.opened(seal, &packet) {
             Some(_) => Ok(packet),

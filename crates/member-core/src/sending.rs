@@ -29,12 +29,15 @@ impl Member {
         }
     }
 
-    pub(crate) fn accusers_of(&self, node_id: NodeId) -> BTreeSet<NodeId> {
-        let suspicion = self.suspicions.get(&node_id);
-        suspicion.map_or_else(BTreeSet::new, |suspicion| suspicion.accusers.clone())
+    /// Adds a record to a packet, with the accusers if the member is suspected. Returns `false` if the packet is full.
+    pub(crate) fn add_record(&self, writer: &mut PacketWriter, record: &Record) -> bool {
+        let (nobody, suspicion) = (BTreeSet::new(), self.suspicions.get(&record.node_id));
+        writer.push(record, suspicion.map_or(&nobody, |it| &it.accusers))
     }
 
-    /// Begins a packet from this member. `cluster` selects the part of the view whose hash is in the header.
+    /// Begins a packet from this member to `target`, which is `None` if only an address is known. The header has a hash
+    /// of the members that this one knows, by which the receiver notices a difference. It covers only members of
+    /// `cluster` and those without a cluster; all of them for `None`.
     pub(crate) fn writer(
         &self,
         target: Option<NodeId>,
@@ -52,71 +55,82 @@ impl Member {
         PacketWriter::new(&header, body)
     }
 
-    pub(crate) fn put_out(&mut self, to: SocketAddr, writer: PacketWriter) {
+    pub(crate) fn emit_packet(&mut self, to: SocketAddr, writer: PacketWriter) {
         let bytes = writer.finish();
         self.counters.packets_sent += 1;
         self.counters.bytes_sent += bytes.len() as u64;
         self.output.push_back(Output::Send { to, bytes });
     }
 
-    /// Sends a packet with the records of `first`, and then as much queued news as fits. Records of other
-    /// clusters than `cluster` are left out.
-    pub(crate) fn send(
+    /// Sends a packet to the member `target`, and lets news ride on it: first the records of the members in `first`, and
+    /// then as many from the queue of news as fit. Records that the target may not know, because they are of another
+    /// cluster than `cluster`, are left out.
+    fn send(
         &mut self,
         to: SocketAddr,
-        target: Option<NodeId>,
+        target: NodeId,
         cluster: Option<ClusterId>,
         body: &Body,
         first: &[NodeId],
     ) {
-        let mut writer = self.writer(target, cluster, body);
+        let mut writer = self.writer(Some(target), cluster, body);
+        let for_target = |id| self.map.record(id).filter(|it| it.belongs_with(cluster));
         let mut written = BTreeSet::new();
-        for node_id in first {
-            if let Some(entry) = self.map.get(*node_id)
-                && entry.record.belongs_with(cluster)
-                && written.insert(*node_id)
-                && !writer.push(&entry.record, &self.accusers_of(*node_id))
-            {
-                return self.put_out(to, writer);
+        for record in first.iter().copied().filter_map(for_target) {
+            if written.insert(record.node_id) && !self.add_record(&mut writer, record) {
+                return self.emit_packet(to, writer);
             }
         }
         let mut sent = Vec::new();
-        for node_id in self.queue.iter() {
-            let Some(entry) = self.map.get(node_id) else {
-                continue;
-            };
-            let needless = Some(node_id) == target && entry.record.state == State::Alive;
-            if needless || written.contains(&node_id) || !entry.record.belongs_with(cluster) {
+        for record in self.queue.iter().filter_map(for_target) {
+            // The target knows that it is alive.
+            let needless = record.node_id == target && record.state == State::Alive;
+            if needless || written.contains(&record.node_id) {
                 continue;
             }
-            if !writer.push(&entry.record, &self.accusers_of(node_id)) {
+            if !self.add_record(&mut writer, record) {
                 break;
             }
-            sent.push(node_id);
+            sent.push(record.node_id);
         }
+        // News leaves the queue when it was sent often enough.
         let budget = UpdateQueue::budget(self.map.ring().len());
         for node_id in sent {
             self.queue.note_sent(node_id, budget);
         }
-        self.put_out(to, writer);
+        self.emit_packet(to, writer);
     }
 
-    /// Answers a packet.
-    pub(crate) fn answer(&mut self, from: SocketAddr, header: &Header, body: &Body) {
+    /// Answers the packet with this header. The answer carries the records of the members in `first`, and news.
+    pub(crate) fn answer(
+        &mut self,
+        to: SocketAddr,
+        header: &Header,
+        body: &Body,
+        first: &[NodeId],
+    ) {
         let cluster = self.shared_cluster(header.cluster_id);
-        self.send(from, Some(header.sender), cluster, body, &[]);
+        self.send(to, header.sender, cluster, body, first);
+    }
+
+    /// Begins an answer that carries only the records which the caller adds.
+    pub(crate) fn delta_for(&self, header: &Header) -> PacketWriter {
+        let cluster = self.shared_cluster(header.cluster_id);
+        self.writer(Some(header.sender), cluster, &Body::Delta)
     }
 
     /// Sends a packet to a member. If the member is accused, the accusation comes first.
     pub(crate) fn send_to_member(&mut self, node_id: NodeId, body: &Body) {
-        let Some(entry) = self.map.get(node_id) else {
-            return;
-        };
-        let address = entry.record.metadata.address;
-        let cluster = self.shared_cluster(entry.record.metadata.cluster_id);
-        let accused = entry.record.state != State::Alive;
-        let first: &[NodeId] = if accused { &[node_id] } else { &[] };
-        self.send(address, Some(node_id), cluster, body, first);
+        let accused = (!self.is_alive(node_id)).then_some(node_id);
+        self.send_with_records(node_id, body, accused.as_slice());
+    }
+
+    /// Sends a packet to a member, with the records of the members in `first`, and news.
+    pub(crate) fn send_with_records(&mut self, node_id: NodeId, body: &Body, first: &[NodeId]) {
+        if let Some(Record { metadata, .. }) = self.map.record(node_id) {
+            let cluster = self.shared_cluster(metadata.cluster_id);
+            self.send(metadata.address, node_id, cluster, body, first);
+        }
     }
 
     /// Whether to tell the member `node_id` now that it counts as dead or suspect. This is limited, because otherwise
@@ -133,43 +147,41 @@ impl Member {
         is_due
     }
 
-    /// Sends newer records (`answers`) to a member that has sent old ones. If this member's record of the sender
-    /// itself says something wrong, the sender gets it, too, so that it can refute it.
+    /// The sender of a packet believes that some members live, and this member knows better: sends it the newer records
+    /// (`corrections`). If the sender itself counts here as suspect, dead or departed, it also gets that record, so
+    /// that it can refute it with a higher incarnation.
     pub(crate) fn answer_old_news(
         &mut self,
         now: Duration,
         from: SocketAddr,
         header: &Header,
-        answers: Vec<Record>,
+        mut corrections: Vec<Record>,
     ) {
         let sender = header.sender;
-        let held = self.map.get(sender).map(|entry| &entry.record);
         // The record is also wrong if it names another cluster. Members of the sender's cluster do not have this
         // record, so they cannot tell the sender.
-        let accused = held.filter(|held| {
+        let accused = self.map.record(sender).filter(|held| {
             let is_wrong =
                 held.state != State::Alive || held.metadata.cluster_id != header.cluster_id;
             is_wrong && held.incarnation >= header.incarnation
         });
-        let mut answers = answers;
         if let Some(accused) = accused.cloned()
-            && !answers.contains(&accused)
+            && !corrections.contains(&accused)
             && self.may_correct(now, sender)
         {
-            answers.insert(0, accused);
+            corrections.insert(0, accused);
         }
-        if answers.is_empty() {
+        if corrections.is_empty() {
             return;
         }
         let cluster = self.shared_cluster(header.cluster_id);
-        let mut writer = self.writer(Some(sender), cluster, &Body::Delta);
-        for record in &answers {
-            let accusers = self.accusers_of(record.node_id);
-            let may_hold = record.node_id == sender || record.belongs_with(cluster);
-            if may_hold && !writer.push(record, &accusers) {
+        let mut writer = self.delta_for(header);
+        for record in &corrections {
+            let may_know = record.node_id == sender || record.belongs_with(cluster);
+            if may_know && !self.add_record(&mut writer, record) {
                 break;
             }
         }
-        self.put_out(from, writer);
+        self.emit_packet(from, writer);
     }
 }

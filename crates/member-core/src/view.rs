@@ -49,8 +49,17 @@ pub struct View {
     pub superseded: bool,
 }
 
+impl View {
+    /// The records of all shown members but this one.
+    pub fn others(&self) -> impl Iterator<Item = &Record> + Clone {
+        let records = self.members.iter().map(|member| &member.record);
+        records.filter(|record| record.node_id != self.me.node_id)
+    }
+}
+
 impl Member {
-    /// Everything that this member knows, as of `now`.
+    /// A copy of everything that this member knows at the time `now`, for people and for `raft`: the members in ring
+    /// order, without those that have been gone for long, and who is suspected.
     pub fn view(&self, now: Duration) -> View {
         let shown = self.map.iter().filter(|entry| !entry.hidden);
         let members = shown.map(|entry| ViewedMember {
@@ -62,14 +71,11 @@ impl Member {
         });
         let mut members: Vec<ViewedMember> = members.collect();
         members.sort_by_key(|member| (member.record.pid(), member.record.node_id));
-        let suspicions = self
-            .suspicions
-            .iter()
-            .map(|(node_id, suspicion)| ViewedSuspicion {
-                node_id: *node_id,
-                since: suspicion.since,
-                accusers: suspicion.accusers.clone(),
-            });
+        let suspicions = self.suspicions.iter().map(|(node_id, it)| ViewedSuspicion {
+            node_id: *node_id,
+            since: it.since,
+            accusers: it.accusers.clone(),
+        });
         View {
             version: self.version,
             me: self.me.clone(),

@@ -19,7 +19,7 @@ use crate::record::{State, Update};
 /// Steps of a probe; after the last one comes the verdict.
 const PROBE_STEPS: u32 = 3;
 
-/// Most places on each side of the ring where a member looks for neighbours.
+/// Most members on each side of the ring among which a member looks for neighbours.
 const MAX_WALK: usize = 16;
 
 /// After so many heartbeats a random member is probed. If the views differ, there may be a member that nobody
@@ -36,18 +36,16 @@ impl Member {
         self.beat_at = (self.beat_at + self.options.interval()).max(now);
         self.beats += 1;
         let watched: Vec<NodeId> = self.watched.keys().copied().collect();
+        let stamp = Self::stamp(now);
         for node_id in watched {
+            // To repeat the neighbour's last stamp proves to it that we hear it.
             let echo = self.map.get(node_id).map_or(0, |entry| entry.its_stamp);
-            let body = Body::Heartbeat {
-                stamp: Self::stamp(now),
-                echo,
-            };
-            self.send_to_member(node_id, &body);
+            self.send_to_member(node_id, &Body::Heartbeat { stamp, echo });
         }
         if self.beats.is_multiple_of(RANDOM_PROBE_BEATS) {
             self.probe_somebody(now);
         }
-        self.seek_the_lost(now);
+        self.contact_lost_members(now);
         self.notice_orphanhood(now);
     }
 
@@ -63,18 +61,17 @@ impl Member {
 
     /// The members that count as alive, without this one.
     pub(crate) fn others_alive(&self) -> impl Iterator<Item = NodeId> {
-        self.map
-            .ring()
-            .iter()
-            .filter(|node_id| *node_id != self.me.node_id && self.is_alive(*node_id))
+        let live = self.map.ring().iter();
+        live.filter(|node_id| *node_id != self.me.node_id && self.is_alive(*node_id))
     }
 
-    fn is_alive(&self, node_id: NodeId) -> bool {
+    pub(crate) fn is_alive(&self, node_id: NodeId) -> bool {
         let entry = self.map.get(node_id);
         entry.is_some_and(|entry| entry.record.state == State::Alive)
     }
 
-    /// Chooses the members to watch: two living neighbours on each side, and the suspects between them.
+    /// Chooses the members with which this one exchanges heartbeats: on each side of the ring the nearest two that are
+    /// alive, and the suspects before them. `watched` has the time since which each is watched.
     pub(crate) fn refresh_watched(&mut self, now: Duration) {
         let mut neighbours = BTreeSet::new();
         let mut beyond_suspects = BTreeSet::new();
@@ -86,14 +83,14 @@ impl Member {
         ];
         for side in sides {
             let mut alive = 0;
-            let mut suspects = 0;
+            let mut passed_suspect = false;
             for node_id in side {
                 neighbours.insert(node_id);
                 if !self.is_alive(node_id) {
-                    suspects += 1;
+                    passed_suspect = true;
                     continue;
                 }
-                if suspects > 0 {
+                if passed_suspect {
                     beyond_suspects.insert(node_id);
                 }
                 alive += 1;
@@ -102,23 +99,23 @@ impl Member {
                 }
             }
         }
-        self.watched
-            .retain(|node_id, _| neighbours.contains(node_id));
+        self.watched.retain(|id, _| neighbours.contains(id));
         for node_id in neighbours {
             if self.watched.contains_key(&node_id) {
                 continue;
             }
             self.watched.insert(node_id, now);
-            // Neighbours may have died together, so probe the next one at once.
+            // Neighbours may have died together, so a new one behind a suspect is probed at once.
             if beyond_suspects.contains(&node_id) {
                 self.begin_probe(now, node_id);
             }
         }
     }
 
-    /// The member `node_id` has repeated one of our stamps. So it lived and heard us when we sent the packet with
-    /// that stamp, and a probe that began before is over.
-    pub(crate) fn prove(&mut self, now: Duration, node_id: NodeId, echo: u64) {
+    /// The member `node_id` has repeated a time stamp from one of our packets (`echo`). That proves that it lived and
+    /// heard us after that time. Notes the proof, and ends a probe of the member that began before.
+    pub(crate) fn on_echo(&mut self, now: Duration, node_id: NodeId, echo: u64) {
+        // A stamp is our time in microseconds plus 1, because 0 means "none".
         let Some(micros) = echo.checked_sub(1) else {
             return;
         };
@@ -141,7 +138,7 @@ impl Member {
 
     /// Begins to ask a member whether it lives, unless this member may not accuse anybody now.
     fn begin_probe(&mut self, now: Duration, node_id: NodeId) {
-        if now >= self.verdicts_from && !self.probes.contains_key(&node_id) {
+        if now >= self.may_accuse_from && !self.probes.contains_key(&node_id) {
             let probe = Probe {
                 started: now,
                 step: 0,
@@ -160,7 +157,7 @@ impl Member {
         }
         let silent = entry.heard_at.max(since) + self.options.silence();
         let deaf = entry.proved_at.max(since) + self.options.deafness();
-        Some(silent.min(deaf).max(self.verdicts_from))
+        Some(silent.min(deaf).max(self.may_accuse_from))
     }
 
     /// When a suspicion becomes a death.
@@ -173,7 +170,7 @@ impl Member {
             true => self.options.suspicion_timeout(),
             false => self.options.lone_suspicion_timeout(),
         };
-        (suspicion.since + patience).max(self.verdicts_from)
+        (suspicion.since + patience).max(self.may_accuse_from)
     }
 
     pub(crate) fn next_watch_deadline(&self) -> Option<Duration> {
@@ -207,8 +204,9 @@ impl Member {
         }
     }
 
-    /// Does the next step of a probe: first a PING, then also PINGs through other members, and at last the
-    /// accusation.
+    /// Does the next step in asking a silent member whether it lives. Step 0 is a PING. Later steps also ask a few
+    /// other members to PING it, in case only our link to it is bad. If all steps were done and no answer has ended the
+    /// probe, the member is accused.
     fn step_probe(&mut self, now: Duration, node_id: NodeId) {
         let Some(probe) = self.probes.get_mut(&node_id) else {
             return;
@@ -224,43 +222,37 @@ impl Member {
         if step > 0 {
             let others = self.others_alive().filter(|other| *other != node_id);
             let others: Vec<NodeId> = others.collect();
+            let (stamp, subject) = (Self::stamp(now), node_id);
             for relay in self.random.pick(&others, INDIRECT_PROBES) {
-                let body = Body::PingReq {
-                    stamp: Self::stamp(now),
-                    subject: node_id,
-                };
-                self.send_to_member(relay, &body);
+                self.send_to_member(relay, &Body::PingReq { stamp, subject });
             }
         }
     }
 
     /// This member did not answer the probe: raise or confirm a suspicion.
     fn accuse(&mut self, now: Duration, node_id: NodeId) {
-        let Some(entry) = self.map.get(node_id) else {
-            return;
-        };
-        if !entry.record.state.is_live() || now < self.verdicts_from {
-            return;
+        let is_live = self
+            .map
+            .record(node_id)
+            .is_some_and(|it| it.state.is_live());
+        if is_live && now >= self.may_accuse_from {
+            self.counters.accusations += 1;
+            self.declare(now, node_id, State::Suspect);
         }
-        self.counters.accusations += 1;
-        self.judge(now, node_id, State::Suspect);
     }
 
     /// This member itself has found that another one is in this state.
-    pub(crate) fn judge(&mut self, now: Duration, node_id: NodeId, state: State) {
-        if let Some(entry) = self.map.get(node_id) {
-            let mut record = entry.record.clone();
+    pub(crate) fn declare(&mut self, now: Duration, node_id: NodeId, state: State) {
+        if let Some(mut record) = self.map.record(node_id).cloned() {
             record.state = state;
             let me = self.me.node_id;
-            let accusers = (state == State::Suspect)
-                .then_some(me)
-                .into_iter()
-                .collect();
+            let accusers = BTreeSet::from_iter((state == State::Suspect).then_some(me));
             self.learn(now, me, Update { record, accusers });
         }
     }
 
-    /// The suspected member had enough time to answer: it is dead now, unless it has answered this member.
+    /// A suspected member has had enough time to refute the suspicion, and has not. It is declared dead, unless it has
+    /// answered this member since: then the time begins anew.
     fn end_suspicion(&mut self, now: Duration, node_id: NodeId) {
         let Some(suspicion) = self.suspicions.get_mut(&node_id) else {
             return;
@@ -275,12 +267,12 @@ impl Member {
             self.version += 1;
             return;
         }
-        self.judge(now, node_id, State::Dead);
+        self.declare(now, node_id, State::Dead);
     }
 
-    /// Another member says that `node_id` is suspect or dead. If this member watches `node_id`, it probes it, to
-    /// confirm the suspicion or not. Otherwise it only sends a PING, whose news tell the accused member, so that it
-    /// can refute.
+    /// The member `via` has told us news of `node_id`. Does nothing unless that one is now suspect or dead. A suspect
+    /// that is our neighbour is probed, to confirm the suspicion or not. Otherwise it only gets a PING, which carries
+    /// the accusation, so that it can refute it.
     pub(crate) fn follow_accusation(&mut self, now: Duration, via: NodeId, node_id: NodeId) {
         let Some(entry) = self.map.get(node_id) else {
             return;
@@ -290,8 +282,8 @@ impl Member {
             return;
         }
         let was_watched = self.watched.contains_key(&node_id);
-        let mine = self.suspicions.get(&node_id);
-        let accused_by_me = mine.is_some_and(|s| s.accusers.contains(&self.me.node_id));
+        let suspicion = self.suspicions.get(&node_id);
+        let accused_by_me = suspicion.is_some_and(|it| it.accusers.contains(&self.me.node_id));
         if state == State::Suspect && was_watched && !accused_by_me {
             self.begin_probe(now, node_id);
         } else {
@@ -300,8 +292,8 @@ impl Member {
     }
 
     /// After a pause of this process: probes are given up, and the time of suspicions begins anew.
-    pub(crate) fn drop_pending_verdicts(&mut self, now: Duration) {
-        self.verdicts_from = now + self.options.amnesty();
+    pub(crate) fn restart_timeouts(&mut self, now: Duration) {
+        self.may_accuse_from = now + self.options.amnesty();
         self.probes.clear();
         for since in self.watched.values_mut() {
             *since = now;
