@@ -5,9 +5,11 @@ use std::time::Duration;
 use member_core::{RING_BITS, State};
 use wire::member::{Finger, MemberNode, MemberState, SelfReply, Stranger, Suspicion};
 
-use crate::driver::Published;
+use crate::handle::Published;
 
-/// The answer to `Self` and `Watch`: all that this daemon knows at the time `now`. `introducers` are the configured ones.
+/// Converts all that this daemon knows into the answer to the gRPC calls `Self` and `Watch`: the members, the finger
+/// table of the ring, the suspicions, and members of other clusters (`strangers`). Times become ages at `now`.
+/// `introducers` are the configured names.
 pub(crate) fn self_reply(
     published: &Published,
     introducers: &[String],

@@ -7,7 +7,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use member_core::{ClusterId, Counters, Event, Member, Output, Seal, State, View};
+use config::Config;
+use member_core::{ClusterId, Event, Member, Output, Seal, State};
 use tokio::net::UdpSocket;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
@@ -15,18 +16,19 @@ use wire::tls::gossip::{GossipKeys, is_newer, numbers};
 use wire::tls::newcomers::Secrets;
 
 use crate::events::EventLog;
+use crate::handle::{DriverHandle, Published, Request};
 use crate::home::{Home, KnownMember, StoredIdentity};
 use crate::introducers::Introducers;
-use crate::place::Place;
+use crate::own_address::OwnAddress;
 
 /// Requests that may wait for the loop; the next one waits in its caller.
-pub(crate) const MAX_WAITING_REQUESTS: usize = 64;
+const MAX_WAITING_REQUESTS: usize = 64;
 /// Datagrams that are read in a row before requests and deadlines are handled.
 const MAX_DATAGRAMS_PER_TURN: usize = 64;
 /// One byte more than the largest packet, so that a larger packet is noticed.
 const RECEIVE_BUFFER_BYTES: usize = member_core::MAX_PACKET_BYTES + 1;
 /// How often the loop checks this node's address, and whether other members answer.
-const LOOK_INTERVAL: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How long no member may answer before that is reported. When all nodes start together, this is normal.
 const ANSWER_PATIENCE: Duration = Duration::from_secs(4);
 /// How many nodes a message names; it counts the others.
@@ -38,99 +40,115 @@ const MAX_STRANGERS: usize = 8;
 /// The pause after an error of the socket.
 const SOCKET_ERROR_PAUSE: Duration = Duration::from_millis(10);
 
-/// Requests of the other tasks to the loop.
-pub(crate) enum Request {
-    /// Returns the present view and the counters.
-    Inspect(oneshot::Sender<(Published, Counters)>),
-    Announce {
-        raft_port: u16,
-        cluster_id: Option<ClusterId>,
-        all_seal: bool,
-        done: oneshot::Sender<()>,
-    },
-    /// Returns how many members acknowledged it.
-    Leave(oneshot::Sender<usize>),
-}
-
-/// The state that the daemon shows to others.
-#[derive(Debug, Clone)]
-pub(crate) struct Published {
-    pub(crate) view: Arc<View>,
-    pub(crate) first_introducer: bool,
-    /// When no member has answered for a while: the nodes that this member asks to let it in.
-    pub(crate) waits_for: String,
-    /// A setting of this node that separates it from other nodes.
-    pub(crate) trouble: String,
-    /// Strangers learn nothing of a secure cluster.
-    pub(crate) is_secure: bool,
-    /// Addresses and clusters of members of other clusters; the newest last.
-    pub(crate) strangers: Vec<(SocketAddr, ClusterId)>,
-    /// Increases with every change.
-    pub(crate) version: u64,
-}
-
-impl Published {
-    pub(crate) fn has_others(&self) -> bool {
-        let me = self.view.me.node_id;
-        let live = self
-            .view
-            .members
-            .iter()
-            .filter(|member| member.record.state.is_live());
-        self.view.joined && live.map(|member| member.record.node_id).any(|id| id != me)
-    }
-}
-
 /// The state while no member answers.
-pub(crate) struct Alone {
+struct Alone {
     since: Instant,
     /// The members that were known before.
     once_known: Vec<KnownMember>,
 }
 
 pub(crate) struct Driver {
-    pub(crate) member: Member,
+    member: Member,
     /// None: the cluster is not secure, or `raft` has not got the key of gossip yet.
-    pub(crate) seal: Option<Seal>,
+    seal: Option<Seal>,
     /// This node has a join token. Until it has the key of gossip, it says and hears nothing.
-    pub(crate) awaits_seal: bool,
+    awaits_seal: bool,
     /// The data directory, where that key will be.
-    pub(crate) data: PathBuf,
+    data_dir: PathBuf,
     /// The zero of the core's time.
-    pub(crate) origin: Instant,
-    pub(crate) socket: UdpSocket,
-    pub(crate) home: Arc<Home>,
-    pub(crate) place: Place,
-    pub(crate) requests: mpsc::Receiver<Request>,
-    pub(crate) introducers: watch::Receiver<Introducers>,
-    pub(crate) publisher: watch::Sender<Published>,
-    pub(crate) shutdown: CancellationToken,
-    pub(crate) log: EventLog,
+    origin: Instant,
+    socket: UdpSocket,
+    home: Arc<Home>,
+    own_address: OwnAddress,
+    requests: mpsc::Receiver<Request>,
+    introducers: watch::Receiver<Introducers>,
+    publisher: watch::Sender<Published>,
+    shutdown: CancellationToken,
+    log: EventLog,
     /// Callers that wait until this node has left.
-    pub(crate) leavers: Vec<oneshot::Sender<usize>>,
-    /// When to look around again.
-    pub(crate) look_at: Instant,
+    leavers: Vec<oneshot::Sender<usize>>,
+    /// When the next periodic check is due.
+    check_at: Instant,
     /// Set while nobody answers.
-    pub(crate) alone: Option<Alone>,
+    alone: Option<Alone>,
     /// When a problem was last logged.
-    pub(crate) logged_at: Instant,
+    logged_at: Instant,
 }
 
 impl Driver {
-    /// Runs the protocol until the daemon ends: receives packets, answers requests of this process, and acts
-    /// when a deadline has come.
+    /// Makes the driver of `member`, and the handle by which the other tasks reach it. `secrets` are the keys of a secure
+    /// cluster, if this node has them already. Nothing is sent before [`Driver::run`].
+    pub(crate) fn new(
+        config: &Config,
+        member: Member,
+        secrets: Option<Secrets>,
+        socket: UdpSocket,
+        home: Arc<Home>,
+        introducers: watch::Receiver<Introducers>,
+    ) -> (Self, DriverHandle) {
+        let origin = Instant::now();
+        let seal = secrets.map(|secrets| Seal::new(secrets.gossip_keys(), home.all_seal()));
+        let awaits_seal = seal.is_none() && !config.join_token.is_empty();
+        let (request_sender, requests) = mpsc::channel(MAX_WAITING_REQUESTS);
+        let (publisher, published) = watch::channel(Published {
+            view: Arc::new(member.view(Duration::ZERO)),
+            first_introducer: introducers.borrow().first_is(member.me().metadata.address),
+            waits_for: String::new(),
+            trouble: String::new(),
+            is_secure: seal.is_some() || awaits_seal,
+            strangers: Vec::new(),
+            version: 1,
+        });
+        let handle = DriverHandle {
+            requests: request_sender,
+            published,
+            origin,
+            shutdown: CancellationToken::new(),
+        };
+        let driver = Self {
+            member,
+            seal,
+            awaits_seal,
+            data_dir: config.data_dir.clone(),
+            origin,
+            socket,
+            home,
+            own_address: OwnAddress::configured(config),
+            requests,
+            introducers,
+            publisher,
+            shutdown: handle.shutdown.clone(),
+            log: EventLog::new(),
+            leavers: Vec::new(),
+            check_at: origin,
+            alone: None,
+            logged_at: origin,
+        };
+        (driver, handle)
+    }
+
+    /// Changes what the other tasks see, and wakes them.
+    fn publish(&self, change: impl FnOnce(&mut Published)) {
+        self.publisher.send_modify(|published| {
+            change(published);
+            published.version += 1;
+        });
+    }
+
+    /// The one loop that owns the gossip protocol (`member`), until the daemon ends. It carries out what the protocol
+    /// has put out, and sleeps until the next input: a datagram, a request of another task, new addresses of the
+    /// introducers, or a deadline.
     pub(crate) async fn run(mut self) -> anyhow::Result<()> {
-        let shutdown = self.shutdown.clone();
         let mut buffer = [0; RECEIVE_BUFFER_BYTES];
         self.use_introducers();
         // Send JOIN before reading any packet. Other members look for lost nodes, so a packet may already be waiting.
         // If we read it first, we would not ask to join, and not learn that the others knew us before (rejoin).
         self.member.tick(self.now());
         loop {
-            self.drain();
+            self.handle_outputs();
             let deadline = self.origin + self.member.next_deadline();
             tokio::select! {
-                () = shutdown.cancelled() => return Ok(()),
+                () = self.shutdown.cancelled() => return Ok(()),
                 received = self.socket.recv_from(&mut buffer) => match received {
                     Ok((length, from)) => self.receive(&mut buffer, length, from),
                     Err(error) => {
@@ -143,12 +161,12 @@ impl Driver {
                 Some(request) = self.requests.recv() => self.serve(request),
                 Ok(()) = self.introducers.changed() => self.use_introducers(),
                 () = tokio::time::sleep_until(deadline.into()) => {}
-                () = tokio::time::sleep_until(self.look_at.into()) => {}
+                () = tokio::time::sleep_until(self.check_at.into()) => {}
             }
             // Check the address before joining, so that the other members learn the right one.
             let joins = self.member.is_joining() && self.member.next_deadline() <= self.now();
-            if joins || self.look_at <= Instant::now() {
-                self.look_around();
+            if joins || self.check_at <= Instant::now() {
+                self.check_periodically();
             }
             let now = self.now();
             if self.member.next_deadline() <= now {
@@ -215,34 +233,34 @@ impl Driver {
         self.awaits_seal = false;
     }
 
-    /// Checks whether this machine has another address now, and reports problems.
-    fn look_around(&mut self) {
-        self.look_at = Instant::now() + LOOK_INTERVAL;
+    /// Runs once a second, for the changes of which nothing tells this daemon: `raft` has written new gossip keys to
+    /// the disk, or this machine has another IP address. Then reports what keeps this node apart from the others, if
+    /// anything does.
+    fn check_periodically(&mut self) {
+        self.check_at = Instant::now() + CHECK_INTERVAL;
         // Reading such a small file takes no time, so the loop may block here.
-        if let Ok(Some(secrets)) = Secrets::read(&self.data, "") {
+        if let Ok(Some(secrets)) = Secrets::read(&self.data_dir, "") {
             self.use_keys(secrets.gossip_keys());
         }
         let me = self.member.me().metadata.address;
         let view = self.publisher.borrow().view.clone();
-        let live = view.members.iter().map(|member| &member.record);
-        let live =
-            live.filter(|record| record.state.is_live() && record.node_id != view.me.node_id);
+        let live = view.others().filter(|record| record.state.is_live());
         let members = live.map(|record| (record.metadata.name.as_str(), record.metadata.address));
         let others = members.clone().map(|(_, address)| address);
         let introducers = self.introducers.borrow().all();
-        let ip = self.place.look(me.ip(), others.chain(introducers));
+        let ip = self.own_address.current(me.ip(), others.chain(introducers));
         if ip != me.ip() {
-            self.member
-                .set_address(self.now(), SocketAddr::new(ip, me.port()));
+            let address = SocketAddr::new(ip, me.port());
+            self.member.set_address(self.now(), address);
             self.use_introducers();
         }
-        let trouble = self.place.trouble(members).unwrap_or_default();
+        let trouble = self.own_address.trouble(members).unwrap_or_default();
         let waits_for = self.waits_for();
         self.report(waits_for, trouble);
     }
 
-    /// The nodes that this member asks to let it in, if no member has answered for [`ANSWER_PATIENCE`]; otherwise
-    /// empty.
+    /// A sentence for people, if this node tries to join and nobody has answered for [`ANSWER_PATIENCE`]: it names the
+    /// introducers and former members that are being asked. Otherwise an empty text.
     fn waits_for(&mut self) -> String {
         if !self.member.is_joining() || self.member.me().state != State::Alive {
             self.alone = None;
@@ -256,22 +274,22 @@ impl Driver {
             return String::new();
         }
         let own = self.member.me().metadata.address;
-        let mut asked = self.introducers.borrow().asked(own, &self.place);
+        let mut asked = self.introducers.borrow().asked(own, &self.own_address);
         let from_before = alone.once_known.iter();
         asked.extend(from_before.map(|known| format!("{} at {}", known.name, known.address)));
         if asked.is_empty() {
             return "no other node is known here; Introducers names where to look".to_owned();
         }
-        let more = asked.len().saturating_sub(MAX_NAMED);
-        asked.truncate(MAX_NAMED);
-        let more = match more {
-            0 => String::new(),
-            more => format!(", and {more} more"),
-        };
-        format!("no other node answers; asked: {}{more}", asked.join(", "))
+        if asked.len() > MAX_NAMED {
+            let more = asked.split_off(MAX_NAMED).len();
+            asked.push(format!("and {more} more"));
+        }
+        format!("no other node answers; asked: {}", asked.join(", "))
     }
 
-    /// Publishes what is wrong, and logs it when it is new and as a reminder.
+    /// Publishes two sentences for people, each empty if all is well: whom this node asks in vain to let it in
+    /// (`waits_for`), and which setting keeps it from reaching others (`trouble`). Logs them when they change, and
+    /// again after [`REMINDER`].
     fn report(&mut self, waits_for: String, trouble: String) {
         let published = self.publisher.borrow();
         let is_new = published.waits_for != waits_for || published.trouble != trouble;
@@ -286,11 +304,7 @@ impl Driver {
             }
         }
         if is_new {
-            self.publisher.send_modify(|published| {
-                published.waits_for = waits_for;
-                published.trouble = trouble;
-                published.version += 1;
-            });
+            self.publish(|it| (it.waits_for, it.trouble) = (waits_for, trouble));
         }
     }
 
@@ -299,11 +313,8 @@ impl Driver {
         let now = self.now();
         match request {
             Request::Inspect(reply) => {
-                let published = self.publisher.borrow();
-                let inspected = Published {
-                    view: Arc::new(self.member.view(now)),
-                    ..published.clone()
-                };
+                let mut inspected = self.publisher.borrow().clone();
+                inspected.view = Arc::new(self.member.view(now));
                 // The caller may have gone.
                 let _ = reply.send((inspected, self.member.counters().clone()));
             }
@@ -314,12 +325,14 @@ impl Driver {
                 done,
             } => {
                 self.member.announce(now, raft_port, cluster_id);
+                // `raft` knows from its log that all nodes encrypt their gossip.
                 if all_seal {
                     self.refuse_plain();
                 }
                 let _ = done.send(());
             }
             Request::Leave(done) => {
+                // It is answered when the protocol reports that the leave is over.
                 self.leavers.push(done);
                 self.member.leave(now);
             }
@@ -331,18 +344,18 @@ impl Driver {
         let own = self.member.me().metadata.address;
         self.member.set_introducers(self.now(), introducers.all());
         let is_first = introducers.first_is(own);
-        self.publisher.send_if_modified(|published| {
-            let changed = published.first_introducer != is_first;
-            published.first_introducer = is_first;
-            published.version += u64::from(changed);
-            changed
-        });
+        if self.publisher.borrow().first_introducer != is_first {
+            self.publish(|published| published.first_introducer = is_first);
+        }
     }
 
-    /// Carries out what the core put out, and publishes its view if that changed.
-    fn drain(&mut self) {
+    /// Carries out all that the gossip protocol has put out: sends its datagrams, encrypted (*sealed*) in a secure
+    /// cluster, and logs and handles its events. Then publishes its view of the members to the other tasks, if that has
+    /// changed.
+    fn handle_outputs(&mut self) {
         while let Some(output) = self.member.poll_output() {
             match output {
+                // This node has no key yet, and must not send plain text.
                 Output::Send { .. } if self.awaits_seal => {}
                 // If the socket is full, the datagram is lost, as any datagram may be.
                 Output::Send { to, bytes } => {
@@ -350,45 +363,43 @@ impl Driver {
                         Some(seal) => seal.write(bytes, rand::random()),
                         None => bytes,
                     };
-                    if let Err(error) = self.socket.try_send_to(&bytes, self.place.on_socket(to)) {
+                    if let Err(error) = self
+                        .socket
+                        .try_send_to(&bytes, self.own_address.on_socket(to))
+                    {
                         tracing::debug!("[MEMBER] a datagram to {to} was not sent: {error}");
                     }
                 }
                 Output::Event(event) => {
                     self.log.write(&event);
-                    self.follow(&event);
+                    self.on_event(&event);
                 }
             }
         }
         let version = self.member.view_version();
         if self.publisher.borrow().view.version != version {
             let view = Arc::new(self.member.view(self.now()));
-            self.publisher.send_modify(|published| {
-                published.view = view;
-                published.version += 1;
-            });
+            self.publish(|published| published.view = view);
         }
     }
 
     /// Publishes a member of another cluster, because `raft` may ask it about that cluster.
     fn notice_stranger(&mut self, stranger: (SocketAddr, ClusterId)) {
-        self.publisher.send_if_modified(|published| {
-            let is_new = !published.strangers.contains(&stranger);
-            if is_new {
-                published.strangers.retain(|(at, _)| *at != stranger.0);
-                if published.strangers.len() >= MAX_STRANGERS {
-                    published.strangers.remove(0);
-                }
-                published.strangers.push(stranger);
-                published.version += 1;
+        if self.publisher.borrow().strangers.contains(&stranger) {
+            return;
+        }
+        self.publish(|Published { strangers, .. }| {
+            strangers.retain(|(address, _)| *address != stranger.0);
+            if strangers.len() >= MAX_STRANGERS {
+                strangers.remove(0);
             }
-            is_new
+            strangers.push(stranger);
         });
     }
 
     /// Does what the daemon must do after an event, besides logging it: remembers where another cluster is, stores a
     /// higher boot epoch, and answers those who wait until this node has left.
-    fn follow(&mut self, event: &Event) {
+    fn on_event(&mut self, event: &Event) {
         match event {
             Event::OtherCluster { from, theirs, .. } => self.notice_stranger((*from, *theirs)),
             Event::BootEpochRaised(boot_epoch) => {

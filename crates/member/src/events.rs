@@ -1,8 +1,9 @@
 //! Writes a log line for each event, under the names that people search for.
 
+use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use member_core::{DecodeError, Event, Record};
+use member_core::{DecodeError, Event, Metadata, NodeId, Record};
 use tracing::{debug, error, info, warn};
 
 /// How many lines about refused packets are written per [`REFUSAL_WINDOW`]. Anybody can cause such lines, so the
@@ -18,14 +19,10 @@ pub(crate) struct EventLog {
     collided_at: Option<Instant>,
 }
 
+/// A member, as the log names it.
 fn who(record: &Record) -> String {
-    let metadata = &record.metadata;
-    format!(
-        "{} [PID={}] at {}",
-        metadata.name,
-        record.pid(),
-        metadata.address
-    )
+    let Metadata { name, address, .. } = &record.metadata;
+    format!("{name} [PID={}] at {address}", record.pid())
 }
 
 impl EventLog {
@@ -112,11 +109,14 @@ impl EventLog {
                 "[MEMBER] [REJOIN] the others remember a later boot of this node, as after a \
                  restored disk image; going on with boot epoch {epoch}"
             ),
-            Event::Collision { .. } | Event::CollisionOver => self.write_collision(event),
-            Event::Full(node_id) => {
-                if self.may_write_refusal() {
-                    warn!("[MEMBER] node {node_id} was refused: too many members are known");
-                }
+            Event::Collision {
+                node_id,
+                other,
+                superseded,
+            } => self.write_collision(*node_id, *other, *superseded),
+            Event::CollisionOver => {
+                self.collided_at = None;
+                warn!("[MEMBER] [COLLISION] over: this node speaks again");
             }
             Event::Paused { late_ms } => warn!(
                 "[MEMBER] [PAUSED] this process stood still for {late_ms} ms; it accuses nobody \
@@ -130,23 +130,14 @@ impl EventLog {
         }
     }
 
-    /// Writes that a second process runs under this node's id, or that it is gone. Each packet of that process is an event,
-    /// so there is one line per [`REFUSAL_WINDOW`].
-    fn write_collision(&mut self, event: &Event) {
-        let goes_on = matches!(event, Event::Collision { .. });
-        let is_fresh = |at: Instant| at.elapsed() < REFUSAL_WINDOW;
-        if goes_on && self.collided_at.is_some_and(is_fresh) {
+    /// Logs that a second process runs under this node's id, at the address `other`. `superseded`: that one started
+    /// later. Each of its packets is an event, so only one line is written per [`REFUSAL_WINDOW`].
+    fn write_collision(&mut self, node_id: NodeId, other: SocketAddr, superseded: bool) {
+        let is_recent = |at: Instant| at.elapsed() < REFUSAL_WINDOW;
+        if self.collided_at.is_some_and(is_recent) {
             return;
         }
-        self.collided_at = goes_on.then(Instant::now);
-        let Event::Collision {
-            node_id,
-            other,
-            superseded,
-        } = event
-        else {
-            return warn!("[MEMBER] [COLLISION] over: this node speaks again");
-        };
+        self.collided_at = Some(Instant::now());
         let which = match superseded {
             true => "a later boot epoch; this one is silent until that one is gone",
             false => "an earlier boot epoch; it is told to be silent",
@@ -160,15 +151,10 @@ impl EventLog {
     /// Writes why a packet, or the news in it, was refused.
     fn write_refusal(event: &Event) {
         match event {
-            Event::Malformed {
-                from,
-                error: DecodeError::UnknownType(code),
-            } => {
-                info!("[MEMBER] [NOACTION] unknown packet type {code} from {from}");
-            }
-            Event::Malformed { from, error } => {
-                info!("[MEMBER] [NOACTION] refused a datagram from {from}: {error}");
-            }
+            Event::Malformed { from, error } => match error {
+                DecodeError::UnknownType(_) => info!("[MEMBER] [NOACTION] {error} from {from}"),
+                _ => info!("[MEMBER] [NOACTION] refused a datagram from {from}: {error}"),
+            },
             Event::OtherCluster { from, theirs, ours } => warn!(
                 "[MEMBER] refused a packet from {from}: it is of cluster {theirs}, this node is of \
                  cluster {ours}"
@@ -184,6 +170,9 @@ impl EventLog {
                 "[MEMBER] refused a claim that node {node_id} is at incarnation {claimed}: that is \
                  too far above what is known of it to be true"
             ),
+            Event::Full(node_id) => {
+                warn!("[MEMBER] node {node_id} was refused: too many members are known")
+            }
             other => debug!("[MEMBER] {other:?}"),
         }
     }

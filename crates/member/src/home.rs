@@ -4,21 +4,20 @@
 use std::net::SocketAddr;
 use std::path::Path;
 
-use anyhow::{Context, anyhow, bail};
+use anyhow::{Context, anyhow, bail, ensure};
 use member_core::{MAX_BOOT_EPOCH, NodeId};
-use raft_disk::{DirectoryLock, Failure, LockError, RealDisk, read_small};
+use raft_disk::retired::RETIRED_FILE;
+use raft_disk::{DirectoryLock, Failure, IDENTITY_FILE, LockError, RealDisk, read_small};
 use serde::{Deserialize, Serialize};
 
 /// The folder of this daemon in the data directory.
 const FOLDER: &str = "member";
-/// Names the node id that this node must not use any more.
-const RETIRED: &str = "retired";
 const IDENTITY: &str = "identity.json";
 const LAST_KNOWN: &str = "last-known-members";
 /// This file is there when all members of the cluster seal their gossip.
 const ALL_SEAL: &str = "all-nodes-seal-their-gossip";
-/// The folder of `raft` in the data directory, and the identity file there. Each line is a key and a value.
-const RAFT_IDENTITY: (&str, &str) = ("raft", "identity");
+/// The folder of `raft` in the data directory. Each line of its identity file is a key and a value.
+const RAFT_FOLDER: &str = "raft";
 /// A file that `raft` writes into this folder, in the same form.
 const WITNESS: &str = "witness";
 /// If the boot epoch is taken from `raft`, it is at most this, so that enough higher ones are left.
@@ -69,8 +68,10 @@ pub struct Home {
 }
 
 impl Home {
-    /// Opens and locks `<data>/member`, and makes it when it is not there. If `<data>/retired`
-    /// names the node id in it, the folder is moved aside first, and the node starts as a new one.
+    /// Opens and locks `<data>/member`, and makes it when it is not there.
+    ///
+    /// A node that was removed from its cluster gives up (*retires*) its id, and `raft` writes that id to
+    /// `<data>/retired`. If the folder belongs to that id, it is moved aside first, and the node starts as a new one.
     ///
     /// # Errors
     /// When another daemon runs on it, or it cannot be written.
@@ -80,10 +81,7 @@ impl Home {
         let Some(retired) = read_retired(data_dir)? else {
             return Ok(home);
         };
-        if home
-            .read_identity()?
-            .is_none_or(|identity| identity.node_id != retired)
-        {
+        if home.read_identity()?.map(|identity| identity.node_id) != Some(retired) {
             return Ok(home);
         }
         let name = format!("{FOLDER}.retired-{}", &retired.to_string()[..8]);
@@ -137,9 +135,7 @@ impl Home {
                 node_id,
                 boot_epoch: file.boot_epoch,
             };
-            if !identity.is_in_range() {
-                bail!("boot_epoch is out of range");
-            }
+            ensure!(identity.is_in_range(), "boot_epoch is out of range");
             Ok(identity)
         };
         parse().map(Some).with_context(|| {
@@ -151,27 +147,25 @@ impl Home {
         })
     }
 
-    /// Finds this node's id if the identity file is missing here. `raft` has a copy in its own folder, and another
-    /// one in the witness file of this folder. The boot epoch follows from the starts that `raft` has counted. If the
-    /// other members remember a higher one, they say so, and this node takes an even higher one.
+    /// Recovers this node's id when the identity file here is lost. The `raft` daemon has copies in two files, with
+    /// lines such as `node <id>` and `boot <number>`. An id that the node has given up (retired) does not count. The
+    /// boot epoch is guessed from the starts that `raft` has counted; if that is too low, the other members say so
+    /// later.
     fn remembered_by_raft(&self) -> anyhow::Result<Option<StoredIdentity>> {
         let Some(data_dir) = self.folder().parent() else {
             return Ok(None);
         };
         let retired = read_retired(data_dir)?;
-        let (raft, identity) = RAFT_IDENTITY;
-        for (folder, name) in [(&*data_dir.join(raft), identity), (self.folder(), WITNESS)] {
+        let of_raft = data_dir.join(RAFT_FOLDER);
+        for (folder, name) in [(&*of_raft, IDENTITY_FILE), (self.folder(), WITNESS)] {
             let text = read_text(folder, name)?.unwrap_or_default();
             let field = |name: &str| {
                 let mut lines = text.lines().filter_map(|line| line.split_once(' '));
                 lines.find_map(|(key, value)| (key == name).then_some(value))
             };
-            let Some(node_id) = field("node").and_then(parse_node_id) else {
-                continue;
-            };
-            if Some(node_id) != retired {
-                let boots = field("boot").and_then(|boots| boots.parse().ok());
-                let boots: u32 = boots.unwrap_or(0);
+            let node_id = field("node").and_then(parse_node_id);
+            if let Some(node_id) = node_id.filter(|id| Some(*id) != retired) {
+                let boots: u32 = field("boot").and_then(|it| it.parse().ok()).unwrap_or(0);
                 tracing::warn!(
                     "[MEMBER] the identity of this node is missing here: {} says that it is {node_id}",
                     folder.join(name).display()
@@ -185,19 +179,16 @@ impl Home {
         Ok(None)
     }
 
-    /// The identity for this start: the stored one with its boot epoch raised, the one that `raft` remembers, or
-    /// a new one. It is durable when this returns.
+    /// The identity for this start: the node's id, and the number of this start (the *boot epoch*). It is the stored
+    /// one with the next number, or the one that `raft` remembers, or a new one. It is on the disk when this returns.
     ///
     /// # Errors
     /// When the stored one is damaged, has no epoch left, or cannot be replaced.
     pub fn begin_boot(&self) -> anyhow::Result<StoredIdentity> {
         let identity = match self.read_identity()? {
-            Some(StoredIdentity {
-                node_id,
-                boot_epoch,
-            }) => StoredIdentity {
-                node_id,
-                boot_epoch: boot_epoch + 1,
+            Some(before) => StoredIdentity {
+                boot_epoch: before.boot_epoch + 1,
+                ..before
             },
             None => self.remembered_by_raft()?.unwrap_or(StoredIdentity {
                 node_id: NodeId(rand::random()),
@@ -208,7 +199,8 @@ impl Home {
         Ok(identity)
     }
 
-    /// Makes an identity durable: written aside, synced, renamed, and the folder synced.
+    /// Writes the node's id and the number of its start (the *boot epoch*) to the disk, so that a crash leaves the old
+    /// or the new file.
     ///
     /// # Errors
     /// When the epoch is one that the next start would refuse, or the folder cannot be written; the
@@ -226,8 +218,7 @@ impl Home {
             node_id: identity.node_id.to_string(),
             boot_epoch: identity.boot_epoch,
         };
-        let mut text = serde_json::to_string_pretty(&file)?;
-        text.push('\n');
+        let text = serde_json::to_string_pretty(&file)? + "\n";
         self.replace(IDENTITY, text.as_bytes())
     }
 
@@ -252,12 +243,9 @@ impl Home {
     /// # Errors
     /// When the folder cannot be written; nothing is lost but the hint.
     pub fn store_last_known(&self, members: &[KnownMember]) -> anyhow::Result<()> {
-        let line = |member: &KnownMember| {
-            let id = member
-                .node_id
-                .map(|id| format!("{id} "))
-                .unwrap_or_default();
-            format!("{} {id}{}\n", member.address, member.name)
+        let line = |member: &KnownMember| match member.node_id {
+            Some(id) => format!("{} {id} {}\n", member.address, member.name),
+            None => format!("{} {}\n", member.address, member.name),
         };
         let lines: String = members.iter().map(line).collect();
         self.replace(LAST_KNOWN, lines.as_bytes())
@@ -290,22 +278,21 @@ fn read_text(folder: &Path, name: &str) -> anyhow::Result<Option<String>> {
 }
 
 fn read_retired(data_dir: &Path) -> anyhow::Result<Option<NodeId>> {
-    let Some(text) = read_text(data_dir, RETIRED)? else {
+    let Some(text) = read_text(data_dir, RETIRED_FILE)? else {
         return Ok(None);
     };
     let node_id = parse_node_id(text.trim());
     if node_id.is_none() {
         let data = data_dir.display();
-        tracing::warn!("[MEMBER] {data}/{RETIRED} does not hold a node id; it is ignored");
+        tracing::warn!("[MEMBER] {data}/{RETIRED_FILE} does not hold a node id; it is ignored");
     }
     Ok(node_id)
 }
 
 fn parse_node_id(text: &str) -> Option<NodeId> {
     let is_hex = text.len() == 32 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
-    is_hex
-        .then(|| u128::from_str_radix(text, 16).ok().map(NodeId))
-        .flatten()
+    let id = u128::from_str_radix(text, 16).ok()?;
+    is_hex.then_some(NodeId(id))
 }
 
 #[cfg(test)]
@@ -334,7 +321,7 @@ mod tests {
         home.store_last_known(&members).unwrap();
         assert_eq!(home.last_known(), members);
         drop(home);
-        fs::write(data.path().join(RETIRED), format!("{old}\n")).unwrap();
+        fs::write(data.path().join(RETIRED_FILE), format!("{old}\n")).unwrap();
         let home = Home::open(data.path()).unwrap();
         assert_ne!(home.begin_boot().unwrap().node_id, old);
         assert_eq!(home.last_known(), members);
@@ -383,7 +370,7 @@ mod tests {
         fs::write(home.join(WITNESS), text).unwrap();
         assert_eq!(begin().node_id, mine);
         fs::remove_file(home.join(IDENTITY)).unwrap();
-        fs::write(data.path().join(RETIRED), format!("{mine}\n")).unwrap();
+        fs::write(data.path().join(RETIRED_FILE), format!("{mine}\n")).unwrap();
         assert_ne!(begin().node_id, mine);
     }
 

@@ -12,17 +12,16 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::{get, put};
 use member_core::Counters;
 use prometheus_client::encoding::text::encode;
-use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::counter::{ConstCounter, Counter};
 use prometheus_client::metrics::family::Family;
-use prometheus_client::metrics::gauge::Gauge;
+use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
 use prometheus_client::registry::Registry;
-use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::timeout;
 use wire::is_local;
 use wire::listen::Door;
 use wire::web_pages::CalledNames;
 
-use crate::driver::{Published, Request};
+use crate::handle::{DriverHandle, Published, Request};
 
 /// The loop counts as alive if it answers within this time.
 const LIVENESS_TIMEOUT: Duration = Duration::from_secs(1);
@@ -32,10 +31,9 @@ const MAX_FILTER_BYTES: usize = 4096;
 /// The state of the HTTP handlers.
 #[derive(Clone)]
 pub(crate) struct Http {
-    pub(crate) requests: mpsc::Sender<Request>,
+    pub(crate) driver: DriverHandle,
     pub(crate) log_level: output::Level,
     pub(crate) names: CalledNames,
-    pub(crate) published: watch::Receiver<Published>,
     pub(crate) doors: [Arc<Door>; 2],
 }
 
@@ -50,11 +48,7 @@ impl Http {
     }
 
     async fn inspect(&self) -> Option<(Published, Counters)> {
-        let (sender, receiver) = oneshot::channel();
-        let ask = async {
-            self.requests.send(Request::Inspect(sender)).await.ok()?;
-            receiver.await.ok()
-        };
+        let ask = self.driver.ask(Request::Inspect);
         timeout(LIVENESS_TIMEOUT, ask).await.ok().flatten()
     }
 }
@@ -75,7 +69,7 @@ async fn log_level(
     request: Parts,
     filter: String,
 ) -> (StatusCode, String) {
-    let own = http.published.borrow().view.me.metadata.address;
+    let own = http.driver.published.borrow().view.me.metadata.address;
     if !is_local(caller.ip(), own.ip()) {
         return (StatusCode::FORBIDDEN, "only from this node\n".to_owned());
     }
@@ -109,7 +103,7 @@ async fn metrics(State(http): State<Http>) -> Response {
     ([(header::CONTENT_TYPE, kind)], text).into_response()
 }
 
-/// What this daemon knows now: the members by state, and itself.
+/// Adds the gauges for Prometheus: how many members are in each state, and three facts about this member.
 fn register_members(registry: &mut Registry, published: &Published) {
     let view = &published.view;
     let members = Family::<[(&'static str, &'static str); 1], Gauge>::default();
@@ -126,20 +120,14 @@ fn register_members(registry: &mut Registry, published: &Published) {
     let help = "Members shown, this one included, by state";
     registry.register("members", help, members);
     let mut gauge = |name: &str, help: &str, value: i64| {
-        let gauge: Gauge = Gauge::default();
-        gauge.set(value);
-        registry.register(name, help, gauge);
+        registry.register(name, help, ConstGauge::new(value));
     };
     let help = "Another member has answered since the start";
     gauge("joined", help, view.joined.into());
     let help = "Another process runs under this node id";
     gauge("superseded", help, view.superseded.into());
-    let boot_epoch = view.me.incarnation.boot_epoch();
-    gauge(
-        "boot_epoch",
-        "Starts on this data directory",
-        boot_epoch.into(),
-    );
+    let help = "Starts on this data directory";
+    gauge("boot_epoch", help, view.me.incarnation.boot_epoch().into());
 }
 
 /// The packets that were refused, by reason.
@@ -158,12 +146,11 @@ fn register_refused(registry: &mut Registry, counters: &Counters) {
     registry.register("packets_refused", "Datagrams refused, by reason", refused);
 }
 
-/// All other counters, each under its own name.
+/// Adds the gossip protocol's counters for Prometheus, each under its own name. Refused packets are not among them: see
+/// [`register_refused`].
 fn register_counters(registry: &mut Registry, all: &Counters) {
     let mut count = |name: &str, value: u64, help: &str| {
-        let counter: Counter = Counter::default();
-        counter.inc_by(value);
-        registry.register(name, help, counter);
+        registry.register(name, help, ConstCounter::new(value));
     };
     let help = "Datagrams received";
     count("packets_received", all.packets_received, help);
@@ -173,11 +160,8 @@ fn register_counters(registry: &mut Registry, all: &Counters) {
     let help = "Bytes of datagrams sent";
     count("packet_bytes_sent", all.bytes_sent, help);
     let help = "News refused: of another cluster";
-    count(
-        "records_of_other_clusters",
-        all.refused_foreign_records,
-        help,
-    );
+    let foreign = all.refused_foreign_records;
+    count("records_of_other_clusters", foreign, help);
     let help = "News refused: a boot epoch too far above the known one";
     count("leaps_refused", all.refused_leaps, help);
     let help = "News refused: too many members";

@@ -7,10 +7,9 @@ use std::time::Duration;
 use config::Config;
 use tokio::sync::watch;
 use tokio::time::timeout;
-use tokio_util::sync::CancellationToken;
 
-use crate::driver::Published;
-use crate::place::Place;
+use crate::handle::DriverHandle;
+use crate::own_address::OwnAddress;
 
 /// A name that takes longer to resolve is skipped until the next round.
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -18,7 +17,7 @@ const RESOLVE_TIMEOUT: Duration = Duration::from_secs(5);
 const SEEKING_PAUSE: Duration = Duration::from_secs(1);
 const SEEKING_PAUSE_LATER: Duration = Duration::from_secs(5);
 /// The number of rounds with the shorter pause.
-const EAGER_ROUNDS: u32 = 60;
+const EAGER_ROUNDS: u64 = 60;
 /// The pause between rounds while other members are known.
 const SETTLED_PAUSE: Duration = Duration::from_secs(30);
 /// How many addresses of one name are used.
@@ -61,6 +60,7 @@ impl Introducers {
                 Some(found)
             })
         });
+        // Start all lookups before waiting for the first.
         let lookups: Vec<_> = lookups.collect();
         for (addresses, lookup) in self.addresses.iter_mut().zip(lookups) {
             if let Ok(Some(found)) = lookup.await {
@@ -80,14 +80,13 @@ impl Introducers {
             let is_this_machine = self.binds_all && address.ip().is_loopback();
             *address == own || (is_this_machine && address.port() == own.port())
         };
-        self.addresses
-            .first()
-            .is_some_and(|addresses| addresses.iter().any(is_own))
+        let first = self.addresses.first();
+        first.is_some_and(|addresses| addresses.iter().any(is_own))
     }
 
-    /// The introducers other than `own`, in words for people. If this node cannot reach one, the reason is
-    /// added.
-    pub(crate) fn asked(&self, own: SocketAddr, place: &Place) -> Vec<String> {
+    /// For a message to people: the configured introducers as `host:port`, without this node itself (`own`). If the
+    /// configuration shows why one cannot answer, the reason follows in brackets.
+    pub(crate) fn asked(&self, own: SocketAddr, own_address: &OwnAddress) -> Vec<String> {
         let introducers = self.names.iter().zip(&self.addresses);
         let others = introducers.filter(|(_, addresses)| **addresses != [own]);
         let asked = others.map(|((host, port), addresses)| {
@@ -98,13 +97,8 @@ impl Introducers {
             if addresses.is_empty() {
                 return format!("{host} (the name does not resolve)");
             }
-            if !addresses
-                .iter()
-                .any(|address| place.speaks_to(address.ip()))
-            {
-                return format!(
-                    "{host} (BindIp does not allow it: set BindIp to ::, for IPv6 and IPv4)"
-                );
+            if !addresses.iter().any(|it| own_address.can_send_to(it.ip())) {
+                return format!("{host} (BindIp does not allow it: set BindIp to ::, for IPv6 and IPv4)");
             }
             match self.ports.iter().find(|(_, its)| its == port) {
                 Some((key, _)) if *key != GOSSIP_PORT => format!(
@@ -115,47 +109,36 @@ impl Introducers {
         });
         asked.collect()
     }
-
-    fn are_literal(&self) -> bool {
-        self.names
-            .iter()
-            .all(|(host, _)| host.parse::<IpAddr>().is_ok())
-    }
 }
 
-/// Looks up the names regularly, and sends changes to the driver.
+/// Looks up the names of the introducers again and again, until the daemon ends, and sends changes to the driver. It
+/// does so often while this node is alone, less often when that lasts, and seldom when it knows other members.
 pub(crate) async fn keep_resolving(
-    mut introducers: Introducers,
     sender: watch::Sender<Introducers>,
-    published: watch::Receiver<Published>,
-    shutdown: CancellationToken,
-) {
-    if introducers.are_literal() {
-        return shutdown.cancelled().await;
-    }
-    let mut rounds: u32 = 0;
+    driver: DriverHandle,
+) -> anyhow::Result<()> {
+    let mut introducers = sender.borrow().clone();
+    // IP addresses need no lookup.
+    let mut hosts = introducers.names.iter().map(|(host, _)| host);
+    let has_names = hosts.any(|host| host.parse::<IpAddr>().is_err());
+    let mut rounds_alone: u64 = 0;
     loop {
-        let is_settled = published.borrow().has_others();
-        let pause = match (is_settled, rounds < EAGER_ROUNDS) {
-            (true, _) => SETTLED_PAUSE,
-            (false, true) => SEEKING_PAUSE,
-            (false, false) => SEEKING_PAUSE_LATER,
+        let view = driver.published.borrow().view.clone();
+        let is_alone = !view.joined || !view.others().any(|other| other.state.is_live());
+        let pause = match is_alone {
+            true if rounds_alone < EAGER_ROUNDS => SEEKING_PAUSE,
+            true => SEEKING_PAUSE_LATER,
+            false => SETTLED_PAUSE,
         };
+        rounds_alone = if is_alone { rounds_alone + 1 } else { 0 };
         tokio::select! {
-            () = shutdown.cancelled() => return,
-            () = tokio::time::sleep(pause) => {}
+            () = driver.shutdown.cancelled() => return Ok(()),
+            () = tokio::time::sleep(pause), if has_names => {}
         }
-        rounds = if is_settled {
-            0
-        } else {
-            rounds.saturating_add(1)
-        };
         introducers.resolve().await;
-        sender.send_if_modified(|current| {
-            let changed = *current != introducers;
-            current.clone_from(&introducers);
-            changed
-        });
+        if *sender.borrow() != introducers {
+            sender.send_replace(introducers.clone());
+        }
     }
 }
 
@@ -228,7 +211,7 @@ mod tests {
         let config = config("127.0.0.6", &names);
         let introducers = resolved(&config).await;
         let own = "127.0.0.6:6000".parse().unwrap();
-        let asked = introducers.asked(own, &Place::configured(&config));
+        let asked = introducers.asked(own, &OwnAddress::configured(&config));
         assert_eq!(asked[0], "127.0.0.5:6000");
         assert_eq!(
             asked[1],

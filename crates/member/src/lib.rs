@@ -7,9 +7,9 @@
 //! # Layout
 //!
 //! - [`Daemon`]: start, leave, stop. `main` parses, logs, starts and waits.
-//! - `driver`: the one loop that owns the core. No lock; everything else asks it. In a secure cluster it seals what it sends.
+//! - `driver`: the one loop that owns the core. No lock; everything else asks it through `handle`. In a secure cluster it seals what it sends.
 //! - `home`: identity, boot epoch, lock, members known last.
-//! - `introducers`: names resolved again and again. `place`: the own address, which may change.
+//! - `introducers`: names resolved again and again. `own_address`: the own address, which may change.
 //! - `service`, `convert`: gRPC. `http`: metrics, liveness, log level. `events`: log lines.
 //!
 //! # Guarantees
@@ -22,11 +22,12 @@ mod convert;
 mod daemon;
 mod driver;
 mod events;
+mod handle;
 mod home;
 mod http;
 mod introducers;
 pub mod logging;
-mod place;
+mod own_address;
 mod service;
 
 pub use daemon::Daemon;

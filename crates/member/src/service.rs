@@ -1,11 +1,10 @@
 //! The gRPC service `Membership`, for the node's other processes and for people.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
-use tokio_util::sync::CancellationToken;
 use tonic::{Request as Call, Response, Status};
 use wire::is_local;
 use wire::listen::Call as Caller;
@@ -15,7 +14,7 @@ use wire::member::{
 };
 
 use crate::convert::self_reply;
-use crate::driver::{Published, Request};
+use crate::handle::{DriverHandle, Request};
 
 /// All changes within this time are sent to a watcher as one.
 const COALESCE: Duration = Duration::from_millis(100);
@@ -23,13 +22,9 @@ const COALESCE: Duration = Duration::from_millis(100);
 /// The service.
 #[derive(Clone)]
 pub(crate) struct MembershipService {
-    pub(crate) requests: mpsc::Sender<Request>,
-    pub(crate) published: watch::Receiver<Published>,
-    pub(crate) origin: Instant,
+    pub(crate) driver: DriverHandle,
     /// The configured names, whether they resolve or not.
     pub(crate) introducers: Vec<String>,
-    /// The daemon ends when this is cancelled.
-    pub(crate) shutdown: CancellationToken,
 }
 
 impl MembershipService {
@@ -38,16 +33,13 @@ impl MembershipService {
         &self,
         request: impl FnOnce(oneshot::Sender<T>) -> Request,
     ) -> Result<T, Status> {
-        let (sender, receiver) = oneshot::channel();
-        // If the driver has ended, it has dropped the sender.
-        let _ = self.requests.send(request(sender)).await;
-        let ending = |_| Status::unavailable("this member is ending");
-        receiver.await.map_err(ending)
+        let answer = self.driver.ask(request).await;
+        answer.ok_or_else(|| Status::unavailable("this member is ending"))
     }
 
     /// In a secure cluster, only this node's own processes may know what it knows.
     fn check_may_read<T>(&self, name: &str, call: &Call<T>) -> Result<(), Status> {
-        match self.published.borrow().is_secure {
+        match self.driver.published.borrow().is_secure {
             true => self.check_is_local(name, call),
             false => Ok(()),
         }
@@ -70,18 +62,14 @@ impl Membership for MembershipService {
         self.check_may_read("Self", &call)?;
         tracing::debug!("[MEMBER] [RPC] Self");
         let (published, _) = self.ask(Request::Inspect).await?;
-        let now = self.origin.elapsed();
-        Ok(Response::new(self_reply(
-            &published,
-            &self.introducers,
-            now,
-        )))
+        let reply = self_reply(&published, &self.introducers, self.driver.origin.elapsed());
+        Ok(Response::new(reply))
     }
 
     type WatchStream = ReceiverStream<Result<SelfReply, Status>>;
 
-    /// Sends the present state, and then the new state after each change. If changes follow each other
-    /// quickly, one reply tells several.
+    /// Sends the caller all that this daemon knows of the members, and again after each change. Changes that follow
+    /// each other quickly are sent as one.
     async fn watch(&self, call: Call<WatchRequest>) -> Result<Response<Self::WatchStream>, Status> {
         self.check_may_read("Watch", &call)?;
         tracing::debug!("[MEMBER] [RPC] Watch");
@@ -93,18 +81,15 @@ impl Membership for MembershipService {
             caller.connection().keep();
         }
         let (sender, receiver) = mpsc::channel(1);
-        let mut published = self.published.clone();
+        let (mut driver, introducers) = (self.driver.clone(), self.introducers.clone());
         // So that the present state is the first reply.
-        published.mark_changed();
-        let (introducers, origin) = (self.introducers.clone(), self.origin);
-        let shutdown = self.shutdown.clone();
+        driver.published.mark_changed();
         tokio::spawn(async move {
             let follow = async {
-                while published.changed().await.is_ok() {
-                    let reply = {
-                        let published = published.borrow_and_update();
-                        self_reply(&published, &introducers, origin.elapsed())
-                    };
+                while driver.published.changed().await.is_ok() {
+                    let now = driver.origin.elapsed();
+                    let reply =
+                        self_reply(&driver.published.borrow_and_update(), &introducers, now);
                     if sender.send(Ok(reply)).await.is_err() {
                         return;
                     }
@@ -114,7 +99,7 @@ impl Membership for MembershipService {
             tokio::select! {
                 () = follow => {}
                 () = sender.closed() => {}
-                () = shutdown.cancelled() => {}
+                () = driver.shutdown.cancelled() => {}
             }
         });
         Ok(Response::new(ReceiverStream::new(receiver)))
@@ -147,17 +132,15 @@ impl Membership for MembershipService {
 
     async fn leave(&self, call: Call<LeaveRequest>) -> Result<Response<LeaveReply>, Status> {
         self.check_is_local("Leave", &call)?;
-        if self.published.borrow().is_secure {
+        if self.driver.published.borrow().is_secure {
             return Err(Status::permission_denied(
                 "in a secure cluster, only SIGTERM ends this program: nothing was done",
             ));
         }
         tracing::info!("[MEMBER] [RPC] Leave");
-        let acknowledged = self.ask(Request::Leave).await?;
+        let acknowledged = self.ask(Request::Leave).await? as u32;
         // The server ends gracefully, so this answer is still sent.
-        self.shutdown.cancel();
-        Ok(Response::new(LeaveReply {
-            acknowledged: acknowledged as u32,
-        }))
+        self.driver.shutdown.cancel();
+        Ok(Response::new(LeaveReply { acknowledged }))
     }
 }

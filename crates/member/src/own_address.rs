@@ -22,12 +22,12 @@ const OUTSIDE: [IpAddr; 2] = [
 
 /// Finds this node's own address. See the module.
 #[derive(Debug, Clone)]
-pub(crate) struct Place {
+pub(crate) struct OwnAddress {
     bind_ip: IpAddr,
     advertise_ip: Option<IpAddr>,
 }
 
-impl Place {
+impl OwnAddress {
     pub(crate) fn configured(config: &Config) -> Self {
         Self {
             bind_ip: config.bind_ip,
@@ -35,19 +35,19 @@ impl Place {
         }
     }
 
-    /// The address when the daemon starts. A loopback address means that the machine has no better one yet.
-    pub(crate) async fn first(&self, others: impl IntoIterator<Item = SocketAddr>) -> IpAddr {
-        let ip = self.look(Ipv4Addr::LOCALHOST.into(), others);
+    /// The address at which other nodes can reach this one, when the daemon starts. `others` are the introducers. If
+    /// neither the configuration nor the routes give one, tries the address of this machine's host name. If that fails
+    /// too, warns and returns a loopback address.
+    pub(crate) async fn at_start(&self, others: impl IntoIterator<Item = SocketAddr>) -> IpAddr {
+        let ip = self.current(Ipv4Addr::LOCALHOST.into(), others);
         if self.advertise_ip.is_some() || !ip.is_loopback() || !self.bind_ip.is_unspecified() {
             return ip;
         }
-        let own_name = rustix::system::uname()
-            .nodename()
-            .to_string_lossy()
-            .into_owned();
+        let uname = rustix::system::uname();
+        let own_name = uname.nodename().to_string_lossy().into_owned();
         let resolved = timeout(OWN_NAME_TIMEOUT, tokio::net::lookup_host((own_name, 0))).await;
         if let Ok(Ok(mut addresses)) = resolved
-            && let Some(address) = addresses.find(|address| self.is_fit(address.ip()))
+            && let Some(address) = addresses.find(|address| self.is_reachable(address.ip()))
         {
             return address.ip();
         }
@@ -58,9 +58,10 @@ impl Place {
         ip
     }
 
-    /// Checks which address this node should use from now on. `present` is the one that it uses until now. `others`
-    /// are the addresses of members and introducers, the more important ones first.
-    pub(crate) fn look(
+    /// The address that this node should tell the others from now on: the configured one, or else the one from which
+    /// this machine would send to `others`. Those are members and introducers, the more important ones first. `present`
+    /// is the address until now; it stays if nothing better is found.
+    pub(crate) fn current(
         &self,
         present: IpAddr,
         others: impl IntoIterator<Item = SocketAddr>,
@@ -73,16 +74,17 @@ impl Place {
         }
         let others = others.into_iter().map(|other| other.ip());
         let elsewhere = others.filter(|ip| !ip.is_loopback()).take(MAX_DIRECTIONS);
-        let mut sources: Vec<IpAddr> = elsewhere.filter_map(|ip| self.source(ip)).collect();
+        let mut sources: Vec<IpAddr> = elsewhere.filter_map(|ip| self.source_for(ip)).collect();
+        // No other node shows the way, and the present address is of no use: ask for the default route.
         if sources.is_empty() && (present.is_loopback() || !has_address(present)) {
-            sources.extend(OUTSIDE.into_iter().find_map(|ip| self.source(ip)));
+            sources.extend(OUTSIDE.into_iter().find_map(|ip| self.source_for(ip)));
         }
         choose(present, &sources, rand::random())
     }
 
     /// The address from which this machine would send to `other`. Connecting a UDP socket sends nothing: the kernel
     /// only chooses the address.
-    fn source(&self, other: IpAddr) -> Option<IpAddr> {
+    fn source_for(&self, other: IpAddr) -> Option<IpAddr> {
         let any: IpAddr = match other {
             IpAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
             IpAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
@@ -90,18 +92,18 @@ impl Place {
         let socket = UdpSocket::bind((any, 0)).ok()?;
         socket.connect((other, 9)).ok()?;
         let ip = socket.local_addr().ok()?.ip();
-        self.is_fit(ip).then_some(ip)
+        self.is_reachable(ip).then_some(ip)
     }
 
     /// Whether others could reach this node at `ip`. They cannot use a link-local IPv6 address, because it is only
     /// valid together with an interface of one machine.
-    fn is_fit(&self, ip: IpAddr) -> bool {
+    fn is_reachable(&self, ip: IpAddr) -> bool {
         let one_link = matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local());
-        !ip.is_loopback() && !ip.is_unspecified() && !one_link && self.speaks_to(ip)
+        !ip.is_loopback() && !ip.is_unspecified() && !one_link && self.can_send_to(ip)
     }
 
     /// Whether this node's sockets support the kind of address that `ip` is. `::` supports IPv6 and IPv4.
-    pub(crate) fn speaks_to(&self, ip: IpAddr) -> bool {
+    pub(crate) fn can_send_to(&self, ip: IpAddr) -> bool {
         let both = self.bind_ip.is_ipv6() && self.bind_ip.is_unspecified();
         both || self.bind_ip.is_ipv4() == ip.is_ipv4()
     }
@@ -131,7 +133,7 @@ impl Place {
             ));
         }
         let mut members = members.into_iter();
-        let (name, address) = members.find(|(_, address)| !self.speaks_to(address.ip()))?;
+        let (name, address) = members.find(|(_, address)| !self.can_send_to(address.ip()))?;
         Some(format!(
             "{name} is at {address}, where this node cannot reach it: BindIp is {bind_ip}. Set BindIp to ::, \
              which speaks IPv6 and IPv4"
@@ -149,17 +151,12 @@ fn choose(present: IpAddr, sources: &[IpAddr], cross: bool) -> IpAddr {
     if sources.contains(&present) {
         return present;
     }
-    let is_like_present = |ip: &&IpAddr| ip.is_ipv4() == present.is_ipv4();
-    let may_cross =
-        (cross || present.is_loopback()) && !sources.iter().any(|ip| is_like_present(&ip));
-    let mut best = (0, present);
-    for ip in sources.iter().filter(|ip| may_cross || is_like_present(ip)) {
-        let uses = sources.iter().filter(|other| *other == ip).count();
-        if uses > best.0 {
-            best = (uses, *ip);
-        }
-    }
-    best.1
+    let is_same_family = |ip: &IpAddr| ip.is_ipv4() == present.is_ipv4();
+    let may_cross = (cross || present.is_loopback()) && !sources.iter().any(is_same_family);
+    let candidates = sources.iter().filter(|ip| may_cross || is_same_family(ip));
+    let uses = |ip: &&IpAddr| sources.iter().filter(|other| other == ip).count();
+    // Of equally frequent ones, `max_by_key` takes the last, and the first is wanted.
+    candidates.rev().max_by_key(uses).map_or(present, |ip| *ip)
 }
 
 #[cfg(test)]
@@ -194,8 +191,8 @@ mod tests {
         assert_eq!(after("10.0.0.1", &both, true), "10.8.0.1");
     }
 
-    fn place(bind_ip: &str, advertise_ip: Option<&str>) -> Place {
-        Place {
+    fn own_address(bind_ip: &str, advertise_ip: Option<&str>) -> OwnAddress {
+        OwnAddress {
             bind_ip: ip(bind_ip),
             advertise_ip: advertise_ip.map(ip),
         }
@@ -203,11 +200,11 @@ mod tests {
 
     #[tokio::test]
     async fn the_configured_address_is_advertised_before_the_bound_one() {
-        let bound = place("127.61.20.2", None);
-        assert_eq!(bound.first([]).await, ip("127.61.20.2"));
-        let configured = place("127.61.20.2", Some("192.0.2.9"));
-        assert_eq!(configured.first([]).await, ip("192.0.2.9"));
-        let neither = place("0.0.0.0", None).first([]).await;
+        let bound = own_address("127.61.20.2", None);
+        assert_eq!(bound.at_start([]).await, ip("127.61.20.2"));
+        let configured = own_address("127.61.20.2", Some("192.0.2.9"));
+        assert_eq!(configured.at_start([]).await, ip("192.0.2.9"));
+        let neither = own_address("0.0.0.0", None).at_start([]).await;
         assert!(!neither.is_unspecified() && neither.is_ipv4());
     }
 
@@ -215,19 +212,22 @@ mod tests {
     fn what_bind_ip_prevents_is_said_with_its_name() {
         let six: SocketAddr = "[fd00::7]:6000".parse().unwrap();
         let four: SocketAddr = "10.0.0.7:6000".parse().unwrap();
-        let said = place("0.0.0.0", None).trouble([("n4", four), ("n6", six)]);
+        let said = own_address("0.0.0.0", None).trouble([("n4", four), ("n6", six)]);
         let said = said.unwrap();
         assert!(
             said.contains("n6 is at [fd00::7]:6000") && said.contains("BindIp"),
             "{said}"
         );
-        assert_eq!(place("::", None).trouble([("n4", four), ("n6", six)]), None);
-        let gone = place("192.0.2.9", None).trouble([]).unwrap();
+        assert_eq!(
+            own_address("::", None).trouble([("n4", four), ("n6", six)]),
+            None
+        );
+        let gone = own_address("192.0.2.9", None).trouble([]).unwrap();
         assert!(gone.starts_with("BindIp is 192.0.2.9"), "{gone}");
         assert_eq!(
-            place("::", None).on_socket(four).to_string(),
+            own_address("::", None).on_socket(four).to_string(),
             "[::ffff:10.0.0.7]:6000"
         );
-        assert_eq!(place("0.0.0.0", None).on_socket(four), four);
+        assert_eq!(own_address("0.0.0.0", None).on_socket(four), four);
     }
 }
