@@ -27,7 +27,8 @@ pub struct Arguments {
 }
 
 impl Arguments {
-    /// The configuration from these flags, the process's environment and the file that they name.
+    /// The configuration from these flags, the process's environment and the file that they name. A variable that is
+    /// not UTF-8 is a problem if it is one of ours, and is ignored otherwise.
     ///
     /// # Errors
     /// [`ConfigErrors`] with every problem there is.
@@ -41,25 +42,20 @@ impl Arguments {
             match value.into_string() {
                 Ok(value) => environment.push((name, value)),
                 Err(_) if name.starts_with("LEEKY_") => unreadable.push(Problem {
-                    place: "environment".to_owned(),
+                    source: "environment".to_owned(),
                     key: name,
                     sentence: "is not UTF-8".to_owned(),
                 }),
                 Err(_) => {}
             }
         }
-        let file = self
-            .config
-            .as_deref()
-            .filter(|path| !path.as_os_str().is_empty());
+        let file = self.config.as_deref();
+        let file = file.filter(|path| !path.as_os_str().is_empty());
         let loaded = Config::load(file, environment.into_iter(), &self.set);
         if unreadable.is_empty() {
             return loaded;
         }
-        let mut problems = loaded
-            .err()
-            .map(|errors| errors.problems)
-            .unwrap_or_default();
+        let mut problems = loaded.err().map_or(Vec::new(), |errors| errors.problems);
         problems.extend(unreadable);
         Err(ConfigErrors { problems })
     }

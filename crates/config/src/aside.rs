@@ -28,6 +28,7 @@ pub fn move_aside(
     let from = data_dir.join(program);
     let to = free_name(data_dir, name)?;
     match fs::rename(&from, &to) {
+        // A volume is mounted there.
         Err(error) if error.kind() == io::ErrorKind::ResourceBusy => {
             return move_contents(&from, program, name, identity);
         }
@@ -50,17 +51,18 @@ fn sync(folder: &Path) -> io::Result<()> {
     File::open(folder)?.sync_all()
 }
 
-/// Moves the files of `folder` into a new folder inside it, for a folder that cannot be renamed itself. The
-/// lock file and folders that were moved aside before stay. The file with the identity moves last: after a
-/// crash before that, the next start finds it and begins again.
+/// Moves the files of `folder` into a new folder `name` inside it, for a folder that cannot be renamed itself. Returns
+/// the new folder. The lock file stays, and so do folders that `program` has moved aside before. The file `identity`
+/// moves last, after a sync: after a crash before that, the next start finds it and begins again.
 fn move_contents(folder: &Path, program: &str, name: &str, identity: &str) -> io::Result<PathBuf> {
     let to = free_name(folder, name)?;
     fs::create_dir(&to)?;
     let files = fs::read_dir(folder)?;
     let names: io::Result<Vec<_>> = files.map(|file| Ok(file?.file_name())).collect();
-    let (last, first): (Vec<_>, Vec<_>) = names?.into_iter().partition(|file| file == identity);
+    let (identity_file, others): (Vec<_>, Vec<_>) =
+        names?.into_iter().partition(|file| file == identity);
     let stays = [LOCK_FILE, "lost+found"];
-    for files in [first, last] {
+    for files in [others, identity_file] {
         for file in files {
             let text = file.to_string_lossy();
             if !stays.contains(&&*text) && !is_aside(&text, program) {

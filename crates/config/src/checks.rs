@@ -1,12 +1,14 @@
-//! Checks the bounds of each value, and rules that compare two values.
+//! Checks the bounds of each value.
 //!
 //! The error of a check completes the sentence "must be ...".
 
-use std::collections::BTreeSet;
+#![allow(clippy::ptr_arg)] // A check takes a reference to the field's own type.
+
 use std::net::IpAddr;
+use std::num::NonZeroU16;
 use std::time::Duration;
 
-use crate::{Config, KEYS};
+use crate::value::Setting;
 
 /// The longest name of a node, in bytes: that of a DNS name.
 const NAME_BYTES_MAX: usize = 253;
@@ -20,51 +22,27 @@ const RPC_TIMEOUT_MIN: Duration = Duration::from_millis(100);
 /// The longest `RPCTimeout`.
 const RPC_TIMEOUT_MAX: Duration = Duration::from_secs(600);
 
-/// Writes a number for the sentence "between ... and ...".
-pub(crate) trait Shown {
-    fn shown(&self) -> String;
+/// Passes if the value `is_good`, and otherwise says what it must be.
+fn require(is_good: bool, wanted: impl Into<String>) -> Result<(), String> {
+    if is_good { Ok(()) } else { Err(wanted.into()) }
 }
-
-impl Shown for Duration {
-    fn shown(&self) -> String {
-        format!("{} ms", self.as_millis())
-    }
-}
-
-macro_rules! shown_as_is {
-    ($($type:ty),+) => {$(
-        impl Shown for $type {
-            fn shown(&self) -> String {
-                self.to_string()
-            }
-        }
-    )+};
-}
-shown_as_is!(u16, u32, u64, usize);
 
 pub(crate) fn any<T>(_: &T) -> Result<(), String> {
     Ok(())
 }
 
-pub(crate) fn between<T: PartialOrd + Shown>(
+pub(crate) fn between<T: PartialOrd + Setting>(
     least: T,
     most: T,
 ) -> impl Fn(&T) -> Result<(), String> {
-    move |value| {
-        if (&least..=&most).contains(&value) {
-            return Ok(());
-        }
-        Err(format!("between {} and {}", least.shown(), most.shown()))
-    }
+    let [from, to] = [&least, &most].map(|bound| format!("{}{}", bound.to_json(), T::UNIT));
+    let wanted = format!("between {from} and {to}");
+    move |value| require((&least..=&most).contains(&value), &wanted)
 }
 
 pub(crate) fn odd_between(least: usize, most: usize) -> impl Fn(&usize) -> Result<(), String> {
-    move |value| {
-        if (least..=most).contains(value) && value % 2 == 1 {
-            return Ok(());
-        }
-        Err(format!("an odd number between {least} and {most}"))
-    }
+    let wanted = format!("an odd number between {least} and {most}");
+    move |value| require((least..=most).contains(value) && value % 2 == 1, &wanted)
 }
 
 pub(crate) fn port(value: &u16) -> Result<(), String> {
@@ -72,46 +50,36 @@ pub(crate) fn port(value: &u16) -> Result<(), String> {
 }
 
 pub(crate) fn not_seconds(value: &Duration) -> Result<(), String> {
-    if *value < RPC_TIMEOUT_MIN {
-        return Err(format!(
-            "at least {} ms (the unit is now milliseconds, it was seconds)",
-            RPC_TIMEOUT_MIN.as_millis()
-        ));
-    }
+    let least = RPC_TIMEOUT_MIN.as_millis();
+    let wanted = format!("at least {least} ms (the unit is now milliseconds, it was seconds)");
+    require(*value >= RPC_TIMEOUT_MIN, wanted)?;
     between(RPC_TIMEOUT_MIN, RPC_TIMEOUT_MAX)(value)
 }
 
-#[allow(clippy::ptr_arg)] // A check takes a reference to the field's own type.
 pub(crate) fn node_name(value: &String) -> Result<(), String> {
     let printable = value.chars().all(|c| !c.is_whitespace() && !c.is_control());
-    if !value.is_empty() && value.len() <= NAME_BYTES_MAX && printable {
-        return Ok(());
-    }
-    Err(format!("1 to {NAME_BYTES_MAX} bytes without white space"))
+    let wanted = format!("1 to {NAME_BYTES_MAX} bytes without white space");
+    require(
+        (1..=NAME_BYTES_MAX).contains(&value.len()) && printable,
+        wanted,
+    )
 }
 
 pub(crate) fn bind_ip(value: &IpAddr) -> Result<(), String> {
-    if value.is_multicast() {
-        return Err("an address of this machine, or 0.0.0.0".to_owned());
-    }
-    Ok(())
+    let wanted = "an address of this machine, or 0.0.0.0";
+    require(!value.is_multicast(), wanted)
 }
 
 pub(crate) fn advertise_ip(value: &Option<IpAddr>) -> Result<(), String> {
-    if value.is_some_and(|ip| ip.is_unspecified() || ip.is_multicast()) {
-        return Err("an address that other nodes can reach, or empty".to_owned());
-    }
-    Ok(())
+    let is_good = value.is_none_or(|ip| !ip.is_unspecified() && !ip.is_multicast());
+    require(is_good, "an address that other nodes can reach, or empty")
 }
 
-#[allow(clippy::ptr_arg)] // A check takes a reference to the field's own type.
 pub(crate) fn hosts(value: &Vec<String>) -> Result<(), String> {
-    if value.len() > INTRODUCERS_MAX || !value.iter().all(|host| split_host(host).is_some()) {
-        return Err(format!(
-            "at most {INTRODUCERS_MAX} hosts, each \"host\", \"host:port\" or \"[IPv6]:port\""
-        ));
-    }
-    Ok(())
+    let are_hosts = value.iter().all(|host| split_host(host).is_some());
+    let wanted =
+        format!(r#"at most {INTRODUCERS_MAX} hosts, each "host", "host:port" or "[IPv6]:port""#);
+    require(value.len() <= INTRODUCERS_MAX && are_hosts, wanted)
 }
 
 /// Takes `host`, `host:port`, an IPv6 address or `[IPv6]:port` apart. `None` if the text is none of these.
@@ -121,15 +89,9 @@ pub(crate) fn split_host(text: &str) -> Option<(String, Option<u16>)> {
     }
     let (host, port) = match text.rsplit_once(':') {
         None => (text, None),
-        Some((host, port)) => (
-            host,
-            Some(port.parse().ok().filter(|port: &u16| *port > 0)?),
-        ),
+        Some((host, port)) => (host, Some(port.parse::<NonZeroU16>().ok()?.get())),
     };
-    let bracketed = host
-        .strip_prefix('[')
-        .and_then(|rest| rest.strip_suffix(']'));
-    if let Some(inner) = bracketed {
+    if let Some(inner) = host.strip_prefix('[').and_then(|it| it.strip_suffix(']')) {
         let ip: std::net::Ipv6Addr = inner.parse().ok()?;
         return Some((ip.to_string(), port));
     }
@@ -138,100 +100,22 @@ pub(crate) fn split_host(text: &str) -> Option<(String, Option<u16>)> {
     good.then(|| (host.to_owned(), port))
 }
 
-#[allow(clippy::ptr_arg)] // A check takes a reference to the field's own type.
 pub(crate) fn role(value: &String) -> Result<(), String> {
-    match value.as_str() {
-        "admin" | "writer" | "reader" | "none" => Ok(()),
-        _ => Err("admin, writer, reader or none".to_owned()),
-    }
+    let is_role = matches!(value.as_str(), "admin" | "writer" | "reader" | "none");
+    require(is_role, "admin, writer, reader or none")
 }
 
 /// Checks a log filter: one level, or a list such as `info,raft=debug`.
-#[allow(clippy::ptr_arg)] // A check takes a reference to the field's own type.
 pub(crate) fn filter(value: &String) -> Result<(), String> {
-    let level = |word: &str| {
-        matches!(
-            word.to_ascii_lowercase().as_str(),
-            "off" | "error" | "warn" | "info" | "debug" | "trace"
-        )
+    const LEVELS: [&str; 6] = ["off", "error", "warn", "info", "debug", "trace"];
+    let is_level = |word: &str| LEVELS.iter().any(|level| word.eq_ignore_ascii_case(level));
+    let is_of_target = |c: char| c.is_alphanumeric() || matches!(c, '_' | ':' | '-');
+    let is_target = |word: &str| !word.is_empty() && word.chars().all(is_of_target);
+    let is_good = |part: &str| match part.split_once('=') {
+        None => is_level(part),
+        Some((target, level)) => is_target(target) && is_level(level),
     };
-    let target = |word: &str| {
-        !word.is_empty()
-            && word
-                .chars()
-                .all(|c| c.is_alphanumeric() || matches!(c, '_' | ':' | '-'))
-    };
-    let good = value
-        .split(',')
-        .map(str::trim)
-        .all(|part| match part.split_once('=') {
-            None => level(part),
-            Some((name, word)) => target(name) && level(word),
-        });
-    if good {
-        return Ok(());
-    }
-    Err(
-        "a level (off, error, warn, info, debug, trace) or levels by target, \
-         for example \"info,raft=debug\""
-            .to_owned(),
-    )
-}
-
-/// What must be true of two numbers, in words and as a function.
-type Relation = (&'static str, fn(u64, u64) -> bool);
-
-const BELOW: Relation = ("must be below", |value, other| value < other);
-const NOT_ABOVE: Relation = ("must not be above", |value, other| value <= other);
-const ABOVE: Relation = ("must be above", |value, other| value > other);
-const AT_MOST_HALF: Relation = ("must be at most half of", |value, other| value <= other / 2);
-const AT_LEAST_TWICE: Relation = ("must be at least twice", |value, other| value / 2 >= other);
-
-/// Checks the rules that connect several keys. `bad` are the keys that have an error already. Rules about
-/// those are left out, because such a key holds its default now and not what the person wrote.
-pub(crate) fn between_keys(config: &Config, bad: &BTreeSet<&str>) -> Vec<(&'static str, String)> {
-    let mut problems = Vec::new();
-    let mut rule = |keys: [&'static str; 2], (must, holds): Relation, why: &str| {
-        let [(value, shown), (limit, shown_limit)] = keys.map(|key| number(config, key));
-        if !holds(value, limit) && !keys.iter().any(|key| bad.contains(key)) {
-            let sentence = format!("is {shown}, and {must} {}, {shown_limit}{why}", keys[1]);
-            problems.push((keys[0], sentence));
-        }
-    };
-    let why = ": each follower draws between the two";
-    rule(["ElectTimeoutMin", "ElectTimeoutMax"], BELOW, why);
-    let why = ": one lost heartbeat must not start an election";
-    rule(["HeartbeatInterval", "ElectTimeoutMin"], AT_MOST_HALF, why);
-    let why = ": a suspected member needs time to answer";
-    rule(["GossipInterval", "FailTimeout"], AT_MOST_HALF, why);
-    rule(["FailTimeout", "CleanupTimeout"], BELOW, "");
-    let why = ": a voter must not count as dead before it can tell that its leader is";
-    rule(["DeadServerTimeout", "ElectTimeoutMax"], ABOVE, why);
-    rule(["DeadServerTimeout", "RemoveServerTimeout"], NOT_ABOVE, "");
-    rule(["MaxEntryBytes", "MaxInflightBytes"], NOT_ABOVE, "");
-    rule(["MaxBatchBytes", "MaxInflightBytes"], NOT_ABOVE, "");
-    rule(["MaxEntryBytes", "MaxWaitingBytes"], NOT_ABOVE, "");
-    let why = ": the next segment is laid out while the last one fills";
-    rule(["MaxLogBytes", "SegmentBytes"], AT_LEAST_TWICE, why);
-    rule(["MinVoters", "Voters"], NOT_ABOVE, "");
-    let ports = config.ports();
-    for (place, (name, port)) in ports.iter().enumerate() {
-        let same = ports[..place].iter().filter(|(_, other)| other == port);
-        for (earlier, _) in same.filter(|(it, _)| !bad.contains(it) && !bad.contains(name)) {
-            let sentence = format!("is {port}, and so is {earlier}: each needs a port of its own");
-            problems.push((*name, sentence));
-        }
-    }
-    problems
-}
-
-/// The number under a key, and how people write it.
-fn number(config: &Config, name: &str) -> (u64, String) {
-    let key = KEYS.iter().find(|key| key.name == name);
-    let key = key.expect("a rule names two keys");
-    let value = (key.get)(config).as_u64().unwrap_or_default();
-    match key.unit {
-        "ms" => (value, format!("{value} ms")),
-        _ => (value, value.to_string()),
-    }
+    let wanted = "a level (off, error, warn, info, debug, trace) or levels by target, \
+                  for example \"info,raft=debug\"";
+    require(value.split(',').map(str::trim).all(is_good), wanted)
 }

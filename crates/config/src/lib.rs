@@ -21,6 +21,7 @@ mod open;
 pub mod original;
 mod private;
 mod problem;
+mod relations;
 pub mod settings;
 mod sources;
 pub mod value;

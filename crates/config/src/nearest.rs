@@ -8,18 +8,9 @@ pub(crate) fn nearest<'a>(
 ) -> Option<(&'a str, usize)> {
     // Limits the time for a very long word.
     const COMPARED_CHARACTERS_MAX: usize = 64;
-    let word: String = word
-        .to_lowercase()
-        .chars()
-        .take(COMPARED_CHARACTERS_MAX)
-        .collect();
-    names
-        .into_iter()
-        .map(|name| {
-            (
-                name,
-                strsim::damerau_levenshtein(&word, &name.to_lowercase()),
-            )
-        })
-        .min_by_key(|(_, distance)| *distance)
+    let word = word.to_lowercase();
+    let word: String = word.chars().take(COMPARED_CHARACTERS_MAX).collect();
+    let edits = |name: &str| strsim::damerau_levenshtein(&word, &name.to_lowercase());
+    let with_edits = names.into_iter().map(|name| (name, edits(name)));
+    with_edits.min_by_key(|(_, edits)| *edits)
 }

@@ -15,32 +15,34 @@ use rustix::fs::Mode;
 /// system, is no error here: the process finds that out when it writes, and says so once.
 pub fn keep_private(data_dir: &Path) -> io::Result<()> {
     rustix::process::umask(Mode::RWXG | Mode::RWXO);
-    close(data_dir).or_else(|error| match error.kind() {
+    make_private(data_dir).or_else(|error| match error.kind() {
         io::ErrorKind::PermissionDenied => Err(error),
         _ => Ok(()),
     })
 }
 
-/// Symbolic links are left alone. A file that does not exist, or has vanished meanwhile, needs no change.
-fn close(path: &Path) -> io::Result<()> {
-    let about = match fs::symlink_metadata(path) {
+/// Takes all permissions from group and others, for `path` and everything below it. After an error for one file, it
+/// goes on with the rest, and returns an error at the end. Symbolic links are left alone. A file that does not exist,
+/// or has vanished meanwhile, needs no change.
+fn make_private(path: &Path) -> io::Result<()> {
+    let metadata = match fs::symlink_metadata(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-        about => about?,
+        metadata => metadata?,
     };
-    if about.is_symlink() {
+    if metadata.is_symlink() {
         return Ok(());
     }
-    let mode = about.permissions().mode();
-    let mut done = match mode & 0o077 {
+    let mode = metadata.permissions().mode();
+    let mut result = match mode & 0o077 {
         0 => Ok(()),
         _ => fs::set_permissions(path, Permissions::from_mode(mode & 0o700)),
     };
-    if about.is_dir() {
+    if metadata.is_dir() {
         for entry in fs::read_dir(path)? {
-            done = close(&entry?.path()).and(done);
+            result = make_private(&entry?.path()).and(result);
         }
     }
-    done
+    result
 }
 
 #[cfg(test)]
@@ -59,12 +61,12 @@ mod tests {
             fs::set_permissions(path, Permissions::from_mode(0o755)).unwrap();
         }
         fs::set_permissions(&file, Permissions::from_mode(0o644)).unwrap();
-        close(&data).unwrap();
+        make_private(&data).unwrap();
         let mode = |path: &Path| fs::metadata(path).unwrap().permissions().mode() & 0o777;
         assert_eq!(
             [mode(&data), mode(&folder), mode(&file)],
             [0o700, 0o700, 0o600]
         );
-        close(&data.join("missing")).unwrap();
+        make_private(&data.join("missing")).unwrap();
     }
 }

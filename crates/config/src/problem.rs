@@ -6,8 +6,8 @@ use std::fmt;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Problem {
     /// Where the value came from: the file's path, the environment variable, `--set`.
-    pub place: String,
-    /// The key as the person wrote it; empty when the problem concerns the whole place.
+    pub source: String,
+    /// The key as the person wrote it; empty when the problem concerns the whole source.
     pub key: String,
     /// What is wrong and what to do.
     pub sentence: String,
@@ -16,9 +16,9 @@ pub struct Problem {
 impl fmt::Display for Problem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.key.is_empty() {
-            return write!(f, "{}: {}", self.place, self.sentence);
+            return write!(f, "{}: {}", self.source, self.sentence);
         }
-        write!(f, "{}: {} {}", self.place, self.key, self.sentence)
+        write!(f, "{}: {} {}", self.source, self.key, self.sentence)
     }
 }
 

@@ -226,13 +226,7 @@ settings! {
 
 /// The host's name, in a container the container's; `localhost` where the system has none.
 fn host_name() -> String {
-    let name = rustix::system::uname()
-        .nodename()
-        .to_string_lossy()
-        .into_owned();
-    if node_name(&name).is_ok() {
-        name
-    } else {
-        "localhost".to_owned()
-    }
+    let uname = rustix::system::uname();
+    let name = uname.nodename().to_string_lossy().into_owned();
+    node_name(&name).map_or_else(|_| "localhost".to_owned(), |()| name)
 }

@@ -11,7 +11,7 @@ use serde_json::Value;
 use crate::nearest::nearest;
 use crate::problem::{ConfigErrors, Problem};
 use crate::settings::{Config, KEYS, Key};
-use crate::{checks, original};
+use crate::{checks, original, relations};
 
 /// A larger file than this is not a configuration, in bytes.
 pub const CONFIG_FILE_BYTES_MAX: u64 = 1024 * 1024;
@@ -21,6 +21,7 @@ pub const CONFIG_FILE_BYTES_MAX: u64 = 1024 * 1024;
 const MISSPELT_EDITS_MAX: usize = 2;
 
 /// Reads the sources one after another into one configuration, and collects the problems.
+#[derive(Default)]
 struct Reader {
     config: Config,
     problems: Vec<Problem>,
@@ -41,11 +42,7 @@ impl Config {
         environment: impl Iterator<Item = (String, String)>,
         flags: &[(String, String)],
     ) -> Result<Self, ConfigErrors> {
-        let mut reader = Reader {
-            config: Self::default(),
-            problems: Vec::new(),
-            bad: BTreeSet::new(),
-        };
+        let mut reader = Reader::default();
         if let Some(path) = file {
             reader.read_file(path);
         }
@@ -92,18 +89,16 @@ impl Config {
 
     /// Every key and its value as the file would hold it: a JSON object, one line per key.
     pub fn describe(&self) -> String {
-        let lines: Vec<String> = KEYS
-            .iter()
-            .map(|key| format!("  \"{}\": {}", key.name, (key.get)(self)))
-            .collect();
+        let line = |key: &Key| format!("  \"{}\": {}", key.name, (key.get)(self));
+        let lines: Vec<String> = KEYS.iter().map(line).collect();
         format!("{{\n{}\n}}", lines.join(",\n"))
     }
 }
 
 impl Reader {
-    fn problem(&mut self, place: &str, key: &str, sentence: impl Into<String>) {
+    fn problem(&mut self, source: &str, key: &str, sentence: impl Into<String>) {
         self.problems.push(Problem {
-            place: place.to_owned(),
+            source: source.to_owned(),
             key: key.to_owned(),
             sentence: sentence.into(),
         });
@@ -111,37 +106,33 @@ impl Reader {
 
     /// Reads the keys of the configuration file into `config`. What is wrong there is noted as a problem.
     fn read_file(&mut self, path: &Path) {
-        let place = path.display().to_string();
-        match read_object(path) {
-            Ok(object) => {
-                let mut seen = BTreeSet::new();
-                for (name, value) in object.0 {
-                    if !seen.insert(name.clone()) {
-                        self.problem(
-                            &place,
-                            &shortened(&name),
-                            "is given twice: keep one of the two",
-                        );
-                    }
-                    self.file_key(&place, &name, &value);
-                }
+        let source = path.display().to_string();
+        let Object(pairs) = match read_object(path) {
+            Ok(object) => object,
+            Err(sentence) => return self.problem(&source, "", sentence),
+        };
+        let mut seen = BTreeSet::new();
+        for (name, value) in &pairs {
+            if !seen.insert(name) {
+                let sentence = "is given twice: keep one of the two";
+                self.problem(&source, &shortened(name), sentence);
             }
-            Err(sentence) => self.problem(&place, "", sentence),
+            self.file_key(&source, name, value);
         }
     }
 
-    fn file_key(&mut self, place: &str, name: &str, value: &Value) {
+    fn file_key(&mut self, source: &str, name: &str, value: &Value) {
         if name == "Introducer" && value.is_string() {
             self.bad.insert("Introducer");
-            self.problem(place, name, original::INTRODUCER_NAMED_A_HOST);
+            self.problem(source, name, original::INTRODUCER_NAMED_A_HOST);
             return;
         }
         match key_named(name) {
             Some(key) => {
                 let result = (key.set_json)(&mut self.config, value);
-                self.outcome(place, name, key, result);
+                self.note_result(source, name, key, result);
             }
-            None => self.unknown(place, name),
+            None => self.unknown(source, name),
         }
     }
 
@@ -160,7 +151,7 @@ impl Reader {
                 Some(key) => {
                     let result =
                         unquoted(&text).and_then(|()| (key.set_text)(&mut self.config, &text));
-                    self.outcome("environment", &variable, key, result);
+                    self.note_result("environment", &variable, key, result);
                 }
                 None => self.unknown_variable(&variable),
             }
@@ -175,11 +166,8 @@ impl Reader {
         let near = nearest(variable, names.iter().map(String::as_str));
         if let Some((name, edits)) = near.filter(|(_, edits)| *edits <= MISSPELT_EDITS_MAX) {
             assert!(edits > 0, "a valid name was found before");
-            self.problem(
-                "environment",
-                variable,
-                format!("is unknown; {name} is meant?"),
-            );
+            let sentence = format!("is unknown; {name} is meant?");
+            self.problem("environment", variable, sentence);
         }
     }
 
@@ -188,50 +176,42 @@ impl Reader {
             match key_named(name) {
                 Some(key) => {
                     let result = (key.set_text)(&mut self.config, text);
-                    self.outcome("--set", name, key, result);
+                    self.note_result("--set", name, key, result);
                 }
                 None => self.unknown("--set", name),
             }
         }
     }
 
-    fn outcome(
-        &mut self,
-        place: &str,
-        written: &str,
-        key: &'static Key,
-        result: Result<(), String>,
-    ) {
+    /// Notes the problem if the value of `key` was refused. `written` is the key's name in that source.
+    fn note_result(&mut self, source: &str, written: &str, key: &Key, result: Result<(), String>) {
         if let Err(sentence) = result {
             self.bad.insert(key.name);
-            self.problem(place, written, sentence);
+            self.problem(source, written, sentence);
         }
     }
 
-    fn unknown(&mut self, place: &str, name: &str) {
+    fn unknown(&mut self, source: &str, name: &str) {
         if let Some(sentence) = original::verdict(name) {
-            self.problem(place, name, sentence);
+            self.problem(source, name, sentence);
             return;
         }
         let near = nearest(name, KEYS.iter().map(|key| key.name)).map_or("", |(near, _)| near);
         let sentence = format!("is unknown; the nearest valid name is {near}");
-        self.problem(place, &shortened(name), sentence);
+        self.problem(source, &shortened(name), sentence);
     }
 
     fn finish(mut self) -> Result<Config, ConfigErrors> {
-        for (key, sentence) in checks::between_keys(&self.config, &self.bad) {
+        for (key, sentence) in relations::between_keys(&self.config, &self.bad) {
             self.problem("configuration", key, sentence);
         }
-        if self.problems.is_empty() {
-            // In "info, raft=debug", the daemons would take the space for a part of the name, and ignore that level.
-            self.config
-                .log_level
-                .retain(|letter| !letter.is_whitespace());
-            return Ok(self.config);
+        let (mut config, problems) = (self.config, self.problems);
+        if !problems.is_empty() {
+            return Err(ConfigErrors { problems });
         }
-        Err(ConfigErrors {
-            problems: self.problems,
-        })
+        // In "info, raft=debug", the daemons would take the space for a part of the name, and ignore that level.
+        config.log_level.retain(|letter| !letter.is_whitespace());
+        Ok(config)
     }
 }
 
@@ -263,7 +243,8 @@ fn shortened(name: &str) -> String {
     }
 }
 
-/// Reads a JSON file. The error is a sentence that follows the file's name.
+/// Reads the configuration file, which has one JSON object, and a limited size. The error is a sentence that follows
+/// the file's name.
 fn read_object(path: &Path) -> Result<Object, String> {
     let file = std::fs::File::open(path).map_err(|error| {
         format!("cannot be opened ({error}); --config or CONFIG names the file")
@@ -278,10 +259,8 @@ fn read_object(path: &Path) -> Result<Object, String> {
         ));
     }
     let text = std::str::from_utf8(&bytes).map_err(|error| {
-        format!(
-            "is not UTF-8 at byte {}: save it as UTF-8",
-            error.valid_up_to()
-        )
+        let offset = error.valid_up_to();
+        format!("is not UTF-8 at byte {offset}: save it as UTF-8")
     })?;
     // Some editors begin a UTF-8 file with a byte order mark, which JSON does not allow.
     let text = text.strip_prefix('\u{feff}').unwrap_or(text);
@@ -294,24 +273,21 @@ struct Object(Vec<(String, Value)>);
 
 impl<'de> Deserialize<'de> for Object {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct Keys;
+        deserializer.deserialize_map(Self(Vec::new()))
+    }
+}
 
-        impl<'de> Visitor<'de> for Keys {
-            type Value = Object;
+impl<'de> Visitor<'de> for Object {
+    type Value = Self;
 
-            fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str("an object, { \"Key\": value, ... }")
-            }
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("an object, { \"Key\": value, ... }")
+    }
 
-            fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Object, A::Error> {
-                let mut keys = Vec::new();
-                while let Some(entry) = map.next_entry()? {
-                    keys.push(entry);
-                }
-                Ok(Object(keys))
-            }
+    fn visit_map<A: MapAccess<'de>>(mut self, mut map: A) -> Result<Self, A::Error> {
+        while let Some(pair) = map.next_entry()? {
+            self.0.push(pair);
         }
-
-        deserializer.deserialize_map(Keys)
+        Ok(self)
     }
 }

@@ -4,10 +4,12 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use serde::Serialize;
 use serde_json::{Value, json};
 
 /// How log lines are written.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "lowercase")]
 pub enum LogFormat {
     /// One readable line per event.
     Human,
@@ -16,13 +18,16 @@ pub enum LogFormat {
 }
 
 /// A program and its arguments, to be run without a shell. Empty: none.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub struct Words(pub Vec<String>);
 
 /// A type that a configuration key can have.
-pub trait Setting: Sized {
+pub trait Setting: Sized + Serialize {
     /// What the value must be, to complete the sentence "must be ...".
     const WANTED: &'static str;
+
+    /// What follows a number of this type in a sentence.
+    const UNIT: &'static str = "";
 
     /// Reads the value as it is in the file; `None` when it is of another kind. Most types are texts there.
     fn from_json(value: &Value) -> Option<Self> {
@@ -33,11 +38,14 @@ pub trait Setting: Sized {
     fn from_text(text: &str) -> Option<Self>;
 
     /// The value as the file would hold it.
-    fn to_json(&self) -> Value;
+    fn to_json(&self) -> Value {
+        json!(self)
+    }
 }
 
 impl Setting for Duration {
     const WANTED: &'static str = "a whole number of milliseconds";
+    const UNIT: &'static str = " ms";
 
     fn from_json(value: &Value) -> Option<Self> {
         value.as_u64().map(Duration::from_millis)
@@ -65,10 +73,6 @@ macro_rules! whole_number {
             fn from_text(text: &str) -> Option<Self> {
                 text.parse().ok()
             }
-
-            fn to_json(&self) -> Value {
-                json!(self)
-            }
         }
     )+};
 }
@@ -89,10 +93,6 @@ impl Setting for bool {
             _ => None,
         }
     }
-
-    fn to_json(&self) -> Value {
-        json!(self)
-    }
 }
 
 impl Setting for String {
@@ -100,10 +100,6 @@ impl Setting for String {
 
     fn from_text(text: &str) -> Option<Self> {
         Some(text.to_owned())
-    }
-
-    fn to_json(&self) -> Value {
-        json!(self)
     }
 }
 
@@ -125,10 +121,6 @@ impl Setting for IpAddr {
     fn from_text(text: &str) -> Option<Self> {
         text.parse().ok()
     }
-
-    fn to_json(&self) -> Value {
-        json!(self.to_string())
-    }
 }
 
 /// Empty text means "none".
@@ -138,10 +130,9 @@ macro_rules! or_empty {
             const WANTED: &'static str = $wanted;
 
             fn from_text(text: &str) -> Option<Self> {
-                if text.is_empty() {
-                    Some(None)
-                } else {
-                    <$type>::from_text(text).map(Some)
+                match text {
+                    "" => Some(None),
+                    _ => <$type>::from_text(text).map(Some),
                 }
             }
 
@@ -163,15 +154,8 @@ impl Setting for Vec<String> {
 
     /// Splits at commas, and drops white space around an element and empty elements.
     fn from_text(text: &str) -> Option<Self> {
-        let elements = text
-            .split(',')
-            .map(str::trim)
-            .filter(|element| !element.is_empty());
-        Some(elements.map(str::to_owned).collect())
-    }
-
-    fn to_json(&self) -> Value {
-        json!(self)
+        let elements = text.split(',').map(|element| element.trim().to_owned());
+        Some(elements.filter(|element| !element.is_empty()).collect())
     }
 }
 
@@ -189,10 +173,6 @@ impl Setting for Words {
         }
         Some(Self(text.split_whitespace().map(str::to_owned).collect()))
     }
-
-    fn to_json(&self) -> Value {
-        self.0.to_json()
-    }
 }
 
 impl Setting for LogFormat {
@@ -203,13 +183,6 @@ impl Setting for LogFormat {
             "human" => Some(Self::Human),
             "json" => Some(Self::Json),
             _ => None,
-        }
-    }
-
-    fn to_json(&self) -> Value {
-        match self {
-            Self::Human => json!("human"),
-            Self::Json => json!("json"),
         }
     }
 }

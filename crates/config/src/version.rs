@@ -23,24 +23,27 @@ macro_rules! version {
     }};
 }
 
-/// The newest commit in git's `logs/HEAD`. Each line there begins with the old and the new one.
+/// The first digits of the newest commit in `log`, the content of git's `logs/HEAD`. Each line there begins with the
+/// old commit, a space, and the new one. This runs at compile time, where there are no iterators.
 #[doc(hidden)]
 pub const fn newest(log: &[u8]) -> Option<[u8; DIGITS]> {
-    let mut at = log.len().saturating_sub(1);
-    while at > 0 && log[at - 1] != b'\n' {
-        at -= 1;
+    // Go back from the final line feed to the beginning of the last line.
+    let mut position = log.len().saturating_sub(1);
+    while position > 0 && log[position - 1] != b'\n' {
+        position -= 1;
     }
-    while at < log.len() && log[at] != b' ' {
-        at += 1;
+    // Go on to the space before the new commit.
+    while position < log.len() && log[position] != b' ' {
+        position += 1;
     }
     let mut commit = [0; DIGITS];
     let mut digit = 0;
     while digit < DIGITS {
-        at += 1;
-        if at >= log.len() || !log[at].is_ascii_hexdigit() {
+        position += 1;
+        if position >= log.len() || !log[position].is_ascii_hexdigit() {
             return None;
         }
-        commit[digit] = log[at];
+        commit[digit] = log[position];
         digit += 1;
     }
     Some(commit)
