@@ -472,7 +472,7 @@ impl Reader<'_> {
         })
     }
 
-    /// Reads what the sender says about one member. Refuses values that no member can have.
+    /// Reads the record of one member, as [`write_record`] writes it. Refuses values that no member can have.
     fn record(&mut self) -> Result<Record, DecodeError> {
         let node_id = NodeId(self.bytes.try_get_u128()?);
         let incarnation = self.incarnation()?;

@@ -182,8 +182,9 @@ impl Member {
         silences.chain(probes).chain(suspicions).min()
     }
 
-    /// Does what is due: probes the watched members that are silent, continues the open probes, and ends old
-    /// suspicions.
+    /// The timers of the failure detector. Begins to probe each watched neighbour that has been silent for too long,
+    /// takes the next step of the probes under way, and ends the suspicions whose time is over, usually by declaring
+    /// the member dead.
     pub(crate) fn tick_watch(&mut self, now: Duration) {
         let is_due = |at: Option<Duration>| at.is_some_and(|at| at <= now);
         for (node_id, since) in self.watched.clone() {

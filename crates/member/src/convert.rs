@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use member_core::{RING_BITS, State};
+use member_core::{RING_BITS, Record, State};
 use wire::member::{Finger, MemberNode, MemberState, SelfReply, Stranger, Suspicion};
 
 use crate::handle::Published;
@@ -18,26 +18,9 @@ pub(crate) fn self_reply(
     let view = &*published.view;
     let millis_since = |at: Duration| now.saturating_sub(at).as_millis() as u64;
     let member_map = view.members.iter().map(|member| {
-        let record = &member.record;
-        let metadata = &record.metadata;
-        let is_me = record.node_id == view.me.node_id;
-        let cluster_id = metadata.cluster_id.map(|id| wire::id_bytes(id.0));
-        MemberNode {
-            pid: record.pid().0,
-            node_id: wire::id_bytes(record.node_id.0),
-            ip: metadata.address.ip().to_string(),
-            gossip_port: metadata.address.port().into(),
-            raft_port: metadata.raft_port.into(),
-            name: metadata.name.clone(),
-            state: state(record.state).into(),
-            incarnation: record.incarnation.value(),
-            cluster_id: cluster_id.unwrap_or_default(),
-            heard_ms_ago: match is_me {
-                true => 0,
-                false => millis_since(member.heard_at),
-            },
-            raft_announced: metadata.raft_announced,
-        }
+        let is_me = member.record.node_id == view.me.node_id;
+        let heard_at = if is_me { now } else { member.heard_at };
+        member_node(&member.record, millis_since(heard_at))
     });
     let fingers = view.fingers.iter().map(|finger| Finger {
         exponent: finger.exponent,
@@ -55,6 +38,7 @@ pub(crate) fn self_reply(
         cluster_id: wire::id_bytes(cluster.0),
     });
     SelfReply {
+        // `m` is Chord's name for the bits of a position on the ring, and a `pid` is such a position.
         m: RING_BITS,
         pid: view.me.pid().0,
         member_map: member_map.collect(),
@@ -74,11 +58,27 @@ pub(crate) fn self_reply(
     }
 }
 
-fn state(state: State) -> MemberState {
-    match state {
+/// Converts what gossip says about one member into its gRPC message.
+fn member_node(record: &Record, heard_ms_ago: u64) -> MemberNode {
+    let metadata = &record.metadata;
+    let cluster_id = metadata.cluster_id.map(|id| wire::id_bytes(id.0));
+    let state = match record.state {
         State::Alive => MemberState::Alive,
         State::Suspect => MemberState::Suspect,
         State::Dead => MemberState::Dead,
         State::Left => MemberState::Left,
+    };
+    MemberNode {
+        pid: record.pid().0,
+        node_id: wire::id_bytes(record.node_id.0),
+        ip: metadata.address.ip().to_string(),
+        gossip_port: metadata.address.port().into(),
+        raft_port: metadata.raft_port.into(),
+        name: metadata.name.clone(),
+        state: state.into(),
+        incarnation: record.incarnation.value(),
+        cluster_id: cluster_id.unwrap_or_default(),
+        heard_ms_ago,
+        raft_announced: metadata.raft_announced,
     }
 }

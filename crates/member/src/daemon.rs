@@ -52,16 +52,17 @@ impl Daemon {
     /// When the data directory is in use or cannot be written, a port is taken, the cluster is secure and the file of its
     /// authority cannot be read, or the node may not be open ([`config::may_be_open`]) and finds no open cluster.
     pub async fn start(config: &Config, log_level: output::Level) -> anyhow::Result<Self> {
+        // Allow this process as many open files as the system does.
         descriptors::raise();
         let secrets = read_secrets(config).await?;
         let home = Arc::new(Home::open(&config.data_dir)?);
+        // After a boot, the machine may not have the configured address yet.
         let warn = |sentence| tracing::warn!("[MEMBER] {sentence}");
         wire::await_address(config.bind_ip, warn).await;
         let mut introducers = Introducers::configured(config);
         introducers.resolve().await;
-        let own_ip = OwnAddress::configured(config)
-            .at_start(introducers.all())
-            .await;
+        let own_address = OwnAddress::configured(config);
+        let own_ip = own_address.at_start(introducers.all()).await;
 
         let bind = |port: u16| SocketAddr::new(config.bind_ip, port);
         let port = config.member_gossip_port;
@@ -106,6 +107,7 @@ impl Daemon {
             streams: MAX_CALLS_PER_CONNECTION,
             ..Limits::default()
         };
+        // A door counts and limits the connections of one port.
         let rpc_door = Door::new("MemberRPCPort", Protocol::Grpc, limits);
         let http_door = Door::new("MemberHTTPPort", Protocol::Web, limits);
         let service = MembershipService {

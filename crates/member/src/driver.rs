@@ -88,6 +88,7 @@ impl Driver {
     ) -> (Self, DriverHandle) {
         let origin = Instant::now();
         let seal = secrets.map(|secrets| Seal::new(secrets.gossip_keys(), home.all_seal()));
+        // A node with a join token gets its keys later, and is silent until then.
         let awaits_seal = seal.is_none() && !config.join_token.is_empty();
         let (request_sender, requests) = mpsc::channel(MAX_WAITING_REQUESTS);
         let (publisher, published) = watch::channel(Published {
@@ -163,7 +164,7 @@ impl Driver {
                 () = tokio::time::sleep_until(deadline.into()) => {}
                 () = tokio::time::sleep_until(self.check_at.into()) => {}
             }
-            // Check the address before joining, so that the other members learn the right one.
+            // Check the own address before a JOIN is sent, so that the other members learn the right one.
             let joins = self.member.is_joining() && self.member.next_deadline() <= self.now();
             if joins || self.check_at <= Instant::now() {
                 self.check_periodically();
@@ -238,7 +239,7 @@ impl Driver {
     /// anything does.
     fn check_periodically(&mut self) {
         self.check_at = Instant::now() + CHECK_INTERVAL;
-        // Reading such a small file takes no time, so the loop may block here.
+        // Reading such a small file takes no time, so the loop may block here. No join token is needed for that.
         if let Ok(Some(secrets)) = Secrets::read(&self.data_dir, "") {
             self.use_keys(secrets.gossip_keys());
         }
@@ -252,6 +253,7 @@ impl Driver {
         if ip != me.ip() {
             let address = SocketAddr::new(ip, me.port());
             self.member.set_address(self.now(), address);
+            // Which of the introducers is this node itself may have changed, too.
             self.use_introducers();
         }
         let trouble = self.own_address.trouble(members).unwrap_or_default();

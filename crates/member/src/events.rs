@@ -47,8 +47,8 @@ impl EventLog {
         self.refusals <= MAX_REFUSAL_LINES
     }
 
-    /// Writes an event to the log, at the level that fits it. Refused packets get only a limited number of
-    /// lines, because anybody can send them.
+    /// Writes an event of the gossip protocol to the log, at the level that fits it. All events that are not named here
+    /// are refused packets. They get only a limited number of lines, because anybody can send such packets.
     pub(crate) fn write(&mut self, event: &Event) {
         match event {
             Event::JoinSent { addresses } => {

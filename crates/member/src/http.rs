@@ -90,6 +90,7 @@ async fn metrics(State(http): State<Http>) -> Response {
     let Some((published, counters)) = http.inspect().await else {
         return StatusCode::SERVICE_UNAVAILABLE.into_response();
     };
+    // The two ports count their connections themselves.
     let [rpc, web] = &http.doors;
     let mut text = config::build_info("leeky_member");
     text += &wire::listen::exposition("leeky_member", &[&**rpc, &**web]);

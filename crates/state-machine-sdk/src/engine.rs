@@ -278,8 +278,8 @@ impl Engine {
         Ok(())
     }
 
-    /// Applies the new entries of a batch, and looks up the outcomes of entries that were applied before: all or
-    /// nothing.
+    /// Applies a batch of committed entries in one transaction, and returns a result for each. After a lost answer the
+    /// daemon sends entries again. Those are not run twice: their stored outcomes are looked up.
     ///
     /// # Errors
     /// The batch has an old epoch, leaves a gap, or belongs to another history; or the machine failed.
@@ -432,7 +432,7 @@ impl Engine {
         }
 
         let old_floor = self.header.results_floor;
-        // The refusal, if the author's code has panicked.
+        // Becomes an error if the author's code has panicked.
         let mut effects: Result<Effects, Refusal> = Ok(Effects::default());
         let ended = self.machine.transact(&mut |transaction| {
             effects = match run_entries(transaction, new, header.results_floor) {

@@ -246,7 +246,8 @@ impl Refusal {
         self.kind().0
     }
 
-    /// The word of [`REASON_HEADER`], and the gRPC code for software that does not know that header.
+    /// How a refusal travels over gRPC: the word for programs, which is sent in [`REASON_HEADER`], and the status code
+    /// for software that does not know that header.
     fn kind(&self) -> (&'static str, Code) {
         match self {
             Self::StaleEpoch { .. } => ("STALE_EPOCH", Code::Aborted),

@@ -208,6 +208,7 @@ pub async fn serve(
         () = shutdown => None,
         error = service.failure() => Some(error),
         ended = &mut server => {
+            // The server never ends by itself, unless it has panicked.
             syncing.abort();
             let ended = ended.err().map_or(io::ErrorKind::Other.into(), io::Error::other);
             return Err(ServeError::Start(ended));

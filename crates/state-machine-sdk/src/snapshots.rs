@@ -35,7 +35,7 @@ impl Service {
             Some(written) => return Err(Refusal::format(&call.format, &[written]).into()),
         }
         self.check_epoch(call.epoch)?;
-        // Wait for this before locking the engine, so that no other call has to wait for it.
+        // Wait for the snapshot before this one. Do that before locking the engine, so that no other call has to wait for it.
         let sending = self.shared.sending.clone().acquire_owned();
         let Ok(Ok(sending)) = timeout(SNAPSHOT_TURN_WAIT, sending).await else {
             return Err(Refusal::SnapshotUnderWay.into());
@@ -44,7 +44,7 @@ impl Service {
         engine.check_epoch(call.epoch)?;
 
         let (sender, receiver) = mpsc::channel(SNAPSHOT_WAITING_CHUNKS + 1);
-        // Reserve a place for the error, so that it can be sent even when the channel is full.
+        // Reserve a slot for the error, so that it can be sent even when the channel is full.
         let Ok(slot_for_error) = sender.clone().reserve_owned().await else {
             return Err(Refusal::HungUp.into());
         };
@@ -134,13 +134,14 @@ impl Service {
         let (service, runtime) = (self.clone(), Handle::current());
         let work = move |engine: &mut Engine| {
             let mut first = Some(first);
+            // The engine calls this for each chunk, beginning with the one that was received above.
             let mut next = || {
                 let chunk = match first.take() {
                     Some(first) => Some(first),
                     None => runtime.block_on(async {
                         tokio::select! {
                             biased;
-                            // A handshake of a new connection waits for the engine: give up.
+                            // Give up if a new connection of the daemon waits for the engine.
                             refusal = service.later_epoch(call.epoch, &service.shared.wanted_epoch) => Err(refusal),
                             chunk = service.next_chunk(&mut stream) => chunk,
                         }

@@ -84,9 +84,9 @@ struct Watcher {
 }
 
 impl Service {
-    /// Opens a watch: starts a task that sends the events which the call's query selects, from `from_index` on (0: from
-    /// now on). Returns the stream of replies. Its first reply has no events, and names the index after which the watch
-    /// begins. If the watch ends, the last item says why.
+    /// Opens a watch: starts a task that sends the events which the call's query selects, from the log index
+    /// `from_index` on (0: from now on). Returns the stream of replies. Refuses if too many watches are open, or if the
+    /// history in memory does not reach back that far.
     pub(crate) async fn watch_from(&self, call: proto::WatchRequest) -> Result<Replies, Status> {
         self.check_not_failed()?;
         let epoch = call.epoch;
@@ -105,14 +105,12 @@ impl Service {
             // Reads nothing, and only checks that the history still has all changes from there on.
             let check = history.read(from, 0);
             check.map_err(|Compacted(first)| Refusal::Compacted { from, first })?;
+            // If this count changes later, a snapshot has replaced the state.
             (from, history.restores())
         };
-        // One extra place, which is reserved at once, so that the final error can always be sent.
+        // One more, for the final error.
         let (sender, receiver) = mpsc::channel(WATCH_WAITING_REPLIES + 1);
-        let Ok(slot_for_error) = sender.clone().try_reserve_owned() else {
-            return Err(Refusal::HungUp.into());
-        };
-        let mut watcher = Watcher {
+        let watcher = Watcher {
             service: self.clone(),
             epoch,
             filter: Arc::new(filter),
@@ -123,20 +121,8 @@ impl Service {
             sender,
             room: Arc::new(Semaphore::new(WATCH_WAITING_BYTES)),
         };
-        let mark = proto::WatchReply {
-            index: watcher.reported,
-            events: Vec::new(),
-            nonce: self.nonce(),
-        };
-        // Sending cannot fail: the channel is new and has room.
-        let _ = watcher.sender.try_send((Ok(mark), None));
-        tokio::spawn(async move {
-            // Another watch may begin when this one ends.
-            let _permit = permit;
-            let refusal = watcher.run().await;
-            debug!("[STATEMACHINE] [WATCH-X] {refusal}");
-            slot_for_error.send((Err(refusal.into()), None));
-        });
+        watcher.start(permit)?;
+        // A reply that the reader takes gives its room in the queue back.
         let replies = ReceiverStream::new(receiver);
         Ok(replies.map(|(reply, _room)| reply).boxed())
     }
@@ -242,7 +228,30 @@ impl Service {
 }
 
 impl Watcher {
-    /// Sends events until something ends the watch. Returns the reason, with the index from which the reader can resume.
+    /// Queues the first reply, which has no events and names the index after which the watch begins. Then starts the task
+    /// that sends the events, and at last the reason why the watch has ended. `permit` counts this watch as open until then.
+    fn start(mut self, permit: OwnedSemaphorePermit) -> Result<(), Refusal> {
+        // Reserved at once, so that the final error can be sent even if the queue is full.
+        let slot_for_error = self.sender.clone().try_reserve_owned();
+        let slot_for_error = slot_for_error.map_err(|_| Refusal::HungUp)?;
+        let first = proto::WatchReply {
+            index: self.reported,
+            events: Vec::new(),
+            nonce: self.service.nonce(),
+        };
+        // Sending cannot fail: the channel is new and has room.
+        let _ = self.sender.try_send((Ok(first), None));
+        tokio::spawn(async move {
+            let _permit = permit;
+            let refusal = self.run().await;
+            debug!("[STATEMACHINE] [WATCH-X] {refusal}");
+            slot_for_error.send((Err(refusal.into()), None));
+        });
+        Ok(())
+    }
+
+    /// The task of one watch: reads the history of changes piece by piece, and sends the wanted events, until something
+    /// ends the watch. Returns the reason, with the index from which the reader can resume.
     async fn run(&mut self) -> Refusal {
         let why = loop {
             let piece = match self.read_piece() {
@@ -256,6 +265,7 @@ impl Watcher {
             tokio::task::yield_now().await;
         };
         match why {
+            // This has its index already. After all other reasons, the reader resumes behind its last reply.
             slow @ Refusal::SlowWatcher { .. } => slow,
             why => Refusal::WatchEnded {
                 resume: self.reported.saturating_add(1),

@@ -12,7 +12,8 @@ pub(super) fn number(bytes: &[u8]) -> Option<i64> {
     std::str::from_utf8(bytes).ok()?.parse().ok()
 }
 
-/// Reads the two values of a CAS, with one space between them and nothing after them.
+/// Reads the old and the new value of a CAS (compare and swap) command, with one space between them and nothing after
+/// them.
 ///
 /// # Errors
 /// A sentence for the client.
