@@ -134,6 +134,6 @@ mod tests {
     #[test]
     fn an_empty_ring_has_no_fingers() {
         assert!(Ring::default().finger_table(Pid(7)).is_empty());
-        assert!(Ring::default().is_empty());
+        assert!(Ring::default().members.is_empty());
     }
 }

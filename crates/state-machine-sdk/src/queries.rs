@@ -99,7 +99,8 @@ impl Answers {
             self.start_threads(match ended {
                 // A thread also ends when many answers wait to be sent. Another one goes on in its place.
                 Ok(_) => 1,
-                Err(_elapsed) => self.threads.len(),
+                // The time is over.
+                Err(_) => self.threads.len(),
             });
             let replies = locked(&self.queries).take_replies();
             match ended {

@@ -191,7 +191,7 @@ fn after_a_write_that_panicked_no_later_change_is_written() {
     let store = open(&disk).unwrap();
     commit(&store, 1, "PUT first 1");
     let panicking = std::panic::AssertUnwindSafe(|| {
-        write(locked(&store.files), |_| -> Result<(), StorageError> {
+        write_files(locked(&store.files), |_| -> Result<(), StorageError> {
             panic!("half of it is written")
         })
     });
@@ -216,7 +216,7 @@ fn a_torn_frame_is_dropped_and_damage_before_it_is_an_error() {
     drop(store);
     // The head is written when the frame is synced.
     let mut good = disk.contents(NAME).unwrap();
-    let first = part::FIRST as usize;
+    let first = part::FIRST_FRAME as usize;
     good[..first].copy_from_slice(&synced[..first]);
 
     let open = |bytes: &[u8]| {
@@ -281,7 +281,7 @@ fn damage_to_a_file_or_its_loss_is_an_error() {
         let first = if name == "list" {
             0
         } else {
-            part::FIRST as usize
+            part::FIRST_FRAME as usize
         };
         for at in first..end {
             let damaged = disk.fork();
