@@ -624,7 +624,7 @@ fn a_time_to_live_is_a_number_with_a_unit() {
         ("3m", 180_000),
         ("1h", 3_600_000),
     ] {
-        assert_eq!(ends::time(word.as_bytes()), Ok(ms));
+        assert_eq!(ends::parse_time(word.as_bytes()), Ok(ms));
     }
     for word in [
         "",
