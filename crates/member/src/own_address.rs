@@ -191,7 +191,7 @@ mod tests {
         assert_eq!(after("10.0.0.1", &both, true), "10.8.0.1");
     }
 
-    fn own_address(bind_ip: &str, advertise_ip: Option<&str>) -> OwnAddress {
+    fn node(bind_ip: &str, advertise_ip: Option<&str>) -> OwnAddress {
         OwnAddress {
             bind_ip: ip(bind_ip),
             advertise_ip: advertise_ip.map(ip),
@@ -200,11 +200,11 @@ mod tests {
 
     #[tokio::test]
     async fn the_configured_address_is_advertised_before_the_bound_one() {
-        let bound = own_address("127.61.20.2", None);
+        let bound = node("127.61.20.2", None);
         assert_eq!(bound.at_start([]).await, ip("127.61.20.2"));
-        let configured = own_address("127.61.20.2", Some("192.0.2.9"));
+        let configured = node("127.61.20.2", Some("192.0.2.9"));
         assert_eq!(configured.at_start([]).await, ip("192.0.2.9"));
-        let neither = own_address("0.0.0.0", None).at_start([]).await;
+        let neither = node("0.0.0.0", None).at_start([]).await;
         assert!(!neither.is_unspecified() && neither.is_ipv4());
     }
 
@@ -212,22 +212,19 @@ mod tests {
     fn what_bind_ip_prevents_is_said_with_its_name() {
         let six: SocketAddr = "[fd00::7]:6000".parse().unwrap();
         let four: SocketAddr = "10.0.0.7:6000".parse().unwrap();
-        let said = own_address("0.0.0.0", None).trouble([("n4", four), ("n6", six)]);
+        let said = node("0.0.0.0", None).trouble([("n4", four), ("n6", six)]);
         let said = said.unwrap();
         assert!(
             said.contains("n6 is at [fd00::7]:6000") && said.contains("BindIp"),
             "{said}"
         );
-        assert_eq!(
-            own_address("::", None).trouble([("n4", four), ("n6", six)]),
-            None
-        );
-        let gone = own_address("192.0.2.9", None).trouble([]).unwrap();
+        assert_eq!(node("::", None).trouble([("n4", four), ("n6", six)]), None);
+        let gone = node("192.0.2.9", None).trouble([]).unwrap();
         assert!(gone.starts_with("BindIp is 192.0.2.9"), "{gone}");
         assert_eq!(
-            own_address("::", None).on_socket(four).to_string(),
+            node("::", None).on_socket(four).to_string(),
             "[::ffff:10.0.0.7]:6000"
         );
-        assert_eq!(own_address("0.0.0.0", None).on_socket(four), four);
+        assert_eq!(node("0.0.0.0", None).on_socket(four), four);
     }
 }
