@@ -5,10 +5,10 @@
 //!
 //! | course | what it puts to the test |
 //! |---|---|
-//! | `healed`, `strangers`, `said_again` | sick disk, leader still heard, installed snapshot |
-//! | `resets`, `deaf` | lost leader, leader still heard, §9.6 |
+//! | `check_disks_healthy`, `messages_from_outside`, `repeat_snapshot_message` | sick disk, leader still heard, installed snapshot |
+//! | `reset_leader_streams`, `deaf_voter` | lost leader, leader still heard, §9.6 |
 //! | [`succession`] | elections: leaders die, links flap, everything starts at once |
-//! | [`apart`] | §5.3, §5.4.1, §6, leader still heard: a leader alone, an heir that nobody hears |
+//! | [`apart`] | §5.3, §5.4.1, §6, leader still heard: a leader alone, a successor that nobody hears |
 //! | [`beside`] | confirmed reads, sick disk, membership, stopping, §3.10: reads beside writes, a disk that hangs, leaves, stops and hand-overs |
 
 mod apart;
@@ -17,21 +17,22 @@ mod succession;
 #[cfg(test)]
 mod tests;
 
-use bytes::Bytes;
+
 use raft_core::message::RequestVoteReply;
-use raft_core::{Command, Input, Message, NodeId, Payload, Term, Time};
+use raft_core::{Input, Message, NodeId, Term, Time};
 
 use crate::check::{PROBE_PATIENCE, Wrong, ensure, wrong};
+use crate::courses::{ELECTION_WITHIN, put};
 use crate::node::message::{Ask, Wire};
 use crate::run::Run;
 use crate::world::{Address, Event, Micros, Node as _};
 
 /// How long a node is cut off: longer than any election timeout, and shorter than the time after which a
 /// silent node counts as dead.
-const CUT: Micros = 3_000_000;
+const CUT_TIME: Micros = 3_000_000;
 
 /// How long the simulation goes on after a cut is healed, so that the node that was cut off is heard again.
-const AFTERWARDS: Micros = 3_000_000;
+const GRACE_TIME: Micros = 3_000_000;
 
 /// Time between two resets of all streams.
 const BETWEEN_RESETS: Micros = 300_000;
@@ -40,40 +41,41 @@ const RESETS: usize = 6;
 
 /// If a leader was followed for a shorter time than this, the ordinary election timers replace it (rule: lost
 /// leader).
-const STANDING: Micros = 1_600_000;
+const LONG_LEADERSHIP: Micros = 1_600_000;
 
-/// Time for a few failed elections and a successful one.
-const ELECTING: Micros = 15_000_000;
+
 
 /// How often [`Run::wait_for`] looks whether its condition holds.
-const MOMENT: Micros = 10_000;
+const POLL_STEP: Micros = 10_000;
 
 /// The first request number that courses use. It is so high that no client uses the same number.
-const NAMES: u64 = 1 << 60;
+const FIRST_REQUEST_ID: u64 = 1 << 60;
 
 /// One scripted test.
 type Course<'a> = fn(&mut Run<'a>) -> Result<(), Wrong>;
 
 impl<'a> Run<'a> {
-    /// Disturbs a cluster that has converged in one way after the other, and checks that it reacts calmly: no
-    /// leader is replaced without need. After each of these courses the cluster must converge again.
+    /// Runs the scripted tests ("courses") of this module, one after the other, on a simulated cluster in which
+    /// all nodes have the same state and no random faults happen. Each course disturbs the cluster in one way and
+    /// checks the reaction, for example that no leader is replaced without need. After each course all nodes must
+    /// reach the same state again. The names appear in the trace and in error messages.
     pub(crate) fn prove_calm(&mut self) -> Result<(), Wrong> {
         let courses: [(&str, Course<'a>); 16] = [
-            ("all faults", Run::healed),
-            ("words that were said again", Run::said_again),
-            ("strangers", Run::strangers),
+            ("all faults", Run::check_disks_healthy),
+            ("words that were said again", Run::repeat_snapshot_message),
+            ("strangers", Run::messages_from_outside),
             ("leaders that died", Run::leaders_die),
-            ("resets", Run::resets),
-            ("a deaf voter", Run::deaf),
-            ("a commit behind which nothing comes", Run::last_commit),
+            ("resets", Run::reset_leader_streams),
+            ("a deaf voter", Run::deaf_voter),
+            ("a commit behind which nothing comes", Run::commit_of_last_entry),
             ("reads beside writes", Run::reads_beside_writes),
             ("a hand-over beside writes", Run::hand_over_beside_writes),
             ("a flapping link", Run::flapping),
-            ("an heir that nobody heard", Run::unheard_heir),
-            ("a leader alone", Run::alone),
+            ("an heir that nobody heard", Run::unheard_successor),
+            ("a leader alone", Run::isolated_leader),
             ("a follower whose disk hung", Run::sick_follower),
-            ("leaves", Run::leaves),
-            ("stops", Run::stops),
+            ("leaves", Run::all_followers_leave),
+            ("stops", Run::all_followers_stop),
             ("a start of all", Run::cold_start),
         ];
         for (name, course) in courses {
@@ -85,7 +87,7 @@ impl<'a> Run<'a> {
     }
 
     /// Rule: sick disk. When a slow disk is fast again, its node must count as healthy again.
-    fn healed(&mut self) -> Result<(), Wrong> {
+    fn check_disks_healthy(&mut self) -> Result<(), Wrong> {
         for at in self.started() {
             let is_sick = self.raft(at).is_some_and(|raft| raft.health().disk_sick);
             ensure(!is_sick, "calm", format!("node {at} calls its disk sick"))?;
@@ -95,52 +97,56 @@ impl<'a> Run<'a> {
 
     /// Rule: installed snapshot. The message that a snapshot is complete may arrive twice, and late. It must
     /// do no harm.
-    fn said_again(&mut self) -> Result<(), Wrong> {
+    fn repeat_snapshot_message(&mut self) -> Result<(), Wrong> {
         for at in self.started() {
             if let Some(snapshot) = self.raft(at).and_then(|raft| raft.snapshot().cloned()) {
-                self.tell(at, |_| Input::SnapshotReceived { snapshot })?;
+                self.input_and_check(at, |_| Input::SnapshotReceived { snapshot })?;
             }
         }
         Ok(())
     }
 
-    /// Rule: leader still heard. A node that is not in the configuration sends the leader messages of a
-    /// higher term. The leader must go on leading.
-    fn strangers(&mut self) -> Result<(), Wrong> {
+    /// A scripted test of the simulator: a node that is not in the configuration sends the leader three kinds of
+    /// messages with a higher term. The leader must ignore that term and go on leading (rule: leader still
+    /// heard).
+    fn messages_from_outside(&mut self) -> Result<(), Wrong> {
         let (leader, term) = self.leads()?;
-        let stranger = self.stranger();
-        let higher = term + 3;
+        let from = self.unknown_node_id();
+        let higher_term = term + 3;
         let refusal = RequestVoteReply {
-            term: higher,
+            term: higher_term,
             pre_vote: false,
             granted: false,
-            request_term: higher,
+            request_term: higher_term,
             hears_leader: false,
         };
-        let words = [
-            Message::HigherTerm { term: higher },
+        let messages = [
+            Message::HigherTerm { term: higher_term },
             Message::RequestVoteReply(refusal),
             Message::ReadIndex {
-                term: higher,
+                term: higher_term,
                 ask: 1,
             },
         ];
-        for message in words {
-            let from = stranger;
-            self.tell(leader, |_| Input::Message { from, message })?;
+        for message in messages {
+            
+            self.input_and_check(leader, |_| Input::Message { from, message })?;
         }
-        self.still_leads(leader, term, "a stranger spoke")
+        self.check_still_leads(leader, term, "a stranger spoke")
     }
 
-    /// Rule: lost leader. All streams of the leader end several times, but its process still answers. No
-    /// follower may replace it.
-    fn resets(&mut self) -> Result<(), Wrong> {
-        // On such a slow network the leader's answer comes too late, and the followers are right to replace
-        // it.
-        if self.plan.network.delay.1 * 2 >= PROBE_PATIENCE {
+    /// A scripted test of the simulator: all connections between the leader and the other voters are reset
+    /// several times, while its process keeps running. A follower whose connection ends asks the leader whether
+    /// it still leads (a "probe"). The leader answers, so no follower may replace it (rule: lost leader).
+    fn reset_leader_streams(&mut self) -> Result<(), Wrong> {
+        // If a round trip can take longer than a follower waits for its probe, the followers are right to replace
+        // the leader.
+        let (_, max_delay) = self.plan.network.delay;
+        if max_delay * 2 >= PROBE_PATIENCE {
             return Ok(());
         }
-        self.pass(STANDING)?;
+        // Followers only give up early on a leader that they have followed for some time.
+        self.pass(LONG_LEADERSHIP)?;
         let (leader, term) = self.leads()?;
         for _ in 0..RESETS {
             for at in self.other_voters(leader) {
@@ -149,12 +155,12 @@ impl<'a> Run<'a> {
             }
             self.pass(BETWEEN_RESETS)?;
         }
-        self.still_leads(leader, term, "all its streams were reset")
+        self.check_still_leads(leader, term, "all its streams were reset")
     }
 
     /// Rule: leader still heard. One voter no longer hears the leader and campaigns. The others still hear
     /// the leader, so they must refuse (§9.6).
-    fn deaf(&mut self) -> Result<(), Wrong> {
+    fn deaf_voter(&mut self) -> Result<(), Wrong> {
         let (leader, term) = self.leads()?;
         let others = self.other_voters(leader);
         let Some(deaf) = others.into_iter().find(|at| self.can_spare(*at)) else {
@@ -162,19 +168,21 @@ impl<'a> Run<'a> {
         };
         self.coverage.event("deaf voter");
         self.world.cut(leader, deaf);
-        self.pass(CUT)?;
+        self.pass(CUT_TIME)?;
         self.world.heal();
-        self.pass(AFTERWARDS)?;
-        self.still_leads(leader, term, "one voter did not hear it for a while")
+        self.pass(GRACE_TIME)?;
+        self.check_still_leads(leader, term, "one voter did not hear it for a while")
     }
 
     // ---- helpers of the courses ----
 
+    /// The address and the term of the leader. It is an error if no node leads.
     pub(crate) fn leads(&self) -> Result<(Address, Term), Wrong> {
         let nobody = || wrong("calm", "nobody leads");
         self.leading().map_or_else(nobody, Ok)
     }
 
+    /// The address and the term of the leader, if a node leads.
     pub(crate) fn leading(&self) -> Option<(Address, Term)> {
         let leader = self.leader()?;
         let term = self.raft(leader)?.term();
@@ -192,52 +200,54 @@ impl<'a> Run<'a> {
         others.filter(is_voter).collect()
     }
 
-    fn still_leads(&self, leader: Address, term: Term, though: &str) -> Result<(), Wrong> {
+    /// Checks that this node still leads this term. `after` says in the error message what happened to it.
+    fn check_still_leads(&self, leader: Address, term: Term, after: &str) -> Result<(), Wrong> {
         let now = self.leading();
         let what =
-            format!("node {leader} led term {term}, {though}, and now (node, term) lead: {now:?}");
+            format!("node {leader} led term {term}, {after}, and now (node, term) lead: {now:?}");
         ensure(now == Some((leader, term)), "calm", what)
     }
 
     /// Waits until a node leads a later term than `term`, and returns it. It is an error if that takes more
-    /// than a few failed elections. `though` says in the error message what happened to the old leader.
-    fn successor(&mut self, term: Term, though: &str) -> Result<(Address, Term), Wrong> {
-        let later = |run: &Run<'_>| run.leading().filter(|(_, now)| *now > term);
-        self.wait_for(ELECTING, MOMENT, |run| later(run).is_some())?;
-        let nobody = || wrong("calm", format!("nobody succeeds in term {term}: {though}"));
-        later(self).map_or_else(nobody, Ok)
+    /// than a few failed elections. `after` says in the error message what happened to the old leader.
+    fn wait_for_new_leader(&mut self, term: Term, after: &str) -> Result<(Address, Term), Wrong> {
+        let new_leader = |run: &Run<'_>| run.leading().filter(|(_, now)| *now > term);
+        self.wait_for(ELECTION_WITHIN, POLL_STEP, |run| new_leader(run).is_some())?;
+        let nobody = || wrong("calm", format!("nobody succeeds in term {term}: {after}"));
+        new_leader(self).map_or_else(nobody, Ok)
     }
 
     /// Lets simulated time pass until the condition holds, at most for the given time, and looks after each
     /// `step`. Returns whether it holds.
     fn wait_for(
         &mut self,
-        most: Micros,
+        timeout: Micros,
         step: Micros,
-        so: impl Fn(&Run<'_>) -> bool,
+        holds: impl Fn(&Run<'_>) -> bool,
     ) -> Result<bool, Wrong> {
-        let until = self.world.now() + most;
-        while !so(self) && self.world.now() < until {
+        let until = self.world.now() + timeout;
+        while !holds(self) && self.world.now() < until {
             self.pass(step)?;
         }
-        Ok(so(self))
+        Ok(holds(self))
     }
 
-    /// Cuts the network so that no message from other nodes reaches this node. With `both_ways` the others do
-    /// not receive its messages either.
-    pub(crate) fn cut_off(&mut self, at: Address, both_ways: bool) {
-        for other in self.started() {
-            if other != at {
-                self.world.cut(other, at);
-                if both_ways {
-                    self.world.cut(at, other);
-                }
-            }
+    /// Cuts the network so that no message from other nodes reaches this node.
+    fn cut_incoming(&mut self, at: Address) {
+        for other in self.started().into_iter().filter(|other| *other != at) {
+            self.world.cut(other, at);
+        }
+    }
+
+    /// Cuts the network between this node and all others, in both directions.
+    pub(crate) fn isolate(&mut self, at: Address) {
+        for other in self.started().into_iter().filter(|other| *other != at) {
+            self.world.cut_both_ways(other, at);
         }
     }
 
     /// Gives the core of a node an input, and lets the checkers look at the result.
-    fn tell(&mut self, at: Address, input: impl FnOnce(Time) -> Input) -> Result<(), Wrong> {
+    fn input_and_check(&mut self, at: Address, input: impl FnOnce(Time) -> Input) -> Result<(), Wrong> {
         self.with_server(at, |server| {
             let now = Time(server.parts.host.now());
             server.input(input(now));
@@ -245,13 +255,13 @@ impl<'a> Run<'a> {
         self.look_at(at)
     }
 
-    fn name(&mut self) -> u64 {
+    fn next_request_id(&mut self) -> u64 {
         self.requests += 1;
-        NAMES + self.requests
+        FIRST_REQUEST_ID + self.requests
     }
 
     /// Asks a node to append `count` entries, like a client without a session that never retries.
-    fn ask(&mut self, at: Address, count: u64) -> Result<(), Wrong> {
+    fn request_appends(&mut self, at: Address, count: u64) -> Result<(), Wrong> {
         let Some(from) = self.clients.first().copied() else {
             return Ok(());
         };
@@ -264,25 +274,28 @@ impl<'a> Run<'a> {
         Ok(())
     }
 
+    /// Asks the core of a node for the index of a linearizable read. Only the checkers look at the answer.
+    fn request_read(&mut self, at: Address) -> Result<(), Wrong> {
+        let request = self.next_request_id();
+        self.input_and_check(at, |now| {
+            let deadline = Time(now.0 + CUT_TIME);
+            Input::ReadIndex { request, deadline }
+        })
+    }
+
     /// A request to append one entry.
     fn request_to_append(&mut self) -> Wire {
-        let number = self.name();
-        let command = Command {
-            session: 0,
-            sequence: 0,
-            acked_below: 0,
-            bytes: Bytes::from(format!("PUT calm {number}")),
-        };
+        let number = self.next_request_id();
         Wire::Request {
             number,
-            ask: Ask::Put(Payload::Command(command)),
-            patience: AFTERWARDS,
+            ask: Ask::Put(put(format!("PUT calm {number}"))),
+            patience: GRACE_TIME,
             forwarded: true,
         }
     }
 
     /// A node id that is in no configuration. No node of this cluster has the address that belongs to it.
-    fn stranger(&self) -> NodeId {
+    fn unknown_node_id(&self) -> NodeId {
         NodeId(((self.servers as u128) << 64) | 1)
     }
 }

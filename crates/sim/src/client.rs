@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use bytes::Bytes;
-use raft_core::sessions::{Outcome as Said, OutcomeKind};
+use raft_core::sessions::{Outcome as AppliedOutcome, OutcomeKind};
 use raft_core::{Command, Index, Payload, Position};
 
 use crate::dice::Dice;
@@ -22,7 +22,7 @@ const MAX_TRIES: u32 = 12;
 const PAUSE: Micros = 60_000;
 
 /// How a client behaves.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 pub struct Habits {
     /// The client opens a session, and repeats a request under the same sequence number until it is answered.
     pub in_session: bool,
@@ -50,6 +50,7 @@ pub struct StaleRead {
 }
 
 /// One simulated client.
+#[derive(Default)]
 pub struct Client {
     /// Where it says what it wants from the world.
     pub host: Host,
@@ -58,16 +59,16 @@ pub struct Client {
     habits: Habits,
     dice: Dice,
     session: Option<Session>,
-    asking: Option<Asking>,
-    next_number: u64,
-    thoughts: u64,
-    made: u64,
+    open: Option<OpenRequest>,
+    last_message: u64,
+    last_pause: u64,
+    requests_made: u64,
     /// The last value that it saw of each key.
-    seen: BTreeMap<Bytes, Bytes>,
+    last_values: BTreeMap<Bytes, Bytes>,
     /// The token of the last lock that it was given. It may have lost the lock since.
     token: String,
     /// It begins no new requests.
-    pub stopped: bool,
+    stopped: bool,
     /// Whether it writes lines for the trace.
     pub tracing: bool,
     /// Lines for the trace.
@@ -76,24 +77,27 @@ pub struct Client {
     pub history: Vec<Operation>,
     /// Its stale reads.
     pub stale: Vec<StaleRead>,
-    /// How many sessions it has opened, how often a session had expired, and how often it has repeated a
-    /// request.
-    pub counts: (u64, u64, u64),
+    /// How many sessions it has opened.
+    pub sessions_opened: u64,
+    /// How often it was told that its session had expired.
+    pub sessions_expired: u64,
+    /// How often it has repeated a request.
+    pub retries: u64,
     /// An answer that no correct cluster gives.
-    pub wrong: Option<String>,
+    pub bad_answer: Option<String>,
 }
 
 struct Session {
     id: Index,
-    next_sequence: u64,
+    last_sequence: u64,
 }
 
-struct Asking {
-    what: What,
+struct OpenRequest {
+    kind: RequestKind,
     /// The number of the first message that was sent for this request. An answer to any message since then
     /// counts.
-    first: u64,
-    last: u64,
+    first_message: u64,
+    last_message: u64,
     tries: u32,
     sequence: u64,
     /// A node may have received the request, although no certain answer came.
@@ -101,39 +105,26 @@ struct Asking {
     server: Address,
 }
 
-enum What {
+enum RequestKind {
     Register,
     /// The request at this place of the history.
     Operation(usize),
     Stale(Bytes),
     /// A command about a key that ends. It is in no history, because no client can know when the key ends. Instead, stale
     /// reads of these keys are compared with the log.
-    Ending(Bytes),
+    Expiring(Bytes),
 }
 
 impl Client {
     /// A client that has not asked anything yet.
     pub fn new(number: u64, seed: u64, servers: usize, habits: Habits) -> Client {
         Client {
-            host: Host::default(),
             number,
             servers: (0..servers).collect(),
             habits,
             dice: Dice::new(seed, &format!("client {number}")),
-            session: None,
-            asking: None,
-            next_number: 0,
-            thoughts: 0,
-            made: 0,
-            seen: BTreeMap::new(),
             token: "1".to_owned(),
-            stopped: false,
-            tracing: false,
-            lines: Vec::new(),
-            history: Vec::new(),
-            stale: Vec::new(),
-            counts: (0, 0, 0),
-            wrong: None,
+..Client::default()
         }
     }
 
@@ -142,8 +133,13 @@ impl Client {
         self.servers.push(server);
     }
 
+    /// Begins no new requests any more. It still waits for the answer to the present one.
+    pub fn stop(&mut self) {
+        self.stopped = true;
+    }
+
     /// Begins new requests again.
-    pub fn go_on(&mut self) {
+    pub fn resume(&mut self) {
         self.stopped = false;
         self.wake_after(PAUSE);
     }
@@ -163,52 +159,56 @@ impl Client {
 
     /// Whether it waits for an answer.
     pub fn is_waiting(&self) -> bool {
-        self.asking.is_some()
+        self.open.is_some()
     }
 
-    /// Handles an event: an answer, a refused connection, or a timer (see [`crate::world::Node::happen`]).
+    /// Handles one event of the simulated world for this client: the end of a pause, a timeout, an answer, or a
+    /// refused connection. A refused request was certainly not carried out.
     pub fn happen(&mut self, event: Event<Wire, Task>) {
         match event {
-            Event::Task(Task::Think(number)) if number == self.thoughts => match self.asking {
+            // Only the latest pause counts. After it, the open request is repeated, or a new one begins.
+            Event::Task(Task::Think(number)) if number == self.last_pause => match self.open {
                 Some(_) => self.send(),
-                None => self.begin(),
+                None => self.begin_request(),
             },
-            Event::Task(Task::Late(number)) => self.late(number),
+            Event::Task(Task::Late(number)) => self.on_timeout(number),
             Event::Called {
                 message: Wire::Reply { number, reply },
                 ..
-            } => self.replied(number, reply),
+            } => self.on_reply(number, reply),
             Event::Refused {
                 message: Wire::Request { number, .. },
                 ..
-            } => self.replied(number, Reply::NotDone),
+            } => self.on_reply(number, Reply::NotDone),
             _ => {}
         }
     }
 
-    /// Begins the next request: opens a session if the client wants one and has none, or else chooses an
-    /// operation by chance.
-    fn begin(&mut self) {
+    /// Begins the next request of this simulated client, and sends it to a random node. If the client wants a
+    /// session and has none, the request opens one. Otherwise it is a random operation, which takes the next
+    /// sequence number of the session.
+    fn begin_request(&mut self) {
         if self.stopped {
             return;
         }
-        let what = if self.habits.in_session && self.session.is_none() {
-            What::Register
+        let kind = if self.habits.in_session && self.session.is_none() {
+            RequestKind::Register
         } else {
-            self.choose(self.host.world_time())
+            self.choose_request(self.host.world_time())
         };
-        let sequence = match (&what, &mut self.session) {
-            (What::Operation(_) | What::Ending(_), Some(session)) => {
-                session.next_sequence += 1;
-                session.next_sequence - 1
+        let sequence = match (&kind, &mut self.session) {
+            (RequestKind::Operation(_) | RequestKind::Expiring(_), Some(session)) => {
+                session.last_sequence += 1;
+                session.last_sequence
             }
             _ => 0,
         };
         let server = self.any_server();
-        self.asking = Some(Asking {
-            what,
-            first: self.next_number + 1,
-            last: 0,
+        self.open = Some(OpenRequest {
+            kind,
+            // Messages are numbered. None was sent for this request yet.
+            first_message: self.last_message + 1,
+            last_message: 0,
             tries: 0,
             sequence,
             maybe_sent: false,
@@ -221,30 +221,33 @@ impl Client {
         self.dice.pick(&self.servers).copied().unwrap_or(0)
     }
 
-    /// Draws the next operation by chance, and adds it to the history. Keys that begin with "n" hold numbers.
-    fn choose(&mut self, now: Micros) -> What {
-        self.made += 1;
+    /// Draws the next request of this simulated client by chance. Most are reads and writes of a few keys, and
+    /// are added to the history for the check of linearizability, with `now` as the time of the call. Stale
+    /// reads, and commands about keys that expire, are not added. Keys that begin with "n" are counters; the
+    /// others get values that are written only once in a run.
+    fn choose_request(&mut self, now: Micros) -> RequestKind {
+        self.requests_made += 1;
         if self.dice.per_mille(150) {
-            return self.choose_ending();
+            return self.choose_expiring();
         }
         let dice = &mut self.dice;
-        let counter = dice.per_mille(250);
-        let key = if counter {
+        let is_counter = dice.per_mille(250);
+        let key = if is_counter {
             Bytes::from(format!("n{}", dice.below(2)))
         } else {
             Bytes::from(format!("k{}", dice.below(self.habits.keys)))
         };
-        let value = Bytes::from(format!("c{}-{}", self.number, self.made));
+        let value = Bytes::from(format!("c{}-{}", self.number, self.requests_made));
         let action = if dice.per_mille(self.habits.reads) {
             if dice.per_mille(300) {
-                return What::Stale(key);
+                return RequestKind::Stale(key);
             }
             Action::Get
-        } else if counter {
+        } else if is_counter {
             let by = i64::try_from(dice.between(1, 9)).unwrap_or(1);
             Action::Increment(by)
         } else {
-            match (dice.below(10), self.seen.get(&key)) {
+            match (dice.below(10), self.last_values.get(&key)) {
                 (0..=2, Some(old)) => Action::CompareAndSwap {
                     old: old.clone(),
                     new: value,
@@ -260,41 +263,42 @@ impl Client {
             invoked: now,
             outcome: Outcome::Unknown,
         });
-        What::Operation(self.history.len() - 1)
+        RequestKind::Operation(self.history.len() - 1)
     }
 
     /// Draws a command or a stale read that has to do with a key that ends, or with a lock.
-    fn choose_ending(&mut self) -> What {
+    fn choose_expiring(&mut self) -> RequestKind {
         let dice = &mut self.dice;
         let (key, lock) = (format!("t{}", dice.below(2)), "lock");
         let time = format!("{}ms", dice.between(1, 3_000));
         let (number, token) = (self.number, &self.token);
         let command = match dice.below(6) {
-            0 => format!("SETEX {key} {time} c{number}-{}", self.made),
+            0 => format!("SETEX {key} {time} c{number}-{}", self.requests_made),
             1 => format!("TTL {key}"),
             2 => format!("LOCK {lock} {time} c{number}"),
             3 => format!("RENEW {lock} {token} {time}"),
-            4 => return What::Stale(Bytes::from(key)),
-            _ => return What::Stale(Bytes::from(lock)),
+            4 => return RequestKind::Stale(Bytes::from(key)),
+            _ => return RequestKind::Stale(Bytes::from(lock)),
         };
-        What::Ending(Bytes::from(command))
+        RequestKind::Expiring(Bytes::from(command))
     }
 
-    /// Sends the current request to the chosen node, also when it is a repetition. A repetition has a new
-    /// message number and the same sequence number of the session. Also sets the timer that ends the wait for an
-    /// answer.
+    /// Sends the open request of this simulated client to the node that was chosen for it, and sets the timeout
+    /// for the answer. Each try is a message with a new number, but keeps the sequence number of the session, so
+    /// that the cluster can recognize a retry.
     fn send(&mut self) {
-        let Some(asking) = &mut self.asking else {
+        let Some(open) = &mut self.open else {
             return;
         };
-        self.next_number += 1;
-        let number = self.next_number;
-        asking.last = number;
-        asking.tries += 1;
-        self.counts.2 += u64::from(asking.tries > 1);
-        let server = asking.server;
-        let (session, sequence) = (self.session.as_ref(), asking.sequence);
-        let entry = |bytes| {
+        self.last_message += 1;
+        let number = self.last_message;
+        open.last_message = number;
+        open.tries += 1;
+        self.retries += u64::from(open.tries > 1);
+        let server = open.server;
+        let (session, sequence) = (self.session.as_ref(), open.sequence);
+        // The client has one request at a time, so it has the outcomes of all earlier ones. Session 0 is none.
+        let write = |bytes| {
             Ask::Put(Payload::Command(Command {
                 session: session.map_or(0, |session| session.id),
                 sequence,
@@ -302,26 +306,25 @@ impl Client {
                 bytes,
             }))
         };
-        let ask = match &asking.what {
-            What::Register => Ask::Put(Payload::RegisterSession),
-            What::Stale(key) => Ask::Query {
+        let ask = match &open.kind {
+            RequestKind::Register => Ask::Put(Payload::RegisterSession),
+            RequestKind::Stale(key) => Ask::Query {
                 query: query_of(key),
                 stale: true,
             },
-            What::Operation(at) => {
-                let operation = &self.history[*at];
-                match bytes_of(&operation.key, &operation.action) {
+            RequestKind::Operation(slot) => {
+                let operation = &self.history[*slot];
+                match command_of(&operation.key, &operation.action) {
                     None => Ask::Query {
                         query: query_of(&operation.key),
                         stale: false,
                     },
-                    Some(bytes) => entry(bytes),
+                    Some(bytes) => write(bytes),
                 }
             }
-            What::Ending(bytes) => entry(bytes.clone()),
+            RequestKind::Expiring(bytes) => write(bytes.clone()),
         };
         if self.tracing {
-            let sequence = asking.sequence;
             let line = format!("asks {server}, number {number}, sequence {sequence}: {ask:?}");
             self.lines.push(line);
         }
@@ -339,58 +342,59 @@ impl Client {
     /// Whether the request may be sent again although a node may have received it before.
     fn is_repeatable(&self) -> bool {
         let in_session = self.session.is_some();
-        self.asking
+        self.open
             .as_ref()
-            .is_some_and(|asking| match asking.what {
-                What::Register | What::Stale(_) => true,
-                What::Ending(_) => in_session,
-                What::Operation(at) => in_session || matches!(self.history[at].action, Action::Get),
+            .is_some_and(|open| match open.kind {
+                RequestKind::Register | RequestKind::Stale(_) => true,
+                RequestKind::Expiring(_) => in_session,
+                RequestKind::Operation(slot) => in_session || matches!(self.history[slot].action, Action::Get),
             })
     }
 
-    fn late(&mut self, number: u64) {
-        let asking = self.asking.as_ref();
-        if asking.is_some_and(|asking| asking.last == number) {
+    fn on_timeout(&mut self, number: u64) {
+        let open = self.open.as_ref();
+        if open.is_some_and(|open| open.last_message == number) {
             self.try_again(true);
         }
     }
 
-    /// The last message brought no result. With `maybe_done` nobody knows whether it was carried out; otherwise it certainly
-    /// was not.
+    /// The last message of this client's open request brought no result. Tries again at a random node, or gives
+    /// the request up. If the message may have been carried out (`maybe_done`), it is repeated at once, but only
+    /// if that cannot run it twice. If it certainly was not, it is repeated after a pause.
     fn try_again(&mut self, maybe_done: bool) {
         let may_repeat = !maybe_done || self.is_repeatable();
         let server = self.any_server();
-        let Some(asking) = &mut self.asking else {
+        let Some(open) = &mut self.open else {
             return;
         };
-        asking.maybe_sent |= maybe_done;
-        asking.server = server;
-        if !may_repeat || asking.tries >= MAX_TRIES {
+        open.maybe_sent |= maybe_done;
+        open.server = server;
+        if !may_repeat || open.tries >= MAX_TRIES {
             self.give_up();
         } else if maybe_done {
             self.send();
         } else {
             // No message has this number: a late answer to the last message is ignored.
-            asking.last = u64::MAX;
+            open.last_message = u64::MAX;
             self.wake_after(PAUSE);
         }
     }
 
     fn give_up(&mut self) {
-        let Some(asking) = self.asking.take() else {
+        let Some(open) = self.open.take() else {
             return;
         };
-        if let What::Operation(at) = asking.what {
-            self.history[at].outcome = if asking.maybe_sent {
+        if let RequestKind::Operation(slot) = open.kind {
+            self.history[slot].outcome = if open.maybe_sent {
                 Outcome::Unknown
             } else {
                 Outcome::Refused
             };
         }
-        self.think();
+        self.pause();
     }
 
-    fn think(&mut self) {
+    fn pause(&mut self) {
         if !self.stopped {
             let wait = self.dice.below(self.habits.think);
             self.wake_after(wait);
@@ -400,20 +404,21 @@ impl Client {
     /// Continues after `wait`. An earlier timer is cancelled, because an answer may have arrived since it was
     /// set.
     fn wake_after(&mut self, wait: Micros) {
-        self.thoughts += 1;
-        self.host.after(wait, Task::Think(self.thoughts));
+        self.last_pause += 1;
+        self.host.after(wait, Task::Think(self.last_pause));
     }
 
-    /// Handles an answer. A late answer to an earlier message of the same request also counts if it brings a
-    /// result.
-    fn replied(&mut self, number: u64, reply: Reply) {
-        let Some(asking) = &self.asking else {
+    /// Handles the answer to the message with this `number` for a simulated client. A request may have been sent
+    /// in several messages: a result counts whichever of them it answers, but only a failure of the last one
+    /// causes another try. An answer that no correct cluster gives is kept for the checkers.
+    fn on_reply(&mut self, number: u64, reply: Reply) {
+        let Some(open) = &self.open else {
             return;
         };
-        if number < asking.first {
+        if number < open.first_message {
             return; // It answers an earlier request, which is over.
         }
-        let is_last = number == asking.last;
+        let is_last = number == open.last_message;
         if self.tracing {
             self.lines
                 .push(format!("is told, number {number}: {reply:?}"));
@@ -423,112 +428,105 @@ impl Client {
             Reply::Unknown if is_last => self.try_again(true),
             Reply::NotDone | Reply::NoAnswer | Reply::Unknown => {}
             Reply::Session(position) => {
-                if matches!(asking.what, What::Register) {
-                    self.asking = None;
-                    self.counts.0 += 1;
+                if matches!(open.kind, RequestKind::Register) {
+                    self.open = None;
+                    self.sessions_opened += 1;
                     self.session = Some(Session {
                         id: position.index,
-                        next_sequence: 1,
+                        last_sequence: 0,
                     });
-                    self.think();
+                    self.pause();
                 }
             }
             Reply::SessionExpired => {
                 self.session = None;
-                self.counts.1 += 1;
+                self.sessions_expired += 1;
                 self.give_up();
             }
             // Each client counts its commands alone, and repeats them as they were.
             Reply::NumberTaken => {
                 let sentence = "a retry was taken for another command";
-                self.wrong = Some(sentence.to_owned());
+                self.bad_answer = Some(sentence.to_owned());
             }
             // The cluster says that this client has acknowledged the outcome of its request already. The client
             // still waits for it, so it has not.
             Reply::Stale => {
                 let sentence = "a request that nobody acknowledged was called stale";
-                self.wrong = Some(sentence.to_owned());
+                self.bad_answer = Some(sentence.to_owned());
             }
-            Reply::Outcome(position, said) => self.done(position, &said),
+            Reply::Outcome(position, outcome) => self.on_write_outcome(position, &outcome),
             Reply::Answer {
                 index,
                 nonce,
                 outcome,
-            } => self.read(index, nonce, &outcome),
+            } => self.on_read_answer(index, nonce, &outcome),
         }
     }
 
-    /// A write was answered with its outcome: notes it in the history. If the cluster no longer knows the outcome,
-    /// gives the request up.
-    fn done(&mut self, position: Position, said: &Said) {
-        if let Some(Asking {
-            what: What::Ending(command),
-            ..
-        }) = &self.asking
-        {
-            if command.starts_with(b"LOCK") && said.kind == OutcomeKind::Ok {
-                self.token = String::from_utf8_lossy(&said.data).into_owned();
-            }
-            self.asking = None;
-            return self.think();
-        }
-        let Some(Asking {
-            what: What::Operation(at),
-            ..
-        }) = self.asking
-        else {
+    /// A write of this simulated client was applied as the entry at `position`. Ends the open request, records its
+    /// `outcome` in the history, and pauses before the next request. Commands about keys that expire are in no history.
+    fn on_write_outcome(&mut self, position: Position, outcome: &AppliedOutcome) {
+        let Some(open) = &mut self.open else {
             return;
         };
-        if said.kind == OutcomeKind::AlreadyApplied {
-            // The write has happened, but the cluster no longer knows its outcome.
-            if let Some(asking) = &mut self.asking {
-                asking.maybe_sent = true;
+        match open.kind {
+            RequestKind::Register | RequestKind::Stale(_) => return,
+            RequestKind::Expiring(ref command) => {
+                if command.starts_with(b"LOCK") && outcome.kind == OutcomeKind::Ok {
+                    self.token = String::from_utf8_lossy(&outcome.data).into_owned();
+                }
             }
-            return self.give_up();
+            // The write has happened, but the cluster no longer knows its outcome.
+            RequestKind::Operation(_) if outcome.kind == OutcomeKind::AlreadyApplied => {
+                open.maybe_sent = true;
+                return self.give_up();
+            }
+            RequestKind::Operation(slot) => {
+                let operation = &self.history[slot];
+                let answer = answer_to(&operation.action, outcome);
+                if let (Some(value), Answer::Done) = (operation.action.sets(), &answer) {
+                    self.last_values.insert(operation.key.clone(), value.clone());
+                }
+                self.record_answer(slot, answer, position.index);
+            }
         }
-        self.asking = None;
-        let operation = &mut self.history[at];
-        let answer = answer_to(&operation.action, said);
-        if let (Action::Put(value) | Action::CompareAndSwap { new: value, .. }, Answer::Done) =
-            (&operation.action, &answer)
-        {
-            self.seen.insert(operation.key.clone(), value.clone());
-        }
-        operation.outcome = Outcome::Done {
+        self.open = None;
+        self.pause();
+    }
+
+    /// Completes an operation of the history with its answer, which has arrived now.
+    fn record_answer(&mut self, slot: usize, answer: Answer, index: Index) {
+        self.history[slot].outcome = Outcome::Done {
             returned: self.host.world_time(),
             answer,
-            index: position.index,
+            index,
         };
-        self.think();
     }
 
-    /// A read was answered: notes the value in the history, or among the stale reads.
-    fn read(&mut self, index: Index, nonce: u64, said: &Said) {
-        let answer = answer_to(&Action::Get, said);
-        let Some(asking) = self.asking.take() else {
+    /// A read of this simulated client was answered from the state as of `index`, by the instance `nonce` of a
+    /// state machine. Ends the open request, records the answer for the checkers (a linearizable read in the
+    /// history, a stale one in a list of its own), and pauses before the next request.
+    fn on_read_answer(&mut self, index: Index, nonce: u64, outcome: &AppliedOutcome) {
+        let answer = answer_to(&Action::Get, outcome);
+        let Some(open) = self.open.take() else {
             return;
         };
-        match asking.what {
-            What::Register | What::Ending(_) => {}
-            What::Stale(key) => self.stale.push(StaleRead {
+        match open.kind {
+            RequestKind::Register | RequestKind::Expiring(_) => {}
+            RequestKind::Stale(key) => self.stale.push(StaleRead {
                 key,
                 index,
                 nonce,
                 answer,
             }),
-            What::Operation(at) => {
-                let operation = &mut self.history[at];
+            RequestKind::Operation(slot) => {
                 if let Answer::Value(value) = &answer {
-                    self.seen.insert(operation.key.clone(), value.clone());
+                    self.last_values.insert(self.history[slot].key.clone(), value.clone());
                 }
-                operation.outcome = Outcome::Done {
-                    returned: self.host.world_time(),
-                    answer,
-                    index,
-                };
+                self.record_answer(slot, answer, index);
             }
         }
-        self.think();
+        self.pause();
     }
 }
 
@@ -537,7 +535,7 @@ fn query_of(key: &Bytes) -> Bytes {
 }
 
 /// The command that carries out this action. `None` for a read, which needs no entry.
-fn bytes_of(key: &Bytes, action: &Action) -> Option<Bytes> {
+fn command_of(key: &Bytes, action: &Action) -> Option<Bytes> {
     let key = String::from_utf8_lossy(key);
     let text = |value: &Bytes| String::from_utf8_lossy(value).into_owned();
     let entry = match action {
@@ -550,10 +548,10 @@ fn bytes_of(key: &Bytes, action: &Action) -> Option<Bytes> {
     Some(Bytes::from(entry))
 }
 
-fn answer_to(action: &Action, said: &Said) -> Answer {
-    match (said.kind, action) {
+fn answer_to(action: &Action, outcome: &AppliedOutcome) -> Answer {
+    match (outcome.kind, action) {
         (OutcomeKind::Ok | OutcomeKind::AlreadyApplied, Action::Get | Action::Increment(_)) => {
-            Answer::Value(said.data.clone())
+            Answer::Value(outcome.data.clone())
         }
         (OutcomeKind::Ok | OutcomeKind::AlreadyApplied, _) => Answer::Done,
         (OutcomeKind::NotFound, _) => Answer::NotFound,

@@ -1,7 +1,7 @@
 //! Random numbers that depend only on the seed of the run.
 
 /// SplitMix64 (Steele, Lea, Flood 2014).
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct Dice(u64);
 
 impl Dice {
@@ -32,6 +32,11 @@ impl Dice {
     /// From `low` to `high`, both included.
     pub fn between(&mut self, low: u64, high: u64) -> u64 {
         low + self.below(high.saturating_sub(low) + 1)
+    }
+
+    /// A time from `low_ms` to `high_ms` whole milliseconds, in microseconds.
+    pub fn millis(&mut self, low_ms: u64, high_ms: u64) -> u64 {
+        self.between(low_ms, high_ms) * 1_000
     }
 
     /// True with a probability of `chance` in 1,000.

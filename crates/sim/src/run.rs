@@ -21,7 +21,7 @@ use crate::faults::Chore;
 use crate::node::{Parts, Server, Task, date_at};
 use crate::party::Party;
 use crate::settings::{Plan, Settings};
-use crate::world::{Address, MAX_WAITING_EVENTS, Micros, NEVER, World};
+use crate::world::{Address, MAX_WAITING_EVENTS, Micros, NEVER, NORMAL_RATE, World};
 
 /// The id of the cluster in every run.
 pub const CLUSTER: ClusterId = ClusterId(0xc105_7e12);
@@ -30,19 +30,19 @@ pub const CLUSTER: ClusterId = ClusterId(0xc105_7e12);
 const TRACE_LINES: usize = 400_000;
 
 /// How long the nodes may take to form a cluster.
-const FORMING: Micros = 60_000_000;
+const FORMED_WITHIN: Micros = 60_000_000;
 
 /// The longest time with faults. It is only reached if there were too few operations or faults before.
-const LONGEST: Micros = 400_000_000;
+const MAX_FAULT_TIME: Micros = 400_000_000;
 
 /// How long clients go on after the last fault.
-const CALM: Micros = 15_000_000;
+const CLIENTS_GO_ON: Micros = 15_000_000;
 
 /// After this time without a disk the leader knows that a node is gone, and does not make it a voter.
 pub(crate) const KNOWN_TO_BE_GONE: Micros = 3_000_000;
 
 /// How long the cluster may take to reach one state after the last fault.
-const CONVERGING: Micros = 120_000_000;
+const CONVERGED_WITHIN: Micros = 120_000_000;
 
 /// A run in which a checker found an error.
 #[derive(Clone, Debug)]
@@ -52,7 +52,7 @@ pub struct Failure {
     /// The checker that found the error.
     pub checker: &'static str,
     /// When, in microseconds of simulated time.
-    pub at: Micros,
+    pub time: Micros,
     /// The error.
     pub sentence: String,
     /// What happened before, if a trace was asked for.
@@ -64,14 +64,16 @@ pub struct Failure {
 }
 
 impl std::fmt::Display for Failure {
+    /// Prints a failed run for people: the seed, the checker, the simulated time in seconds, what was wrong, and
+    /// the command that repeats the run.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         writeln!(
             f,
             "seed {}: {} at {}.{:06} s: {}",
             self.seed,
             self.checker,
-            self.at / 1_000_000,
-            self.at % 1_000_000,
+            self.time / 1_000_000,
+            self.time % 1_000_000,
             self.sentence
         )?;
         writeln!(
@@ -95,17 +97,19 @@ pub fn run(seed: u64, settings: &Settings) -> Result<Coverage, Box<Failure>> {
     run_traced(seed, settings).map(|(coverage, _)| coverage)
 }
 
-/// Like [`run`], and also returns the trace of a run without errors, if one was asked for.
+/// Simulates one cluster from beginning to end. The `seed` decides everything that is random. Returns the counts
+/// of what happened, and the lines of the trace, which is empty unless `settings.trace` is set. A panic in the
+/// code under test counts as an error, too.
 ///
 /// # Errors
-/// See [`run`].
+/// A checker has found an error, or the code under test has panicked.
 pub fn run_traced(seed: u64, settings: &Settings) -> Result<(Coverage, Vec<String>), Box<Failure>> {
     let mut run = Run::new(seed, settings);
-    let ended = catch_unwind(AssertUnwindSafe(|| run.live()));
-    run.close_books();
-    let wrong = match ended {
+    let ended = catch_unwind(AssertUnwindSafe(|| run.run_all_phases()));
+    run.finish_coverage();
+    let error = match ended {
         Ok(Ok(())) => return Ok((run.coverage, run.trace)),
-        Ok(Err(wrong)) => wrong,
+        Ok(Err(error)) => error,
         Err(panic) => Wrong {
             checker: "panic",
             sentence: panic_message(&*panic),
@@ -113,16 +117,17 @@ pub fn run_traced(seed: u64, settings: &Settings) -> Result<(Coverage, Vec<Strin
     };
     Err(Box::new(Failure {
         seed,
-        checker: wrong.checker,
-        at: run.world.now(),
-        sentence: wrong.sentence,
+        checker: error.checker,
+        time: run.world.now(),
+        sentence: error.sentence,
         trace: run.trace,
         coverage: run.coverage,
         lost: run.former.len(),
     }))
 }
 
-fn panic_message(panic: &(dyn std::any::Any + Send)) -> String {
+/// The text that a panic carries.
+pub(crate) fn panic_message(panic: &(dyn std::any::Any + Send)) -> String {
     let message = panic.downcast_ref::<&str>().copied();
     let message = message.or_else(|| panic.downcast_ref::<String>().map(String::as_str));
     message.unwrap_or("without a message").to_owned()
@@ -168,7 +173,7 @@ pub(crate) struct Run<'a> {
     pub doomed: BTreeSet<NodeId>,
     /// Those of the doomed ids that may be repaired, because only their log is damaged.
     pub damaged_logs: BTreeSet<NodeId>,
-    /// A second cluster that will give way: its nodes, and its own checkers.
+    /// A second cluster that will give way, or that a recovery has replaced: its nodes, and its own checkers.
     pub beside: Option<(BTreeSet<NodeId>, Checker)>,
     /// Indexes of the log that a recovery has lost.
     pub lost: Range<Index>,
@@ -183,7 +188,9 @@ pub(crate) struct Run<'a> {
 }
 
 impl<'a> Run<'a> {
-    /// Draws the plan of the run, and makes the world with its nodes and clients. No process runs yet.
+    /// Prepares one run of the simulator. Draws its plan from the seed (how many nodes and clients, which faults,
+    /// how good a network), and makes the simulated world with those nodes and clients. No process of a node runs
+    /// yet.
     pub(crate) fn new(seed: u64, settings: &'a Settings) -> Run<'a> {
         let plan = Plan::draw(seed, settings);
         let mut world = World::new(seed, plan.network.clone());
@@ -192,9 +199,10 @@ impl<'a> Run<'a> {
         for at in 0..servers {
             let mut server = Server::new(at, seed, plan.tuning.clone(), plan.durable_machines);
             server.parts.tracing = settings.trace;
+            // The clock of each node begins at another time.
             let clock = clocks.between(1_000_000, 1_000_000_000);
             world.add(Party::Server(Box::new(server)), clock);
-            world.kill(at);
+            world.kill(at); // A node is added as running.
         }
         let mut clients = Vec::new();
         for (number, habits) in plan.clients.iter().enumerate() {
@@ -239,8 +247,9 @@ impl<'a> Run<'a> {
         }
     }
 
-    /// Adds the counts of the network and the clients to the result.
-    fn close_books(&mut self) {
+    /// At the end of a run, adds what the simulated network and the clients have counted to `coverage`, the
+    /// statistics of the run. Kinds of events that never happened are left out.
+    fn finish_coverage(&mut self) {
         let counts = self.world.counts;
         let mut events = vec![
             ("message lost", counts.lost),
@@ -254,11 +263,11 @@ impl<'a> Run<'a> {
             coverage.operations += client.history.len() as u64;
             let answered = client.history.iter().filter(|o| o.answer().is_some());
             coverage.answered += answered.count() as u64;
-            let (sessions, expired, repeated) = client.counts;
+            
             events.extend([
-                ("session opened", sessions),
-                ("session expired", expired),
-                ("request repeated", repeated),
+                ("session opened", client.sessions_opened),
+                ("session expired", client.sessions_expired),
+                ("request repeated", client.retries),
                 ("stale read", client.stale.len() as u64),
             ]);
         }
@@ -269,31 +278,35 @@ impl<'a> Run<'a> {
 
     // ---- the phases of a run ----
 
-    /// The whole run: the cluster forms, clients work while faults happen, the faults end, all nodes must
-    /// reach the same state, and the last checks look at the whole run.
-    fn live(&mut self) -> Result<(), Wrong> {
+    /// All phases of one run of the simulator: the cluster forms, clients work while random faults happen, the
+    /// faults end, all nodes must reach the same state, scripted tests run, and the last checks look at the
+    /// history of the whole run.
+    fn run_all_phases(&mut self) -> Result<(), Wrong> {
         self.form()?;
+        // Each of these three goes on by scheduling itself again: requests, images of disks, and faults.
         self.with_clients(|client| client.host.after(1_000, Task::Think(0)));
         self.faulty = true;
         self.later(1_000_000, Chore::Image);
         self.later(1_500_000, Chore::Fault);
         let began = self.world.now();
-        let until = began + self.settings.seconds * 1_000_000;
-        self.go_on(until, |_| false)?;
-        self.go_on(began + LONGEST, |run| {
+        self.pass(self.settings.seconds * 1_000_000)?;
+        // Go on until there were enough faults and requests.
+        self.go_on(began + MAX_FAULT_TIME, |run| {
             run.coverage.fault_count() >= run.settings.faults
-                && run.asked() >= run.settings.operations
+                && run.operations_so_far() >= run.settings.operations
         })?;
-        self.converge()?;
+        self.end_run()?;
+        // If a scripted recovery has lost entries, the clients forget what they saw of them.
         let lost = self.lost.clone();
         self.with_clients(|client| client.lose(&lost));
         let nodes: Vec<&Server> = (0..self.servers).map(|at| self.server(at)).collect();
-        let clients: Vec<&Client> = self.asking().collect();
+        let clients: Vec<&Client> = self.all_clients().collect();
         check::at_end(&self.checker, &nodes, &clients)
     }
 
-    /// Starts the nodes. The first one founds the cluster, and the others join. Waits until the configuration
-    /// has the expected number of voters.
+    /// The first phase of a run: forms the simulated cluster. Starts the nodes, and lets gossip tell each of the
+    /// others. Node 0 founds the cluster, unless the scripted false start of some runs has done that, and the
+    /// others join. Waits until the committed configuration has the expected number of voters.
     pub(crate) fn form(&mut self) -> Result<(), Wrong> {
         self.start_falsely()?;
         for at in 0..self.plan.nodes {
@@ -301,6 +314,7 @@ impl<'a> Run<'a> {
             self.start(at);
             self.later(10_000, Chore::Hints(at));
         }
+        // Spare nodes do not start yet. They may join later.
         for at in self.plan.nodes..self.servers {
             self.later(10_000, Chore::Hints(at));
         }
@@ -308,14 +322,14 @@ impl<'a> Run<'a> {
             cluster_id: CLUSTER,
             alone: false,
         };
-        let mut nodes = self.begun.iter().filter_map(|at| self.raft(*at));
-        if nodes.all(|raft| raft.cluster_id().is_none()) {
+        if self.running_cores().all(|raft| raft.cluster_id().is_none()) {
             self.input(0, found);
         }
+        // The number of voters is always odd: with an even number of nodes, one does not vote.
         let voters = self.plan.nodes - 1 + self.plan.nodes % 2;
         let voters = voters.min(self.plan.tuning.options.voters);
-        let formed = self.go_on(FORMING, |run| {
-            run.leader_raft(|raft| {
+        let formed = self.go_on(FORMED_WITHIN, |run| {
+            run.leader_raft().is_some_and(|raft| {
                 let (_, configuration) = raft.committed_configuration();
                 configuration.voters.len() == voters && !configuration.is_joint()
             })
@@ -323,7 +337,8 @@ impl<'a> Run<'a> {
         check::ensure(formed, "liveness", "the cluster did not form")
     }
 
-    /// Ends all faults: repairs networks, clocks and disks, and starts the nodes that are down.
+    /// Ends the time of random faults in a run: repairs the network, the clocks and the disks, gives all nodes
+    /// the newest program, and makes sure that every node that is down, or has to restart, is started soon.
     pub fn end_faults(&mut self) {
         self.faulty = false;
         self.world.heal();
@@ -333,23 +348,23 @@ impl<'a> Run<'a> {
         network.straggling = 0;
         network.duplication = 0;
         for at in self.started() {
-            self.world.drift_clock(at, 1_000_000);
+            self.world.drift_clock(at, NORMAL_RATE);
             let parts = self.parts(at);
             parts.disk.set_capacity(None);
             parts.disk.clear_faults();
             parts.stalled_until = 0;
             // A node finds damage only when it starts.
             if self.doomed.contains(&self.id(at)) {
-                self.crash(at, true);
+                self.cut_power(at);
             }
             if self.upgrade(at) {
-                self.crash(at, false);
+                self.kill(at);
             }
             if !self.world.is_up(at) {
                 self.later(100_000, Chore::Start(at));
             }
         }
-        // Plans that a node stops are cancelled.
+        // Scheduled faults, and the rest of graceful stops that have begun, are cancelled.
         self.agenda.retain(|_, chore| {
             !matches!(
                 chore,
@@ -360,50 +375,49 @@ impl<'a> Run<'a> {
                     | Chore::CalmNetwork
             )
         });
-        for at in self.started() {
-            if self.goodbyes.contains(&at) {
-                self.crash(at, false);
+        // Nodes that were in the middle of such a stop restart now.
+        for at in self.started() { if self.goodbyes.contains(&at) {
+                self.kill(at);
                 self.later(100_000, Chore::Start(at));
             }
         }
     }
 
-    /// Ends the faults and waits until all nodes have the same state. Then runs the scripted tests of `calm`,
-    /// and one course of faults.
-    fn converge(&mut self) -> Result<(), Wrong> {
+    /// The last phase of a run: ends the random faults, and checks that all nodes reach the same state in time. Then
+    /// runs the scripted tests: all those that need a calm cluster, and one scripted fault that is chosen by chance.
+    fn end_run(&mut self) -> Result<(), Wrong> {
         self.end_faults();
         // A node may need a new entry or the next snapshot to catch up, so the clients go on for a while.
-        let until = self.world.now() + CALM;
-        self.go_on(until, |_| false)?;
-        self.with_clients(|client| client.stopped = true);
-        let until = self.world.now() + CONVERGING;
-        if self.go_on(until, |run| run.unsettled().is_none())? {
-            self.prove_calm()?;
-            self.take_course()?;
-            return self.settle_again("the last course");
+        self.pass(CLIENTS_GO_ON)?;
+        self.with_clients(Client::stop);
+        let until = self.world.now() + CONVERGED_WITHIN;
+        if !self.go_on(until, |run| run.why_not_converged().is_none())? {
+            self.trace_all_nodes();
+            return check::wrong("liveness", self.why_not_converged().unwrap_or_default());
         }
+        self.prove_calm()?;
+        self.take_course()?;
+        self.settle_again("the last course")
+    }
+
+    /// Writes the state of each running core to the trace.
+    fn trace_all_nodes(&mut self) {
         for at in self.started() {
             if let Some(raft) = self.raft(at) {
-                let (role, term, last) = (raft.role(), raft.term(), raft.last());
-                let (commit, (index, c)) = (raft.commit_index(), raft.configuration());
-                let id = raft.id();
-                self.say(at, || {
-                    format!(
-                        "{id:?} {role:?} of term {term}, {last:?}, commit {commit}, {index}: {c:?}"
-                    )
-                });
+                let (id, role, term, last) = (raft.id(), raft.role(), raft.term(), raft.last());
+                let (commit, (index, members)) = (raft.commit_index(), raft.configuration());
+                let state = format!("{id:?} {role:?} of term {term}, {last:?}, commit {commit}");
+                self.say(at, || format!("{state}, {index}: {members:?}"));
             }
         }
-        let what = self.unsettled().unwrap_or_default();
-        check::wrong("liveness", what)
     }
 
     /// Waits until all nodes have the same state again. `tried` says in the error message what happened
     /// before.
     pub fn settle_again(&mut self, tried: &str) -> Result<(), Wrong> {
-        let until = self.world.now() + CONVERGING;
-        let settled = self.go_on(until, |run| run.unsettled().is_none())?;
-        let what = self.unsettled().unwrap_or_default();
+        let until = self.world.now() + CONVERGED_WITHIN;
+        let settled = self.go_on(until, |run| run.why_not_converged().is_none())?;
+        let what = self.why_not_converged().unwrap_or_default();
         let sentence = format!("after {tried}: {what}");
         check::ensure(settled, "liveness", sentence)
     }
@@ -414,8 +428,10 @@ impl<'a> Run<'a> {
         self.go_on(until, |_| false).map(|_| ())
     }
 
-    /// Why the nodes do not have the same state yet. `None` if they do.
-    fn unsettled(&self) -> Option<String> {
+    /// Says in a sentence why the simulated cluster has not come to rest yet. `None` if it has: there is a
+    /// leader, its whole log is committed, every node runs, is a member and has applied all of it, and no client
+    /// waits.
+    fn why_not_converged(&self) -> Option<String> {
         let Some(leader) = self.leader() else {
             return Some("nobody leads".to_owned());
         };
@@ -424,14 +440,11 @@ impl<'a> Run<'a> {
         if configuration.is_joint() || raft.committed_configuration().0 != index {
             return Some("the configuration is still changing".to_owned());
         }
-        let commit_index = raft.commit_index();
-        if raft.last().index != commit_index {
-            return Some(format!(
-                "{} of {} entries are committed",
-                commit_index,
-                raft.last().index
-            ));
+        let (commit_index, last) = (raft.commit_index(), raft.last().index);
+        if last != commit_index {
+            return Some(format!("{commit_index} of {last} entries are committed"));
         }
+        // The cluster keeps a date in its log. It must be near the true one again, also after faults of the clocks.
         let right_ms = date_at(self.world.now());
         // The log has no dates while a node that was lost may come back with an older program.
         if let Some((_, by_clocks_ms)) = raft.date_ms()
@@ -446,6 +459,7 @@ impl<'a> Run<'a> {
             let Some(raft) = server.raft() else {
                 return Some(format!("node {at} does not run"));
             };
+            // A timer, for example for a key that expires, will cause another entry.
             if server.parts.machine.timer_ms().is_some() {
                 return Some(format!("the state machine of node {at} waits for a timer"));
             }
@@ -460,7 +474,7 @@ impl<'a> Run<'a> {
                 ));
             }
         }
-        let is_waiting = self.asking().any(Client::is_waiting);
+        let is_waiting = self.all_clients().any(Client::is_waiting);
         is_waiting.then(|| "a client waits for an answer".to_owned())
     }
 
@@ -473,30 +487,38 @@ impl<'a> Run<'a> {
         self.agenda.insert((then, self.chores), chore);
     }
 
-    /// Lets simulated time pass until `until`, or until `done` holds, and runs the checkers after every step.
-    /// Returns whether `done` holds.
+    /// Plans something for a random time, from `low_ms` to `high_ms` milliseconds from now.
+    pub fn schedule_ms(&mut self, low_ms: u64, high_ms: u64, chore: Chore) {
+        let wait = self.dice.millis(low_ms, high_ms);
+        self.later(wait, chore);
+    }
+
+    /// The main loop of the simulator: lets simulated time pass until `until`, or until `done` holds. Each step
+    /// is the earliest of two things: an action that the run has scheduled (a "chore", such as a fault or a
+    /// restart), or an event of the world (a message or a timer). The checkers run after every step. Returns
+    /// whether `done` holds.
     pub fn go_on(&mut self, until: Micros, done: impl Fn(&Run<'_>) -> bool) -> Result<bool, Wrong> {
-        let mut look = 0;
+        let mut steps = 0;
         loop {
-            let chore = self.agenda.first_key_value();
-            let chore = chore.map_or(NEVER, |((at, _), _)| *at);
-            let next = self.world.next_at().min(chore);
+            let first_chore = self.agenda.first_key_value();
+let chore_time = first_chore.map_or(NEVER, |((time, _), _)| *time);
+let next = self.world.next_at().min(chore_time);
             if next > until {
                 self.world.wait_until(until);
                 return Ok(done(self));
             }
-            if chore <= next {
-                self.world.wait_until(chore);
+            if chore_time <= next { self.world.wait_until(chore_time);
                 if let Some((_, chore)) = self.agenda.pop_first() {
-                    self.chore(chore);
+                    self.run_chore(chore);
                     self.look_at_all()?;
                 }
             } else if let Some(at) = self.world.step() {
                 self.look_at(at)?;
             }
             self.coverage.steps += 1;
-            look += 1;
-            if look % 32 == 0 && done(self) {
+            steps += 1;
+            // `done` may be slow, so it is not asked after every step.
+            if steps % 32 == 0 && done(self) {
                 return Ok(true);
             }
             if self.world.waiting_events() > MAX_WAITING_EVENTS {
@@ -515,8 +537,9 @@ impl<'a> Run<'a> {
         }
     }
 
-    /// After a step of the node or client at this address: passes its notes to the checkers and the trace,
-    /// and adds its state to the hash of the run. If its process has ended by itself, plans its next start.
+    /// Called after each step of the simulated node or client at this address. Adds the step to the hash of the
+    /// run, by which two runs of a seed are compared. For a node, it also runs the checkers on what the node has
+    /// reported, and schedules a restart if its process has decided to end.
     pub fn look_at(&mut self, at: Address) -> Result<(), Wrong> {
         let now = self.world.now();
         let tracing = self.settings.trace;
@@ -529,7 +552,7 @@ impl<'a> Run<'a> {
                 return Ok(());
             }
         };
-        let mut tell = |what: String| {
+        let mut write_trace = |what: String| {
             if tracing && trace.len() < TRACE_LINES {
                 trace.push(line(now, at, &what));
             }
@@ -538,19 +561,20 @@ impl<'a> Run<'a> {
             raft.commit_index() ^ (raft.term() << 32) ^ raft.last().index
         });
         coverage.hash = mix(mix(coverage.hash, now, at as u64), state, 7);
+        // While two clusters exist, each has its own checkers.
         let checker = match &mut self.beside {
-            Some((ids, beside)) if ids.contains(&server.parts.id) => beside,
+            Some((ids, their_checker)) if ids.contains(&server.parts.id) => their_checker,
             _ => checker,
         };
-        checker.after_step(server, coverage, &mut tell)?;
+        checker.after_step(server, coverage, &mut write_trace)?;
         let repaired = std::mem::take(&mut server.parts.repaired);
         if server.parts.ending.is_some() {
-            self.look_after(at);
+            self.restart_if_ended(at);
         } else if self.plan.network.is_raw {
-            self.echo(at);
+            self.repeat_old_messages(at); // On a network that duplicates and reorders, old messages come again.
         }
         if repaired {
-            self.is_whole(at);
+            self.mark_log_intact(at);
         }
         Ok(())
     }
@@ -592,7 +616,7 @@ impl<'a> Run<'a> {
     }
 
     /// The clients.
-    fn asking(&self) -> impl Iterator<Item = &Client> {
+    fn all_clients(&self) -> impl Iterator<Item = &Client> {
         let clients = self.clients.iter();
         clients.map(|at| self.world.node(*at).client())
     }
@@ -606,6 +630,11 @@ impl<'a> Run<'a> {
     /// The core of this node, if its process runs.
     pub fn raft(&self, at: Address) -> Option<&Raft> {
         self.server(at).raft()
+    }
+
+    /// The cores of all nodes whose processes run.
+    pub fn running_cores(&self) -> impl Iterator<Item = &Raft> {
+        self.begun.iter().filter_map(|at| self.raft(*at))
     }
 
     /// Nodes that have ever started.
@@ -634,12 +663,13 @@ impl<'a> Run<'a> {
         self.begun.iter().filter_map(leads).max().map(|(_, at)| at)
     }
 
-    fn leader_raft(&self, is: impl FnOnce(&Raft) -> bool) -> bool {
-        self.leader().and_then(|at| self.raft(at)).is_some_and(is)
+    /// The core of the node that leads the highest term.
+    pub fn leader_raft(&self) -> Option<&Raft> {
+        self.raft(self.leader()?)
     }
 
-    fn asked(&self) -> u64 {
-        let asked = self.asking().map(|client| client.history.len() as u64);
+    fn operations_so_far(&self) -> u64 {
+        let asked = self.all_clients().map(|client| client.history.len() as u64);
         asked.sum()
     }
 }

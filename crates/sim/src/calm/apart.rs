@@ -8,115 +8,109 @@ use super::*;
 
 /// For so long a leader that is cut off may believe that it still leads, although the others may have elected
 /// another one.
-const IN_DOUBT: Micros = 900_000;
+const MAY_STILL_LEAD: Micros = 900_000;
 
 /// Time between two reads that the cut-off leader is asked for.
 const BETWEEN_READS: Micros = 100_000;
 
-/// How many entries the cut-off leader appends: more than the other nodes append, and fewer than any limit
-/// allows.
-const LONELY: u64 = 8;
-
-/// How many entries the other nodes append meanwhile.
-const OTHERS: u64 = 2;
+/// How many entries the cut-off leader and the new leader append. The first number is the larger one, and smaller
+/// than any limit on uncommitted entries allows.
+const FEW: (u64, u64) = (8, 2);
 
 /// The same two numbers for runs in which the other nodes shall take a snapshot and compact their logs.
 const MANY: (u64, u64) = (150, 130);
 
-/// How long [`Run::half_way`] waits for a moment that is very short.
-const CLOSELY: Micros = 1_000_000;
-const INSTANT: Micros = 200;
+/// How long [`Run::crash_during_install`] waits for a moment that is very short.
+const SHORT_WAIT: Micros = 1_000_000;
+const FINE_STEP: Micros = 200;
 
 /// How many entries are asked for at a time.
 const GROUP: u64 = 10;
 
 impl Run<'_> {
-    /// Rule: leader still heard. A leader is cut off and appends entries that can never be committed. It must
-    /// step down, and when it is back, its log must give way to that of the new leader (§5.3), even if it is
-    /// longer (§5.4.1) and holds a newer configuration (§6).
-    pub(super) fn alone(&mut self) -> Result<(), Wrong> {
+    /// A scripted test of the simulator: the leader is cut off from all other nodes, and appends entries that can
+    /// never be committed. It must step down (rule: leader still heard). When the network is back, its log must
+    /// be replaced by that of the new leader (§5.3), even if it is longer (§5.4.1) and holds a newer
+    /// configuration (§6). The checkers that run after every step compare the logs.
+    pub(super) fn isolated_leader(&mut self) -> Result<(), Wrong> {
         let (leader, _) = self.leads()?;
         if self.other_voters(leader).len() < 2 {
             return Ok(());
         }
         let options = &self.plan.tuning.options;
-        let reach = self.plan.tuning.snapshot_entries + options.snapshot_trailing_entries;
-        let snapshots = reach <= 90 && options.max_uncommitted_entries > 150;
-        let (lonely, others) = if snapshots { MANY } else { (LONELY, OTHERS) };
-        self.cut_off(leader, true);
-        self.ask(leader, lonely)?;
+        // If the settings of this run allow it, the new leader appends so much that it compacts its log. Then the old
+        // leader can only catch up with a snapshot.
+        let compacts_after = self.plan.tuning.snapshot_entries + options.snapshot_trailing_entries;
+        let compacts = compacts_after <= 90 && options.max_uncommitted_entries > 150;
+        let (old_entries, new_entries) = if compacts { MANY } else { FEW };
+        self.isolate(leader);
+        self.request_appends(leader, old_entries)?;
         self.pass(BETWEEN_READS)?;
         // The cut-off leader hears of a new member, so that it also appends a configuration.
-        let node = self.stranger();
+        let node = self.unknown_node_id();
         let joinable = true;
-        self.tell(leader, |_| {
+        self.input_and_check(leader, |_| {
             Input::Members(vec![MemberHint { node, joinable }])
         })?;
-        self.pass(IN_DOUBT)?;
-        for _ in (0..CUT - IN_DOUBT).step_by(BETWEEN_READS as usize) {
-            let request = self.name();
-            self.tell(leader, |now| {
-                let deadline = Time(now.0 + CUT);
-                Input::ReadIndex { request, deadline }
-            })?;
+        self.pass(MAY_STILL_LEAD)?;
+        // By now another node may lead. The checkers notice if the old leader answers a read with an old state.
+        for _ in (0..CUT_TIME - MAY_STILL_LEAD).step_by(BETWEEN_READS as usize) {
+            self.request_read(leader)?;
             self.pass(BETWEEN_READS)?;
         }
         let role = self.raft(leader).map(Raft::role);
         let what = format!("node {leader} leads on, all alone");
         ensure(role != Some(RoleName::Leader), "calm", what)?;
-        if let Some((second, term)) = self.leading() {
-            for _ in 0..others.div_ceil(GROUP) {
-                self.ask(second, others.min(GROUP))?;
-                self.pass(2 * MOMENT)?;
+        if let Some((new_leader, term)) = self.leading() {
+            // The new leader commits other entries at the same indexes, in groups.
+            for _ in 0..new_entries.div_ceil(GROUP) {
+                self.request_appends(new_leader, new_entries.min(GROUP))?;
+                self.pass(2 * POLL_STEP)?;
             }
             self.pass(BETWEEN_READS)?;
-            if !snapshots && self.dice.per_mille(500) {
+            if !compacts && self.dice.per_mille(500) {
                 // Now the node with the longer log is back, and the leader that made the newer log is down.
-                self.crash(second, false);
+                self.kill(new_leader);
                 self.world.heal();
-                self.successor(term, "its leader was killed, and another is back")?;
-                self.start(second);
+                self.wait_for_new_leader(term, "its leader was killed, and another is back")?;
+                self.start(new_leader);
             }
         }
         self.world.heal();
         match self.leading() {
-            Some((_, term)) if snapshots => self.half_way(leader, term),
+            Some((_, term)) if compacts => self.crash_during_install(leader, term),
             _ => Ok(()),
         }
     }
 
-    /// Rule: installed snapshot. The node that was cut off receives a snapshot. Its power fails when the
-    /// snapshot is on its disk and the old log has not been replaced yet. The node must start correctly from
-    /// that.
-    fn half_way(&mut self, at: Address, term: Term) -> Result<(), Wrong> {
-        let raft = |run: &Run<'_>| {
-            run.raft(at).map(|raft| {
-                (
-                    raft.durable_claim(),
-                    raft.base().index,
-                    raft.durable_index(),
-                )
-            })
+    /// The last part of a scripted test: the node at `address` was cut off, and now gets a snapshot from the leader of
+    /// `term`. Cuts its power at the moment when the snapshot is on its disk and the old log has not been replaced yet,
+    /// and starts it again. The checkers see whether it starts correctly (rule: installed snapshot). If that moment
+    /// does not come, nothing is tested.
+    fn crash_during_install(&mut self, at: Address, term: Term) -> Result<(), Wrong> {
+        let has_stored_term = |run: &Run<'_>| {
+            let on_disk = run.raft(at).and_then(Raft::durable_claim);
+            on_disk.is_some_and(|(stored_term, _)| stored_term >= term)
         };
-        let speaks = |run: &Run<'_>| {
-            raft(run).is_some_and(|(claim, _, _)| claim.is_some_and(|claim| claim.0 >= term))
-        };
-        if !self.wait_for(CLOSELY, INSTANT, speaks)? {
+        if !self.wait_for(SHORT_WAIT, FINE_STEP, has_stored_term)? {
             return Ok(());
         }
-        self.stall(at, CUT);
-        let installs = |run: &Run<'_>| raft(run).is_some_and(|(_, base, end)| end < base);
-        if self.wait_for(CLOSELY, INSTANT, installs)? {
+        // From now on writes of the log hang, so that the short moment lasts.
+        self.stall(at, CUT_TIME);
+        // In memory the log begins after the snapshot, while the log on the disk still ends before that.
+        let is_installing = |raft: &Raft| raft.durable_index() < raft.base().index;
+        let installs = |run: &Run<'_>| run.raft(at).is_some_and(is_installing);
+        if self.wait_for(SHORT_WAIT, FINE_STEP, installs)? {
             self.coverage.event("crash within an install");
-            self.die_at_once(at);
+            self.cut_power_before_write(at);
             self.start(at);
         }
-        self.stall(at, 0);
+        self.stall(at, 0); // Writes no longer hang.
         Ok(())
     }
 
     /// Cuts the power of a node at a moment when its disk has not begun the next write.
-    fn die_at_once(&mut self, at: Address) {
+    fn cut_power_before_write(&mut self, at: Address) {
         for operation in [Operation::Write, Operation::Create] {
             self.parts(at).disk.inject(Fault {
                 operation,
@@ -125,40 +119,41 @@ impl Run<'_> {
                 written: 0,
             });
         }
-        self.crash(at, true);
+        self.cut_power(at);
         self.parts(at).disk.clear_faults();
     }
 
-    /// Rule: leader still heard. The leader tells a node to take over, but no other node hears that node. It
-    /// campaigns, and is left with a higher term than the others. When the network is back, it must tell the
-    /// leader its term, and follow again.
-    pub(super) fn unheard_heir(&mut self) -> Result<(), Wrong> {
+    /// A scripted test of the simulator: the leader hands over (§3.10) to a follower whose messages reach nobody.
+    /// The follower campaigns, and is left with a higher term than the others. The leader must go on leading
+    /// meanwhile (rule: leader still heard). When the network is back, that follower and the other voters must
+    /// end up in the term of one leader again.
+    pub(super) fn unheard_successor(&mut self) -> Result<(), Wrong> {
         let (leader, term) = self.leads()?;
         let mut others = self.other_voters(leader);
         others.retain(|at| self.can_spare(*at));
-        let Some(heir) = others.last().copied() else {
+        let Some(successor) = others.last().copied() else {
             return Ok(());
         };
-        let to = self.id(heir);
+        let to = self.id(successor);
         self.coverage.event("unheard heir");
         let all = self.started();
-        for at in all.iter().filter(|at| **at != heir) {
-            self.world.cut(heir, *at);
+        for at in all.iter().filter(|at| **at != successor) {
+            self.world.cut(successor, *at);
         }
-        self.tell(leader, |_| Input::Transfer { to: Some(to) })?;
-        self.pass(STANDING)?;
-        self.still_leads(leader, term, "its heir was not heard")?;
-        // Messages that were still on their way from the heir are dropped.
+        self.input_and_check(leader, |_| Input::Transfer { to: Some(to) })?;
+        self.pass(LONG_LEADERSHIP)?;
+        self.check_still_leads(leader, term, "its heir was not heard")?;
+        // Messages that were still on their way from the successor are dropped.
         for at in all {
-            self.world.reset(heir, at);
+            self.world.reset(successor, at);
         }
         self.world.heal();
-        let together = |run: &Run<'_>| {
-            let now = run.leading().map(|(_, term)| term);
-            let term = |at: &Address| run.raft(*at).map(Raft::term);
-            now.is_some() && others.iter().all(|at| term(at) == now)
+        let have_same_term = |run: &Run<'_>| {
+            let leader_term = run.leading().map(|(_, term)| term);
+            let term_of = |at: &Address| run.raft(*at).map(Raft::term);
+            leader_term.is_some() && others.iter().all(|at| term_of(at) == leader_term)
         };
-        let what = format!("node {heir} is left behind in a term of its own");
-        ensure(self.wait_for(ELECTING, MOMENT, together)?, "calm", what)
+        let what = format!("node {successor} is left behind in a term of its own");
+        ensure(self.wait_for(ELECTION_WITHIN, POLL_STEP, have_same_term)?, "calm", what)
     }
 }

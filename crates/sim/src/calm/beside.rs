@@ -7,73 +7,71 @@ const READS: u64 = 40;
 const READS_PER_WRITE: u64 = 4;
 
 /// A disk that hangs for this long counts as sick.
-const SICKENS: Micros = 1_900_000;
+const SICK_AFTER: Micros = 1_900_000;
 
 /// After this time even a node with a sick disk must have campaigned.
-const SICK_PATIENCE: Micros = 6_100_000;
+const SICK_CAMPAIGNS_WITHIN: Micros = 6_100_000;
 
 /// After this time any healthy node that hears no leader must have campaigned.
-const PATIENCE: Micros = 1_600_000;
+const CAMPAIGNS_WITHIN: Micros = 1_600_000;
 
 /// Time between two requests to leave that shall become one change of the configuration.
 const BETWEEN_LEAVES: Micros = 50_000;
 
 /// After this time the leader has gathered all requests to leave.
-const GATHERED: Micros = 600_000;
+const LEAVES_GATHERED: Micros = 600_000;
 
 /// Longest time between the stops of two nodes that one command stops.
 const BETWEEN_STOPS: Micros = 400_000;
 
 /// After this time every node that stops must have its answer, also with slow disks and networks.
-const STOPPED: Micros = 8_000_000;
+const STOP_TIMEOUT: Micros = 8_000_000;
 
 /// Extra time after which the followers must know what is committed, beyond what messages and disks need.
-const TOLD: Micros = 20_000;
+const MARGIN: Micros = 20_000;
 
 impl Run<'_> {
-    /// The last entry is committed, and no other entry follows that would carry the new commit index. The
-    /// followers must hear of the commit all the same.
+    /// A scripted test of the simulator: one entry is committed, and no other entry follows that would carry the
+    /// new commit index. The followers must learn of the commit all the same, without waiting for a heartbeat.
     ///
-    /// A follower has the time for the entry, its acknowledgement and the notice, and for two writes of its disk,
-    /// which may be busy with an earlier one.
-    pub(super) fn last_commit(&mut self) -> Result<(), Wrong> {
+    /// They get the time for three messages (the entry, its acknowledgement, and the notice of the commit), and
+    /// for two writes of a disk, which may be busy with an earlier write.
+    pub(super) fn commit_of_last_entry(&mut self) -> Result<(), Wrong> {
         let (leader, _) = self.leads()?;
         let others = self.other_voters(leader);
-        let last_of = |run: &Run<'_>| run.raft(leader).map_or(0, |raft| raft.last().index);
-        self.ask(leader, 1)?;
-        let last = last_of(self);
-        self.pass(3 * self.plan.network.delay.1 + 2 * self.plan.tuning.sync.1 + TOLD)?;
-        if last_of(self) != last {
+        let last_index = |run: &Run<'_>| run.raft(leader).map_or(0, |raft| raft.last().index);
+        self.request_appends(leader, 1)?;
+        let last = last_index(self);
+        let ((_, max_delay), (_, max_write)) = (self.plan.network.delay, self.plan.tuning.sync);
+self.pass(3 * max_delay + 2 * max_write + MARGIN)?;
+        if last_index(self) != last {
             // Another entry has followed, for example because the leader ends idle sessions. If it left before the
             // commit, the followers hear of the commit only after they have acknowledged that entry, too. So this run
             // cannot show the case.
             return Ok(());
         }
-        let knows = |at: Address| self.raft(at).is_none_or(|raft| raft.commit_index() >= last);
-        let are_told = !knows(leader) || others.into_iter().all(knows);
+        let knows_commit = |at: Address| self.raft(at).is_none_or(|raft| raft.commit_index() >= last);
+        let all_know = !knows_commit(leader) || others.into_iter().all(knows_commit);
         let what = format!("a node was not told that entry {last} is committed");
-        ensure(are_told, "calm", what)
+        ensure(all_know, "calm", what)
     }
 
-    /// Rule: confirmed reads. Sends reads to the leader and to a follower so quickly that one confirmation is
-    /// always under way while the next read arrives. A checker sees whether a read uses a confirmation that
-    /// began before the read.
+    /// A scripted test of the simulator: asks the leader and one follower for linearizable reads (ReadIndex),
+    /// with a write after every few reads. The reads come faster than a message travels, so the leader is still
+    /// confirming its leadership for one read when the next arrives. This function checks nothing itself: the
+    /// checkers that run after every step notice a read that misses a committed entry (rule: confirmed reads).
     pub(super) fn reads_beside_writes(&mut self) -> Result<(), Wrong> {
         let (leader, _) = self.leads()?;
         let follower = self.other_voters(leader).first().copied();
-        let pause = self.plan.network.delay.1 / 4;
+        let (_, max_delay) = self.plan.network.delay;
         for read in 0..READS {
             if read % READS_PER_WRITE == 0 {
-                self.ask(leader, 1)?;
+                self.request_appends(leader, 1)?;
             }
             for at in [Some(leader), follower].into_iter().flatten() {
-                let request = self.name();
-                self.tell(at, |now| {
-                    let deadline = Time(now.0 + CUT);
-                    Input::ReadIndex { request, deadline }
-                })?;
+                self.request_read(at)?;
             }
-            self.pass(pause)?;
+            self.pass(max_delay / 4)?;
         }
         Ok(())
     }
@@ -86,49 +84,57 @@ impl Run<'_> {
         let heir = others.last().copied();
         for at in others {
             if Some(at) != heir {
-                self.leave(leader, at)?;
+                self.request_leave(leader, at)?;
             }
         }
-        self.ask(leader, 2)?;
-        self.tell(leader, |_| Input::Transfer { to: None })?;
-        self.ask(leader, 2)?;
-        self.pass(AFTERWARDS)
+        self.request_appends(leader, 2)?;
+        self.input_and_check(leader, |_| Input::Transfer { to: None })?;
+        self.request_appends(leader, 2)?;
+        self.pass(GRACE_TIME)
     }
 
-    /// Rule: sick disk. A follower with a hanging disk loses its leader. It must wait longer than healthy
-    /// nodes before it campaigns, but not for ever. A follower that is about to stop must not campaign at
-    /// all.
+    /// A scripted test of the simulator: a follower whose disk hangs (it is "sick") no longer hears its leader.
+    /// It must wait longer than a healthy node before it campaigns, but not for ever. When the disk works again,
+    /// the node must count as healthy again (rule: sick disk). The checkers that run after every step judge when
+    /// it campaigns. The test ends with the same cut for a follower that is about to stop.
     pub(super) fn sick_follower(&mut self) -> Result<(), Wrong> {
         let (leader, _) = self.leads()?;
         let Some(sick) = self.other_voters(leader).first().copied() else {
             return Ok(());
         };
-        self.stall(sick, SICKENS + SICK_PATIENCE);
-        self.ask(leader, 1)?;
-        self.pass(SICKENS)?;
-        self.cut_off(sick, false);
-        self.pass(SICK_PATIENCE)?;
+        self.stall(sick, SICK_AFTER + SICK_CAMPAIGNS_WITHIN);
+        self.request_appends(leader, 1)?; // The follower notices the hanging disk when it writes.
+        self.pass(SICK_AFTER)?;
+        self.cut_incoming(sick);
+        self.pass(SICK_CAMPAIGNS_WITHIN)?;
         self.world.heal();
         self.settle_again("a disk hung")?;
         let (leader, _) = self.leads()?;
-        self.ask(leader, 1)?;
+        self.request_appends(leader, 1)?; // A fast write shows that the disk works again.
         self.settle_again("a disk hung")?;
-        self.healed()?;
-        let Some(ending) = self.other_voters(leader).last().copied() else {
+        self.check_disks_healthy()?;
+        self.stopping_follower(leader)
+    }
+
+    /// A follower that is about to stop no longer hears its leader. It must not campaign at all.
+    fn stopping_follower(&mut self, leader: Address) -> Result<(), Wrong> {
+        let Some(stopping) = self.other_voters(leader).last().copied() else {
             return Ok(());
         };
-        self.tell(ending, |_| Input::Stopping)?;
-        self.cut_off(ending, false);
-        self.pass(PATIENCE)?;
+        self.input_and_check(stopping, |_| Input::Stopping)?;
+        self.cut_incoming(stopping);
+        self.pass(CAMPAIGNS_WITHIN)?;
         self.world.heal();
-        self.crash(ending, false);
-        self.start(ending);
+        self.kill(stopping);
+        self.start(stopping);
         Ok(())
     }
 
-    /// Rules: graceful leave; dead voter. All voters but the leader ask to leave. In a cluster of five or
-    /// more, sometimes half of the others are down at the same time.
-    pub(super) fn leaves(&mut self) -> Result<(), Wrong> {
+    /// A scripted test of the simulator: the leader is asked to remove all other voters from the cluster, shortly
+    /// one after the other. With five or more voters, half of the others are sometimes killed first, and only the
+    /// rest asks. This function checks nothing itself: the checkers that run after every step judge each change
+    /// of the configuration that the leader makes (rules: graceful leave; dead voter).
+    pub(super) fn all_followers_leave(&mut self) -> Result<(), Wrong> {
         let (leader, _) = self.leads()?;
         let mut leavers = self.other_voters(leader);
         let dead = if leavers.len() >= 4 && self.dice.per_mille(500) {
@@ -137,53 +143,52 @@ impl Run<'_> {
             Vec::new()
         };
         for at in &dead {
-            self.crash(*at, false);
+            self.kill(*at);
         }
         if !dead.is_empty() {
-            self.pass(PATIENCE)?;
+            self.pass(CAMPAIGNS_WITHIN)?; // The leader notices that they are silent.
         }
         for at in leavers {
-            self.leave(leader, at)?;
+            self.request_leave(leader, at)?;
             self.pass(BETWEEN_LEAVES)?;
         }
-        self.pass(GATHERED)?;
+        self.pass(LEAVES_GATHERED)?;
         for at in dead {
             self.start(at);
         }
         Ok(())
     }
 
-    /// Rule: stops that shrink the voters. All nodes but the leader stop, shortly one after the other. The
-    /// leader must become the only voter and go on serving alone. Then the others start again with the same
-    /// identity.
-    pub(super) fn stops(&mut self) -> Result<(), Wrong> {
+    /// A scripted test of the simulator: all nodes but the leader stop gracefully, shortly one after the other.
+    /// Each announces its stop to the leader, and its process ends when the leader has answered. The leader must
+    /// answer all in time, become the only voter, and go on leading (rule: stops that shrink the voters). At the
+    /// end the others start again with their old ids.
+    pub(super) fn all_followers_stop(&mut self) -> Result<(), Wrong> {
         let (leader, term) = self.leads()?;
         let others = self.started().into_iter().filter(|at| *at != leader);
         let others: Vec<Address> = others.collect();
         let gap = self.dice.between(0, BETWEEN_STOPS);
+        // The nodes that wait for the answer of the leader, each with the id of its request.
         let mut waiting = Vec::new();
         for at in &others {
             if let Some((node, boot)) = self.raft(*at).map(|raft| (raft.id(), raft.boot())) {
-                self.tell(*at, |_| Input::Stopping)?;
-                waiting.push((*at, self.says_stop(node, boot, STOPPED)));
+                self.input_and_check(*at, |_| Input::Stopping)?;
+                waiting.push((*at, self.announce_stop(node, boot, STOP_TIMEOUT)));
             }
             self.pass(gap)?;
-            self.end_decided(&mut waiting);
+            self.kill_answered(&mut waiting);
         }
-        let until = self.world.now() + STOPPED;
+        let until = self.world.now() + STOP_TIMEOUT;
         while !waiting.is_empty() {
-            self.pass(MOMENT)?;
-            self.end_decided(&mut waiting);
+            self.pass(POLL_STEP)?;
+            self.kill_answered(&mut waiting);
             let what = "nodes stop, and are not answered (rule: stops that shrink the voters)";
             ensure(self.world.now() <= until, "calm", what)?;
         }
-        self.ask(leader, 1)?;
-        self.pass(AFTERWARDS)?;
-        self.still_leads(
-            leader,
-            term,
-            "all others stopped (rule: stops that shrink the voters)",
-        )?;
+        self.request_appends(leader, 1)?;
+        self.pass(GRACE_TIME)?;
+        let after = "all others stopped (rule: stops that shrink the voters)";
+self.check_still_leads(leader, term, after)?;
         for at in others {
             self.start(at);
         }
@@ -191,19 +196,16 @@ impl Run<'_> {
     }
 
     /// Ends the processes whose request to stop was answered, and removes them from `waiting`.
-    fn end_decided(&mut self, waiting: &mut Vec<(Address, u64)>) {
-        let decided = |request: &u64| self.checker.stops_decided.contains(request);
-        let (done, left) = std::mem::take(waiting)
-            .into_iter()
-            .partition(|(_, request)| decided(request));
-        *waiting = left;
-        for (at, _) in done {
-            self.crash(at, false);
+    fn kill_answered(&mut self, waiting: &mut Vec<(Address, u64)>) {
+        let decided = &self.checker.stops_decided;
+        let done = waiting.extract_if(.., |(_, request)| decided.contains(request));
+        for (at, _) in done.collect::<Vec<_>>() {
+            self.kill(at);
         }
     }
 
-    fn leave(&mut self, leader: Address, at: Address) -> Result<(), Wrong> {
-        let (node, request) = (self.id(at), self.name());
-        self.tell(leader, |_| Input::Leave { request, node })
+    fn request_leave(&mut self, leader: Address, at: Address) -> Result<(), Wrong> {
+        let (node, request) = (self.id(at), self.next_request_id());
+        self.input_and_check(leader, |_| Input::Leave { request, node })
     }
 }

@@ -5,42 +5,45 @@ use raft_core::message::RequestVote;
 
 use super::*;
 
-/// Time for two heirs in a row to campaign, and too short for an ordinary election timer.
-const HEIRS: Micros = 200_000;
+/// Time for two successors in a row to campaign, and too short for an ordinary election timer.
+const TWO_CAMPAIGNS: Micros = 200_000;
 
-/// How long a link fails: too short for a leader to notice that nobody answers, and long enough for its heirs
+/// How long a link fails: too short for a leader to notice that nobody answers, and long enough for its successors
 /// to campaign.
 const FLAP: Micros = 400_000;
 
 /// The longest wait before the first campaign after a start (rule: cold start), with a small margin.
-const COLD_START: Micros = 155_000;
+const FIRST_CAMPAIGN_WITHIN: Micros = 155_000;
 
 /// Time that a supervisor needs to start a process again.
-const RESTART: Micros = 20_000;
+const RESTART_TIME: Micros = 20_000;
 
 impl Run<'_> {
-    /// Rules: order of succession; lost leader. The leader is killed and started again at once. When its
-    /// successor leads, that one is killed, too. Each time another leader must be elected soon.
+    /// A scripted test of the simulator: the leader is killed, and started again when another node leads. Shortly
+    /// afterwards that second leader is killed and restarted, too. Each time a new leader must be elected soon:
+    /// first by the followers that the old leader had named as its successors, then by the ordinary election
+    /// timers (rules: order of succession; lost leader).
     pub(super) fn leaders_die(&mut self) -> Result<(), Wrong> {
-        self.pass(STANDING)?;
-        let (first, term) = self.leads()?;
+        // Followers only give up early on a leader that they have followed for some time.
+        self.pass(LONG_LEADERSHIP)?;
+        let (first, first_term) = self.leads()?;
         if !self.can_spare(first) {
             return Ok(());
         }
-        self.crash(first, false);
-        let (second, later) = self.successor(term, "its leader was killed")?;
+        self.kill(first);
+        let (second, second_term) = self.wait_for_new_leader(first_term, "its leader was killed")?;
         self.start(first);
-        self.pass(HEIRS)?;
-        if self.leading() != Some((second, later)) {
+        self.pass(TWO_CAMPAIGNS)?;
+        if self.leading() != Some((second, second_term)) {
             return Ok(()); // Another node has replaced it since: this run cannot show the second case.
         }
         self.coverage.event("two leaders died");
-        // The second leader has led for too short a time to have named its heirs. Ordinary timers must elect
+        // The second leader has led for too short a time to have named its successors. Ordinary timers must elect
         // the third.
-        self.crash(second, false);
-        self.pass(RESTART)?;
+        self.kill(second);
+        self.pass(RESTART_TIME)?;
         self.start(second);
-        self.successor(later, "two leaders were killed")?;
+        self.wait_for_new_leader(second_term, "two leaders were killed")?;
         Ok(())
     }
 
@@ -48,29 +51,31 @@ impl Run<'_> {
     /// it whether it still leads. The others may elect a new leader. The old one is alive, and must follow
     /// when it sees the higher term.
     pub(super) fn flapping(&mut self) -> Result<(), Wrong> {
-        self.pass(STANDING)?;
+        self.pass(LONG_LEADERSHIP)?;
         let (leader, _) = self.leads()?;
         for at in self.other_voters(leader) {
             self.world.reset(leader, at);
         }
-        self.cut_off(leader, true);
+        self.isolate(leader);
         self.pass(FLAP)?;
         self.world.heal();
         self.pass(FLAP)
     }
 
-    /// Rule: cold start. All processes are killed and started again at the same time. Soon a node must
-    /// campaign, and a leader be elected. Each node also gets a pre-vote request from a node that its
-    /// configuration does not name; it must answer that one, too, because the sender may have joined while
-    /// this node was down.
+    /// A scripted test of the simulator: all processes are killed and started again at the same time. A node must
+    /// campaign much earlier than after an ordinary election timeout, and a leader must be elected (rule: cold
+    /// start).
+    ///
+    /// Each node also gets a pre-vote request from a node that its configuration does not name, as if that one
+    /// had joined while this node was down. The checkers that run after every step judge the answer.
     pub(super) fn cold_start(&mut self) -> Result<(), Wrong> {
         let (_, term) = self.leads()?;
         let all = self.started();
         for at in &all {
-            self.crash(*at, false);
+            self.kill(*at);
         }
-        self.pass(RESTART)?;
-        let from = self.stranger();
+        self.pass(RESTART_TIME)?;
+        let from = self.unknown_node_id();
         for at in &all {
             self.start(*at);
             let last = self.raft(*at).map_or(Position::ZERO, |raft| raft.last());
@@ -81,12 +86,12 @@ impl Run<'_> {
                 transfer_token: 0,
             };
             let message = Message::RequestVote(request);
-            self.tell(*at, |_| Input::Message { from, message })?;
+            self.input_and_check(*at, |_| Input::Message { from, message })?;
         }
-        let before = self.checker.campaigns;
-        self.pass(COLD_START)?;
+        let campaigns_before = self.checker.campaigns;
+        self.pass(FIRST_CAMPAIGN_WITHIN)?;
         let what = "all have started, and nobody campaigns";
-        ensure(self.checker.campaigns > before, "calm", what)?;
-        self.successor(term, "all have started").map(drop)
+        ensure(self.checker.campaigns > campaigns_before, "calm", what)?;
+        self.wait_for_new_leader(term, "all have started").map(drop)
     }
 }

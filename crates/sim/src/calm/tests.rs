@@ -30,7 +30,7 @@ fn the_word_of_a_commit_is_late_only_behind_another_entry() {
     run.plan.network = network.clone();
     *run.world.network() = network;
     run.form().unwrap();
-    run.pass(AFTERWARDS).unwrap();
+    run.pass(GRACE_TIME).unwrap();
     run.settle_again("the beginning").unwrap();
     let (leader, _) = run.leads().unwrap();
 
@@ -38,10 +38,10 @@ fn the_word_of_a_commit_is_late_only_behind_another_entry() {
     let (client, message) = (run.clients[0], run.request_to_append());
     run.world
         .with(client, |party| party.host().call(leader, message));
-    run.last_commit().unwrap();
+    run.commit_of_last_entry().unwrap();
 
     run.settle_again("the first case").unwrap();
     let deaf = run.other_voters(leader)[0];
     run.world.cut(leader, deaf);
-    run.last_commit().expect_err("nobody noticed");
+    run.commit_of_last_entry().expect_err("nobody noticed");
 }

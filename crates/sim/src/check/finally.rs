@@ -24,7 +24,7 @@ pub fn at_end(checker: &Checker, servers: &[&Server], clients: &[&Client]) -> Re
     let reads: Vec<&[StaleRead]> = clients.iter().map(|client| &client.stale[..]).collect();
     states(checker, servers, &reads)?;
     for client in clients {
-        if let Some(sentence) = &client.wrong {
+        if let Some(sentence) = &client.bad_answer {
             return wrong("exactly-once", sentence.clone());
         }
     }

@@ -4,9 +4,10 @@
 
 use raft_core::{Input, Raft};
 
-use super::{Run, SETTLES, put};
+use super::{Run, ROUND_TIME, put};
 use crate::check::{Wrong, ensure};
 use crate::node::Server;
+use crate::run::Image;
 use crate::world::{Address, Micros};
 
 /// How often the node starts after the image was made.
@@ -17,15 +18,19 @@ const ENTRIES: usize = 200;
 const BETWEEN_ENTRIES: Micros = 1_000;
 
 /// Within this time the others must notice it.
-const FOUND_OUT: Micros = 600_000;
+const NOTICED_WITHIN: Micros = 600_000;
 
 /// Within this time the node must have taken a new id.
-const GIVEN_UP: Micros = 30_000_000;
+const NEW_ID_WITHIN: Micros = 30_000_000;
 
 impl Run<'_> {
-    /// Makes an image of one follower, restarts the follower twice, and then puts the image back. Other
-    /// voters are stopped, so that the leader needs this follower for a majority. The cluster must notice
-    /// that its disk is older than what it has promised, and the node must begin anew with another id.
+    /// A scripted test of the simulator: makes an image of the disks of one follower (`victim`), restarts the
+    /// follower twice, and then puts the image back, as if a virtual machine were restored from a backup. The
+    /// cluster must notice that this disk has forgotten what the node acknowledged, and the node must take a new
+    /// id (rule: rolled-back disk). But it must keep its id while the others need it for a majority.
+    ///
+    /// Nodes notice it by "receipts": sealed statements about a node's disk, which the other nodes keep and show
+    /// to it later. In half of the runs the leader acts as an older program that keeps none.
     pub(super) fn put_back(&mut self) -> Result<(), Wrong> {
         let (leader, _) = self.leads()?;
         let voters = self.running_voters();
@@ -36,57 +41,65 @@ impl Run<'_> {
             self.coverage.event("older program without receipts");
             self.with_server(leader, Server::forget_receipts);
         }
-        self.doubt(leader, victim)?;
+        self.raise_false_suspicion(leader, victim)?;
         let image = self.image_of(victim);
         for _ in 0..STARTS {
-            self.crash(victim, false);
+            self.kill(victim);
             self.start(victim);
-            self.pass(SETTLES * 4)?;
+            self.pass(ROUND_TIME * 4)?;
             self.propose_slowly(leader, 1)?;
         }
-        let leading = self.leading();
-        let leads = leading.is_some_and(|(now, _)| now == leader);
-        if !leads || !self.may_lose(victim) || !self.may_roll_back(victim, &image) {
+        let still_leads = self.leader() == Some(leader);
+        if !still_leads || !self.may_lose(victim) || !self.may_roll_back(victim, &image) {
             return Ok(());
         }
         self.coverage.event("clone put back");
-        // Otherwise the word of the leader is enough.
+        self.restore_image(leader, victim, &image, &voters)
+    }
+
+    /// The second half of a scripted test: puts the follower `victim` back to an older `image` of its disks, while so
+    /// many of the `voters` are down that the leader needs it for a majority. Checks that it keeps its id for that
+    /// time, and that it takes a new one when the others are back, because its disk has lost what it acknowledged.
+    fn restore_image(&mut self, leader: Address, victim: Address, image: &Image, voters: &[Address]) -> Result<(), Wrong> {
+        let leader_before = self.leading();
+        // Whether all voters keep receipts (proofs of what a disk held), and none obeys its leader without such a
+        // proof. If not, the victim gives up its id as soon as the leader says so.
         let can_prove = voters.iter().all(|at| {
             let trusts_one = self.raft(*at).is_some_and(Raft::trusts_one);
             self.server(*at).parts.keeps_receipts && !trusts_one
         });
         // The leader needs the victim for a majority, once these voters are stopped.
-        let away = self.dispensable(leader, victim);
-        self.crash(victim, true);
-        for at in &away {
-            self.crash(*at, false);
+        let stopped = self.spare_voters(leader, victim);
+        self.cut_power(victim);
+        for at in &stopped {
+            self.kill(*at);
         }
         let id = image.id;
-        self.put_image(victim, &image);
+        self.put_image(victim, image);
         self.start(victim);
         for _ in 0..ENTRIES {
             self.propose(leader, vec![put("PUT course clone")]);
             self.pass(BETWEEN_ENTRIES)?;
         }
-        self.pass(FOUND_OUT)?;
-        let may_go = !can_prove || away.is_empty();
+        self.pass(NOTICED_WITHIN)?;
+        let may_give_up = !can_prove || stopped.is_empty();
         let what =
             format!("{id} gives up its id while the others need its log (rule: lost memory)");
-        ensure(may_go || self.id(victim) == id, "rollback", what)?;
-        let still = self.leading() == leading;
-        for at in away {
+        ensure(may_give_up || self.id(victim) == id, "rollback", what)?;
+        let has_same_leader = self.leading() == leader_before;
+        for at in stopped {
             self.start(at);
         }
         // The node must begin anew with another id. If another leader was elected meanwhile, this shows
         // nothing.
-        let until = self.world.now() + GIVEN_UP;
-        let gone = self.go_on(until, |run| run.id(victim) != id)?;
+        let until = self.world.now() + NEW_ID_WITHIN;
+        let has_new_id = self.go_on(until, |run| run.id(victim) != id)?;
         let what = format!("{id} was put back, and nobody notices (rule: rolled-back disk)");
-        ensure(gone || !still, "rollback", what)
+        ensure(has_new_id || !has_same_leader, "rollback", what)
     }
 
     /// Voters that can be stopped so that the leader and `victim` are both needed for a majority.
-    fn dispensable(&self, leader: Address, victim: Address) -> Vec<Address> {
+    fn spare_voters(&self, leader: Address, victim: Address) -> Vec<Address> {
         let voters = self.running_voters();
         let needed = voters.len() / 2 + 1;
         let others = voters.into_iter();
@@ -94,30 +107,33 @@ impl Run<'_> {
         others.skip(needed.saturating_sub(2)).collect()
     }
 
-    /// Late messages of an earlier start arrive again and again, and make the leader suspect that the disk of
-    /// this node went back. Until the node has answered, its acknowledgements do not count. Without them
-    /// there is no majority, so writes must wait and then go on.
-    fn doubt(&mut self, leader: Address, suspect: Address) -> Result<(), Wrong> {
-        let away = self.dispensable(leader, suspect);
+    /// Part of a scripted test: makes the leader suspect, wrongly, that the disk of the follower `suspect` went
+    /// back to an older state. For that it gets a late Hello from an earlier start of the follower, again and
+    /// again, while entries are written. After each one the follower's acknowledgements do not count until it has
+    /// answered a question about its disk. Other voters are down, so there is no majority without it: the writes
+    /// must wait, and then go on.
+    fn raise_false_suspicion(&mut self, leader: Address, suspect: Address) -> Result<(), Wrong> {
+        let stopped = self.spare_voters(leader, suspect);
         let peer = self.id(suspect);
-        for at in &away {
-            self.crash(*at, false);
+        for at in &stopped {
+            self.kill(*at);
         }
         for number in 0..ENTRIES / 2 {
             self.propose(leader, vec![put("PUT course doubt")]);
             self.pass(BETWEEN_ENTRIES)?;
+            // After every fourth entry: a Hello that claims an empty disk.
             if number % 4 == 3 {
-                let late = Input::Hello {
+                let late_hello = Input::Hello {
                     peer,
                     boot: 0,
                     term: 0,
                     durable_index: 0,
                     challenged: None,
                 };
-                self.input(leader, late);
+                self.input(leader, late_hello);
             }
         }
-        for at in away {
+        for at in stopped {
             self.start(at);
         }
         self.settle_again("a node was doubted")

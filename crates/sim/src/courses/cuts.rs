@@ -2,20 +2,22 @@
 //! disks have not written what they had confirmed, or when all machines are put back to images. No node may give up its
 //! id for that, because no majority would be left (rule: receipts).
 
-use super::{Run, SETTLES};
+use super::{ELECTION_WITHIN, Run, ROUND_TIME};
 use crate::check::{Wrong, ensure};
 use crate::run::Image;
-use crate::world::{Address, Micros};
+use crate::world::Address;
 
 /// How many entries are written between two images.
 const ENTRIES: u64 = 3;
 
-/// How long the nodes may take to elect the one that has the whole log.
-const ELECTION: Micros = 15_000_000;
+
 
 impl Run<'_> {
-    /// Makes an image of one follower after the other while entries are written. Then all voters lose their power, and the
-    /// followers go back to their images. The old leader must lead again, and all must come back with their ids.
+    /// A scripted test of the simulator: all followers lose the ends of their logs at once, each at another
+    /// index. For that it copies the disks of one follower after the other (an "image") while entries are
+    /// written. Then all voters lose their power, and the followers go back to their images. Only the old leader
+    /// has the whole log, so it must lead again. No follower may give up its id because of its loss, since then
+    /// no majority would be left (rule: receipts).
     pub(super) fn cut_all(&mut self) -> Result<(), Wrong> {
         let (leader, term) = self.leads()?;
         let mut images: Vec<(Address, Image)> = Vec::new();
@@ -25,7 +27,7 @@ impl Run<'_> {
                 self.propose_slowly(leader, ENTRIES)?;
             }
         }
-        self.pass(SETTLES)?;
+        self.pass(ROUND_TIME)?;
         // In another term a node may have voted since its image was made. Then it must give up its id. New voters have no
         // image.
         let has_grown = self.running_voters().len() != images.len() + 1;
@@ -33,12 +35,13 @@ impl Run<'_> {
             return Ok(());
         }
         self.coverage.event("all cut off");
-        self.crash(leader, true);
+        self.cut_power(leader);
         for (at, image) in &images {
-            self.crash(*at, true);
+            self.cut_power(*at);
             self.put_image(*at, image);
         }
-        // These are a majority only with the old leader, which votes for nobody with a shorter log.
+        // Half of the followers start first. They are a majority only with
+        // the old leader, which votes for nobody with a shorter log.
         let (first, others) = images.split_at(images.len().div_ceil(2));
         self.start(leader);
         for (at, _) in first {
@@ -46,7 +49,7 @@ impl Run<'_> {
         }
         let leads = |run: &Run<'_>| run.leader() == Some(leader);
         let what = "nobody leads after all have lost the ends of their logs (rule: receipts)";
-        self.must_come_about(ELECTION, what, leads)?;
+        self.must_come_about(ELECTION_WITHIN, what, leads)?;
         for (at, _) in others {
             self.start(*at);
         }

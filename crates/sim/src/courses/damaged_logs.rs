@@ -8,28 +8,28 @@ use crate::world::{Address, Micros};
 /// both have.
 const ENTRIES: u64 = 4;
 
-/// How long the others may take to elect another leader.
-const ELECTION: Micros = 15_000_000;
+
 
 /// For this time the damaged node can only reach the node that has different entries.
-const MISLED: Micros = 2_500_000;
+const ONLY_OLD_LEADER_FOR: Micros = 2_500_000;
 
 /// Longer than an operator would wait for a repair.
-const REPAIRED: Micros = 60_000_000;
+const REPAIRED_WITHIN: Micros = 60_000_000;
 
 impl Run<'_> {
-    /// A leader is cut off and appends entries that are never committed, while another leader commits
-    /// different ones at the same indexes. Then the log of the old leader, or of a follower of the new one,
-    /// is damaged there. The repair must put the committed entries into that log.
+    /// A scripted test of the simulator: a leader is cut off and appends entries that are never committed, while
+    /// a new leader commits different ones at the same indexes. Then a bit is flipped in the log of the `victim`:
+    /// the old leader, or a follower of the new one. At its next start the victim asks other nodes for the
+    /// damaged entries (rule: damaged log).
+    ///
+    /// It must run again in time, and the checkers see whether it got the committed entries. It may drop its log
+    /// and take a new id only if a repair is not certain to be possible.
     pub(super) fn damage_a_log(&mut self) -> Result<(), Wrong> {
         let Some(old) = self.leader().filter(|leader| self.can_spare(*leader)) else {
             return Ok(());
         };
-        let common = self.checker.ledger.len();
-        self.cut_off(old, true);
-        self.propose_slowly(old, ENTRIES)?;
-        let other = |run: &Run<'_>| run.leader().is_some_and(|leader| leader != old);
-        self.must_come_about(ELECTION, "the others elect nobody", other)?;
+        let last_common = self.checker.ledger.len();
+        self.replace_leader(old, ENTRIES)?;
         let Some(new) = self.leader() else {
             return Ok(());
         };
@@ -38,67 +38,69 @@ impl Run<'_> {
         let follower = followers.into_iter().find(|at| *at != old && *at != new);
         // In half of the runs, a follower's log is damaged, and it can ask only the old leader, which has the
         // wrong entries.
-        let misled = self.dice.per_mille(500);
+        let asks_old_leader = self.dice.per_mille(500);
         let victim = match follower {
-            Some(follower) if misled => follower,
+            Some(follower) if asks_old_leader => follower,
             _ => old,
         };
         let anywhere = self.dice.per_mille(400);
-        if !self.damage_log(victim, anywhere) {
-            self.world.heal();
+        let is_damaged = self.damage_log(victim, anywhere);
+        self.world.heal();
+        if !is_damaged {
             return Ok(());
         }
         self.coverage.event("log damaged");
         let id = self.id(victim);
-        self.world.heal();
         if victim != old {
+            // At first the follower and the old leader reach only each other.
             for at in self.started() {
                 if at != victim && at != old {
-                    self.world.cut(at, victim);
-                    self.world.cut(victim, at);
-                    self.world.cut(at, old);
-                    self.world.cut(old, at);
+                    self.world.cut_both_ways(at, victim);
+self.world.cut_both_ways(at, old);
                 }
             }
         }
         self.start(victim);
         // If the intact records after the damage name no entries, the node cannot know what is missing, and
         // may give up its log.
-        let known = self.server(victim).repairing_since().is_some();
+        let knows_what_is_missing = self.server(victim).repairing_since().is_some();
         if victim != old {
-            self.pass(MISLED)?;
+            self.pass(ONLY_OLD_LEADER_FOR)?;
             self.world.heal();
         }
-        let runs = |run: &Run<'_>| run.raft(victim).is_some();
-        self.must_come_about(REPAIRED, "a damaged log is not repaired", runs)?;
-        let leader = self.leader().and_then(|at| self.raft(at));
-        let has_all =
-            leader.is_some_and(|raft| raft.base().index < common && raft.commit_index() > common);
-        let may_give_up = !has_all || !known || anywhere;
+        let is_running = |run: &Run<'_>| run.raft(victim).is_some();
+        self.must_come_about(REPAIRED_WITHIN, "a damaged log is not repaired", is_running)?;
+        let leader = self.leader_raft();
+        let leader_has_all =
+            leader.is_some_and(|raft| raft.base().index < last_common && raft.commit_index() > last_common);
+        let may_give_up = !leader_has_all || !knows_what_is_missing || anywhere;
         let what = "a log was given up, and the leader has all that it lacks";
         ensure(self.id(victim) == id || may_give_up, "repair", what)
     }
 
-    /// Cuts the power, and damages the log: the end of the last batch that a later batch proves to have been
-    /// complete, or with `anywhere` any byte up to there. Returns whether it did.
+    /// Cuts the power of a node, and flips one bit in its log, so that the next start finds damage. Only the
+    /// "vouched" part of the newest log file is hit: the batches that a later batch proves to have been written
+    /// completely. (Damage behind that would look like a write that a crash has cut off.) With `anywhere` any
+    /// byte of that part is hit, and otherwise one in the records of its last batch.
+    ///
+    /// Returns false, and does nothing, if that part is too short, or if the cluster cannot afford to lose this
+    /// node now.
     fn damage_log(&mut self, at: Address, anywhere: bool) -> bool {
-        let vouched = self.server(at).vouched();
-        let Some((name, range)) = vouched.filter(|(_, range)| range.end >= range.start + WITHIN)
-        else {
+        let Some((file, range)) = self.server(at).vouched() else {
             return false;
         };
-        if !self.may_lose(at) {
+        if range.end < range.start + BYTES_FROM_END || !self.may_lose(at) {
             return false;
         }
-        self.crash(at, true);
+        self.cut_power(at);
         let offset = match anywhere {
             true => range.start + self.dice.below(range.end - range.start),
-            false => range.end - WITHIN,
+            false => range.end - BYTES_FROM_END,
         };
-        self.flip_at(at, &name, offset);
+        self.flip_at(at, &file, offset);
         true
     }
 }
 
 /// The distance from the end of a batch to a byte within its records.
-const WITHIN: u64 = 16;
+const BYTES_FROM_END: u64 = 16;

@@ -5,9 +5,9 @@
 use std::collections::BTreeSet;
 
 use raft_core::dissolving::{Meeting, Stranger, meet};
-use raft_core::{ClusterId, Ended, Input, Raft, RoleName};
+use raft_core::{ClusterId, Input, Raft, RoleName};
 
-use super::false_start::{FOUNDED, RIVAL};
+use super::false_start::{FOUNDING_TIME, RIVAL};
 use super::put;
 use crate::check::{Wrong, ensure, wrong};
 use crate::run::{CLUSTER, Run};
@@ -22,12 +22,15 @@ const OTHERS: [Address; 2] = [1, 2];
 const NEWCOMER: Address = 3;
 
 /// How often the nodes look for other clusters: more often than the two clusters need to become one.
-const LOOKS: usize = 15;
+const ATTEMPTS: usize = 15;
 
 impl Run<'_> {
-    /// The founder of a cluster loses its disk, and founds a second cluster while the other members are down.
-    /// When they return, one of the two clusters must end: the second one if the first holds an entry of a
-    /// client, and otherwise the one with the larger id.
+    /// A scripted test of the simulator: three nodes form a cluster and lose their power. The founder (the node
+    /// that wrote the first entry) comes back with an empty disk, and founds a second cluster with a new node.
+    /// When the two old members return, one cluster must dissolve ("give way"), so that its nodes can join the
+    /// other: the second one if the first holds an entry of a client, and otherwise the one with the larger id.
+    ///
+    /// The ids are chosen so that `CLUSTER`, which is smaller than `RIVAL`, is always the one that must remain.
     pub(super) fn empty_the_founder(&mut self) -> Result<(), Wrong> {
         self.coverage.event("emptied founder");
         let has_content = self.dice.per_mille(600);
@@ -37,34 +40,35 @@ impl Run<'_> {
         };
         self.begun.extend([FOUNDER, NEWCOMER]);
         self.begun.extend(OTHERS);
-        let founders = [FOUNDER, OTHERS[0], OTHERS[1]];
-        self.found_with(first, &founders, 3)?;
+        let first_members = [FOUNDER, OTHERS[0], OTHERS[1]];
+        self.found_with(first, &first_members, 3)?; // All three vote.
         if has_content {
             let leader = self.leader().unwrap_or(FOUNDER);
             self.propose(leader, vec![put("PUT emptied founder")]);
-            self.pass(FOUNDED / 2)?;
+            self.pass(FOUNDING_TIME / 2)?;
         }
-        for at in founders {
-            self.crash(at, true);
+        for at in first_members {
+            self.cut_power(at);
         }
         self.begin_anew(FOUNDER);
+        // Only one of the two votes, because the number of voters is always odd.
         self.found_with(second, &[FOUNDER, NEWCOMER], 1)?;
         // The first member returns with its disk. Alone it has no leader, and the second cluster must not
         // give way to it.
         let id = self.id(FOUNDER);
         self.start(OTHERS[0]);
         for _ in 0..2 {
-            self.pass(FOUNDED)?;
-            self.look_for_others();
+            self.pass(FOUNDING_TIME)?;
+            self.exchange_cluster_reports();
         }
-        self.pass(FOUNDED)?;
+        self.pass(FOUNDING_TIME)?;
         let what =
             "a cluster gives way to one that has no leader (rule: to whom a cluster gives way)";
         ensure(self.id(FOUNDER) == id, "founding", what)?;
         self.start(OTHERS[1]);
-        for _ in 0..LOOKS {
-            self.pass(FOUNDED)?;
-            self.look_for_others();
+        for _ in 0..ATTEMPTS {
+            self.pass(FOUNDING_TIME)?;
+            self.exchange_cluster_reports();
             if self.clusters().iter().all(|cluster| *cluster == CLUSTER) {
                 return Ok(());
             }
@@ -77,65 +81,52 @@ impl Run<'_> {
 
     /// The clusters to which the running nodes belong.
     fn clusters(&self) -> BTreeSet<ClusterId> {
-        let started = self.started().into_iter();
-        started
-            .filter_map(|at| self.raft(at)?.cluster_id())
-            .collect()
+        self.running_cores().filter_map(Raft::cluster_id).collect()
     }
 
-    /// Does what the daemons do to find other clusters: a leader finds out whether its cluster has to give
-    /// way, and a node without a leader asks whether its cluster has ended.
-    fn look_for_others(&mut self) {
-        let started = self.started();
-        let strangers: Vec<Stranger> = started
-            .iter()
-            .filter_map(|at| self.answer_of(*at))
-            .collect();
-        let ended: Vec<Ended> = started.iter().flat_map(|at| self.ended_at(*at)).collect();
-        for at in started {
-            let Some((raft, ours)) = self
-                .raft(at)
-                .and_then(|raft| Some((raft, raft.cluster_id()?)))
-            else {
+    /// Does for all simulated nodes what the real daemons do when two clusters exist by mistake. A leader looks at what
+    /// the other nodes report about their clusters, and is told to dissolve its own ("give way") if another one has
+    /// precedence. A node without a leader is told which clusters the others know to have ended, because its own may
+    /// be among them.
+    fn exchange_cluster_reports(&mut self) {
+        let nodes = self.started();
+        let reports: Vec<Stranger> = nodes.iter().filter_map(|at| self.cluster_report(*at)).collect();
+        let ended = self.ended_clusters(&nodes);
+        for at in nodes {
+            let Some(raft) = self.raft(at) else { continue };
+            let Some(ours) = raft.cluster_id() else {
                 continue;
             };
             let has_entries = raft.client_entry().is_some();
-            let mut met = strangers
-                .iter()
-                .map(|theirs| meet(ours, has_entries, theirs));
-            let gives_way = met.any(|meeting| meeting == Meeting::GivesWay);
-            match raft.leader() {
-                Some(leader) if leader == raft.id() && gives_way => self.input(at, Input::GiveWay),
-                None => self.input(at, Input::Ended(ended.clone())),
-                Some(_) => false,
-            };
+            let has_precedence = |theirs| meet(ours, has_entries, theirs) == Meeting::GivesWay;
+            if raft.leader().is_none() {
+                self.input(at, Input::Ended(ended.clone()));
+            } else if raft.leader() == Some(raft.id()) && reports.iter().any(has_precedence) {
+                self.input(at, Input::GiveWay);
+            }
         }
     }
 
-    /// What this node tells a node of another cluster: its cluster, whether a majority follows a leader
-    /// there, and whether the log holds clients' entries.
-    fn answer_of(&self, at: Address) -> Option<Stranger> {
+    /// What the node at this address reports to a node of another cluster, so that one of the two clusters can decide
+    /// to dissolve: the id of its cluster, whether a majority follows a leader there (`led`), and whether an entry of
+    /// a client is committed. `None` if the node is down or has no cluster.
+    fn cluster_report(&self, at: Address) -> Option<Stranger> {
         let raft = self.raft(at)?;
-        let follows = |leader: &Raft, node| {
-            let followers = self.started().into_iter().filter_map(|at| self.raft(at));
-            let mut same =
-                followers.filter(|raft| raft.id() == node && raft.term() == leader.term());
-            same.any(|raft| raft.leader() == Some(leader.id()))
-        };
-        let mut nodes = self.started().into_iter().filter_map(|at| self.raft(at));
-        let led = nodes.any(|leader| {
-            let ours = leader.cluster_id() == raft.cluster_id();
-            let configuration = leader.configuration().1;
-            ours && leader.role() == RoleName::Leader
-                && configuration.is_quorum(|node| follows(leader, node))
-        });
-        let has_client_entries = raft
-            .client_entry()
-            .is_some_and(|at| at <= raft.commit_index());
+        let cluster = raft.cluster_id()?;
+        let is_our_leader = |node: &&Raft| node.cluster_id() == Some(cluster) && node.role() == RoleName::Leader;
+        let mut leaders = self.running_cores().filter(is_our_leader);
+        let client_entry = raft.client_entry();
         Some(Stranger {
-            cluster: raft.cluster_id()?,
-            led,
-            has_client_entries,
+            cluster,
+            led: leaders.any(|leader| self.majority_follows(leader)),
+            has_client_entries: client_entry.is_some_and(|index| index <= raft.commit_index()),
         })
+    }
+
+    /// Whether a majority of the voters runs, is in the term of this leader, and knows it as the leader.
+    fn majority_follows(&self, leader: &Raft) -> bool {
+        let follows = |raft: &Raft| raft.term() == leader.term() && raft.leader() == Some(leader.id());
+        let is_follower = |voter| self.running_cores().any(|it| it.id() == voter && follows(it));
+        leader.configuration().1.is_quorum(is_follower)
     }
 }

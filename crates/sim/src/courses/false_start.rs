@@ -5,8 +5,7 @@ use std::collections::BTreeSet;
 
 use raft_core::message::AppendEntries;
 use raft_core::{
-    ClusterId, Ended, Entry, Index, Input, MemberHint, Message, NodeId, Payload, Position,
-    RoleName, Term,
+    ClusterId, Ended, Entry, Index, Input, MemberHint, Message, NodeId, Payload, Position, Raft, RoleName, Term,
 };
 
 use super::put;
@@ -18,13 +17,13 @@ use crate::world::{Address, Micros};
 pub(super) const RIVAL: ClusterId = ClusterId(CLUSTER.0 + 1);
 
 /// Of 1,000 runs this many begin with such a start.
-const OFTEN: u64 = 400;
+const FALSE_STARTS: u64 = 400;
 
 /// A term that is higher than that of any founder.
-const AHEAD: Term = 20;
+const FORGED_TERM: Term = 20;
 
 /// Longer than a founding takes.
-pub(super) const FOUNDED: Micros = 2_000_000;
+pub(super) const FOUNDING_TIME: Micros = 2_000_000;
 
 const FIRST: Address = 0;
 const SECOND: Address = 1;
@@ -33,10 +32,15 @@ const SECOND: Address = 1;
 const JOINERS: [Address; 2] = [2, 3];
 
 impl Run<'_> {
-    /// Founds two clusters and has the second one give way. In some runs the second cluster holds a client's
-    /// entry: then it must refuse to give way, because the entry would be lost.
+    /// In some runs of the simulator, begins with a scripted mistake: two nodes found a cluster each. The second
+    /// cluster is then told to dissolve ("give way"), after which its node takes a new id and can join the first.
+    /// If it holds an entry of a client it must refuse, because the entry would be lost. With four or more nodes,
+    /// one of two larger variants of this test may run instead.
+    ///
+    /// A cluster that is founded `alone` is meant for one node and takes entries at once. Any other one waits for
+    /// a second node first.
     pub(crate) fn start_falsely(&mut self) -> Result<(), Wrong> {
-        if !self.dice.per_mille(OFTEN) {
+        if !self.dice.per_mille(FALSE_STARTS) {
             return Ok(());
         }
         self.coverage.event("false start");
@@ -48,86 +52,90 @@ impl Run<'_> {
         }
         let alone = self.dice.per_mille(600);
         let with_content = alone && self.dice.per_mille(300);
-        let rival = self.id(SECOND);
-        self.beside = Some((BTreeSet::from([rival]), Checker::default()));
+        let second_id = self.id(SECOND);
+        // The second cluster has a log of its own, so it needs checkers of its own.
+        self.beside = Some((BTreeSet::from([second_id]), Checker::default()));
         self.begun.extend([FIRST, SECOND]);
-        self.found(FIRST, CLUSTER, false);
-        self.found(SECOND, RIVAL, alone);
-        self.pass(FOUNDED)?;
+        self.found(FIRST, CLUSTER);
+        let cluster_id = RIVAL;
+self.start_with_input(SECOND, Input::Found { cluster_id, alone });
+        self.pass(FOUNDING_TIME)?;
         // Rule: founding. A founder that waits for others takes no entries yet. One that was founded to be
         // alone does.
-        self.ask_founder(FIRST);
+        self.propose_client_entries(FIRST);
         if !alone || with_content {
-            self.ask_founder(SECOND);
+            self.propose_client_entries(SECOND);
         }
-        self.pass(FOUNDED / 4)?;
+        self.pass(FOUNDING_TIME / 4)?;
         if self.dice.per_mille(500) {
-            self.hear_the_other()?;
+            self.forge_first_entry()?;
         }
         self.give_way()?;
         // Rule: giving way. A cluster with an entry keeps it, and an empty one ends.
-        let stays = self.id(SECOND) == rival;
+        let keeps_id = self.id(SECOND) == second_id;
         let what = "a cluster with content gives way, or an empty one does not";
-        ensure(stays == with_content, "course", what)?;
+        ensure(keeps_id == with_content, "course", what)?;
         if with_content {
             // An operator empties the node, so that it joins the first cluster.
-            self.crash(SECOND, false);
+            self.kill(SECOND);
             self.begin_anew(SECOND);
         }
         self.world.heal();
         Ok(())
     }
 
-    /// Rule: when a cluster may dissolve. Other nodes have joined the cluster that gives way. One of them is
-    /// down when the cluster ends. When it is back, it must believe the end only if enough former members
-    /// report it; one report is not enough.
+    /// A scripted test of the simulator: two clusters were founded by mistake, and the second one, which has
+    /// three voters and no entries of clients, is told to dissolve ("give way"). Its nodes then take new ids. One
+    /// of them (`sleeper`) is down meanwhile. When it is back, it must not believe the report of a single node
+    /// that its cluster has ended, but it must take a new id when it has the reports of all (rule: when a cluster
+    /// may dissolve).
     fn end_with_members(&mut self) -> Result<(), Wrong> {
         self.coverage.event("false start with members");
         let sleeper = JOINERS[1];
         let members = [SECOND, JOINERS[0], sleeper];
-        let slept = self.id(sleeper);
+        let old_id = self.id(sleeper);
         self.begun.extend([FIRST, SECOND]);
         self.begun.extend(JOINERS);
-        self.found(FIRST, CLUSTER, false);
-        self.found_with(RIVAL, &members, 3)?;
-        self.pass(FOUNDED / 4)?;
-        self.crash(sleeper, false);
+        self.found(FIRST, CLUSTER);
+        self.found_with(RIVAL, &members, 3)?; // All three vote.
+        self.pass(FOUNDING_TIME / 4)?;
+        self.kill(sleeper);
         for _ in 0..5 {
             self.input(SECOND, Input::GiveWay);
-            self.pass(FOUNDED)?;
+            self.pass(FOUNDING_TIME)?;
         }
-        let said: Vec<Ended> = members.iter().flat_map(|at| self.ended_at(*at)).collect();
+        let reports = self.ended_clusters(&members);
         let what = "a cluster with members, and without entries, does not give way";
-        ensure(!said.is_empty(), "course", what)?;
+        ensure(!reports.is_empty(), "course", what)?;
         // The node is kept apart from the others. One of them may hold the Dissolve entry without knowing
         // that it is committed, and would finish the end of the cluster together with this node.
-        self.cut_off(sleeper, true);
+        self.isolate(sleeper);
         self.start(sleeper);
-        self.pass(FOUNDED)?;
+        self.pass(FOUNDING_TIME)?;
         // Entries may come late: the node may have gone down before it heard of the second and third voter. Then the
         // only voter that it knows is the majority of its last configuration, and the word of this voter is enough.
         let voters = self
             .raft(sleeper)
             .map(|raft| raft.configuration().1.all_voters());
-        let is_majority = voters == Some([said[0].node].into());
-        self.input(sleeper, Input::Ended(said[..1].to_vec()));
-        self.pass(FOUNDED)?;
+        let one_is_majority = voters == Some([reports[0].node].into());
+        self.input(sleeper, Input::Ended(reports[..1].to_vec()));
+        self.pass(FOUNDING_TIME)?;
         let what = "a node goes because a single one says so (rule: when a cluster may dissolve)";
-        ensure(is_majority || self.id(sleeper) == slept, "founding", what)?;
+        ensure(one_is_majority || self.id(sleeper) == old_id, "founding", what)?;
         // The other joiner may have been down, too, with the Dissolve entry in its log. Both hear all reports
         // now.
         for at in [JOINERS[0], sleeper] {
-            let said = members.iter().flat_map(|at| self.ended_at(*at)).collect();
-            self.input(at, Input::Ended(said));
-            self.pass(FOUNDED)?;
+            self.input(at, Input::Ended(self.ended_clusters(&members)));
+            self.pass(FOUNDING_TIME)?;
         }
         self.world.heal();
         let what = "a node that slept through the end of its cluster stays";
-        ensure(self.id(sleeper) != slept, "course", what)
+        ensure(self.id(sleeper) != old_id, "course", what)
     }
 
-    /// The first of these nodes founds a cluster, and the others join it. Waits until the configuration has
-    /// all of them, with this number of voters.
+    /// For scripted tests: starts these nodes, lets the first one found the cluster `cluster_id`, and tells it of
+    /// the others, so that it adds them. Waits until the committed configuration has all of them as members,
+    /// `voters` of them voting, and no further change is under way.
     pub(super) fn found_with(
         &mut self,
         cluster_id: ClusterId,
@@ -136,56 +144,62 @@ impl Run<'_> {
     ) -> Result<(), Wrong> {
         let ids: BTreeSet<NodeId> = nodes.iter().map(|at| self.id(*at)).collect();
         if cluster_id == RIVAL {
+            // The second cluster of a run has a log of its own, so it needs checkers of its own.
             self.beside = Some((ids.clone(), Checker::default()));
         }
         for at in nodes {
             self.start(*at);
         }
         let founder = nodes[0];
-        self.found(founder, cluster_id, false);
-        self.pass(FOUNDED)?;
+        self.found(founder, cluster_id);
+        self.pass(FOUNDING_TIME)?;
         let hint = |node: &NodeId| MemberHint {
             node: *node,
             joinable: true,
         };
         self.input(founder, Input::Members(ids.iter().map(hint).collect()));
-        let joined = |run: &Run<'_>| {
+        let all_have_joined = |run: &Run<'_>| {
             run.raft(founder).is_some_and(|raft| {
                 let (index, configuration) = raft.committed_configuration();
-                let settled = index == raft.configuration().0 && !configuration.is_joint();
-                settled && configuration.members() == ids && configuration.voters.len() == voters
+                let is_final = index == raft.configuration().0 && !configuration.is_joint();
+                is_final && configuration.members() == ids && configuration.voters.len() == voters
             })
         };
-        self.must_come_about(FOUNDED * 10, "nobody joins a founder", joined)
+        self.must_come_about(FOUNDING_TIME * 10, "nobody joins a founder", all_have_joined)
     }
 
-    /// The record that this node keeps of clusters that have ended.
-    pub(super) fn ended_at(&self, at: Address) -> Vec<Ended> {
-        self.server(at).parts.ended.clone()
+    /// What these nodes have recorded about clusters that have ended.
+    pub(super) fn ended_clusters(&self, nodes: &[Address]) -> Vec<Ended> {
+        let records = nodes.iter().flat_map(|at| &self.server(*at).parts.ended);
+        records.cloned().collect()
     }
 
-    fn found(&mut self, at: Address, cluster_id: ClusterId, alone: bool) {
-        self.start_and_tell(at, Input::Found { cluster_id, alone });
+    /// Has this node found a cluster that waits for more nodes.
+    fn found(&mut self, at: Address, cluster_id: ClusterId) {
+        let alone = false;
+        self.start_with_input(at, Input::Found { cluster_id, alone });
     }
 
     /// Starts the node if it is down, and gives its core this input at once.
-    fn start_and_tell(&mut self, at: Address, input: Input) {
+    fn start_with_input(&mut self, at: Address, input: Input) {
         self.start(at);
         self.input(at, input);
     }
 
-    fn ask_founder(&mut self, at: Address) {
+    fn propose_client_entries(&mut self, at: Address) {
         self.propose(at, vec![put("PUT false start"), Payload::RegisterSession]);
     }
 
-    /// Rule: bound to a cluster. The second founder restarts, and at that moment receives entries of the
-    /// first cluster. It does not know yet that its own founding entry is committed, and must still refuse.
-    /// The daemon would drop such a message earlier; the core must be safe without that.
-    fn hear_the_other(&mut self) -> Result<(), Wrong> {
+    /// Part of a scripted test with two clusters of one node each. The founder of the second cluster restarts,
+    /// and at that moment receives a forged AppendEntries that would replace its first entry by that of the first
+    /// cluster. It does not know yet that its own first entry is committed, and must still refuse (rule: bound to
+    /// a cluster). The checkers notice if it does not. The daemon would drop such a message earlier; the core
+    /// must be safe without that.
+    fn forge_first_entry(&mut self) -> Result<(), Wrong> {
         let founder = self.id(FIRST);
         let founding = Entry {
             index: 1,
-            term: AHEAD,
+            term: FORGED_TERM,
             log_time_ms: 0,
             payload: Payload::Founding {
                 cluster_id: CLUSTER,
@@ -194,53 +208,50 @@ impl Run<'_> {
             },
         };
         let message = Message::AppendEntries(AppendEntries {
-            term: AHEAD,
+            term: FORGED_TERM,
             previous: Position::ZERO,
             entries: vec![founding],
             commit_index: 0,
         });
-        self.checker.imagine(AHEAD, founder);
+        // The checkers of both clusters must accept this leader, which nobody has elected.
+        self.checker.imagine(FORGED_TERM, founder);
         if let Some((_, checker)) = &mut self.beside {
-            checker.imagine(AHEAD, founder);
+            checker.imagine(FORGED_TERM, founder);
         }
-        self.crash(SECOND, false);
+        self.kill(SECOND);
         let from = founder;
-        self.start_and_tell(SECOND, Input::Message { from, message });
-        self.pass(FOUNDED)
+        self.start_with_input(SECOND, Input::Message { from, message });
+        self.pass(FOUNDING_TIME)
     }
 
-    /// Rule: giving way. Tells the second founder several times to give way to the first cluster, and
-    /// sometimes asks it for an entry at the same moment.
+    /// Part of a scripted test with two clusters of one node each. Waits until the founder of the second cluster
+    /// leads, and tells it five times to dissolve its cluster in favour of the first ("give way"). Each time,
+    /// unless the node has taken a new id already, checks that it appends nothing after its Dissolve entry (rule:
+    /// giving way).
     fn give_way(&mut self) -> Result<(), Wrong> {
-        let leads = |run: &Run<'_>| {
-            run.raft(SECOND)
-                .is_some_and(|raft| raft.role() == RoleName::Leader)
-        };
+        let leads = |run: &Run<'_>| run.raft(SECOND).map(Raft::role) == Some(RoleName::Leader);
         // As long as the two founders hear each other, each replaces the other as leader. So they are kept
         // apart.
-        self.cut_off(SECOND, true);
-        self.must_come_about(FOUNDED * 5, "a founder does not lead", leads)?;
-        self.pass(FOUNDED / 4)?;
+        self.isolate(SECOND);
+        self.must_come_about(FOUNDING_TIME * 5, "a founder does not lead", leads)?;
+        self.pass(FOUNDING_TIME / 4)?;
         for _ in 0..5 {
-            let before = self.log_of(SECOND);
-            self.start_and_tell(SECOND, Input::GiveWay);
+            let before = self.last_and_committed(SECOND);
+            self.start_with_input(SECOND, Input::GiveWay);
             let id = self.id(SECOND);
-            if self
-                .beside
-                .as_ref()
-                .is_some_and(|(ids, _)| ids.contains(&id))
-            {
-                self.ask_behind(before)?;
+            let second_cluster = self.beside.as_ref();
+if second_cluster.is_some_and(|(members, _)| members.contains(&id)) {
+                self.check_nothing_follows_dissolve(before)?;
             }
-            self.pass(FOUNDED)?;
+            self.pass(FOUNDING_TIME)?;
         }
         Ok(())
     }
 
     /// Checks that nothing is appended after a Dissolve entry. `before` is where the log ended, and what was
     /// committed, before the node was told to give way.
-    fn ask_behind(&mut self, before: Option<(Index, Index)>) -> Result<(), Wrong> {
-        let (Some(before), Some((last, _))) = (before, self.log_of(SECOND)) else {
+    fn check_nothing_follows_dissolve(&mut self, before: Option<(Index, Index)>) -> Result<(), Wrong> {
+        let (Some(before), Some((last, _))) = (before, self.last_and_committed(SECOND)) else {
             return Ok(());
         };
         // While an entry is not committed yet, the node does not dissolve. A client's entry would then be
@@ -249,13 +260,13 @@ impl Run<'_> {
         if !settled || last == before.0 {
             return Ok(());
         }
-        self.ask_founder(SECOND);
-        let now = self.log_of(SECOND).map_or(last, |(now, _)| now);
+        self.propose_client_entries(SECOND);
+        let now = self.last_and_committed(SECOND).map_or(last, |(now, _)| now);
         let what = "entries are taken behind a Dissolve (rule: giving way)";
         ensure(now == last, "founding", what)
     }
 
-    fn log_of(&self, at: Address) -> Option<(Index, Index)> {
+    fn last_and_committed(&self, at: Address) -> Option<(Index, Index)> {
         let raft = self.raft(at)?;
         Some((raft.last().index, raft.commit_index()))
     }

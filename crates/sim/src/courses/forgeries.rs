@@ -5,7 +5,7 @@ use raft_core::message::AppendEntries;
 use raft_core::receipts::{Receipt, Receipts};
 use raft_core::{Entry, IdRefusal, Input, Message, NodeId, Payload, Term};
 
-use super::{Run, SETTLES, put};
+use super::{Run, ROUND_TIME, put};
 use crate::check::{Wrong, ensure};
 use crate::node::message::Wire;
 use crate::world::{Address, Event};
@@ -14,12 +14,14 @@ use crate::world::{Address, Event};
 const AHEAD: Term = 5;
 
 impl Run<'_> {
-    /// Writes a client's entry, and then sends one follower a forged Dissolve entry in the name of the
-    /// leader. The follower must refuse it, and keep its data and its id.
+    /// A scripted test of the simulator: commits an entry of a client, and then sends one follower (`victim`) a
+    /// forged AppendEntries in the name of the leader. It holds a committed Dissolve entry, which ends a cluster
+    /// and makes its nodes drop their data and take new ids. A cluster with entries of clients must never end so:
+    /// the follower must refuse, and keep its id.
     pub(super) fn forge_an_end(&mut self) -> Result<(), Wrong> {
         let (leader, _) = self.leads()?;
         self.propose(leader, vec![put("PUT course content")]);
-        self.pass(SETTLES)?;
+        self.pass(ROUND_TIME)?;
         let mut voters = self.running_voters().into_iter();
         let Some(victim) = voters.find(|at| *at != leader) else {
             return Ok(());
@@ -31,7 +33,7 @@ impl Run<'_> {
         };
         self.coverage.event("forged end");
         let term = term + AHEAD;
-        let end = Entry {
+        let dissolve = Entry {
             index: last.index + 1,
             term,
             log_time_ms: 0,
@@ -40,45 +42,47 @@ impl Run<'_> {
         let message = Message::AppendEntries(AppendEntries {
             term,
             previous: last,
-            commit_index: end.index,
-            entries: vec![end],
+            commit_index: dissolve.index,
+            entries: vec![dissolve],
         });
         // The checkers must accept that nodes follow this leader, which does not exist.
         self.checker.imagine(term, from);
         let id = self.id(victim);
         self.input(victim, Input::Message { from, message });
-        self.pass(SETTLES)?;
+        self.pass(ROUND_TIME)?;
         let what = "a node with entries obeys a forged end (rule: when a cluster may dissolve)";
         ensure(self.id(victim) == id, "founding", what)?;
         self.settle_again("a forged end")
     }
 
-    /// One node, `by`, tells another one to give up its id, and shows it receipts that this one has not sealed. The node
-    /// must keep its id.
+    /// Part of a scripted test: sends the node `victim` two forged messages from the node with the address `from`
+    /// and the id `by`. The first orders it to take a new id. The second shows it "receipts" (statements about
+    /// its own disk that a node seals with a secret) which claim that its disk has lost data, and whose seal is
+    /// wrong. The victim must believe neither, and keep its id.
     fn forge_refusals(&mut self, victim: Address, from: Address, by: NodeId) -> Result<(), Wrong> {
         let id = self.id(victim);
         let forged = Receipt {
-            says: (u64::from(u32::MAX), 1),
-            seal: 7,
+            says: (u64::from(u32::MAX), 1), // Far more than its disk has ever held.
+            seal: 7, // Any wrong seal.
         };
         let told = Receipts {
             start: forged,
             entry: forged,
         };
-        let question = Wire::Challenge {
+        let challenge = Wire::Challenge {
             to: id,
-            question: (0, 0),
+            question: (0, 0), // No answer is needed.
             told,
         };
         let verdict = IdRefusal {
             stay_out: false,
             voters: Some([by].into()),
         };
-        for message in [Wire::TakeNewId { id, by, verdict }, question] {
+        for message in [Wire::TakeNewId { id, by, verdict }, challenge] {
             let event = Event::Called { from, message };
             self.with_server(victim, |server| server.happen(event));
         }
-        self.pass(SETTLES)?;
+        self.pass(ROUND_TIME)?;
         let what =
             format!("{id} gives up its id because one node says so (rule: word of one peer)");
         ensure(self.id(victim) == id, "rollback", what)

@@ -35,7 +35,10 @@ use crate::run::Run;
 use crate::world::{Address, Micros};
 
 /// Longer than writing a batch and exchanging messages take when there are no faults.
-const SETTLES: Micros = 250_000;
+const ROUND_TIME: Micros = 250_000;
+
+/// Time for a few failed elections and a successful one.
+pub(crate) const ELECTION_WITHIN: Micros = 15_000_000;
 
 impl Run<'_> {
     /// Chooses a course by chance and runs it, on a cluster that has converged.
@@ -64,14 +67,23 @@ impl Run<'_> {
     fn propose_slowly(&mut self, at: Address, count: u64) -> Result<(), Wrong> {
         for number in 0..count {
             self.propose(at, vec![put(format!("PUT course v{number}"))]);
-            self.pass(SETTLES / 2)?;
+            self.pass(ROUND_TIME / 2)?;
         }
         Ok(())
     }
 
+    /// Cuts the leader off, has it append `count` entries that are never committed, and waits until the other nodes
+    /// have elected a new leader.
+    fn replace_leader(&mut self, old: Address, count: u64) -> Result<(), Wrong> {
+        self.isolate(old);
+        self.propose_slowly(old, count)?;
+        let is_replaced = |run: &Run<'_>| run.leader().is_some_and(|leader| leader != old);
+        self.must_come_about(ELECTION_WITHIN, "the others elect nobody", is_replaced)
+    }
+
     /// The addresses of the running voters, by the leader's configuration.
     fn running_voters(&self) -> Vec<Address> {
-        let Some(raft) = self.leader().and_then(|at| self.raft(at)) else {
+        let Some(raft) = self.leader_raft() else {
             return Vec::new();
         };
         let voters = raft.configuration().1.all_voters();
@@ -89,7 +101,7 @@ impl Run<'_> {
         let others = self.running_voters().into_iter();
         let others = others.filter(|at| *at != voter);
         let others: BTreeSet<NodeId> = others.map(|at| self.id(at)).collect();
-        let leader = self.leader().and_then(|leader| self.raft(leader));
+        let leader = self.leader_raft();
         leader.is_some_and(|raft| {
             let configuration = raft.configuration().1;
             configuration.is_quorum(|voter| others.contains(&voter))
@@ -107,17 +119,17 @@ impl Run<'_> {
     /// Lets time pass until the condition holds. It is an error if that takes too long.
     fn must_come_about(
         &mut self,
-        most: Micros,
+        timeout: Micros,
         what: &str,
         done: impl Fn(&Run<'_>) -> bool,
     ) -> Result<(), Wrong> {
-        let until = self.world.now() + most;
+        let until = self.world.now() + timeout;
         ensure(self.go_on(until, done)?, "course", what)
     }
 }
 
 /// A client's entry that has no session.
-fn put(text: impl Into<Bytes>) -> Payload {
+pub(crate) fn put(text: impl Into<Bytes>) -> Payload {
     in_session(0, 0, 0, text)
 }
 

@@ -8,14 +8,15 @@ use crate::node::machine::POISON;
 use crate::world::Micros;
 
 /// How long the state machines crash again and again before the operator acts.
-const STUCK: Micros = 2_000_000;
+const STUCK_TIME: Micros = 2_000_000;
 
 /// How often the order is repeated. The leader may change while its state machine is down.
-const ORDERS: usize = 20;
+const ATTEMPTS: usize = 20;
 
 impl Run<'_> {
-    /// Writes an entry that crashes every state machine, and then orders all nodes to skip it. The cluster
-    /// must go on with the next entry.
+    /// A scripted test of the simulator: commits an entry that crashes every state machine (`POISON`), so that no
+    /// node can apply the entries after it. Then an operator proposes a Skip entry that names it. All nodes must
+    /// go on with the next entry and reach the same state, also after a restart (rule: skipped entry).
     pub(super) fn skip_a_poison(&mut self) -> Result<(), Wrong> {
         let (leader, _) = self.leads()?;
         let entries = vec![
@@ -24,28 +25,28 @@ impl Run<'_> {
             put("PUT course behind"),
         ];
         self.propose(leader, entries);
-        self.pass(STUCK)?;
+        self.pass(STUCK_TIME)?;
         let is_poison = |payload: &Payload| matches!(payload, Payload::Command(command) if command.bytes == POISON);
         let Some(index) = self.last_committed(is_poison) else {
             return Ok(()); // The leader lost its role before the entry was committed.
         };
         self.coverage.event("poison entry");
-        for _ in 0..ORDERS {
-            let ordered = |payload: &Payload| matches!(payload, Payload::Skip { .. });
-            if self.last_committed(ordered).is_some() {
+        for _ in 0..ATTEMPTS {
+            let is_skip = |payload: &Payload| matches!(payload, Payload::Skip { .. });
+            if self.last_committed(is_skip).is_some() {
                 break;
             }
             if let Some(leader) = self.leader() {
                 self.propose(leader, vec![Payload::Skip { index }]);
             }
-            self.pass(STUCK / 2)?;
+            self.pass(STUCK_TIME / 2)?;
         }
         self.settle_again("an entry was poison")?;
         // Now the state machine can run the entry, and all nodes start again. They must skip it all the same,
         // or their states would differ.
         for at in self.started() {
             self.parts(at).machine.cured = true;
-            self.crash(at, true);
+            self.cut_power(at);
             self.start(at);
         }
         self.settle_again("an entry was skipped")

@@ -8,8 +8,9 @@ use raft_core::recovery::{Objection, Survivor, best, may_begin};
 use raft_core::{ClusterId, Input, NodeId, Raft};
 use raft_disk::recovery::{Recovery, Stage};
 
-use super::{Run, SETTLES};
+use super::{Run, ROUND_TIME};
 use crate::check::{Wrong, ensure, wrong};
+use crate::client::Client;
 use crate::faults::Chore;
 use crate::node::{Server, address_of};
 use crate::run::CLUSTER;
@@ -20,109 +21,115 @@ const SUCCESSOR: ClusterId = ClusterId(CLUSTER.0 + 2);
 const RIVAL: ClusterId = ClusterId(CLUSTER.0 + 3);
 
 /// How often the operator looks for the survivor with the best log.
-const LOOKS: usize = 3;
+const ATTEMPTS: usize = 3;
 
 /// How many entries a leader that is cut off appends.
 const ENTRIES: u64 = 6;
 
-/// How long the others may take to elect another leader. Clients go on writing meanwhile.
-const ELECTION: Micros = 15_000_000;
-const WRITTEN: Micros = 1_500_000;
+/// How long clients write before the voters are lost.
+const WRITING_TIME: Micros = 1_500_000;
 
 /// After this time every node that is able to campaign has done so.
-const CAMPAIGNS: Micros = 4_000_000;
+const CAMPAIGNS_WITHIN: Micros = 4_000_000;
 
 /// How long the survivor may take to apply its log and to lead the new cluster.
-const BEGINS: Micros = 20_000_000;
+const BEGINS_WITHIN: Micros = 20_000_000;
 
 /// How long clients use the new cluster while faults happen.
-const GOES_ON: Micros = 20_000_000;
+const FAULT_TIME: Micros = 20_000_000;
 
 impl Run<'_> {
-    /// Destroys a majority of the voters and recovers the cluster from the best log among the survivors. No
-    /// committed entry that a survivor has may be lost, and the old cluster must not elect a leader again,
-    /// also when its lost nodes return.
+    /// A scripted test of the simulator: a majority of the voters is lost while clients write, and an operator
+    /// "recovers" the cluster, that is, begins a new one with the best log among the survivors. That log must
+    /// hold every entry that the logs of the survivors show to be committed. If no majority can be lost at this
+    /// moment, nothing is tested.
     pub(super) fn recover(&mut self) -> Result<(), Wrong> {
-        let Some(old) = self.leader().filter(|leader| self.can_spare(*leader)) else {
+        let Some(old_leader) = self.leader().filter(|leader| self.can_spare(*leader)) else {
             return Ok(());
         };
-        self.let_clients_go_on(true);
+        self.with_clients(Client::resume);
         if self.dice.per_mille(700) {
             // The old leader is cut off and appends entries that are never committed. Now its log is the
             // longest, but not the best.
-            self.cut_off(old, true);
-            self.propose_slowly(old, ENTRIES)?;
-            let other = |run: &Run<'_>| run.leader().is_some_and(|leader| leader != old);
-            self.must_come_about(ELECTION, "the others elect nobody", other)?;
+            self.replace_leader(old_leader, ENTRIES)?;
         }
-        self.pass(WRITTEN)?;
-        let Some(lost) = self.choose_lost(old) else {
-            self.let_clients_go_on(false);
+        self.pass(WRITING_TIME)?;
+        let Some(lost) = self.choose_lost(old_leader) else {
+            self.with_clients(Client::stop);
             self.world.heal();
             return self.settle_again("a leader was alone");
         };
         self.coverage.event("recovery");
-        let voters = self.running_voters().len();
-        for (gone, at) in lost.iter().enumerate() {
-            let before = self.survivors();
-            let begins = best(&before, None).map(|source| may_begin(source, &before));
-            let is_refused = begins == Some(Err(Objection::Majority));
-            let what = "a majority can be reached, and a recovery would begin (rule: best log for a recovery)";
-            ensure(voters - gone < lost.len() || is_refused, "recovery", what)?;
-            self.crash(*at, true);
-        }
+        self.lose_voters(&lost)?;
         self.world.heal();
-        let source = self.promise()?;
-        let ids: Vec<NodeId> = self.survivors().into_keys().collect();
-        let lacks = self.checker.ledger.lost_by(source, &ids);
+        let source = self.collect_promises()?;
+        let survivors: Vec<NodeId> = self.survivors().into_keys().collect();
+        let missing = self.checker.ledger.lost_by(source, &survivors);
         let what = format!(
-            "{source} begins, and lacks {lacks:?}, which others have and is committed (rule: best log for a recovery)"
+            "{source} begins, and lacks {missing:?}, which others have and is committed (rule: best log for a recovery)"
         );
-        ensure(lacks.is_none(), "recovery", what)?;
+        ensure(missing.is_none(), "recovery", what)?;
         // The first lost node is gone for good. The others return with disks of the old cluster. They are too
         // few for a majority.
-        let returned = lost[1..].to_vec();
-        let early = self.dice.per_mille(500);
-        if early {
-            self.return_old(&returned);
+        self.replace_cluster(source, &lost[1..])
+    }
+
+    /// Cuts the power of these voters, which are exactly a majority, one after the other. Checks that a recovery is
+    /// refused as long as a majority still runs.
+    fn lose_voters(&mut self, lost: &[Address]) -> Result<(), Wrong> {
+        let (voters, majority) = (self.running_voters().len(), lost.len());
+        for (gone, at) in lost.iter().enumerate() {
+            let survivors = self.survivors();
+            let decision = best(&survivors, None).map(|source| may_begin(source, &survivors));
+            let is_refused = decision == Some(Err(Objection::Majority));
+            let what = "a majority can be reached, and a recovery would begin (rule: best log for a recovery)";
+            ensure(voters - gone < majority || is_refused, "recovery", what)?;
+            self.cut_power(*at);
         }
-        self.pass(CAMPAIGNS)?;
+        Ok(())
+    }
+
+    /// The second half of the scripted test of a recovery: a majority of the voters was lost, and the survivors have
+    /// promised to take no more part in the old cluster. Begins a new cluster with the log of the node `source`, lets
+    /// all other nodes join it with empty disks, and runs it with random faults for a while.
+    ///
+    /// The lost nodes in `returned` start again with their old disks, before or after the new cluster begins. The old
+    /// cluster must not elect a leader with their help.
+    fn replace_cluster(&mut self, source: NodeId, returned: &[Address]) -> Result<(), Wrong> {
+        let return_early = self.dice.per_mille(500);
+        if return_early { self.restart_lost(returned); }
+        self.pass(CAMPAIGNS_WITHIN)?;
         let what =
             "somebody leads the old cluster beside a recovery (rule: promised to one recovery)";
         ensure(self.leader().is_none(), "recovery", what)?;
-        let begins = address_of(source);
-        self.begin_new_cluster(begins, source)?;
-        if !early {
-            self.return_old(&returned);
-            self.pass(CAMPAIGNS)?;
+        let founder = address_of(source);
+        self.begin_new_cluster(founder, source)?;
+        if !return_early {
+            self.restart_lost(returned);
+            self.pass(CAMPAIGNS_WITHIN)?;
         }
         // The operator empties the disks of all other nodes, so that they join the new cluster.
-        for at in self.started().into_iter().filter(|at| *at != begins) {
-            self.crash(at, false);
+        for at in self.started().into_iter().filter(|at| *at != founder) {
+            self.kill(at);
             self.begin_anew(at);
             self.start(at);
         }
         // The new cluster grows while faults happen again.
         self.faulty = true;
         self.later(0, Chore::Fault);
-        self.pass(GOES_ON)?;
+        self.pass(FAULT_TIME)?;
         self.end_faults();
-        self.let_clients_go_on(false);
+        self.with_clients(Client::stop);
         self.settle_again("a recovery")
     }
 
-    /// With `true` clients begin new requests. With `false` they only wait for answers to the old ones.
-    fn let_clients_go_on(&mut self, go_on: bool) {
-        self.with_clients(|client| match go_on {
-            true => client.go_on(),
-            false => client.stopped = true,
-        });
-    }
 
-    /// Chooses exactly a majority of the voters to be lost. `None` if the configuration is changing, or if no
-    /// node would be left.
-    fn choose_lost(&mut self, old: Address) -> Option<Vec<Address>> {
-        let raft = self.raft(self.leader()?)?;
+    /// Chooses by chance which running voters the test of a recovery destroys: exactly a majority. The former
+    /// leader `old_leader` is mostly left out, so that its log, which may be long and outdated, is among those of
+    /// the survivors. `None` if the configuration is changing, if too few voters run, or if no running node would
+    /// be left.
+    fn choose_lost(&mut self, old_leader: Address) -> Option<Vec<Address>> {
+        let raft = self.leader_raft()?;
         let (index, configuration) = raft.configuration();
         if configuration.is_joint() || index > raft.commit_index() {
             return None;
@@ -130,10 +137,10 @@ impl Run<'_> {
         let mut lost = self.running_voters();
         let majority = configuration.voters.len() / 2 + 1;
         let spares_old = majority < lost.len() && self.dice.per_mille(800);
-        lost.retain(|at| !(spares_old && *at == old));
+        lost.retain(|at| !(spares_old && *at == old_leader));
         while lost.len() > majority {
-            let one = self.dice.below(lost.len() as u64);
-            lost.remove(usize::try_from(one).unwrap_or(0));
+            let spared = self.dice.below(lost.len() as u64);
+            lost.remove(usize::try_from(spared).unwrap_or(0));
         }
         let survives = |at: &Address| !lost.contains(at) && self.raft(*at).is_some();
         let any_left = self.started().iter().any(survives);
@@ -142,8 +149,7 @@ impl Run<'_> {
 
     /// What an operator sees of the nodes that still run.
     fn survivors(&self) -> BTreeMap<NodeId, Survivor> {
-        let started = self.started().into_iter();
-        let running = started.filter_map(|at| self.raft(at));
+        let running = self.running_cores();
         let survivor = |raft: &Raft| Survivor {
             ends: raft.last(),
             configuration: raft.configuration().1,
@@ -155,13 +161,13 @@ impl Run<'_> {
     /// Asks all survivors to promise themselves to a recovery from the best log, and returns the node with
     /// that log. After this promise no log grows, so the second comparison of the logs is final. A second
     /// operator then tries another recovery, and must be refused.
-    fn promise(&mut self) -> Result<NodeId, Wrong> {
-        for _ in 0..LOOKS {
+    fn collect_promises(&mut self) -> Result<NodeId, Wrong> {
+        for _ in 0..ATTEMPTS {
             let Some(source) = best(&self.survivors(), None) else {
                 break;
             };
             self.ask_for_promises(SUCCESSOR, source, true)?;
-            self.pass(SETTLES)?;
+            self.pass(ROUND_TIME)?;
             if may_begin(source, &self.survivors()).is_ok() {
                 self.ask_for_promises(RIVAL, source, false)?;
                 return Ok(source);
@@ -170,13 +176,14 @@ impl Run<'_> {
         wrong("course", "nobody may begin a new cluster")
     }
 
-    /// Asks every survivor to promise itself to the recovery from `source`, and checks that each agrees, or
-    /// refuses, as `expected`.
+    /// Part of the scripted test of a recovery, in which the new cluster `successor` begins with the log of the
+    /// node `source`. Asks every running node to promise that it takes no more part in the old cluster and in no
+    /// other recovery. Checks that all agree if `must_agree` is true, and that all refuse otherwise.
     fn ask_for_promises(
         &mut self,
         successor: ClusterId,
         source: NodeId,
-        expected: bool,
+        must_agree: bool,
     ) -> Result<(), Wrong> {
         let recovery = Recovery {
             node: source,
@@ -192,52 +199,57 @@ impl Run<'_> {
             let what = format!(
                 "{id} is asked to promise itself to {successor}: {promised:?} (rule: promised to one recovery)"
             );
-            ensure(promised == Some(expected), "recovery", what)?;
+            ensure(promised == Some(must_agree), "recovery", what)?;
         }
         Ok(())
     }
 
-    /// The survivor `source` applies its whole log, writes its state down, and begins the new cluster with
-    /// that state. Then it must become leader. Its power sometimes fails on the way.
+    /// Part of the scripted test of a recovery: the survivor `source`, which has this address, begins a new
+    /// cluster with its log. It applies the whole log, also what is not committed, and saves its state as a
+    /// snapshot; its power sometimes fails on the way. Then it starts with a new id and an empty log, finds that
+    /// snapshot, and must become the leader of the new cluster.
     fn begin_new_cluster(&mut self, at: Address, source: NodeId) -> Result<(), Wrong> {
-        let next = self.checker.succeeded_by(SUCCESSOR, source);
-        let kept = self.checker.ledger.kept_by(&next.ledger);
-        let before = std::mem::replace(&mut self.checker, next);
+        // The new cluster gets new checkers. The old ones go on watching all other nodes.
+        let new_checker = self.checker.succeeded_by(SUCCESSOR, source);
+        let last_kept = self.checker.ledger.kept_by(&new_checker.ledger);
+        let old_checker = std::mem::replace(&mut self.checker, new_checker);
         let others = self.started().into_iter().filter(|other| *other != at);
         let others: BTreeSet<NodeId> = others.map(|other| self.id(other)).collect();
-        self.beside = Some((others, before));
-        let until = self.world.now() + BEGINS;
-        let mut is_written = false;
-        while !is_written && self.world.now() < until {
+        self.beside = Some((others, old_checker));
+        let until = self.world.now() + BEGINS_WITHIN;
+        let mut is_saved = false;
+        while !is_saved && self.world.now() < until {
             if self.dice.per_mille(200) {
-                self.crash(at, true);
+                self.cut_power(at);
                 self.start(at);
             }
             self.input(at, Input::TakeWhole);
-            self.pass(SETTLES)?;
-            is_written = self.with_server(at, Server::writes_state_down) == Some(true);
+            self.pass(ROUND_TIME)?;
+            is_saved = self.with_server(at, Server::writes_state_down) == Some(true);
         }
         let what = "the survivor's state is not written down";
-        ensure(is_written, "course", what)?;
-        self.crash(at, false);
+        ensure(is_saved, "course", what)?;
+        self.kill(at);
         self.begin_anew(at);
         self.start(at);
         let leads = |run: &Run<'_>| run.leader() == Some(at);
-        self.must_come_about(BEGINS, "the new cluster has no leader", leads)?;
-        let begins = self.raft(at).map_or(0, |raft| raft.base().index);
-        self.lost = kept + 1..begins;
+        self.must_come_about(BEGINS_WITHIN, "the new cluster has no leader", leads)?;
+        let new_base = self.raft(at).map_or(0, |raft| raft.base().index);
+        // The final checks must know at which indexes committed entries of the old cluster may be lost.
+        self.lost = last_kept + 1..new_base;
         Ok(())
     }
 
-    /// Starts old nodes again. As the daemon does, each first asks the running nodes whether a recovered
-    /// cluster has taken the place of its own, and if so, takes no part any more (rule: old nodes after a
+    /// Part of the scripted test of a recovery: starts lost nodes again with their disks of the old cluster
+    /// (`CLUSTER`). As in the daemon, each first looks whether a running node belongs to a new cluster that has
+    /// replaced the old one. If so, it takes no part in the old cluster any more (rule: old nodes after a
     /// recovery).
-    fn return_old(&mut self, nodes: &[Address]) {
+    fn restart_lost(&mut self, nodes: &[Address]) {
         for at in nodes {
             self.start(*at);
-            let others = self.started().into_iter().filter_map(|at| self.raft(at));
-            let mut others = others.map(|raft| raft.configuration().1);
-            if others.any(|configuration| configuration.predecessors.contains(&CLUSTER)) {
+            let is_successor = |raft: &Raft| raft.configuration().1.predecessors.contains(&CLUSTER);
+            if self.running_cores().any(is_successor) {
+                // The node stores that its cluster was replaced. The two node ids do not matter here.
                 let replaced = Recovery {
                     node: NodeId(0),
                     cluster_id: CLUSTER,

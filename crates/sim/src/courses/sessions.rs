@@ -4,60 +4,60 @@
 use raft_core::sessions::SESSION_WINDOW;
 use raft_core::{Index, Payload};
 
-use super::{Run, SETTLES, in_session};
+use super::{Run, ROUND_TIME, in_session};
 use crate::check::Wrong;
 
 /// Of 1,000 runs this many send more requests than the session keeps outcomes for.
-const FILLED: u64 = 300;
+const OVERFLOWS: u64 = 300;
 
 /// How many entries one batch has: fewer than may wait to be committed.
-const AT_ONCE: u64 = 7;
+const BATCH: u64 = 7;
 
 impl Run<'_> {
-    /// Sends the requests of one session. The checkers then compare which of them were run with their own
-    /// session table.
+    /// A scripted test of the simulator: opens a client session and proposes its requests out of order, more than
+    /// once, and after the session has ended. This function checks nothing itself: at the end of the run the
+    /// checkers compare which requests were run with a session table of their own (rule: exactly once).
     pub(super) fn try_sessions(&mut self) -> Result<(), Wrong> {
-        self.order(vec![Payload::RegisterSession])?;
+        self.propose_and_wait(vec![Payload::RegisterSession])?;
         let registers = |payload: &Payload| matches!(payload, Payload::RegisterSession);
         let Some(session) = self.last_committed(registers) else {
             return Ok(());
         };
         self.coverage.event("session tried");
-        let ask = |sequence: u64, acked_below: u64| {
-            in_session(
-                session,
-                sequence,
-                acked_below,
-                format!("INCR course {sequence}"),
-            )
+        // A request has a sequence number, and says that the client has the outcomes of all below `acked_below`.
+        let request = |sequence: u64, acked_below: u64| {
+            let command = format!("INCR course {sequence}");
+in_session(session, sequence, acked_below, command)
         };
         // Request 7 is committed before request 6, and both are repeated before they are answered.
-        self.order(vec![ask(7, 1), ask(6, 1), ask(7, 1), ask(6, 1)])?;
-        self.order(vec![ask(8, 8)])?;
+        self.propose_and_wait(vec![request(7, 1), request(6, 1), request(7, 1), request(6, 1)])?;
+        self.propose_and_wait(vec![request(8, 8)])?;
         // The client has acknowledged the outcome of request 6, and repeats it all the same.
-        self.order(vec![ask(6, 1)])?;
+        self.propose_and_wait(vec![request(6, 1)])?;
         // The session was used after `seen_activity`, so this order to expire it must have no effect.
         let expire = |seen_activity: Index| Payload::ExpireSession {
             session,
             seen_activity,
         };
-        self.order(vec![expire(session), ask(9, 8)])?;
-        if self.dice.per_mille(FILLED) {
+        // (The id of a session is the index of the entry that opened it.)
+        self.propose_and_wait(vec![expire(session), request(9, 8)])?;
+        if self.dice.per_mille(OVERFLOWS) {
+            // More requests than the session keeps outcomes for push the oldest ones out. Then those are repeated.
             let last = 10 + SESSION_WINDOW as u64;
-            for first in (10..=last).step_by(AT_ONCE as usize) {
-                let batch = first..(first + AT_ONCE).min(last + 1);
-                self.order(batch.map(|sequence| ask(sequence, 8)).collect())?;
+            for first in (10..=last).step_by(BATCH as usize) {
+                let batch = first..(first + BATCH).min(last + 1);
+                self.propose_and_wait(batch.map(|sequence| request(sequence, 8)).collect())?;
             }
-            self.order(vec![ask(9, 8), ask(10, 8), ask(11, 8)])?;
+            self.propose_and_wait(vec![request(9, 8), request(10, 8), request(11, 8)])?;
         }
         // Now the session expires, and late repetitions arrive.
-        self.order(vec![expire(Index::MAX), ask(9, 8), ask(1_000, 8)])
+        self.propose_and_wait(vec![expire(Index::MAX), request(9, 8), request(1_000, 8)])
     }
 
-    fn order(&mut self, payloads: Vec<Payload>) -> Result<(), Wrong> {
+    fn propose_and_wait(&mut self, payloads: Vec<Payload>) -> Result<(), Wrong> {
         if let Some(leader) = self.leader() {
             self.propose(leader, payloads);
         }
-        self.pass(SETTLES)
+        self.pass(ROUND_TIME)
     }
 }

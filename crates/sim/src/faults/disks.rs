@@ -13,27 +13,24 @@ use crate::run::{Image, Run};
 use crate::world::{Address, Micros};
 
 impl Run<'_> {
-    /// Makes a fault of this kind on the disk of the node. Returns whether it did: some faults are not
-    /// allowed at every moment.
-    pub(super) fn make_on_disk(&mut self, kind: Kind, at: Address) -> bool {
+    /// Injects one fault of this kind into the simulated disk of a node. Lengths of time and sizes are drawn by
+    /// chance. Returns false if `kind` is no fault of a disk, or if the fault would cost the node its data and
+    /// the cluster cannot afford that now.
+    pub(super) fn inject_on_disk(&mut self, kind: Kind, at: Address) -> bool {
         match kind {
             Kind::DiskStall => {
-                let time = self.dice.between(200, 6_000) * 1_000;
+                let time = self.dice.millis(200, 6_000);
                 self.stall(at, time);
-                true
             }
             Kind::DiskSlow => {
-                let time = self.dice.between(1_000, 15_000) * 1_000;
+                let time = self.dice.millis(1_000, 15_000);
                 self.parts(at).slow_until = self.world.now() + time;
-                true
             }
             Kind::DiskFull => {
-                let more = self.dice.below(3_000);
+                let free_bytes = self.dice.below(3_000);
                 let disk = &self.parts(at).disk;
-                disk.set_capacity(Some(disk.used() + more));
-                let wait = self.dice.between(500, 6_000) * 1_000;
-                self.later(wait, Chore::RoomAgain(at));
-                true
+                disk.set_capacity(Some(disk.used() + free_bytes));
+                self.schedule_ms(500, 6_000, Chore::RoomAgain(at));
             }
             Kind::DiskError => {
                 let operations = [
@@ -43,6 +40,8 @@ impl Run<'_> {
                     Operation::Rename,
                     Operation::SyncDir,
                 ];
+                // One kind of operation succeeds `after` more times, and then fails. A failing write may leave
+                // `written` bytes.
                 let operation = self.dice.pick(&operations).copied();
                 let fault = Fault {
                     operation: operation.unwrap_or(Operation::Sync),
@@ -51,30 +50,29 @@ impl Run<'_> {
                     written: usize::try_from(self.dice.below(300)).unwrap_or(0),
                 };
                 self.parts(at).disk.inject(fault);
-                true
             }
-            Kind::BitFlip => self.flip(at),
-            Kind::Wipe => {
-                if !self.may_lose(at) {
-                    return false;
-                }
+            Kind::Wipe if self.may_lose(at) => {
                 if self.world.is_up(at) {
                     self.lose_power(at);
                 }
                 self.begin_anew(at);
-                true
             }
-            Kind::LogLost => self.lose_log(at),
-            Kind::RollBack => self.roll_back(at),
-            _ => false,
+            Kind::BitFlip => return self.flip_random_bit(at),
+            Kind::LogLost => return self.lose_log(at),
+            Kind::RollBack => return self.roll_back(at),
+            _ => return false,
         }
+        true
     }
 
-    /// Flips a bit at a place where the node must notice it: in a snapshot, in an old segment of the log, or
-    /// in a part of the newest segment that a later batch proves to have been complete. In the very last
-    /// batch the damage would look like a write that a crash has cut off. A damaged log must be repaired
-    /// without losing a vote or an acknowledgement (rule: damaged log). Returns false if no such fault is allowed now.
-    fn flip(&mut self, at: Address) -> bool {
+    /// A fault of the simulation: flips a random bit on the disk of a node, at a place where the node must notice
+    /// it: in a snapshot, in an old file ("segment") of the log, or in the "vouched" part of the newest segment,
+    /// which a later batch proves to have been written completely. (Damage in the very last batch would look like
+    /// a write that a crash has cut off.) A damaged log must be repaired without losing a vote or an
+    /// acknowledgement (rule: damaged log).
+    ///
+    /// Returns false if there is no such place, or if the cluster cannot afford to lose this node now.
+    fn flip_random_bit(&mut self, at: Address) -> bool {
         if !self.may_lose(at) {
             return false;
         }
@@ -82,7 +80,8 @@ impl Run<'_> {
         let disk = &server.parts.disk;
         let names = Disk::list(disk).unwrap_or_default();
         let newest = names.iter().filter(|name| is_segment(name)).max();
-        let whole = |name: &String| {
+        // A file, and the range of its bytes without the padding at its end.
+        let used_bytes = |name: &String| {
             let bytes = disk.contents(name).unwrap_or_default();
             let end = match is_segment(name) {
                 true => end_of_batches(&bytes),
@@ -93,7 +92,7 @@ impl Run<'_> {
         let mut targets: Vec<(String, std::ops::Range<u64>)> = names
             .iter()
             .filter(|name| is_snapshot(name) || (is_segment(name) && Some(*name) != newest))
-            .map(whole)
+            .map(used_bytes)
             .collect();
         targets.extend(server.vouched().filter(|(_, range)| !range.is_empty()));
         let Some((name, range)) = self.dice.pick(&targets).cloned() else {
@@ -121,8 +120,10 @@ impl Run<'_> {
         }
     }
 
-    /// Deletes the log of a node, and sometimes the whole folder. The node must not start as if it were new
-    /// (rules: rolled-back disk; missing folder).
+    /// A fault of the simulation: cuts the power of a node and deletes the files of its log, or sometimes its
+    /// whole folder. The node must not start as if it were new (rules: rolled-back disk; missing folder). Returns
+    /// false, and does nothing, if the node is not running in a cluster, or if the cluster cannot afford to lose
+    /// it now.
     fn lose_log(&mut self, at: Address) -> bool {
         if self.server(at).cluster().is_none() || !self.may_lose(at) {
             return false;
@@ -136,16 +137,13 @@ impl Run<'_> {
             }
         }
         let _ = parts.disk.sync_dir();
-        let id = parts.id;
-        self.doomed.insert(id);
-        self.damaged_logs.remove(&id);
+        self.expect_loss(at);
         true
     }
 
     pub(super) fn make_image(&mut self) {
-        let wait = self.dice.between(1_000, 8_000) * 1_000;
-        self.later(wait, Chore::Image);
-        let at = self.victim();
+        self.schedule_ms(1_000, 8_000, Chore::Image);
+        let at = self.choose_victim();
         let image = self.image_of(at);
         self.images.insert(at, image);
     }
@@ -160,8 +158,9 @@ impl Run<'_> {
         }
     }
 
-    /// Puts a whole machine, or only the folder of its log, back to the state of an earlier image. Returns false if
-    /// there is no image, or if that is not allowed now.
+    /// A fault of the simulation: puts a whole machine, or only the folder of its log, back to the last copy
+    /// ("image") that was made of its disks, as a restore from a backup would. Returns false, and does nothing,
+    /// if there is no image, or if the cluster could lose a vote or a committed entry by it.
     fn roll_back(&mut self, at: Address) -> bool {
         let Some(image) = self.images.get(&at).cloned() else {
             return false;
@@ -180,29 +179,27 @@ impl Run<'_> {
         true
     }
 
-    /// Puts only the folder of `raft` back to an older copy. The witness file in another folder shows this,
-    /// unless the votes and acknowledgements since then are very recent (rule: older copy put back). Then the node must
-    /// not start with the old log.
+    /// A fault of the simulation: puts only the folder with the log of a node back to an older copy (`image`). A
+    /// "witness" file in another folder records how far the node has voted and acknowledged. If it shows that the
+    /// old log has less, the node must notice that and must not start with it (rule: older copy put back). If it
+    /// does not, because the witness lags behind, the checkers are told to forgive what this node has forgotten.
     fn put_folder(&mut self, at: Address, image: &Image) {
         let seed = self.dice.roll();
         let parts = self.parts(at);
         parts.disk = image.disk.fork();
-        parts.disk.crash(seed);
-        let (id, disk) = (parts.id, parts.disk.fork());
+        parts.disk.crash(seed); // What was not synced when the copy was made may be missing.
+        let disk = parts.disk.fork();
         let witness = Witness::read(&parts.member).ok().flatten();
-        let told = self
-            .log_on(disk)
-            .zip(witness)
-            .is_some_and(|(log, witness)| {
-                let term = log.hard_state.current_term;
-                !witness.promised.is_kept_by(term, log.last)
-            });
-        if !told {
+        let log_and_witness = self.log_on(disk).zip(witness);
+        let witness_shows_loss = log_and_witness.is_some_and(|(log, witness)| {
+            let term = log.hard_state.current_term;
+            !witness.promised.is_kept_by(term, log.last)
+        });
+        if !witness_shows_loss {
             return self.doom(at);
         }
         self.coverage.event("older copy");
-        self.doomed.insert(id);
-        self.damaged_logs.remove(&id);
+        self.expect_loss(at);
     }
 
     /// What a node would read from this copy of its disk.
@@ -232,9 +229,8 @@ impl Run<'_> {
 
     /// Cuts the power of a node, and starts it again a little later.
     fn lose_power(&mut self, at: Address) {
-        self.crash(at, true);
-        let back = self.dice.between(50, 3_000) * 1_000;
-        self.later(back, Chore::Start(at));
+        self.cut_power(at);
+        self.schedule_ms(50, 3_000, Chore::Start(at));
     }
 
     /// For this time no write of the node's log is completed.
@@ -249,9 +245,6 @@ pub(crate) fn is_segment(name: &str) -> bool {
 }
 
 pub(crate) fn is_snapshot(name: &str) -> bool {
-    name.strip_prefix("snapshot-").is_some_and(|rest| {
-        rest.bytes()
-            .next()
-            .is_some_and(|byte| byte.is_ascii_hexdigit())
-    })
+    name.strip_prefix("snapshot-")
+        .is_some_and(|rest| rest.starts_with(|first: char| first.is_ascii_hexdigit()))
 }

@@ -12,7 +12,7 @@ pub(crate) use disks::is_snapshot;
 use raft_core::{Boot, NodeId};
 
 use crate::run::{KNOWN_TO_BE_GONE, Run};
-use crate::world::Address;
+use crate::world::{Address, NORMAL_RATE};
 
 /// A kind of fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -116,26 +116,28 @@ pub(crate) enum Chore {
 }
 
 impl Run<'_> {
-    /// Carries out one task of the agenda whose time has come.
-    pub(crate) fn chore(&mut self, chore: Chore) {
+    /// Carries out one action that the simulation had scheduled for this moment: the next random fault, the end
+    /// of an earlier fault, or something that an operator or the gossip of the nodes does.
+    pub(crate) fn run_chore(&mut self, chore: Chore) {
         match chore {
             Chore::Fault => self.next_fault(),
-            Chore::Hints(at) => self.hint(at),
+            Chore::Hints(at) => self.gossip_to(at),
             Chore::Start(at) => self.start(at),
             Chore::SaysStop(node, boot) => {
-                self.says_stop(node, boot, operators::STOP_GRACE);
+                self.announce_stop(node, boot, operators::STOP_GRACE);
             }
-            Chore::Gone(at) => self.crash(at, false),
+            Chore::Gone(at) => self.kill(at),
             Chore::HealNetwork => self.world.heal(),
             Chore::CalmNetwork => *self.world.network() = self.plan.network.clone(),
             Chore::RoomAgain(at) => self.parts(at).disk.set_capacity(None),
-            Chore::ClockRight(at) => self.world.drift_clock(at, 1_000_000),
+            Chore::ClockRight(at) => self.world.drift_clock(at, NORMAL_RATE),
             Chore::DatesRight => self.set_clocks(&self.started(), 0),
             Chore::Image => self.make_image(),
         }
     }
 
-    /// Makes a fault on a random node, and plans the next one.
+    /// Unless the time of faults is over, schedules the next call of this function, and injects one random fault
+    /// into the simulated cluster. The kind is one of those that the plan of this run allows.
     fn next_fault(&mut self) {
         if !self.faulty {
             return;
@@ -145,11 +147,11 @@ impl Run<'_> {
             .between(self.plan.fault_gap / 4, self.plan.fault_gap);
         self.later(gap, Chore::Fault);
         let kinds = self.plan.kinds.clone();
-        // Some faults are not allowed at this moment. Then another one is tried.
+        // Some faults are not allowed at this moment. Then another one is tried, up to eight in all.
         for _ in 0..8 {
-            let at = self.victim();
+            let at = self.choose_victim();
             if let Some((kind, name)) = self.dice.pick(&kinds).copied()
-                && self.make(kind, at)
+                && self.inject(kind, at)
             {
                 self.say(at, || format!("FAULT {name}"));
                 return self.coverage.fault(name);
@@ -158,7 +160,7 @@ impl Run<'_> {
     }
 
     /// Chooses the node for a fault. The leader is chosen more often than the others.
-    fn victim(&mut self) -> Address {
+    fn choose_victim(&mut self) -> Address {
         match self.leader() {
             Some(leader) if self.dice.per_mille(400) => leader,
             _ => {
@@ -168,99 +170,104 @@ impl Run<'_> {
         }
     }
 
-    /// Makes a fault of this kind on node `at`, and plans its end. Returns whether it did: some faults are
-    /// not allowed at every moment.
-    fn make(&mut self, kind: Kind, at: Address) -> bool {
-        let up = self.world.is_up(at);
-        let span = |run: &mut Run<'_>, low: u64, high: u64| run.dice.between(low, high) * 1_000;
+    /// Injects one fault of this kind into the simulated cluster, and schedules its end if it has one. Most kinds
+    /// hit the node at `address`; some hit the network or all nodes. Lengths of time are drawn by chance. Returns
+    /// false if the fault is not possible or not allowed at this moment, for example because the node is down.
+    fn inject(&mut self, kind: Kind, at: Address) -> bool {
+        let is_up = self.world.is_up(at);
+        
         match kind {
+            Kind::Kill | Kind::PowerCut if !is_up => return false,
             Kind::Kill | Kind::PowerCut => {
-                if !up {
-                    return false;
+                match kind {
+                    Kind::Kill => self.kill(at),
+                    _ => self.cut_power(at),
                 }
-                self.crash(at, kind == Kind::PowerCut);
-                let back = if self.dice.per_mille(500) {
-                    span(self, 5, 300)
-                } else {
-                    span(self, 300, 9_000)
-                };
-                self.later(back, Chore::Start(at));
+                let (low_ms, high_ms) = self.dice.either(500, (5, 300), (300, 9_000));
+                self.schedule_ms(low_ms, high_ms, Chore::Start(at));
             }
             Kind::PowerCutOfAll => {
                 for at in self.started() {
                     if self.world.is_up(at) {
-                        self.crash(at, true);
-                        let back = span(self, 50, 1_500);
-                        self.later(back, Chore::Start(at));
+                        self.cut_power(at);
+                        self.schedule_ms(50, 1_500, Chore::Start(at));
                     }
                 }
             }
             Kind::Pause => {
-                let until = self.world.now() + span(self, 50, 6_000);
+                let until = self.world.now() + self.dice.millis(50, 6_000);
                 self.world.pause(at, until);
-                return up;
+                return is_up;
             }
             Kind::Partition => self.partition(),
             Kind::OneWayCut => self.cut_one_way(at),
             Kind::SlowLink => self.slow_down(at),
             Kind::StreamReset => return self.reset(at),
-            Kind::BadNetwork => {
-                let (loss, duplication) = (self.dice.between(50, 300), self.dice.below(300));
-                let network = self.world.network();
-                network.loss = loss;
-                network.duplication = duplication;
-                network.straggling = 50;
-                let calm = span(self, 1_000, 6_000);
-                self.later(calm, Chore::CalmNetwork);
-            }
+            Kind::BadNetwork => self.worsen_network(),
             Kind::ClockJump => {
-                let by = span(self, 100, 20_000);
+                let by = self.dice.millis(100, 20_000);
                 self.world.jump_clock(at, by);
             }
-            Kind::ClockDrift | Kind::ClockStop => {
-                let now = self.world.now();
-                let is_news = self.lost_at.is_some_and(|at| now < at + KNOWN_TO_BE_GONE);
-                if kind == Kind::ClockStop && is_news {
-                    return false;
-                }
-                let rate = match kind {
-                    Kind::ClockStop => 0,
-                    _ => self.dice.between(700_000, 1_400_000),
-                };
-                self.world.drift_clock(at, rate);
-                let right = span(self, 500, 8_000);
-                self.later(right, Chore::ClockRight(at));
+            Kind::ClockDrift => {
+                let rate = self.dice.between(700_000, 1_400_000);
+                self.change_clock_rate(at, rate);
             }
-            Kind::WrongDate => {
-                // By seconds or by months. All clocks are wrong if their time server is.
-                let most = self.dice.either(500, 20_000, 10_000_000_000);
-                let by = self.dice.between(500, most) as i64;
-                let by = if self.dice.per_mille(500) { by } else { -by };
-                let all = self.dice.per_mille(300);
-                let wrong = if all { self.started() } else { vec![at] };
-                self.set_clocks(&wrong, by);
-                let right = span(self, 500, 20_000);
-                self.later(right, Chore::DatesRight);
-            }
-            Kind::GracefulStop => return up && self.stop_some(at),
+            // A leader whose clock stands still would not notice that the lost node is gone.
+            Kind::ClockStop if self.lost_node_lately() => return false,
+            Kind::ClockStop => self.change_clock_rate(at, 0),
+            Kind::WrongDate => self.set_wrong_date(at),
+            Kind::GracefulStop => return is_up && self.stop_some(at),
             Kind::Transfer | Kind::Leave | Kind::SetDate | Kind::Agree => {
-                return self.operate(kind);
+                return self.give_order(kind);
             }
             Kind::Join => return self.join(),
-            Kind::OtherProgram => return up && self.replace_program(at),
+            Kind::OtherProgram => return is_up && self.replace_program(at),
+            // The "machine" is the state machine of the node, which is a process of its own.
             Kind::MachineCrash => {
-                let back = span(self, 5, 3_000);
-                let crashed = self.with_server(at, |server| server.crash_machine(back));
+                let restart_after = self.dice.millis(5, 3_000);
+                let crashed = self.with_server(at, |server| server.crash_machine(restart_after));
                 return crashed.is_some();
             }
             Kind::MachineHangs => {
-                let until = self.world.now() + span(self, 500, 4_000);
+                let until = self.world.now() + self.dice.millis(500, 4_000);
                 self.parts(at).machine_hangs_until = until;
             }
             Kind::GarbledPart => self.parts(at).garbles = true,
-            _ => return self.make_on_disk(kind, at),
+            _ => return self.inject_on_disk(kind, at),
         }
         true
+    }
+
+    /// For a while the network loses, duplicates and delays many messages.
+    fn worsen_network(&mut self) {
+        let network = self.world.network();
+        network.loss = self.dice.between(50, 300);
+        network.duplication = self.dice.below(300);
+        network.straggling = 50;
+        self.schedule_ms(1_000, 6_000, Chore::CalmNetwork);
+    }
+
+    /// For a while the clock of this node runs at this speed, in millionths of the right one.
+    fn change_clock_rate(&mut self, at: Address, rate: u64) {
+        self.world.drift_clock(at, rate);
+        self.schedule_ms(500, 8_000, Chore::ClockRight(at));
+    }
+
+    /// For a while the clock of this node shows a date that is wrong by seconds or by months. Sometimes all clocks do,
+    /// as with a wrong time server.
+    fn set_wrong_date(&mut self, at: Address) {
+        let max_ms = self.dice.either(500, 20_000, 10_000_000_000);
+        let error_ms = self.dice.between(500, max_ms) as i64;
+        let ahead_ms = self.dice.either(500, error_ms, -error_ms);
+        let nodes = self.dice.either(300, self.started(), vec![at]);
+        self.set_clocks(&nodes, ahead_ms);
+        self.schedule_ms(500, 20_000, Chore::DatesRight);
+    }
+
+    /// Whether a node has lost its data so recently that the leader may not know it yet.
+    fn lost_node_lately(&self) -> bool {
+        let now = self.world.now();
+        self.lost_at.is_some_and(|then| now < then + KNOWN_TO_BE_GONE)
     }
 
     /// Lets the clocks of these nodes show a date that is so many milliseconds ahead.
@@ -270,18 +277,19 @@ impl Run<'_> {
         }
     }
 
-    /// Divides the nodes into two groups that cannot reach each other, and plans when that ends.
+    /// A fault of the simulation: divides the nodes by chance into two groups that cannot reach each other, and
+    /// schedules when the network heals. One group may be empty.
     fn partition(&mut self) {
         let started = self.started();
-        let side: Vec<Address> = started
+        let group: Vec<Address> = started
             .iter()
             .copied()
             .filter(|_| self.dice.per_mille(400))
             .collect();
-        for a in &started {
-            for b in &started {
-                if side.contains(a) != side.contains(b) {
-                    self.world.cut(*a, *b);
+        for from in &started {
+            for to in &started {
+                if group.contains(from) != group.contains(to) {
+                    self.world.cut(*from, *to);
                 }
             }
         }
@@ -305,7 +313,7 @@ impl Run<'_> {
     fn slow_down(&mut self, at: Address) {
         for other in self.started() {
             if other != at && self.dice.per_mille(600) {
-                let by = self.dice.between(5, 900) * 1_000;
+                let by = self.dice.millis(5, 900);
                 self.world.slow_down(at, other, by);
                 if self.dice.per_mille(500) {
                     self.world.slow_down(other, at, by);
@@ -316,8 +324,7 @@ impl Run<'_> {
     }
 
     fn heal_later(&mut self) {
-        let wait = self.dice.between(200, 9_000) * 1_000;
-        self.later(wait, Chore::HealNetwork);
+        self.schedule_ms(200, 9_000, Chore::HealNetwork);
     }
 
     fn reset(&mut self, at: Address) -> bool {

@@ -5,7 +5,7 @@ use std::time::Duration;
 use raft_core::{Boot, FORMAT, Format, Input, MemberHint, NodeId};
 
 use super::{Chore, Kind};
-use crate::run::{KNOWN_TO_BE_GONE, Run};
+use crate::run::Run;
 use crate::world::{Address, Micros};
 
 /// How long a node that stops tells the leader it can wait. This is short, so that some leaders act on an
@@ -16,12 +16,12 @@ pub(super) const STOP_GRACE: Micros = 2_000_000;
 const STOP_DELAY: Micros = 4_000_000;
 
 impl Run<'_> {
-    /// Stops this node, and in half of the cases others with it, in a random order. Returns whether it did.
+    /// A fault of the simulation: an operator gracefully stops the node at `address`, and in half of the cases a
+    /// random share of the other running nodes with it, in a random order. All start again later. Returns false,
+    /// and does nothing, while the cluster cannot afford that.
     pub(super) fn stop_some(&mut self, at: Address) -> bool {
         // A node that stops takes its vote with it. The others could need it while a disk is lost or damaged.
-        let now = self.world.now();
-        let is_news = self.lost_at.is_some_and(|at| now < at + KNOWN_TO_BE_GONE);
-        if is_news || !self.doomed.is_empty() {
+        if self.lost_node_lately() || !self.doomed.is_empty() {
             return false;
         }
         let mut stopped = vec![at];
@@ -29,8 +29,8 @@ impl Run<'_> {
             let share = self.dice.between(300, 1_000);
             for other in self.started() {
                 if other != at && self.world.is_up(other) && self.dice.per_mille(share) {
-                    let place = self.dice.between(0, stopped.len() as u64);
-                    stopped.insert(place as usize, other);
+                    let position = self.dice.between(0, stopped.len() as u64);
+                    stopped.insert(position as usize, other);
                 }
             }
             self.coverage.event("stop of many");
@@ -52,36 +52,38 @@ impl Run<'_> {
             let void = self.world.now() + late + STOP_GRACE;
             self.stops_until = self.stops_until.max(void);
         }
-        let wait = self.dice.between(50, 1_200) * 1_000;
+        let wait = self.dice.millis(50, 1_200);
         self.goodbyes.insert(at);
         self.later(wait, Chore::Gone(at));
-        let back = wait + self.dice.between(50, 5_000) * 1_000;
+        let back = wait + self.dice.millis(50, 5_000);
         self.later(back, Chore::Start(at));
     }
 
-    /// Tells the present leader that this start of the node is about to end, and for how long the node can
-    /// wait. Returns the number of the request.
-    pub(crate) fn says_stop(&mut self, node: NodeId, boot: Boot, grace: Micros) -> u64 {
+    /// Tells the present leader, if there is one, that the process of `node` is about to stop, so that the leader
+    /// can take it out of the voters first. `boot` counts the starts of the node, and says which process is
+    /// meant. `grace` is how long it can wait for the answer. Returns the id of this request, by which the answer
+    /// is recognized.
+    pub(crate) fn announce_stop(&mut self, node: NodeId, boot: Boot, grace: Micros) -> u64 {
         self.requests += 1;
         let request = self.requests;
         if let Some(leader) = self.leader() {
             let grace = Duration::from_micros(grace);
-            self.input(
-                leader,
-                Input::Stop {
-                    request,
-                    node,
-                    boot,
-                    grace,
-                },
-            );
+            let stop = Input::Stop { request, node, boot, grace };
+self.input(leader, stop);
         }
         request
     }
 
-    /// Orders the leader to hand over, to let a random node leave, to set the date, or to change the agreement. Returns whether
-    /// the order was given.
-    pub(super) fn operate(&mut self, kind: Kind) -> bool {
+    /// A "fault" of the simulation: an operator gives the leader an order. `kind` says which:
+    ///
+    /// - `Leave`: remove a random node, at its own wish or by force.
+    /// - `SetDate`: take the date of the cluster from the clocks, even if it goes back.
+    /// - `Agree`: replace the "agreement", a numbered value that all nodes keep in the configuration, by
+    ///   arbitrary bytes.
+    /// - `Transfer`: hand over to a random node, or to one that the leader chooses.
+    ///
+    /// Returns whether the order was given.
+    pub(super) fn give_order(&mut self, kind: Kind) -> bool {
         let Some(leader) = self.leader() else {
             return false;
         };
@@ -103,17 +105,18 @@ impl Run<'_> {
                     false => Input::Expel { request, node },
                 }
             }
-            // Nobody waits for the answer.
+            // Request 0: nobody waits for the answer.
             Kind::SetDate => Input::SetDate { request: 0 },
             Kind::Agree => {
                 let present = self.raft(leader).map(|raft| raft.configuration().1);
                 let number = present.map_or(0, |present| present.agreement.number);
                 Input::Agree {
                     request: 0,
-                    // Sometimes somebody else has changed it since this person looked.
+                    // The agreement that is to be replaced. Sometimes it is an outdated one, as if somebody else
+                    // had been faster.
                     after: number.saturating_sub(self.dice.below(2)),
                     content: vec![7; self.dice.below(20) as usize].into(),
-                    // Every second one has something that older programs do not know.
+                    // Every second agreement needs the newest log format, which older programs cannot read.
                     format: (number % 2) as Format * FORMAT,
                 }
             }
@@ -133,9 +136,11 @@ impl Run<'_> {
         true
     }
 
-    /// Tells a node which other nodes exist, as gossip would: late, and sometimes wrong. But if the node can no
-    /// longer help itself, an operator notices that here, and starts it again with an empty disk.
-    pub(crate) fn hint(&mut self, at: Address) {
+    /// The regular look at one simulated node; it schedules its own next call. Normally it tells the node which
+    /// other nodes exist, as gossip would. But if the node cannot help itself any more, an operator notices that
+    /// here, and starts it again with an empty disk: its log could not be repaired, or it was removed before it
+    /// ever heard of the cluster (an "orphan").
+    pub(crate) fn gossip_to(&mut self, at: Address) {
         let wait = self
             .dice
             .between(self.plan.hint_gap / 2, self.plan.hint_gap);
@@ -145,18 +150,24 @@ impl Run<'_> {
         }
         if !self.faulty && self.is_orphan(at) {
             self.coverage.event("orphan");
-            self.crash(at, false);
-            self.begin_anew(at);
-            self.later(100_000, Chore::Start(at));
-            return;
+            return self.restart_empty(at);
         }
+        let members = self.member_map(at);
+        self.input(at, Input::Members(members));
+    }
+
+    /// What gossip would tell the node at `address` about all nodes: for each its id, and whether it may be added to
+    /// the cluster ("joinable"), because it runs and belongs to no other cluster. While faults are enabled, this is
+    /// sometimes wrong.
+    fn member_map(&mut self, at: Address) -> Vec<MemberHint> {
         let ours = self.server(at).cluster();
         let mut hints = Vec::new();
         for other in self.started() {
-            let wrong = self.faulty && self.dice.per_mille(self.plan.wrong_hints);
+            let is_mistaken = self.faulty && self.dice.per_mille(self.plan.wrong_hints);
             let theirs = self.server(other).cluster();
             let is_ours = theirs.is_none() || theirs == ours;
-            let joinable = is_ours && self.world.is_up(other) != wrong;
+            let seems_up = self.world.is_up(other) != is_mistaken;
+let joinable = is_ours && seems_up;
             let node = self.id(other);
             hints.push(MemberHint { node, joinable });
         }
@@ -167,7 +178,7 @@ impl Run<'_> {
                 joinable: self.in_ledger(*node),
             }));
         }
-        self.input(at, Input::Members(hints));
+        hints
     }
 
     /// Whether this node was removed before it had heard of the cluster. No node tells it about its removal,

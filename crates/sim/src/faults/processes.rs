@@ -4,7 +4,7 @@ use raft_core::{FORMAT, OLDEST_FORMAT};
 use state_machine::key_value::VERSIONS;
 
 use super::Chore;
-use crate::node::{Ending, Server, StartError};
+use crate::node::{Crash, Ending, Server, StartError};
 use crate::run::Run;
 use crate::world::{Address, Micros, Node as _};
 
@@ -12,9 +12,18 @@ use crate::world::{Address, Micros, Node as _};
 const REPAIR_PATIENCE: Micros = 15_000_000;
 
 impl Run<'_> {
-    /// Ends the process of a node. With `power` the whole machine loses its power. If the process was to stop, it says
-    /// goodbye first.
-    pub(crate) fn crash(&mut self, at: Address, power: bool) {
+    /// Kills the process of a node.
+    pub(crate) fn kill(&mut self, at: Address) {
+        self.crash(at, Crash::Process);
+    }
+
+    /// Cuts the power of a node's machine, if its process runs.
+    pub(crate) fn cut_power(&mut self, at: Address) {
+        self.crash(at, Crash::Power);
+    }
+
+    /// Ends the process of a node, if it runs. If it was to stop, it says goodbye first.
+    fn crash(&mut self, at: Address, crash: Crash) {
         if !self.world.is_up(at) {
             return;
         }
@@ -25,19 +34,19 @@ impl Run<'_> {
             let configuration = raft.configuration().1;
             self.last_configurations.insert(at, configuration);
         }
-        self.end_process(at, power);
+        self.end_process(at, crash);
     }
 
-    fn end_process(&mut self, at: Address, power: bool) {
+    fn end_process(&mut self, at: Address, crash: Crash) {
         self.world.kill(at);
         let server = self.world.node_mut(at).server_mut();
-        server.crash(power, &mut self.dice);
+        server.crash(crash, &mut self.dice);
     }
 
     /// An operator replaces the program of a node by a newer or an older version (rule: programs of different
     /// versions). The program of the state machine follows one step later, so that all combinations occur.
     pub(super) fn replace_program(&mut self, at: Address) -> bool {
-        self.crash(at, false);
+        self.kill(at);
         let parts = self.parts(at);
         let format = &mut parts.tuning.options.format;
         parts.machine.newest = match *format {
@@ -45,8 +54,7 @@ impl Run<'_> {
             _ => *VERSIONS.end(),
         };
         *format = OLDEST_FORMAT + FORMAT - *format;
-        let back = self.dice.between(50, 1_500) * 1_000;
-        self.later(back, Chore::Start(at));
+        self.schedule_ms(50, 1_500, Chore::Start(at));
         true
     }
 
@@ -71,36 +79,38 @@ impl Run<'_> {
         self.coverage.event("new id");
     }
 
-    /// Starts the process of a node, if none runs. If it refuses to start, this does what an operator would
-    /// do: empty a damaged disk, install the newest program, or try again. A refusal without a known reason
-    /// is an error.
+    /// Starts the process of a simulated node, if none runs. If it refuses to start, does what an operator would
+    /// do, and plans the next start: empty a damaged disk, install the newest program, or just try again. Damage
+    /// that no fault of the simulation explains fails the run.
     pub(crate) fn start(&mut self, at: Address) {
         if self.world.is_up(at) {
             return;
         }
         self.world.start(at);
         let started = self.world.with(at, |party| party.server_mut().start());
+        // Whether a fault has damaged its disk, or put it back to an older state.
         let doomed = self.doomed.contains(&self.id(at));
         match started {
-            Ok(()) => self.started_at(at, doomed),
+            Ok(()) => self.check_start(at, doomed),
             Err(StartError::Damaged(reason)) if doomed => {
                 self.say(at, || format!("does not start: {reason}"));
                 self.coverage.event("damage found");
-                self.end_process(at, false);
+                self.end_process(at, Crash::Process);
                 self.begin_anew(at);
                 self.later(50_000, Chore::Start(at));
             }
             Err(StartError::Disk(reason)) => {
                 self.say(at, || format!("does not start: {reason}"));
-                self.end_process(at, false);
+                self.end_process(at, Crash::Process);
                 self.later(300_000, Chore::Start(at));
             }
             Err(StartError::Outdated) => {
                 self.coverage.event("program too old");
-                self.end_process(at, false);
+                self.end_process(at, Crash::Process);
                 self.upgrade(at);
                 self.later(300_000, Chore::Start(at));
             }
+            // In these two cases the process runs all the same, and asks the other nodes for help.
             Err(StartError::DamagedLog(_) | StartError::Lost(_)) => {}
             Err(StartError::Damaged(reason)) => {
                 let what = format!("node {at} does not start: {reason}");
@@ -109,8 +119,10 @@ impl Run<'_> {
         }
     }
 
-    /// The process has started. If it says that its log is lost or damaged, a fault must have done that.
-    fn started_at(&mut self, at: Address, doomed: bool) {
+    /// Looks at a simulated node whose process has just started, and counts in which condition it is. If it finds
+    /// its log lost or damaged, a fault of the simulation must have done that (`doomed` is true). Otherwise the
+    /// run fails.
+    fn check_start(&mut self, at: Address, doomed: bool) {
         self.coverage.event("start");
         if self.server(at).has_lost_its_memory() {
             self.coverage.event("memory lost");
@@ -127,12 +139,12 @@ impl Run<'_> {
                 let what = format!("the log of node {at} is damaged, and nobody has damaged it");
                 self.failed.get_or_insert(("start", what));
             }
-            (false, _) => self.is_whole(at),
+            (false, _) => self.mark_log_intact(at),
         }
     }
 
     /// The log of this node was read completely, so it is intact again.
-    pub(crate) fn is_whole(&mut self, at: Address) {
+    pub(crate) fn mark_log_intact(&mut self, at: Address) {
         let id = self.id(at);
         if self.damaged_logs.remove(&id) {
             self.doomed.remove(&id);
@@ -148,20 +160,26 @@ impl Run<'_> {
             return false;
         }
         self.coverage.event("repair given up");
-        self.crash(at, false);
-        self.begin_anew(at);
-        self.later(100_000, Chore::Start(at));
+        self.restart_empty(at);
         true
     }
 
-    /// If a process has ended by itself, starts it again a little later, as a supervisor would. Before that,
-    /// the node takes a new id if it had left, or gets the newest program if it was too old.
-    pub(crate) fn look_after(&mut self, at: Address) {
+    /// An operator kills the process of a node, empties its disk, and starts it again with a new id.
+    pub(super) fn restart_empty(&mut self, at: Address) {
+        self.kill(at);
+        self.begin_anew(at);
+        self.later(100_000, Chore::Start(at));
+    }
+
+    /// Acts as the supervisor of a simulated node: if its process has decided to end, removes the process and
+    /// plans its next start. Before that, a node whose id must not be used any more gets an empty disk and a new
+    /// id, and one whose program cannot read the log gets the newest program.
+    pub(crate) fn restart_if_ended(&mut self, at: Address) {
         let Some(ending) = self.parts(at).ending.clone() else {
             return;
         };
         self.say(at, || format!("ends: {ending:?}"));
-        self.crash(at, false);
+        self.kill(at);
         match ending {
             Ending::Retired => {
                 self.coverage.event("retired");
@@ -174,7 +192,6 @@ impl Run<'_> {
                 self.upgrade(at);
             }
         }
-        let wait: Micros = self.dice.between(20, 400) * 1_000;
-        self.later(wait, Chore::Start(at));
+        self.schedule_ms(20, 400, Chore::Start(at));
     }
 }

@@ -131,7 +131,7 @@ impl Action {
     }
 
     /// The value that the operation itself names and sets.
-    pub(super) fn sets(&self) -> Option<&Bytes> {
+    pub(crate) fn sets(&self) -> Option<&Bytes> {
         match self {
             Action::Put(value) | Action::CompareAndSwap { new: value, .. } => Some(value),
             Action::Delete | Action::Increment(_) | Action::Get | Action::Exists => None,

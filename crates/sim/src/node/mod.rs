@@ -266,6 +266,15 @@ pub enum Ending {
     Outdated,
 }
 
+/// How a process is ended from outside.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Crash {
+    /// Only the process of the node is killed.
+    Process,
+    /// The whole machine loses its power: what was not synced is lost, or only partly there.
+    Power,
+}
+
 /// The right date at that time of the world, in milliseconds since 1970.
 pub fn date_at(world_time: Micros) -> u64 {
     1_700_000_000_000 + world_time / 1_000
@@ -547,18 +556,18 @@ impl Server {
 
     /// Kills the process while its disk may be writing. With `power` the whole machine loses its power: what
     /// was not synced is lost, or only partly there.
-    pub fn crash(&mut self, power: bool, dice: &mut Dice) {
+    pub fn crash(&mut self, crash: Crash, dice: &mut Dice) {
         if let Daemon::Serving(mut process) = std::mem::take(&mut self.daemon) {
             process.die(&mut self.parts, dice);
         }
         let (parts, seed) = (&mut self.parts, dice.roll());
         for disk in [&parts.disk, &parts.member, &parts.data] {
-            match power {
-                true => disk.crash(seed),
-                false => disk.kill(),
-            }
+            match crash {
+Crash::Power => disk.crash(seed),
+Crash::Process => disk.kill(),
+}
         }
-        if power {
+        if crash == Crash::Power {
             parts.machine.crash();
             parts.machine.disk.crash(seed);
         }

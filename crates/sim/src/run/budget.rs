@@ -12,26 +12,24 @@ impl Run<'_> {
     /// Every configuration that may be in force on some node.
     fn configurations(&self) -> Vec<Arc<Configuration>> {
         let mut all: Vec<Arc<Configuration>> = self.last_configurations.values().cloned().collect();
-        for at in self.begun.iter() {
-            if let Some(raft) = self.raft(*at) {
-                all.push(raft.configuration().1);
-                all.push(raft.committed_configuration().1);
-            }
-        }
+        for raft in self.running_cores() {
+    all.push(raft.configuration().1);
+    all.push(raft.committed_configuration().1);
+}
         let committed = self.checker.ledger.configuration_at(u64::MAX);
         all.extend(committed.map(|(_, configuration)| configuration));
         all.retain(|configuration| !configuration.voters.is_empty());
         all
     }
 
-    /// Whether this node may lose its votes and acknowledgements. A majority of every configuration must keep
-    /// them, and only one node at a time may be in danger. A learner counts as well, because the leader
-    /// may make it a voter before it notices the loss. Nothing may be lost while stopping nodes may reduce
-    /// the number of voters (rule: stops that shrink the voters).
+    /// Whether the simulation may inject a fault that costs this node its votes and acknowledgements, without
+    /// going beyond what Raft can survive. In every configuration that may be in force, a majority must keep its
+    /// data, and only one node at a time may be in danger (`doomed`). Nothing may be lost while stopping nodes
+    /// may reduce the number of voters (rule: stops that shrink the voters).
     pub fn may_lose(&self, at: Address) -> bool {
         let lost = self.id(at);
-        let stops = self.world.now() < self.stops_until;
-        if stops || self.doomed.iter().any(|doomed| *doomed != lost) {
+        let nodes_are_stopping = self.world.now() < self.stops_until;
+        if nodes_are_stopping || self.doomed.iter().any(|doomed| *doomed != lost) {
             return false;
         }
         // A leader whose clock stands still does not notice that a node is dead, and may make it a voter
@@ -39,15 +37,17 @@ impl Run<'_> {
         if self.begun.iter().any(|at| self.world.clock_stands(*at)) {
             return false;
         }
-        let ids: BTreeSet<NodeId> = self.begun.iter().map(|at| self.id(*at)).collect();
-        let keeps = |id: NodeId| id != lost && ids.contains(&id) && !self.doomed.contains(&id);
+        let existing: BTreeSet<NodeId> = self.begun.iter().map(|at| self.id(*at)).collect();
+        let keeps_data = |id: NodeId| id != lost && existing.contains(&id) && !self.doomed.contains(&id);
         self.configurations().iter().all(|configuration| {
-            let mut in_place_of = BTreeSet::from([lost]);
+            // The leader may put a lost learner in the place of any voter before it notices the loss. So there must
+            // be a majority without each of them.
+            let mut missing = BTreeSet::from([lost]);
             if configuration.learners.contains(&lost) {
-                in_place_of = configuration.all_voters();
+                missing = configuration.all_voters();
             }
-            let kept_without = |other| configuration.is_quorum(|id| id != other && keeps(id));
-            in_place_of.into_iter().all(kept_without)
+            let has_majority = |other| configuration.is_quorum(|id| id != other && keeps_data(id));
+            missing.into_iter().all(has_majority)
         })
     }
 
@@ -69,11 +69,16 @@ impl Run<'_> {
         is_same_node && same_promise && self.configurations().iter().all(|c| c.is_quorum(kept))
     }
 
-    /// From now on this node may lose its data at any moment.
-    pub fn doom(&mut self, at: Address) {
+    /// From now on this node may give up its data at any moment. The checkers still hold it to its promises.
+    pub fn expect_loss(&mut self, at: Address) {
         let id = self.id(at);
         self.doomed.insert(id);
         self.damaged_logs.remove(&id);
-        self.checker.excuse(id);
+    }
+
+    /// Like [`Run::expect_loss`], and the checkers forgive what the node has forgotten.
+    pub fn doom(&mut self, at: Address) {
+        self.expect_loss(at);
+        self.checker.excuse(self.id(at));
     }
 }

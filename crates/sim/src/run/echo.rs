@@ -6,25 +6,24 @@ use super::Run;
 use crate::world::Address;
 
 impl Run<'_> {
-    /// On a network without order, old messages may arrive again: old votes when a node campaigns again, and
-    /// the answer to an earlier question when a node has just asked whether its leader still leads (rule:
-    /// lost leader).
-    pub(super) fn echo(&mut self, at: Address) {
+    /// Called after each step of a node in runs whose network duplicates and reorders messages. Delivers old
+    /// messages again at the moment when they could do the most harm: the votes of earlier terms when the node
+    /// campaigns in a new one, and an old "I no longer lead" when it has just asked a leader again whether that
+    /// still leads (rule: lost leader).
+    pub(super) fn repeat_old_messages(&mut self, at: Address) {
         let Some(raft) = self.raft(at) else {
             return;
         };
         let (id, term) = (raft.id(), raft.term());
-        let asks_anew = raft.role() == RoleName::Candidate
-            && self
-                .echoed
-                .insert(id, term)
-                .is_none_or(|before| before < term);
-        let mut words = Vec::new();
-        if asks_anew {
-            words.extend(self.checker.votes_before(id, term));
+        // Old votes come only once in each term.
+        let is_candidate = raft.role() == RoleName::Candidate;
+        let is_new_campaign = is_candidate && self.echoed.insert(id, term) < Some(term);
+        let mut old_messages = Vec::new();
+        if is_new_campaign {
+            old_messages.extend(self.checker.votes_before(id, term));
         }
-        words.extend(self.checker.late_answer(id));
-        for input in words {
+        old_messages.extend(self.checker.late_answer(id));
+        for input in old_messages {
             self.input(at, input);
         }
     }

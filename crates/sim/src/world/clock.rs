@@ -3,7 +3,7 @@
 use super::{Micros, NEVER};
 
 /// The speed of a clock that is right.
-const RIGHT: u64 = 1_000_000;
+pub const NORMAL_RATE: u64 = 1_000_000;
 
 /// A clock with its own time and its own speed.
 #[derive(Clone, Debug)]
@@ -19,17 +19,17 @@ impl Clock {
         Clock {
             since: world,
             shown,
-            rate: RIGHT,
+            rate: NORMAL_RATE,
         }
     }
 
     /// The time that it shows.
     pub fn local(&self, world: Micros) -> Micros {
         let passed = world.saturating_sub(self.since);
-        if self.rate == RIGHT {
+        if self.rate == NORMAL_RATE {
             return self.shown + passed;
         }
-        self.shown + passed * self.rate / RIGHT
+        self.shown + passed * self.rate / NORMAL_RATE
     }
 
     /// When it will show this time.
@@ -38,10 +38,10 @@ impl Clock {
         if local == NEVER || (self.rate == 0 && wait > 0) {
             return NEVER;
         }
-        if self.rate == RIGHT || wait == 0 {
+        if self.rate == NORMAL_RATE || wait == 0 {
             return self.since + wait;
         }
-        match wait.checked_mul(RIGHT) {
+        match wait.checked_mul(NORMAL_RATE) {
             Some(product) => self.since + product.div_ceil(self.rate),
             None => NEVER,
         }
@@ -70,7 +70,7 @@ mod tests {
 
     #[test]
     fn a_deadline_comes_when_the_clock_shows_it_and_not_before() {
-        for rate in [1, 900_000, 999_999, RIGHT, 1_000_001, 1_300_000] {
+        for rate in [1, 900_000, 999_999, NORMAL_RATE, 1_000_001, 1_300_000] {
             let mut clock = Clock::new(1_000, 77);
             clock.drift(5_000, rate);
             clock.jump(9_000, 250);

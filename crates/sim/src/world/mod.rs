@@ -20,6 +20,7 @@ use std::collections::{BTreeMap, BinaryHeap, VecDeque};
 
 use crate::dice::Dice;
 use clock::Clock;
+pub use clock::NORMAL_RATE;
 pub use network::Network;
 use network::{Link, Stream};
 pub use raft_node::streams::Lane;
@@ -393,6 +394,12 @@ impl<N: Node> World<N> {
     pub fn cut(&mut self, from: Address, to: Address) {
         let now = self.now;
         self.link(from, to).cut_since.get_or_insert(now);
+    }
+
+    /// Like [`World::cut`], in both directions.
+    pub fn cut_both_ways(&mut self, one: Address, other: Address) {
+        self.cut(one, other);
+        self.cut(other, one);
     }
 
     /// All messages get through again, at their usual speed.
