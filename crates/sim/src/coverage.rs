@@ -38,7 +38,9 @@ impl Coverage {
         *self.events.entry(kind).or_default() += 1;
     }
 
-    /// Counts an event that a core reports.
+    /// Counts an event that a Raft core reports, under its name in the statistics of the run. Pre-votes, and
+    /// kinds of events that are not listed, are not counted. A "hinted" election is one that begins early because
+    /// the leader is known to be lost.
     pub fn core(&mut self, event: &Event) {
         match event {
             Event::Election {

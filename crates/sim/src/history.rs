@@ -101,7 +101,7 @@ pub struct Violation {
     /// they took effect.
     pub others: Vec<Operation>,
     /// How many operations the history has on this key.
-    pub of: usize,
+    pub total: usize,
     /// Whether the contradiction holds for any value that the key may have had before. Otherwise the key did
     /// not exist.
     pub any_start: bool,
@@ -112,9 +112,11 @@ pub fn check(history: &[Operation]) -> Verdict {
     check_within(history, CONFIGURATIONS_MAX)
 }
 
-/// Like [`check`], with another limit than [`CONFIGURATIONS_MAX`]. A quick comparison of value intervals
-/// comes first; only if that finds nothing, the full search runs.
-pub fn check_within(history: &[Operation], configurations_max: usize) -> Verdict {
+/// Checks whether a history of operations on a key-value store is linearizable, key by key. At the beginning
+/// there are no keys. For each key a quick test looks for two values that the key must have held at the same
+/// time. Only if it finds none, the full search for an order of the operations runs. That gives up after
+/// `max_states` states; the key is then undecided.
+pub fn check_within(history: &[Operation], max_states: usize) -> Verdict {
     let mut undecided = Vec::new();
     for (key, operations) in by_key(history) {
         if let Some(found) = zones::contradiction(&operations) {
@@ -122,15 +124,16 @@ pub fn check_within(history: &[Operation], configurations_max: usize) -> Verdict
                 key: key.clone(),
                 contradiction: found.into_iter().cloned().collect(),
                 others: Vec::new(),
-                of: operations.len(),
+                total: operations.len(),
                 any_start: true,
             });
         }
-        match search::search(&operations, &[None], configurations_max) {
+        // `None` is the only value with which the key may begin: it does not exist.
+        match search::search(&operations, &[None], max_states) {
             search::Found::Order => {}
             search::Found::Limit => undecided.push(key.clone()),
             search::Found::Nothing => {
-                return Verdict::Violated(explain::explain(key, &operations, configurations_max));
+                return Verdict::Violated(explain::explain(key, &operations, max_states));
             }
         }
     }
@@ -183,13 +186,15 @@ impl Operation {
 }
 
 impl fmt::Display for Operation {
+    /// Prints an operation as one line for people: the time of the call, the client, the request, and the answer
+    /// with its time and its index in the log (0 stands for none).
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
             "{:>12} client {:<3} {}",
             self.invoked,
             self.client,
-            self.action.said_of(&self.key)
+            self.action.describe(&self.key)
         )?;
         match &self.outcome {
             Outcome::Done {
@@ -210,13 +215,15 @@ impl fmt::Display for Operation {
 }
 
 impl fmt::Display for Violation {
+    /// Prints for people why the operations on a key are not linearizable: those that contradict each other, one
+    /// in a line, and then some of the other writes of that time, which cannot resolve the contradiction.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(
             f,
             "key {}: no correct store gives these answers ({} of the {} operations; {})",
             store::shown(&self.key),
             self.contradiction.len(),
-            self.of,
+            self.total,
             if self.any_start {
                 "whatever the key held before"
             } else {

@@ -18,22 +18,27 @@ const MIN_VOTERS: usize = 3;
 /// Rule: dead voter. In no run may a voter count as dead earlier than this.
 const DEAD_AT_THE_LEAST: Micros = 4_000_000;
 
-/// Checks a committed configuration: is `next`, at `index`, a change that the rules allow after `before` (§6;
-/// rules: membership)?
-pub(super) fn follows(
+/// Checks that the committed configuration `next`, at `index` of the log, is a change that the rules allow after
+/// the configuration `before` (§6; rules: membership). Each branch is one forbidden change, and its text says
+/// which.
+///
+/// In a joint configuration `outgoing` are the old voters and `voters` the new ones. `removed` are the ids that
+/// may never return. `agreement` is a numbered value that all nodes share. `reason` is the text in which the
+/// leader says why it made the change.
+pub(super) fn check_committed(
     before: &Configuration,
     next: &Configuration,
     index: Index,
 ) -> Result<(), Wrong> {
-    // `next` only ends the joint configuration `before`.
-    let ends = next.voters == before.voters
+    // The entry that ends a joint configuration must change nothing else.
+    let has_same_members = next.voters == before.voters
         && next.learners == before.learners
         && next.removed == before.removed;
-    let replaced = next.reason.contains("replaced");
-    let stops = next.reason.contains(STOPS);
+    let replaces_dead_voter = next.reason.contains("replaced");
+    let is_for_stop = next.reason.contains(STOPS);
     let what = if next.voters.len().is_multiple_of(2) {
         "the number of voters is even (rule: odd number of voters)"
-    } else if before.is_joint() && (next.is_joint() || !ends) {
+    } else if before.is_joint() && (next.is_joint() || !has_same_members) {
         "it does not end the joint one before it (rule: one change at a time)"
     } else if !before.is_joint() && next.voters != before.voters && next.outgoing != before.voters {
         "the voters change at once (§6)"
@@ -43,29 +48,28 @@ pub(super) fn follows(
         && next.agreement.number != before.agreement.number + 1
     {
         "its agreement was not made from the one before it (rule: agreed one after the other)"
-    } else if stops && next.removed != before.removed {
+    } else if is_for_stop && next.removed != before.removed {
         "who stops is removed for good (rule: a stop removes nobody)"
-    } else if !stops && before.voters.len() >= MIN_VOTERS && next.voters.len() < MIN_VOTERS {
+    } else if !is_for_stop && before.voters.len() >= MIN_VOTERS && next.voters.len() < MIN_VOTERS {
         "there are fewer voters than MinVoters (rule: graceful leave)"
-    } else if replaced && next.removed != before.removed {
+    } else if replaces_dead_voter && next.removed != before.removed {
         "who is replaced for its silence is removed for good (rule: dead voter)"
     } else {
         return Ok(());
     };
-    wrong(
-        "configuration",
-        format!("{index}: {what}: {next:?} behind {before:?}"),
-    )
+    let what = format!("{index}: {what}: {next:?} behind {before:?}");
+wrong("configuration", what)
 }
 
-/// Checks a node after each step: its configuration is within its log, it leads only if the configuration
-/// lets it vote, and it has not begun to campaign if it followed and was about to stop (`ends`).
-pub(super) fn fits(id: NodeId, raft: &Raft, ends: bool) -> Result<(), Wrong> {
+/// Checks the node `id` after each step against its latest configuration: that entry is within its log, and the
+/// node does not lead if a committed configuration no longer lets it vote. Also checks that a node which was a
+/// follower about to stop before this step (`was_stopping`) has not begun to campaign.
+pub(super) fn check_node(id: NodeId, raft: &Raft, was_stopping: bool) -> Result<(), Wrong> {
     let (index, latest) = raft.configuration();
     let last = raft.last().index;
     let what = if index > last {
         format!("{id} goes by configuration {index}, and its log ends at {last}")
-    } else if ends && raft.role() != RoleName::Follower {
+    } else if was_stopping && raft.role() != RoleName::Follower {
         format!("{id} campaigns, and is about to end (rule: graceful leave)")
     } else if raft.role() == RoleName::Leader
         && index <= raft.commit_index()
@@ -78,14 +82,17 @@ pub(super) fn fits(id: NodeId, raft: &Raft, ends: bool) -> Result<(), Wrong> {
     wrong("configuration", what)
 }
 
-/// Checks a configuration that a leader appends. The configuration before it, and an entry of the leader's
-/// own term, must be committed (rule: one change at a time). Every new voter must have acknowledged an entry
-/// to this leader (rule: promoted learner), except one absent node that makes the number of voters odd when
-/// there are fewer than `MIN_VOTERS` (rule: a stop removes nobody).
-pub(super) fn may_begin(
+/// Checks that the leader `id` may append the configuration `new` after `old` now. Each comes with its index in
+/// the log.
+///
+/// - `old`, and an entry of the leader's own term, must be committed (rule: one change at a time).
+/// - Every new voter must have acknowledged an entry to this leader (rule: promoted learner). One exception is
+///   allowed while there are fewer than `MIN_VOTERS`: an absent node may make the number of voters odd (rule: a
+///   stop removes nobody).
+pub(super) fn check_timing(
     id: NodeId,
     raft: &Raft,
-    (before, old): &(Index, Arc<Configuration>),
+    (old_index, old): &(Index, Arc<Configuration>),
     (index, new): &(Index, Arc<Configuration>),
 ) -> Result<(), Wrong> {
     let commit_index = raft.commit_index();
@@ -95,31 +102,30 @@ pub(super) fn may_begin(
         let peer = peers.get(node);
         **node != id && !old.is_voter(**node) && peer.is_none_or(|peer| peer.match_index == 0)
     };
-    let absent = usize::from(old.voters.len() < MIN_VOTERS);
+    let exceptions = usize::from(old.voters.len() < MIN_VOTERS);
     let what = if *index == 1 {
-        return Ok(()); // The founding.
-    } else if *before > commit_index {
-        format!("while {before} is not committed (rule: one change at a time)")
+        return Ok(()); // The first entry founds the cluster.
+    } else if *old_index > commit_index {
+        format!("while {old_index} is not committed (rule: one change at a time)")
     } else if raft.term_at(commit_index) != Some(raft.term()) {
         "before an entry of its term is committed (rule: one change at a time)".to_owned()
-    } else if let Some(node) = new.voters.iter().filter(unproven).nth(absent) {
+    } else if let Some(node) = new.voters.iter().filter(unproven).nth(exceptions) {
         format!("and {node} is to vote, and has acknowledged nothing (rule: promoted learner)")
     } else {
         return Ok(());
     };
-    wrong(
-        "configuration",
-        format!("{id} appends configuration {index}, {what}"),
-    )
+    let what = format!("{id} appends configuration {index}, {what}");
+wrong("configuration", what)
 }
 
-/// Checks a configuration that a leader appends. A majority of the old voters and a majority of the new
-/// voters must have answered the leader lately (`hears`), and a voter may be replaced as dead only after a
-/// long silence (rule: dead voter). `now` is the time on the leader's clock.
-pub(super) fn may_count(
+/// Checks that the leader `id` is in contact with enough nodes to append the configuration `new`, at `index`,
+/// after `old`. A majority of the old voters and a majority of the new voters must have answered it lately
+/// (`answers`). If it replaces a voter as dead, that voter must have been silent for long (rule: dead voter).
+/// `now` is the time on the leader's clock.
+pub(super) fn check_contact(
     (id, raft): (NodeId, &Raft),
     now: Micros,
-    hears: impl Fn(NodeId) -> bool,
+    answers: impl Fn(NodeId) -> bool,
     old: &Configuration,
     (index, new): &(Index, Arc<Configuration>),
 ) -> Result<(), Wrong> {
@@ -132,69 +138,60 @@ pub(super) fn may_count(
         let peer = peers.get(node);
         peer.map_or(Micros::MAX, |peer| now.saturating_sub(peer.last_contact.0))
     };
-    let majority = |voters: &BTreeSet<NodeId>| {
-        let heard = voters.iter().filter(|node| **node == id || hears(**node));
+    let majority_answers = |voters: &BTreeSet<NodeId>| {
+        let heard = voters.iter().filter(|node| **node == id || answers(**node));
         heard.count() * 2 > voters.len()
     };
-    let replaced = new.reason.contains("replaced");
-    let hasty = old
+    let replaces_dead_voter = new.reason.contains("replaced");
+    let replaced_too_soon = old
         .voters
         .difference(&new.voters)
-        .find(|node| replaced && silence(node) < DEAD_AT_THE_LEAST);
-    let what = if !majority(&old.voters) || !majority(&new.voters) {
+        .find(|node| replaces_dead_voter && silence(node) < DEAD_AT_THE_LEAST);
+    let what = if !majority_answers(&old.voters) || !majority_answers(&new.voters) {
         "and no majority answers (rule: dead voter)".to_owned()
-    } else if let Some(node) = hasty {
-        format!(
-            "and {node} is replaced, silent for {} us (rule: dead voter)",
-            silence(node)
-        )
+    } else if let Some(node) = replaced_too_soon {
+        let micros = silence(node);
+format!("and {node} is replaced, silent for {micros} us (rule: dead voter)")
     } else {
         return Ok(());
     };
-    wrong(
-        "configuration",
-        format!("{id} appends configuration {index} behind {old:?}, {what}: {new:?}"),
-    )
+    let what = format!("{id} appends configuration {index} behind {old:?}, {what}: {new:?}");
+wrong("configuration", what)
 }
 
-/// Checks a configuration that a leader appends because nodes stop. It may have fewer voters only if the
-/// cluster can then lose more of the remaining nodes than before (rule: stops that shrink the voters).
-/// Remaining nodes are those that do not stop (`stops`) and that answer (`hears`). At least one voter must be
-/// stopping now (rule: late news of a stop).
-pub(super) fn may_shrink(
+/// Checks a configuration `new`, at `index`, that the leader `id` appends after `old` because voters are about to
+/// stop (`is_stopping`). Other changes pass. At least one old voter must really be stopping now (rule: late news
+/// of a stop), and no new one. And the change must be a gain: afterwards the cluster must survive more failures
+/// of the remaining voters than without it (rule: stops that shrink the voters). Remaining voters are those that
+/// do not stop and that have answered the leader lately (`answers`).
+pub(super) fn check_shrinking(
     id: NodeId,
-    hears: impl Fn(NodeId) -> bool,
-    stops: impl Fn(NodeId) -> bool,
+    answers: impl Fn(NodeId) -> bool,
+    is_stopping: impl Fn(NodeId) -> bool,
     old: &Configuration,
     (index, new): &(Index, Arc<Configuration>),
 ) -> Result<(), Wrong> {
     if !new.reason.contains(STOPS) || old.is_joint() {
         return Ok(());
     }
-    let stays = |node: &&NodeId| !stops(**node) && (**node == id || hears(**node));
-    let stay = old.voters.iter().filter(stays).count();
-    // How many remaining voters may still fail, before and after the change. Both sums are raised by the same
-    // amount, so that neither is negative.
-    let spare_now = stay + new.voters.len();
-    let spare_then = new.voters.len() / 2 + old.voters.len() / 2 + 1 + new.voters.len();
-    let what = if !old.voters.iter().any(|node| stops(*node)) {
+    let remains = |node: &&NodeId| !is_stopping(**node) && (**node == id || answers(**node));
+    let remaining = old.voters.iter().filter(remains).count();
+    // Without the change, `remaining - old_majority` more voters may fail. With it, a minority of the new voters may.
+    let old_majority = old.voters.len() / 2 + 1;
+    let new_minority = new.voters.len() / 2;
+    let is_gain = new_minority + old_majority > remaining;
+    let what = if !old.voters.iter().any(|node| is_stopping(*node)) {
         "and nobody stops (rule: late news of a stop)"
-    } else if let Some(node) = new.voters.iter().find(|node| stops(**node)) {
-        return wrong(
-            "configuration",
-            format!(
-                "{id}: {node} stops, and is to vote by {index} (rule: stops that shrink the voters)"
-            ),
-        );
-    } else if spare_then <= spare_now {
+    } else if let Some(node) = new.voters.iter().find(|node| is_stopping(**node)) {
+        let what = format!("{id}: {node} stops, and is to vote by {index} (rule: stops that shrink the voters)");
+return wrong("configuration", what);
+    } else if !is_gain {
         "and nothing is gained by it (rule: stops that shrink the voters)"
     } else {
         return Ok(());
     };
-    wrong(
-        "configuration",
-        format!("{id} appends configuration {index} behind {old:?}, {what}: {new:?}"),
-    )
+    let what = format!("{id} appends configuration {index} behind {old:?}, {what}: {new:?}");
+wrong("configuration", what)
 }
 
 #[cfg(test)]
@@ -228,7 +225,7 @@ mod tests {
             (&three, &three),
         ];
         for (before, next) in steps {
-            assert!(follows(before, next, 9).is_ok(), "{before:?} {next:?}");
+            assert!(check_committed(before, next, 9).is_ok(), "{before:?} {next:?}");
         }
     }
 
@@ -264,7 +261,7 @@ mod tests {
             (&three, &replaced),
         ];
         for (before, next) in steps {
-            assert!(follows(before, next, 9).is_err(), "{before:?} {next:?}");
+            assert!(check_committed(before, next, 9).is_err(), "{before:?} {next:?}");
         }
     }
 
@@ -289,12 +286,12 @@ mod tests {
             let hears = |node: NodeId| !silent.contains(&node.0);
             let stops = |node: NodeId| stopping.contains(&node.0);
             let next = (9, Arc::new(by_stops(voters)));
-            let begun = may_shrink(NodeId(1), hears, stops, &five, &next);
+            let begun = check_shrinking(NodeId(1), hears, stops, &five, &next);
             assert_eq!(begun.is_ok(), held, "{stopping:?} {silent:?} {voters:?}");
             let mut removed = by_stops(voters);
-            assert!(follows(&five, &removed, 9).is_ok());
+            assert!(check_committed(&five, &removed, 9).is_ok());
             removed.removed.insert(NodeId(5));
-            assert!(follows(&five, &removed, 9).is_err(), "a stop removes");
+            assert!(check_committed(&five, &removed, 9).is_err(), "a stop removes");
         }
     }
 
@@ -306,7 +303,7 @@ mod tests {
         let next = (9, Arc::new(joint(&five, &[1, 4, 5])));
         for (heard, held) in [([2, 3], false), ([2, 4], true), ([4, 9], false)] {
             let hears = |node| heard.map(NodeId).contains(&node);
-            let begun = may_count((id, &raft), 1, hears, &five, &next);
+            let begun = check_contact((id, &raft), 1, hears, &five, &next);
             assert_eq!(begun.is_ok(), held, "{heard:?}");
         }
     }

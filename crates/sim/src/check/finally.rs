@@ -6,7 +6,7 @@ use bytes::Bytes;
 use raft_core::{Index, Payload};
 
 use super::model::Model;
-use super::{Checker, Wrong, sessions, wrong};
+use super::{Checker, Wrong, ensure, sessions, wrong};
 use crate::client::{Client, StaleRead};
 use crate::history::{self, Action, Answer, Operation, Outcome, Verdict};
 use crate::node::Server;
@@ -14,15 +14,17 @@ use crate::node::Server;
 /// How many partial orders of operations the check of linearizability may try for each key.
 const CONFIGURATIONS: usize = 200_000;
 
-/// Runs all checks of the whole run.
+/// Runs the checks that need the whole run of the simulator, when it is over: no request of a session ran twice,
+/// and each new one ran; the state machines and the stale reads agree with the committed log; no client got an
+/// impossible answer; no acknowledged write is lost; and the history of all clients is linearizable.
 ///
 /// # Errors
 /// The first check that fails.
 pub fn at_end(checker: &Checker, servers: &[&Server], clients: &[&Client]) -> Result<(), Wrong> {
-    once(checker)?;
-    sessions::run_what_is_new(checker)?;
+    check_ran_once(checker)?;
+    sessions::check_what_ran(checker)?;
     let reads: Vec<&[StaleRead]> = clients.iter().map(|client| &client.stale[..]).collect();
-    states(checker, servers, &reads)?;
+    check_states(checker, servers, &reads)?;
     for client in clients {
         if let Some(sentence) = &client.bad_answer {
             return wrong("exactly-once", sentence.clone());
@@ -31,21 +33,23 @@ pub fn at_end(checker: &Checker, servers: &[&Server], clients: &[&Client]) -> Re
     let histories = clients.iter().flat_map(|client| &client.history);
     let mut operations: Vec<Operation> = histories.cloned().collect();
     operations.sort_by_key(|operation| operation.invoked);
-    acknowledged(checker, &operations)?;
-    linearizable(&operations)
+    check_writes(checker, &operations)?;
+    check_linearizable(&operations)
 }
 
-/// Checks that no request of a session was run twice.
-pub(super) fn once(checker: &Checker) -> Result<(), Wrong> {
-    let mut ran = BTreeMap::new();
+/// Checks, at the end of a run, that no request of a client session was run twice by the state machines. A retry
+/// may be in the log again, but must not be run. `checker.ledger` records every committed entry, and for each
+/// applied one the `command` that was run, if any. Session 0 means that the command has no session.
+pub(super) fn check_ran_once(checker: &Checker) -> Result<(), Wrong> {
+    let mut first_run_at = BTreeMap::new();
     for (index, applied) in &checker.ledger.applied {
         let entry = checker.ledger.entry(*index).map(|entry| &entry.payload);
         if let (Some(_), Some(Payload::Command(command))) = (&applied.command, entry)
             && command.session != 0
-            && let Some(before) = ran.insert((command.session, command.sequence), *index)
+            && let Some(first_index) = first_run_at.insert((command.session, command.sequence), *index)
         {
             let what = format!(
-                "sequence {} of session {} ran at {before} and at {index}",
+                "sequence {} of session {} ran at {first_index} and at {index}",
                 command.sequence, command.session
             );
             return wrong("exactly-once", what);
@@ -54,41 +58,37 @@ pub(super) fn once(checker: &Checker) -> Result<(), Wrong> {
     Ok(())
 }
 
-/// Runs all committed entries on an empty model of the store, and compares: every stale read must have seen
-/// the value that the model has at the index of that read, and every node that has applied everything must
-/// hold the same keys as the model.
-pub(super) fn states(
+/// Checks, at the end of a run, the real key-value stores against a simple model. Runs all committed entries on
+/// the empty model, one by one. Every stale read (a read that a node answers from its own, perhaps old, state)
+/// must have seen the value that the model has at the index of that read. Every node that has applied the whole
+/// log must hold the same keys and values as the model at the end.
+pub(super) fn check_states(
     checker: &Checker,
     servers: &[&Server],
-    clients: &[&[StaleRead]],
+    reads_by_client: &[&[StaleRead]],
 ) -> Result<(), Wrong> {
-    let mut reads: BTreeMap<Index, Vec<&StaleRead>> = BTreeMap::new();
-    for of_one in clients {
-        let mut seen: BTreeMap<u64, Index> = BTreeMap::new();
-        for read in *of_one {
-            let last = seen.entry(read.nonce).or_default();
-            if read.index < *last {
-                let what = format!("stale reads as of {last}, and then as of {}", read.index);
-                return wrong("monotone", what);
-            }
-            *last = read.index;
-            reads.entry(read.index).or_default().push(read);
+    let mut reads_by_index: BTreeMap<Index, Vec<&StaleRead>> = BTreeMap::new();
+    for client_reads in reads_by_client {
+        never_go_back(client_reads)?;
+        for read in *client_reads {
+            reads_by_index.entry(read.index).or_default().push(read);
         }
     }
-    let mut state = Model::default();
-    for index in checker.ledger.places() {
+    let mut model = Model::default();
+    for index in checker.ledger.indexes() {
         if let Some(entry) = checker.ledger.entry(index) {
-            state.pass(entry.log_time_ms);
+            model.expire_keys(entry.log_time_ms);
             let applied = checker.ledger.applied.get(&index);
             if let Some(command) = applied.and_then(|applied| applied.command.as_ref()) {
-                state.execute(entry, command);
+                model.execute(entry, command);
             }
             if let Payload::Configuration(configuration) = &entry.payload {
-                state.knows_ends = configuration.version() >= 2;
+                // Keys can expire from version 2 of the store on.
+                model.has_expiry = configuration.version() >= 2;
             }
         }
-        for read in reads.remove(&index).unwrap_or_default() {
-            let expected = match state.pairs.get(&read.key) {
+        for read in reads_by_index.remove(&index).unwrap_or_default() {
+            let expected = match model.pairs.get(&read.key) {
                 Some(value) => Answer::Value(value.clone()),
                 None => Answer::NotFound,
             };
@@ -98,14 +98,14 @@ pub(super) fn states(
             }
         }
     }
-    if let Some((index, _)) = reads.first_key_value() {
+    if let Some((index, _)) = reads_by_index.first_key_value() {
         let what = format!("a stale read as of {index}, which is not committed");
         return wrong("state", what);
     }
     for server in servers {
         let pairs = server.parts.machine.pairs();
-        if server.recorded() == Some(checker.ledger.len()) && pairs != state.pairs {
-            let (id, expected) = (server.parts.id, &state.pairs);
+        if server.recorded() == Some(checker.ledger.len()) && pairs != model.pairs {
+            let (id, expected) = (server.parts.id, &model.pairs);
             let what = format!("{id} holds {pairs:?}, and the log makes {expected:?} of it");
             return wrong("state", what);
         }
@@ -113,8 +113,22 @@ pub(super) fn states(
     Ok(())
 }
 
-/// Checks that every write that was reported to a client as done is in a committed entry.
-pub(super) fn acknowledged(checker: &Checker, operations: &[Operation]) -> Result<(), Wrong> {
+/// Checks that the stale reads of one client never see an older state than before, as long as the same instance of
+/// a state machine answers.
+fn never_go_back(reads: &[StaleRead]) -> Result<(), Wrong> {
+    let mut last_by_instance = BTreeMap::new();
+    for read in reads {
+        let last = last_by_instance.insert(read.nonce, read.index).unwrap_or(0);
+        let what = format_args!("stale reads as of {last}, and then as of {}", read.index);
+        ensure(last <= read.index, "monotone", what)?;
+    }
+    Ok(())
+}
+
+/// Checks, at the end of a run, that every PUT that was reported to a client as done is among the committed
+/// entries that were run. Each PUT of the simulated clients has a value of its own, so the bytes of the command
+/// identify it.
+pub(super) fn check_writes(checker: &Checker, operations: &[Operation]) -> Result<(), Wrong> {
     let applied = checker.ledger.applied.values();
     let commands: BTreeSet<&Bytes> = applied
         .filter_map(|applied| applied.command.as_ref())
@@ -136,7 +150,7 @@ pub(super) fn acknowledged(checker: &Checker, operations: &[Operation]) -> Resul
     Ok(())
 }
 
-fn linearizable(operations: &[Operation]) -> Result<(), Wrong> {
+fn check_linearizable(operations: &[Operation]) -> Result<(), Wrong> {
     match history::check_within(operations, CONFIGURATIONS) {
         Verdict::Linearizable => Ok(()),
         Verdict::Violated(violation) => wrong("linearizability", violation.to_string()),

@@ -13,11 +13,11 @@ use super::{Wrong, wrong};
 pub(crate) struct Founding {
     /// Where the first configuration with a second node is in the log, or the founding entry of a cluster that is
     /// meant for one node.
-    grown: Option<Index>,
+    second_node_at: Option<Index>,
     /// The first entry in the log of each node that comes from a client, or with which the nodes agree on something.
-    content: BTreeMap<NodeId, Index>,
+    first_content: BTreeMap<NodeId, Index>,
     /// Where in the log the entry is that ended the cluster.
-    dissolved: Option<Index>,
+    dissolved_at: Option<Index>,
 }
 
 fn is_of_client(payload: &Payload) -> bool {
@@ -31,7 +31,7 @@ fn is_of_client(payload: &Payload) -> bool {
     )
 }
 
-fn lower(known: &mut Option<Index>, index: Index) {
+fn keep_lowest(known: &mut Option<Index>, index: Index) {
     *known = Some(known.map_or(index, |known| known.min(index)));
 }
 
@@ -39,60 +39,64 @@ impl Founding {
     /// For a cluster that begins with the log of another one.
     pub fn recovered() -> Founding {
         Founding {
-            grown: Some(0),
+            second_node_at: Some(0),
             ..Founding::default()
         }
     }
 
-    /// Checks a write of node `id`, whose disk held `mirror` before it. No founding entry may be removed, no
-    /// client's entry may be in the log before a second node has joined, no node that holds clients' entries may
-    /// store a Dissolve entry, and nothing may follow a Dissolve entry.
-    pub fn stores(&mut self, id: NodeId, mirror: &Mirror, write: &Write) -> Result<(), Wrong> {
+    /// Checks a write to the log of node `id`, whose disk held `mirror` before it, and remembers where the
+    /// entries are that matter here. The first entry of a log founds the cluster. A Dissolve entry ends a cluster
+    /// that was founded by mistake, and its data is dropped. So:
+    ///
+    /// - The first entry is never removed.
+    /// - No entry of a client comes before the cluster has a second node, unless it was founded to be `alone`.
+    /// - A node stores no Dissolve entry if its log has content: entries of clients, an agreement, or a snapshot.
+    /// - Only no-ops and further Dissolve entries follow a Dissolve entry.
+    pub fn check_write(&mut self, id: NodeId, mirror: &Mirror, write: &Write) -> Result<(), Wrong> {
         if write.truncate_from.is_some_and(|from| from <= 1) && mirror.last().index >= 1 {
-            return wrong(
-                "founding",
-                format!("{id} takes its founding entry back (rule: bound to a cluster)"),
-            );
+            let what = format!("{id} takes its founding entry back (rule: bound to a cluster)");
+return wrong("founding", what);
         }
         if let Some(snapshot) = &write.install {
-            self.content.insert(id, snapshot.position.index);
+            self.first_content.insert(id, snapshot.position.index);
         }
         for entry in &write.entries {
             let (index, payload) = (entry.index, &entry.payload);
-            let before = |known: Option<Index>| known.is_some_and(|known| known < index);
+            // Whether the entry at the index `known` exists, and comes before this one.
+            let is_earlier = |known: Option<Index>| known.is_some_and(|known| known < index);
             // The write replaces the log from this index on.
-            if self.content.get(&id).is_some_and(|at| *at >= index) {
-                self.content.remove(&id);
+            if self.first_content.get(&id).is_some_and(|first| *first >= index) {
+                self.first_content.remove(&id);
             }
-            if is_of_client(payload) && !before(self.grown) {
+            if is_of_client(payload) && !is_earlier(self.second_node_at) {
                 let what =
                     format!("{id} stores {entry:?} before a second node is in (rule: founding)");
                 return wrong("founding", what);
             }
-            if matches!(payload, Payload::Dissolve) && self.content.contains_key(&id) {
+            if matches!(payload, Payload::Dissolve) && self.first_content.contains_key(&id) {
                 let what = format!(
                     "{id} gives way at {index}, and something is lost by that (rule: when a cluster may dissolve)"
                 );
                 return wrong("founding", what);
             }
-            if before(self.dissolved) && !matches!(payload, Payload::Noop | Payload::Dissolve) {
+            if is_earlier(self.dissolved_at) && !matches!(payload, Payload::Noop | Payload::Dissolve) {
                 let what = format!("{id} stores {entry:?} behind a Dissolve (rule: giving way)");
                 return wrong("founding", what);
             }
             let mut is_content = is_of_client(payload);
             match payload {
-                Payload::Founding { alone: true, .. } => lower(&mut self.grown, index),
+                Payload::Founding { alone: true, .. } => keep_lowest(&mut self.second_node_at, index),
                 Payload::Configuration(next) => {
                     is_content = next.agreement.number > 0;
                     if next.members().len() > 1 {
-                        lower(&mut self.grown, index);
+                        keep_lowest(&mut self.second_node_at, index);
                     }
                 }
-                Payload::Dissolve => lower(&mut self.dissolved, index),
+                Payload::Dissolve => keep_lowest(&mut self.dissolved_at, index),
                 _ => {}
             }
             if is_content {
-                self.content.entry(id).or_insert(index);
+                self.first_content.entry(id).or_insert(index);
             }
         }
         Ok(())

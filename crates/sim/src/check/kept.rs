@@ -6,9 +6,10 @@ use raft_core::{Entry, HardState, Message, NodeId, Position, Raft};
 use super::ledger::Mirror;
 use super::{Wrong, ensure};
 
-/// What a message to this node promises that the disk of the sender does not hold: its term, its vote, or its log up to
-/// `last`. `None`: it holds everything.
-pub(crate) fn undurable(
+/// A Raft node may send a message only when what it promises is on its disk. Given the term and vote on the
+/// sender's `disk`, the `last` entry there, and a message for the node `to`: returns the kind of promise that the
+/// disk does not back, in words for an error message. `None` if the message may be sent.
+pub(crate) fn unbacked_promise(
     disk: &HardState,
     last: Position,
     to: NodeId,
@@ -16,7 +17,7 @@ pub(crate) fn undurable(
 ) -> Option<&'static str> {
     // A repaired log may end in a later term, and the next start begins with that.
     let term = disk.current_term.max(last.term);
-    let (kept, what) = match message {
+    let (is_on_disk, promise) = match message {
         Message::RequestVoteReply(reply) if reply.granted && !reply.pre_vote => {
             let voted = disk.current_term == reply.request_term && disk.voted_for == Some(to);
             (voted || disk.current_term > reply.request_term, "a vote")
@@ -31,7 +32,7 @@ pub(crate) fn undurable(
         }
         other => (term >= other.term(), "a word of a term"),
     };
-    (!kept).then_some(what)
+    (!is_on_disk).then_some(promise)
 }
 
 /// Whether a disk that held `before` has lost its term or its vote.
@@ -41,7 +42,8 @@ pub(crate) fn is_forgotten(before: &HardState, now: &HardState) -> bool {
     before.current_term > now.current_term || forgets_vote
 }
 
-/// Checks a node that starts: `before` is what its disk held, `now` is what it has read from it. With
+/// Checks that a node finds at its start (`now`) what it had stored before its process ended (`before`): its
+/// term, its vote, and the last entry of its log. `base` is the last entry that a snapshot covers. With
 /// `in_doubt` a write was under way at the crash and may have shortened the log: then only term and vote are
 /// compared.
 pub(super) fn on_disk(
@@ -52,16 +54,16 @@ pub(super) fn on_disk(
 ) -> Result<(), Wrong> {
     remembers(id, &before.hard_state, &now.hard_state)?;
     let last = before.last();
-    let kept = last.index <= now.base.index || now.term_at(last.index) == Some(last.term);
+    let has_last = last.index <= now.base.index || now.term_at(last.index) == Some(last.term);
     // The disk may have failed after a snapshot was in its place and before the log was replaced. When the
     // node starts, the log gives way to the snapshot (rule: installed snapshot).
-    let replaced = now.base.index > before.base.index
+    let is_replaced_by_snapshot = now.base.index > before.base.index
         && before
             .term_at(now.base.index)
             .is_some_and(|term| term < now.base.term);
     let end = now.last();
     let what = format_args!("{id} had stored {last:?}, and its log ends at {end:?}");
-    ensure(kept || replaced || in_doubt, "promises-are-kept", what)
+    ensure(has_last || is_replaced_by_snapshot || in_doubt, "promises-are-kept", what)
 }
 
 /// Checks a node whose damaged log (`before`) was repaired from other nodes (rule: damaged log). Term and

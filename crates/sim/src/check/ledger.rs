@@ -62,7 +62,7 @@ impl Mirror {
 }
 
 /// A recovered cluster begins at a higher index than the old cluster ever used (rule: no number given twice).
-struct Leap {
+struct IndexJump {
     /// The last entry of the log with which the recovered cluster began.
     from: Index,
     to: Position,
@@ -109,52 +109,52 @@ pub(crate) struct Ledger {
     pub applied: BTreeMap<Index, Applied>,
     /// The recovered cluster that takes the place of this one.
     successor: Option<ClusterId>,
-    leap: Option<Leap>,
+    jump: Option<IndexJump>,
 }
 
 impl Ledger {
-    /// A node starts. Checks that its disk (`recovered`) still holds what the node had stored before, unless
-    /// `standing` says that the disk was damaged or may have lost something.
-    pub fn begins(
+    /// Records that node `id` starts, for the `boot`-th time, and has read `recovered` from its disk. Checks that
+    /// the count of starts has grown, and that the disk still holds what the node had stored before. `standing`
+    /// says what the simulation has done to that disk: a damaged or repaired one may have lost some things, and
+    /// an excused one anything.
+    pub fn record_start(
         &mut self,
         id: NodeId,
         recovered: &Recovered,
         boot: Boot,
         standing: Standing,
     ) -> Result<(), Wrong> {
-        // This is the first start of the recovered cluster.
-        if self.leap.is_none()
-            && recovered
-                .cluster_id
-                .is_some_and(|it| self.successor == Some(it))
-        {
-            self.leaps(recovered)?;
+        // After a recovery, the first start of a node of the new cluster shows at which index that cluster begins.
+        let is_in_new_cluster = self.successor.is_some() && self.successor == recovered.cluster_id;
+        if is_in_new_cluster && self.jump.is_none() {
+            self.record_jump(recovered)?;
         }
         let now = Mirror::of(recovered);
-        let doubtful = self.doubtful.remove(&id);
+        let write_was_under_way = self.doubtful.remove(&id);
         let before = self.mirrors.insert(id, now.clone());
-        let boots = self.boots.insert(id, boot);
+        let last_boot = self.boots.insert(id, boot);
         if standing.excused {
             return Ok(());
         }
         let what = format_args!("{id} starts again as boot {boot}");
-        ensure(boots < Some(boot), "promises-are-kept", what)?;
+        ensure(last_boot < Some(boot), "promises-are-kept", what)?;
         let Some(mut before) = before else {
             return Ok(());
         };
         if standing.damaged || standing.repaired {
+            // What it knew about the disks of its peers may be lost.
             before.hard_state.peers.clear();
         }
         if standing.repaired {
-            self.is_one_log(id, &now)?;
+            self.check_log_matching(id, &now)?;
             return kept::through_repair(id, &before, &now, self.committed_entries());
         }
-        kept::on_disk(id, &before, &now, doubtful)
+        kept::on_disk(id, &before, &now, write_was_under_way)
     }
 
     /// Checks log matching (§5.3) for a whole log: wherever an entry of the same index and term was stored,
     /// the entry before it must have had the same term.
-    fn is_one_log(&self, id: NodeId, log: &Mirror) -> Result<(), Wrong> {
+    fn check_log_matching(&self, id: NodeId, log: &Mirror) -> Result<(), Wrong> {
         let mut before = log.base;
         for (index, term) in (log.base.index + 1..).zip(&log.terms) {
             if let Some((known, _)) = self.entries.get(&(index, *term)) {
@@ -201,9 +201,10 @@ impl Ledger {
         term(one).is_some_and(|one| term(other).is_some_and(|other| one != other))
     }
 
-    /// Checks that a configuration that a node uses before it is committed is the one in its log
-    /// (§6).
-    pub fn is_in_log(
+    /// Checks that the configuration which node `id` uses, and which it says is at `index`, equals the entry at
+    /// that index of its log (§6). Only an uncommitted configuration is checked, and only if some disk has stored
+    /// that entry already. The first entry of a log (`Founding`) stands for a configuration, too.
+    pub fn check_configuration_in_log(
         &self,
         id: NodeId,
         raft: &Raft,
@@ -214,7 +215,7 @@ impl Ledger {
         let stored = term.and_then(|term| self.entries.get(&(*index, term)));
         match stored.map(|(_, entry)| &entry.payload) {
             None | Some(Payload::Founding { .. }) => Ok(()),
-            Some(Payload::Configuration(said)) if said == configuration => Ok(()),
+            Some(Payload::Configuration(in_log)) if in_log == configuration => Ok(()),
             Some(other) => {
                 let what = format!("{id} goes by {configuration:?}, and at {index} is {other:?}");
                 wrong("configuration", what)
@@ -225,39 +226,41 @@ impl Ledger {
     /// The index of the last committed entry.
     pub fn len(&self) -> Index {
         let count = self.committed.len() as Index;
-        match &self.leap {
-            Some(leap) => leap.to.index + (count - leap.from),
+        match &self.jump {
+            Some(jump) => jump.to.index + (count - jump.from),
             None => count,
         }
     }
 
     /// The indexes of all committed entries, preceded by 0, the empty state; also the index at which a
     /// recovered cluster begins.
-    pub fn places(&self) -> impl Iterator<Item = Index> {
-        let first = self.leap.as_ref().map_or(self.len(), |leap| leap.from);
-        let second = self.leap.as_ref().map(|leap| leap.to.index..=self.len());
+    pub fn indexes(&self) -> impl Iterator<Item = Index> {
+        let first = self.jump.as_ref().map_or(self.len(), |jump| jump.from);
+        let second = self.jump.as_ref().map(|jump| jump.to.index..=self.len());
         (0..=first).chain(second.into_iter().flatten())
     }
 
     /// The committed entry at this index.
     pub fn entry(&self, index: Index) -> Option<&Entry> {
-        let count = match &self.leap {
-            Some(leap) if index > leap.to.index => index - leap.to.index + leap.from,
-            Some(leap) if index > leap.from => return None,
+        let count = match &self.jump {
+            Some(jump) if index > jump.to.index => index - jump.to.index + jump.from,
+            Some(jump) if index > jump.from => return None,
             _ => index,
         };
         let at = usize::try_from(count.checked_sub(1)?).ok()?;
         self.committed.get(at).map(|committed| &committed.entry)
     }
 
-    /// Makes the record for a recovered cluster, which begins with the log of `source`. Everything in that
-    /// log counts as committed from then on.
+    /// After a majority was lost, a recovery begins the new `cluster` with the log of the surviving node
+    /// `source`. Makes the checkers' record for that cluster from this one of the old cluster. Everything on the
+    /// disk of `source` counts as committed there: what its snapshot covers, and all entries after it. What was
+    /// applied is kept as far as both clusters have the same entries.
     pub fn succeeded_by(&self, cluster: ClusterId, source: NodeId) -> Ledger {
         let mirror = self.mirrors.get(&source).cloned().unwrap_or_default();
-        let covered = usize::try_from(mirror.base.index).unwrap_or(usize::MAX);
-        let mut committed: Vec<Committed> = self.committed.iter().take(covered).cloned().collect();
-        let behind = (mirror.base.index + 1..).zip(&mirror.terms);
-        let entries = behind.filter_map(|(index, term)| self.entries.get(&(index, *term)));
+        let in_snapshot = usize::try_from(mirror.base.index).unwrap_or(usize::MAX);
+        let mut committed: Vec<Committed> = self.committed.iter().take(in_snapshot).cloned().collect();
+        let after_snapshot = (mirror.base.index + 1..).zip(&mirror.terms);
+        let entries = after_snapshot.filter_map(|(index, term)| self.entries.get(&(index, *term)));
         committed.extend(entries.map(|(_, entry)| Committed {
             entry: entry.clone(),
             seen_in: mirror.hard_state.current_term,
@@ -270,10 +273,10 @@ impl Ledger {
             successor: Some(cluster),
             ..Ledger::default()
         };
-        let kept = self.kept_by(&next);
-        let applied = self.applied.iter().filter(|(index, _)| **index <= kept);
+        let last_common = self.kept_by(&next);
+        let applied = self.applied.iter().filter(|(index, _)| **index <= last_common);
         next.applied = applied
-            .map(|(at, applied)| (*at, applied.clone()))
+            .map(|(index, applied)| (*index, applied.clone()))
             .collect();
         next
     }
@@ -302,9 +305,11 @@ impl Ledger {
         lost.find(|it| shows(it)).map(|it| it.entry.position())
     }
 
-    /// A recovered cluster starts for the first time. Checks that its first index is higher than any index
-    /// that the old cluster used (rule: no number given twice).
-    fn leaps(&mut self, recovered: &Recovered) -> Result<(), Wrong> {
+    /// A cluster that a recovery has made starts for the first time, with `recovered` on its disk. Its indexes do
+    /// not continue those of the old log: they jump ahead. Records that jump and the first configuration, and
+    /// checks that the new cluster begins above every index that any node of the old one has stored (rule: no
+    /// number given twice).
+    fn record_jump(&mut self, recovered: &Recovered) -> Result<(), Wrong> {
         let Some((_, configuration)) = recovered.configurations.first().cloned() else {
             return Ok(());
         };
@@ -313,7 +318,7 @@ impl Ledger {
             .entries
             .last_key_value()
             .map_or(0, |((index, _), _)| *index);
-        self.leap = Some(Leap {
+        self.jump = Some(IndexJump {
             from,
             to,
             configuration,
@@ -336,9 +341,10 @@ impl Ledger {
         committed.map(|committed| (committed.entry.index, &committed.entry))
     }
 
-    /// Applies a write to the record of a node's disk. Checks that the stored term never falls, that a vote
-    /// is not changed within a term (§5.2), that the log has no gap, and that an entry of one index and term
-    /// is the same on all disks (§5.3).
+    /// Applies a completed write to the checkers' record of the disk of node `id`. Checks that the stored term
+    /// never falls, that a vote is not changed within a term (§5.2), and that the log has no gap. Also checks log
+    /// matching (§5.3): `self.entries` has every entry that any disk ever stored, with the term of the entry
+    /// before it, and an entry of the same index and term must be equal in both.
     pub fn stored(&mut self, id: NodeId, write: Write) -> Result<(), Wrong> {
         let mirror = self.mirrors.entry(id).or_default();
         if let Some(hard_state) = write.hard_state {
@@ -360,10 +366,10 @@ impl Ledger {
             ensure(entry.index == before.index + 1, "log-matching", what)?;
             mirror.terms.push(entry.term);
             let key = (entry.index, entry.term);
-            if let Some((known_before, known)) = self.entries.get(&key) {
-                let is_equal = *known_before == before.term && *known == entry;
+            if let Some((known_previous_term, known)) = self.entries.get(&key) {
+                let is_equal = *known_previous_term == before.term && *known == entry;
                 let what = format_args!(
-                    "{id} stores {entry:?} behind {before:?}; elsewhere {known:?} stands behind term {known_before}"
+                    "{id} stores {entry:?} behind {before:?}; elsewhere {known:?} stands behind term {known_previous_term}"
                 );
                 ensure(is_equal, "log-matching", what)?;
             } else {
@@ -373,9 +379,10 @@ impl Ledger {
         Ok(())
     }
 
-    /// Records that node `id` has committed this entry. Checks that no other entry was committed at the same
-    /// index (§5.4.3), and that none is left out. Returns the configuration that the entry holds, if this is
-    /// the first node to commit it.
+    /// Records that node `id`, which is in `term`, knows this entry to be committed. Checks that no other entry
+    /// was committed at the same index (§5.4.3), that no index is left out, and that the time stamps of the
+    /// entries ("log time") never go back. If the entry is a configuration, and this is the first node to commit
+    /// it, returns it with its index.
     pub fn commit(
         &mut self,
         id: NodeId,
@@ -402,14 +409,16 @@ impl Ledger {
         Ok(configuration)
     }
 
-    /// The configuration that was in force after the entry at `index` was committed.
+    /// The newest committed configuration at or before `index`, with its own index. The first entry of a log
+    /// (`Founding`) counts as one. A cluster that a recovery has made begins after a jump in the indexes
+    /// (`jump`), with a configuration of its own: from there on, entries before the jump do not count.
     pub fn configuration_at(&self, index: Index) -> Option<(Index, Arc<Configuration>)> {
-        let leap = self.leap.as_ref().filter(|leap| leap.to.index <= index);
-        let behind = leap.map_or(0, |leap| leap.to.index);
+        let jump = self.jump.as_ref().filter(|jump| jump.to.index <= index);
+        let cluster_start = jump.map_or(0, |jump| jump.to.index);
         let entries = self.committed_entries().rev();
         let latest = entries
             .skip_while(|entry| entry.index > index)
-            .take_while(|entry| entry.index > behind)
+            .take_while(|entry| entry.index > cluster_start)
             .find_map(|entry| match &entry.payload {
                 Payload::Configuration(configuration) => Some((entry.index, configuration.clone())),
                 Payload::Founding { founder, alone, .. } => {
@@ -418,30 +427,29 @@ impl Ledger {
                 }
                 _ => None,
             });
-        latest.or_else(|| leap.map(|leap| (leap.to.index, leap.configuration.clone())))
+        latest.or_else(|| jump.map(|jump| (jump.to.index, jump.configuration.clone())))
     }
 
-    /// Checks that a snapshot covers only committed entries (§7), and that it names the right term and
-    /// configuration for its index.
-    pub fn covered(&self, id: NodeId, meta: &SnapshotMeta) -> Result<(), Wrong> {
+    /// Checks the description `meta` of a snapshot that node `id` has taken or received (§7): its last entry must
+    /// be the one that was committed at that index, and its configuration the one that was in force there.
+    pub fn check_snapshot(&self, id: NodeId, meta: &SnapshotMeta) -> Result<(), Wrong> {
         let index = meta.position.index;
-        let begun = self
-            .leap
-            .as_ref()
-            .map(|leap| leap.to)
-            .filter(|to| to.index == index);
-        let position = self.entry(index).map(Entry::position).or(begun);
+        // A cluster that a recovery has made begins with a snapshot at a position that has no entry.
+        let cluster_start = self.jump.as_ref().map(|jump| jump.to);
+        let cluster_start = cluster_start.filter(|start| start.index == index);
+        let position = self.entry(index).map(Entry::position).or(cluster_start);
         let configuration = self.configuration_at(index);
-        let said = (meta.configuration_index, meta.configuration.clone());
-        let is_right = position == Some(meta.position) && configuration.as_ref() == Some(&said);
+        let claimed = (meta.configuration_index, meta.configuration.clone());
+        let is_right = position == Some(meta.position) && configuration.as_ref() == Some(&claimed);
         let what = format_args!(
             "{id} has a snapshot that says {meta:?}, and committed were {position:?} and {configuration:?}"
         );
         ensure(is_right, "state-machine-safety", what)
     }
 
-    /// Records how node `id` has applied an entry. Checks that the entry is committed and on that node's own
-    /// disk, and that all nodes run the same command with the same outcome.
+    /// Records that the state machine of node `id` has applied the entry at `position`. `command` is what it ran;
+    /// `None` for an entry that is not run, such as a retry. Checks that the entry is committed and on that
+    /// node's own disk, and that all nodes run the same command with the same outcome.
     pub fn applied(
         &mut self,
         id: NodeId,
@@ -456,6 +464,7 @@ impl Ledger {
         ensure(is_committed, "applied-is-committed", what)?;
         let what = format_args!("{id} applies {position:?}, which is not in its own log");
         ensure(self.holds(id, position), "applied-is-committed", what)?;
+        // The state machine had this entry before, and no longer knows its outcome. There is nothing to compare.
         if outcome.kind == OutcomeKind::AlreadyApplied {
             return Ok(());
         }

@@ -29,7 +29,7 @@ const PLACE_DELAY: Micros = 20_000;
 const QUIET: Micros = 50_000;
 
 /// How often a node may campaign as an heir after the loss of one leader (rule: order of succession).
-const HINTED_ATTEMPTS: u32 = 4;
+const EARLY_CAMPAIGNS: u32 = 4;
 
 /// If a leader does not answer within this time whether it still leads, it counts as lost (rule: lost
 /// leader).
@@ -39,7 +39,7 @@ pub(crate) const PROBE_PATIENCE: Micros = 30_000;
 const GATHERING: Micros = 300_000;
 
 /// How many times longer a node with a sick disk waits before it campaigns (rule: sick disk).
-const SICK_WAITS: Micros = 4;
+const SICK_FACTOR: Micros = 4;
 
 /// The reason that a core gives when it refuses a vote because it hears a leader (rule: leader still heard).
 const HEARS_LEADER: &str = "a leader is heard";
@@ -66,16 +66,15 @@ struct Manner {
     /// The time on its clock at its last step. `None`: it has taken no step yet.
     now: Option<Micros>,
     /// If a vote was asked for in that step: the term that this node led, and the token ([`Told::AsksVote`]).
-    asked: Option<(Option<Term>, u64)>,
+    vote_request: Option<(Option<Term>, u64)>,
     /// When it last heard a leader.
-    heard: Option<Micros>,
+    heard_leader_at: Option<Micros>,
     /// The leader that it follows, and since when.
     follows: Option<(NodeId, Micros)>,
     /// When it last granted a vote or pre-vote.
     granted: Option<Micros>,
-    /// The open question to its leader whether that still leads: which leader, when it was asked, and whether
-    /// the answer was "no".
-    probe: Option<(Leadership, Micros, bool)>,
+    /// The open question to its leader whether that still leads.
+    probe: Option<Probe>,
     /// The last question that was answered "no". `late_answer` repeats that answer when another question is
     /// open.
     last_no: Option<Leadership>,
@@ -84,12 +83,12 @@ struct Manner {
     loss: Option<Loss>,
     last_loss: Option<Micros>,
     /// Since when its disk hangs, and since when it leads.
-    sick: Option<Micros>,
-    leads: Option<Micros>,
+    sick_since: Option<Micros>,
+    leads_since: Option<Micros>,
     /// Since this time it hears no leader and could campaign. If that lasts too long, it is an error.
-    patient_since: Micros,
+    leaderless_since: Micros,
     /// A leader of this term has shown that its log and this node's log are equal up to this index.
-    shown: (Term, Index),
+    matched: (Term, Index),
     /// The last token with which it told a node to take over, and the term.
     token: Option<(Term, u64)>,
     /// It is handing over: its term, and the index at which its log ended when that began.
@@ -102,29 +101,39 @@ struct Manner {
     /// Nodes that have announced their stop: which start of the node, and until when the announcement counts.
     stops: BTreeMap<NodeId, (Boot, Micros)>,
     /// Announcements of stops that were not answered yet, with the time of their arrival.
-    undecided: BTreeMap<RequestId, Micros>,
+    open_stops: BTreeMap<RequestId, Micros>,
     /// The highest boot number that each peer has named, and when it first did.
     boots: BTreeMap<NodeId, (Boot, Micros)>,
     /// The last answer of each peer since this node leads.
-    answers: BTreeMap<NodeId, Answers>,
+    answers: BTreeMap<NodeId, LastAnswer>,
     /// The newest log format that its program can read.
     format: Format,
     /// It takes no part in its cluster, because it has promised itself to a recovery.
-    aside: bool,
+    stands_aside: bool,
     /// A person has ordered it to set the date (rule: dates).
     sets_date: bool,
 }
 
 /// The last answer of a peer: its time, and what the peer said of itself.
 #[derive(Clone, Copy)]
-struct Answers {
+struct LastAnswer {
     at: Micros,
     health: Health,
     format: Format,
     /// When it said so of itself.
-    said_at: Micros,
+    reported_at: Micros,
 }
 
+/// A follower's question whether its leader still leads.
+#[derive(Clone, Copy)]
+struct Probe {
+    leadership: Leadership,
+    asked_at: Micros,
+    /// The answer has come, and is "no".
+    is_denied: bool,
+}
+
+/// A follower has given up its leader. `place` is its position in the order in which the followers may campaign.
 #[derive(Clone, Copy)]
 struct Loss {
     at: Micros,
@@ -145,37 +154,38 @@ impl Manners {
         self.nodes.insert(id, begins);
     }
 
-    /// Remembers an input that the core of node `id` was given at the time `now` of its own clock.
-    /// `committed` is the commit index of the whole cluster at that moment.
-    pub fn told(&mut self, id: NodeId, now: Micros, told: Told, committed: Index) {
+    /// Records an input that the core of node `id` is given at the time `now` of its own clock, so that later
+    /// checks can judge what the node does: whether it may campaign, refuse a vote, or change the configuration.
+    /// Checks nothing itself. `committed` is the commit index of the whole cluster at that moment.
+    pub fn record(&mut self, id: NodeId, now: Micros, told: Told, committed: Index) {
         let node = self.nodes.entry(id).or_default();
         if node.now.is_none() {
-            node.patient_since = now;
+            node.leaderless_since = now; // This is the first step of its process.
         }
-        (node.now, node.asked) = (Some(now), None);
+        (node.now, node.vote_request) = (Some(now), None);
         match told {
+            // A message of its leader. It may prove that both logs are equal up to an index.
             Told::Leader { shows, term } => {
-                node.heard = Some(now);
-                node.patient_since = now;
+                node.heard_leader_at = Some(now);
+                node.leaderless_since = now;
                 (node.loss, node.probe) = (None, None);
-                node.show(term, shows.unwrap_or(0));
+                node.note_match(term, shows.unwrap_or(0));
             }
-            Told::Snapshot { index, term } => node.show(term, index),
-            Told::AsksVote { leads, token } => node.asked = Some((leads, token)),
-            Told::Input(input) => node.told(now, input, committed),
+            Told::Snapshot { index, term } => node.note_match(term, index),
+            Told::AsksVote { leads, token } => node.vote_request = Some((leads, token)),
+            Told::Input(input) => node.record(now, input, committed),
+            // It leads, and a follower answers. Only some answers say how the follower is; the last report stays.
             Told::Answer { from, says } => {
-                let known = node.answers.get(&from);
-                let nothing = (Health::default(), OLDEST_FORMAT, now);
-                let known = known.map_or(nothing, |it| (it.health, it.format, it.said_at));
-                let news = says.map(|(health, format)| (health, format, now));
-                let (health, format, said_at) = news.unwrap_or(known);
-                let answers = Answers {
+                let answers = node.answers.entry(from).or_insert(LastAnswer {
                     at: now,
-                    health,
-                    format,
-                    said_at,
-                };
-                node.answers.insert(from, answers);
+                    health: Health::default(),
+                    format: OLDEST_FORMAT,
+                    reported_at: now,
+                });
+                answers.at = now;
+                if let Some((health, format)) = says {
+                    (answers.health, answers.format, answers.reported_at) = (health, format, now);
+                }
             }
             Told::Other => {}
         }
@@ -188,11 +198,15 @@ impl Manners {
         answer.is_some_and(|(now, at)| now < at + ELECT_TIMEOUT_MAX)
     }
 
-    /// Checks a configuration that a leader appends. It may use a new log format only if all nodes that
-    /// answer, and a majority of the voters, have announced that they can read it (rule: programs of
-    /// different versions). If all can read it, the configuration must also say which nodes an operator has
-    /// removed (rule: an order names one node).
-    pub fn may_write(
+    /// Checks that the configuration `new`, which the leader `id` appends after `old`, is safe in a cluster whose
+    /// nodes run programs of different versions. Followers say in their answers what their programs can do.
+    ///
+    /// 1. A newer log format needs the support of every member that answers, and of a majority of the voters
+    ///    (rule: programs of different versions).
+    /// 2. So does another version of the state machine (rule: version in force).
+    /// 3. If all nodes read the newest format, a node that an operator removes by force must be marked as
+    ///    `expelled` (rule: an order names one node).
+    pub fn check_versions(
         &self,
         id: NodeId,
         old: &Configuration,
@@ -201,51 +215,53 @@ impl Manners {
         let Some(node) = self.nodes.get(&id) else {
             return Ok(());
         };
-        let reads = |peer: NodeId, format| match node.answers.get(&peer) {
+        let can_read = |peer: NodeId, format| match node.answers.get(&peer) {
             _ if peer == id => node.format >= format,
             answers => answers.is_some_and(|it| it.format >= format),
         };
-        // All nodes that answer, and a majority of the voters.
-        let all = |can: &dyn Fn(NodeId) -> bool| {
+        // Whether `can` holds for all members that answer, and for a majority of the voters.
+        let enough = |can: &dyn Fn(NodeId) -> bool| {
             let mut members = old.members().into_iter();
             members.all(|peer| can(peer) || !self.hears(id, peer)) && old.is_quorum(can)
         };
+        // 1. The log format.
         let format = new.format();
         let what = format_args!(
             "{id} writes format {format}, which not all have announced to read (rule: programs of different versions)"
         );
-        let is_old = format <= old.format();
-        let all_read = |peer| reads(peer, format);
-        ensure(is_old || all(&all_read), "formats", what)?;
+        let is_not_new = format <= old.format();
+        let all_read = |peer| can_read(peer, format);
+        ensure(is_not_new || enough(&all_read), "formats", what)?;
+        // 2. The version of the state machine.
         let version = new.version();
-        let runs = |peer: NodeId| {
+        let can_run = |peer: NodeId| {
             let answers = node.answers.get(&peer);
             peer == id || answers.is_some_and(|it| it.health.versions.include(version))
         };
         let what = format_args!(
             "{id} puts version {version} into force, which not all can run (rule: version in force)"
         );
-        let is_old = version == old.version();
-        ensure(is_old || all(&runs), "versions", what)?;
+        let is_not_new = version == old.version();
+        ensure(is_not_new || enough(&can_run), "versions", what)?;
+        // 3. Nodes that are removed by force.
         let mut known = old.members();
         known.extend(node.answers.keys());
-        let may_mark = known.into_iter().all(|peer| reads(peer, FORMAT));
-        let mut by_person = node.leaves.values().filter(|(.., by_person)| *by_person);
-        let forgotten = |who: &NodeId| {
-            let goes = new.removed.contains(who) && !old.removed.contains(who);
-            goes && !new.expelled.contains(who)
-        };
-        let forgotten = by_person.find(|(who, ..)| may_mark && forgotten(who));
-        let forgotten = forgotten.map(|(who, ..)| who);
-        let what = format_args!(
-            "{id} forgets that a person takes {forgotten:?} out (rule: an order names one node)"
+        let can_mark = known.into_iter().all(|peer| can_read(peer, FORMAT));
+        let forced = node.leaves.values().filter(|(.., by_force)| *by_force);
+        let forgotten = forced.map(|(who, ..)| who).find(|who| {
+            let is_removed_now = new.removed.contains(who) && !old.removed.contains(who);
+            can_mark && is_removed_now && !new.expelled.contains(who)
+        });
+        let what = format_args!( "{id} forgets that a person takes {forgotten:?} out (rule: an order names one node)"
         );
         ensure(forgotten.is_none(), "configuration", what)
     }
 
-    /// Checks a configuration that a leader appends. A new calendar must not give a later date than the clocks of a majority
-    /// of the voters show, and may let the date go back only if a person has ordered that (rule: dates).
-    pub fn may_date(
+    /// Checks the "calendar" of a configuration `new` that the leader `id` appends after `old`. The calendar
+    /// turns the time stamps of the log into dates, so that all state machines see the same date. If it changes,
+    /// the new date must not be later than the clocks of a majority of the voters show, and it may go back only
+    /// if an operator has ordered that (rule: dates).
+    pub fn check_date(
         &mut self,
         (id, raft): (NodeId, &Raft),
         old: &Configuration,
@@ -259,16 +275,17 @@ impl Manners {
         }
         let date_ms = new.calendar.by_clocks_ms(log_time_ms);
         let now = node.now.unwrap_or(0);
-        let shows = |it: &Answers| it.health.clock_ms + (now - it.said_at) / 1_000 + ROUNDED_MS;
-        let reaches = |peer| {
-            let clock = node.answers.get(&peer).map(shows);
+        // The clock of a follower now: what it last reported, plus the time since then.
+        let clock_of = |it: &LastAnswer| it.health.clock_ms + (now - it.reported_at) / 1_000 + ROUNDED_MS;
+        let has_reached_date = |peer| {
+            let clock = node.answers.get(&peer).map(clock_of);
             peer == id || clock.is_some_and(|clock| clock >= date_ms)
         };
-        let before_ms = old.calendar.date_ms(log_time_ms);
+        let old_date_ms = old.calendar.date_ms(log_time_ms);
         let is_ordered = std::mem::take(&mut node.sets_date);
-        let what = if !old.is_quorum(reaches) {
+        let what = if !old.is_quorum(has_reached_date) {
             "which most clocks have not reached"
-        } else if new.calendar.earliest_ms < before_ms && !is_ordered {
+        } else if new.calendar.earliest_ms < old_date_ms && !is_ordered {
             "which may go back, and nobody has ordered that"
         } else {
             return Ok(());
@@ -282,7 +299,7 @@ impl Manners {
     /// The node asks its leader whether that still leads.
     pub fn probes(&mut self, id: NodeId, of: Leadership) {
         if let Some(node) = self.nodes.get_mut(&id) {
-            node.probe = Some((of, node.now.unwrap_or(0), false));
+            node.probe = Some(Probe { leadership: of, asked_at: node.now.unwrap_or(0), is_denied: false });
             node.late = node.last_no.filter(|last| *last != of);
         }
     }
@@ -313,7 +330,7 @@ impl Manners {
     /// The announcement of a stop was answered.
     pub fn stop_decided(&mut self, id: NodeId, request: RequestId) {
         if let Some(node) = self.nodes.get_mut(&id) {
-            node.undecided.remove(&request);
+            node.open_stops.remove(&request);
         }
     }
 
@@ -341,16 +358,19 @@ impl Manners {
         ensure(index.is_none() || index >= committed, "reads", what)
     }
 
-    /// Checks a message before it leaves. A node that has promised itself to a recovery sends nothing. A
-    /// follower acknowledges only entries that the leader has shown to be in both logs. A leader hands over
-    /// only to a node that has its whole log (checked if `heir_is_known`) and that is not leaving or about to
-    /// stop.
-    pub fn says(
+    /// Checks a message that node `id` sends to the node `to`.
+    ///
+    /// - A node that has promised its log to a recovery ("stands aside") sends nothing.
+    /// - A follower acknowledges only entries that a leader has shown to be equal in both logs.
+    /// - A leader hands over (TimeoutNow) only to a node that is not leaving or about to stop, and that has its
+    ///   whole log. The last is looked up in `ledger`, the record of all disks, and only if `can_check_log` is
+    ///   true.
+    pub fn check_sent(
         &mut self,
         (id, raft): (NodeId, &Raft),
         to: NodeId,
         message: &Message,
-        heir_is_known: bool,
+        can_check_log: bool,
         ledger: &Ledger,
     ) -> Result<(), Wrong> {
         let Some(node) = self.nodes.get_mut(&id) else {
@@ -359,22 +379,23 @@ impl Manners {
         let what = format_args!(
             "{id} takes no part in its cluster, and says {message:?} (rule: promised to one recovery)"
         );
-        ensure(!node.aside, "recovery", what)?;
+        ensure(!node.stands_aside, "recovery", what)?;
         match message {
             Message::AppendEntriesReply(reply) => match reply.outcome {
                 AppendOutcome::Durable { index } => {
-                    let (said, shown) = ((reply.term, index), node.shown);
+                    let (acknowledged, matched) = ((reply.term, index), node.matched);
                     let what = format_args!(
-                        "{id} acknowledges {said:?}, and was shown {shown:?} (term, index)"
+                        "{id} acknowledges {acknowledged:?}, and was shown {matched:?} (term, index)"
                     );
                     // An acknowledgement that had to wait for the disk may belong to an earlier term.
-                    ensure(said <= shown, "durable-promises", what)
+                    ensure(acknowledged <= matched, "durable-promises", what)
                 }
                 AppendOutcome::Conflict { .. } => Ok(()),
             },
             Message::TimeoutNow { term, token, .. } => {
+                // The successor shows this token when it asks this node for its vote.
                 node.token = Some((*term, *token));
-                let what = if heir_is_known && !ledger.holds(to, raft.last()) {
+                let what = if can_check_log && !ledger.holds(to, raft.last()) {
                     "lacks entries"
                 } else if node.leaves.values().any(|(who, ..)| *who == to) {
                     "is leaving (rule: graceful leave)"
@@ -390,21 +411,23 @@ impl Manners {
         }
     }
 
-    /// Checks an event that the core reports, and remembers it: campaigns, votes, lost leaders, and changes
-    /// of the configuration must come neither too early nor without a reason.
+    /// Checks an event that the core of node `id` reports, and records what later checks need of it. Campaigns,
+    /// votes, the loss of a leader, and changes of the configuration must come neither too early nor without a
+    /// reason. Each arm gives what is wrong, if anything. `raft` is the core, if the process still runs.
     pub fn event(&mut self, id: NodeId, raft: Option<&Raft>, event: &Event) -> Result<(), Wrong> {
         let Some(node) = self.nodes.get_mut(&id) else {
             return Ok(());
         };
         let now = node.now.unwrap_or(0);
-        let bad = match event {
+        let finding = match event {
             Event::Election {
                 pre_vote, hinted, ..
             } => {
-                node.patient_since = now;
+                node.leaderless_since = now;
+                // A campaign begins with its pre-vote. "Hinted": it begins early, because the leader is known to be lost.
                 match (*pre_vote, *hinted) {
-                    (true, true) => node.campaigns_as_heir(now),
-                    (true, false) => node.campaigns_by_timer(now),
+                    (true, true) => node.check_early_campaign(now),
+                    (true, false) => node.check_timed_campaign(now),
                     _ => None,
                 }
             }
@@ -413,30 +436,31 @@ impl Manners {
                 reason,
                 pre_vote,
                 ..
-            } => node.votes(now, (*granted, *pre_vote), reason, raft),
-            Event::LeaderLost { leader, place } => node.loses(now, *leader, *place as u64),
+            } => node.check_vote(now, (*granted, *pre_vote), reason, raft),
+            Event::LeaderLost { leader, place } => node.check_loss(now, *leader, *place as u64),
             Event::BecameFollower { leader, .. } => {
                 node.follows = leader.map(|leader| (leader, now));
                 None
             }
             Event::BecameLeader { .. } => {
-                (node.loss, node.leads) = (None, Some(now));
+                (node.loss, node.leads_since) = (None, Some(now));
                 node.answers.clear();
                 None
             }
             Event::SteppedDown { .. } => {
-                (node.leads, node.hands_over) = (None, None);
-                node.patient_since = now;
+                (node.leads_since, node.hands_over) = (None, None);
+                node.leaderless_since = now;
                 node.leaves.clear();
                 node.stops.clear();
-                node.undecided.clear();
+                node.open_stops.clear();
                 None
             }
             Event::DiskHealth { sick } => {
-                node.sick = sick.then_some(now);
+                node.sick_since = sick.then_some(now);
                 None
             }
             Event::Transfer { outcome, .. } => {
+                // "The heir" is the node that shall take over. Any other outcome ends the hand-over.
                 match *outcome {
                     "begun" => node.hands_over = raft.map(|raft| (raft.term(), raft.last().index)),
                     "the heir was told" | "no such voter" => {}
@@ -450,48 +474,33 @@ impl Manners {
                 reason,
                 joint: true,
                 ..
-            } => {
-                let gathered = node.leaves.values().any(|(_, at, _)| now >= at + GATHERING);
-                let early = reason.contains("asked to leave") && !gathered;
-                let first_stop = node.undecided.values().min();
-                let hasty = first_stop.is_some_and(|at| now < at + GATHERING);
-                if reason.contains(" stop:") && hasty {
-                    Some("carries out a stop before it has gathered others (rule: stops that shrink the voters)".to_owned())
-                } else {
-                    early.then(|| {
-                        "carries out a leave before it has gathered others (rule: graceful leave)".to_owned()
-                    })
-                }
-            }
+            } => node.check_change(now, reason),
             _ => None,
         };
-        match bad {
-            Some(what) => wrong("manners", format_args!("{id} {what}")),
-            None => Ok(()),
-        }
+        finding.map_or(Ok(()), |what| wrong("manners", format_args!("{id} {what}")))
     }
 
-    /// Checks a node after each step for things that it should have done by now: campaign if it hears no
-    /// leader, step down if its disk hangs, and take no new entries while it hands over.
-    pub fn look(&mut self, id: NodeId, raft: &Raft, is_voter: bool) -> Result<(), Wrong> {
+    /// Checks node `id` after each step for things that it should have done by now, by its own clock. A voter
+    /// that hears no leader must campaign at last, also with a hanging ("sick") disk. A leader whose disk began
+    /// to hang while it leads must step down. A leader that hands over must take no new entries.
+    pub fn check_deadlines(&mut self, id: NodeId, raft: &Raft, is_voter: bool) -> Result<(), Wrong> {
         let Some(node) = self.nodes.get_mut(&id) else {
             return Ok(());
         };
         let Some(now) = node.now else { return Ok(()) };
         let leads = raft.role() == RoleName::Leader;
-        if leads || !is_voter || raft.health().stopping || node.aside {
-            node.patient_since = now;
+        // Such a node need not campaign, so its wait begins anew.
+        if leads || !is_voter || raft.health().stopping || node.stands_aside {
+            node.leaderless_since = now;
         }
         let last = raft.last().index;
-        let sickened = node
-            .sick
-            .filter(|sick| node.leads.is_some_and(|since| *sick > since));
-        let what = if now > node.patient_since + SICK_WAITS * ELECT_TIMEOUT_MAX {
-            format!(
-                "{id} has heard nobody since {}, and does not campaign (rule: sick disk)",
-                node.patient_since
-            )
-        } else if let Some(since) = sickened
+        let sick_as_leader = node
+            .sick_since
+            .filter(|sick| node.leads_since.is_some_and(|since| *sick > since));
+        let what = if now > node.leaderless_since + SICK_FACTOR * ELECT_TIMEOUT_MAX {
+            let since = node.leaderless_since;
+format!("{id} has heard nobody since {since}, and does not campaign (rule: sick disk)")
+        } else if let Some(since) = sick_as_leader
             && leads
             && now > since + ELECT_TIMEOUT_MAX
         {
@@ -510,10 +519,13 @@ impl Manners {
 }
 
 impl Manner {
-    /// Remembers an input that is no message.
-    fn told(&mut self, now: Micros, input: Input, committed: Index) {
+    /// Records an input of this node's core that is no message of a peer, for later checks: orders of an
+    /// operator, the answer whether its leader still leads (`Probed`), requests that wait for an answer, and how
+    /// often each peer has started (`boot`). `now` is the time on the node's clock, and `committed` the commit
+    /// index of the whole cluster.
+    fn record(&mut self, now: Micros, input: Input, committed: Index) {
         match input {
-            Input::StandAside(aside) => self.aside = aside,
+            Input::StandAside(stands_aside) => self.stands_aside = stands_aside,
             Input::SetDate { .. } => self.sets_date = true,
             Input::Probed {
                 peer,
@@ -521,21 +533,17 @@ impl Manner {
                 term,
                 leads,
             } => {
-                let of = (peer, boot, term);
-                if let Some((asked, _, no)) = &mut self.probe
-                    && *asked == of
-                {
-                    *no = !leads;
-                }
+                let leadership = (peer, boot, term);
+                if let Some(probe) = self.probe.as_mut().filter(|it| it.leadership == leadership) { probe.is_denied = !leads; }
                 if !leads {
-                    self.last_no = Some(of);
+                    self.last_no = Some(leadership);
                 }
             }
             Input::ReadIndex { request, .. } => {
-                self.reads.insert(request, committed);
+                self.reads.insert(request, committed); // The answer must include at least this entry.
             }
-            Input::Leave { request, node } => {
-                self.leaves.insert(request, (node, now, false));
+            // The last field says whether an operator removes the node by force.
+            Input::Leave { request, node } => { self.leaves.insert(request, (node, now, false));
             }
             Input::Expel { request, node } => {
                 self.leaves.insert(request, (node, now, true));
@@ -546,12 +554,12 @@ impl Manner {
                 boot,
                 grace,
             } => {
-                // An announcement that belongs to an earlier start of the node arrives late: it says nothing
-                // about the present start.
-                let word = (boot, (Time(now) + grace).0);
-                let known = self.stops.entry(node).or_insert(word);
-                *known = word.max(*known);
-                self.undecided.insert(request, now);
+                // A node announces that it stops, and waits for `grace`. The announcement of its latest start counts:
+                // one of an earlier start may arrive late.
+                let announcement = (boot, (Time(now) + grace).0);
+                let known = self.stops.entry(node).or_insert(announcement);
+                *known = announcement.max(*known);
+                self.open_stops.insert(request, now);
             }
             Input::Hello { peer, boot, .. } => {
                 let known = self.boots.entry(peer).or_default();
@@ -563,30 +571,30 @@ impl Manner {
         }
     }
 
-    fn show(&mut self, term: Term, index: Index) {
-        if term > self.shown.0 {
-            self.shown = (term, index);
-        } else if term == self.shown.0 {
-            self.shown.1 = self.shown.1.max(index);
+    fn note_match(&mut self, term: Term, index: Index) {
+        if term > self.matched.0 {
+            self.matched = (term, index);
+        } else if term == self.matched.0 {
+            self.matched.1 = self.matched.1.max(index);
         }
     }
 
     fn hears_leader(&self, now: Micros) -> bool {
         let lately = |heard: Micros| now < heard + ELECT_TIMEOUT_MIN;
-        self.loss.is_none() && self.heard.is_some_and(lately)
+        self.loss.is_none() && self.heard_leader_at.is_some_and(lately)
     }
 
-    /// Checks a campaign of an heir, a follower that may campaign early because the leader is lost. It needs
-    /// a lost leader, must wait for its place in the order, may not try too often, and may not have granted a
-    /// vote just before. Returns what is wrong.
-    fn campaigns_as_heir(&mut self, now: Micros) -> Option<String> {
+    /// Checks a campaign that this follower begins early, before its election timer, because it knows that its
+    /// leader is lost. It must really have lost a leader. It must wait for its turn: the leader had put its
+    /// followers in an order, and each waits `PLACE_DELAY` longer than the one before it. It may not try too
+    /// often, and may not have granted a vote just before. Returns what is wrong, if anything.
+    fn check_early_campaign(&mut self, now: Micros) -> Option<String> {
         let Some(loss) = &mut self.loss else {
-            return Some(
-                "campaigns as an heir, and no leader is lost (rule: lost leader)".to_owned(),
-            );
+            let what = "campaigns as an heir, and no leader is lost (rule: lost leader)";
+return Some(what.to_owned());
         };
         loss.attempts += 1;
-        if loss.attempts > HINTED_ATTEMPTS {
+        if loss.attempts > EARLY_CAMPAIGNS {
             return Some(format!(
                 "campaigns as an heir {} times (rule: order of succession)",
                 loss.attempts
@@ -604,35 +612,48 @@ impl Manner {
         ))
     }
 
-    fn campaigns_by_timer(&self, now: Micros) -> Option<String> {
-        let heard = self.heard?;
-        let sick = self.sick.is_some_and(|since| since < heard);
-        let wait = ELECT_TIMEOUT_MIN * if sick { SICK_WAITS } else { 1 };
-        let sickness = if sick {
-            ", and is sick (rule: sick disk)"
-        } else {
-            ""
-        };
+    fn check_timed_campaign(&self, now: Micros) -> Option<String> {
+        let heard = self.heard_leader_at?;
+        let sick = self.sick_since.is_some_and(|since| since < heard);
+        let wait = ELECT_TIMEOUT_MIN * if sick { SICK_FACTOR } else { 1 };
+        let sickness = if sick { ", and is sick (rule: sick disk)" } else { "" };
         (now < heard + wait)
             .then(|| format!("campaigns at {now}, and heard its leader at {heard}{sickness} (rule: heartbeats beside bulk)"))
     }
 
-    /// Checks an answer to a request for a vote. A leader may give way only to a node that it has told to
-    /// take over. A refusal needs one of the known reasons, and "a leader is heard" must be true. Returns
-    /// what is wrong.
-    fn votes(
+    /// Checks that a leader which changes the configuration because nodes stop or leave has first waited for more such
+    /// requests. Returns what is wrong.
+    fn check_change(&self, now: Micros, reason: &str) -> Option<String> {
+        let has_waited = |since: &Micros| now >= since + GATHERING;
+        let what = if reason.contains(" stop:") && !self.open_stops.values().min().is_none_or(has_waited) {
+            "carries out a stop before it has gathered others (rule: stops that shrink the voters)"
+        } else if reason.contains("asked to leave") && !self.leaves.values().any(|(_, since, _)| has_waited(since)) {
+            "carries out a leave before it has gathered others (rule: graceful leave)"
+        } else {
+            return None;
+        };
+        Some(what.to_owned())
+    }
+
+    /// Checks this node's answer to a request for a vote or pre-vote, and records when it granted one. A leader
+    /// may give up its term for a candidate only if it has handed over to it: the request must carry the token
+    /// that the leader gave out. A refusal needs one of the known reasons, and the reason "a leader is heard"
+    /// must be true. Returns what is wrong, if anything.
+    fn check_vote(
         &mut self,
         now: Micros,
         (granted, pre_vote): (bool, bool),
         reason: &str,
         raft: Option<&Raft>,
     ) -> Option<String> {
-        let (leads, token) = self.asked?;
+        // The term that this node led when the request came, if any, and the token in the request.
+        let (led_term, token) = self.vote_request?;
         if granted {
             self.granted = Some(now);
-            self.patient_since = if pre_vote { self.patient_since } else { now };
+            // A real vote restarts the election timer.
+            self.leaderless_since = if pre_vote { self.leaderless_since } else { now };
         }
-        if let Some(term) = leads
+        if let Some(term) = led_term
             && raft.is_some_and(|raft| raft.term() > term)
             && self.token != Some((term, token))
         {
@@ -646,38 +667,39 @@ impl Manner {
                 "refuses a vote for no reason that is one: {reason}"
             ));
         }
-        let refuses = reason == HEARS_LEADER && leads.is_none() && !self.hears_leader(now);
-        refuses.then(|| {
-            let heard = self.heard;
+        let is_false_reason = reason == HEARS_LEADER && led_term.is_none() && !self.hears_leader(now);
+        is_false_reason.then(|| {
+            let heard = self.heard_leader_at;
             format!("refuses at {now} because of a leader, and heard one at {heard:?} (rule: leader still heard)")
         })
     }
 
-    /// Checks that a follower was right to give up its leader: the leader was asked and did not confirm that
-    /// it leads, it was followed for at least one election timeout, and this is the first loss within an
-    /// election timeout. Returns what is wrong.
-    fn loses(&mut self, now: Micros, leader: NodeId, place: u64) -> Option<String> {
-        let asked = self
-            .probe
-            .take()
-            .filter(|((peer, _, _), at, no)| *peer == leader && (*no || now >= at + PROBE_PATIENCE))
-            .is_some();
-        let full_term = |since: Micros| now >= since + ELECT_TIMEOUT_MAX;
-        let followed = self
+    /// This follower gives up its `leader` before its election timer ends, and will campaign early, as number
+    /// `place` in the order of the followers. Records that, and checks that it was right to: it has asked the
+    /// leader whether it still leads (a "probe") and got a "no" or no answer in time; it had followed the leader
+    /// for at least one election timeout; and it has not given up another leader within the last one. Returns
+    /// what is wrong, if anything.
+    fn check_loss(&mut self, now: Micros, leader: NodeId, place: u64) -> Option<String> {
+        let probe_failed = self.probe.take().is_some_and(|probe| {
+            let (peer, ..) = probe.leadership;
+            peer == leader && (probe.is_denied || now >= probe.asked_at + PROBE_PATIENCE)
+        });
+        let is_long_ago = |since: Micros| now >= since + ELECT_TIMEOUT_MAX;
+        let followed_for_long = self
             .follows
-            .is_some_and(|(whom, since)| whom == leader && full_term(since));
-        let unused = self.last_loss.is_none_or(full_term);
+            .is_some_and(|(whom, since)| whom == leader && is_long_ago(since));
+        let no_recent_loss = self.last_loss.is_none_or(is_long_ago);
         self.last_loss = Some(now);
         self.loss = Some(Loss {
             at: now,
             place,
             attempts: 0,
         });
-        let what = if !asked {
+        let what = if !probe_failed {
             "and nobody has said so"
-        } else if !followed {
+        } else if !followed_for_long {
             "which it has not followed for long"
-        } else if !unused {
+        } else if !no_recent_loss {
             "and another was lost just before"
         } else {
             return None;
@@ -706,7 +728,7 @@ mod tests {
     fn follower() -> Manners {
         let mut manners = Manners::default();
         manners.begins(ME, FORMAT);
-        manners.told(ME, 0, word(), 0);
+        manners.record(ME, 0, word(), 0);
         let leader = Some(LEADER);
         let follows = Event::BecameFollower { term: 1, leader };
         manners.event(ME, None, &follows).unwrap();
@@ -715,9 +737,9 @@ mod tests {
 
     /// The node asks its leader at time `now` whether it leads, and the answer is "no".
     fn asks(manners: &mut Manners, now: Micros, of: Leadership) {
-        manners.told(ME, now, Told::Other, 0);
+        manners.record(ME, now, Told::Other, 0);
         manners.probes(ME, QUESTION);
-        manners.told(ME, now, Told::Input(probed(of, false)), 0);
+        manners.record(ME, now, Told::Input(probed(of, false)), 0);
     }
 
     fn loses(manners: &mut Manners, place: usize) -> Result<(), Wrong> {
@@ -726,7 +748,7 @@ mod tests {
     }
 
     fn campaigns(manners: &mut Manners, now: Micros, hinted: bool) -> Result<(), Wrong> {
-        manners.told(ME, now, Told::Other, 0);
+        manners.record(ME, now, Told::Other, 0);
         let (term, pre_vote) = (2, true);
         let election = Event::Election {
             term,
@@ -738,7 +760,7 @@ mod tests {
 
     fn answers(manners: &mut Manners, now: Micros, granted: bool) -> Result<(), Wrong> {
         let (leads, token) = (None, 0);
-        manners.told(ME, now, Told::AsksVote { leads, token }, 0);
+        manners.record(ME, now, Told::AsksVote { leads, token }, 0);
         let reason = if granted { "up to date" } else { HEARS_LEADER };
         let vote = Event::Vote {
             candidate: NodeId(3),
@@ -785,7 +807,7 @@ mod tests {
             assert_eq!(held.is_ok(), attempt < 5, "attempt {attempt}");
         }
         let mut heard = heir(0);
-        heard.told(ME, lost + 10, word(), 0);
+        heard.record(ME, lost + 10, word(), 0);
         assert!(campaigns(&mut heard, lost + 20, true).is_err());
         for (wait, held) in [(QUIET - 1, false), (QUIET, true)] {
             let mut granted = heir(0);
@@ -803,7 +825,7 @@ mod tests {
         let mut sick = follower();
         sick.event(ME, None, &Event::DiskHealth { sick: true })
             .unwrap();
-        sick.told(ME, 10, word(), 0);
+        sick.record(ME, 10, word(), 0);
         assert!(campaigns(&mut sick, 10 + 4 * wait - 1, false).is_err());
         assert!(answers(&mut follower(), wait - 1, false).is_ok());
         assert!(answers(&mut follower(), wait, false).is_err());
@@ -815,15 +837,15 @@ mod tests {
             let mut manners = follower();
             let (request, deadline) = (7, Time::NEVER);
             let read = Input::ReadIndex { request, deadline };
-            manners.told(ME, 1, Told::Input(read), 5);
+            manners.record(ME, 1, Told::Input(read), 5);
             assert_eq!(manners.reads(ME, 7, Some(index)).is_ok(), held);
         }
         for (waited, held) in [(GATHERING - 1, false), (GATHERING, true)] {
             let mut manners = follower();
             let (request, node) = (7, NodeId(3));
             let leave = Input::Leave { request, node };
-            manners.told(ME, 1, Told::Input(leave), 0);
-            manners.told(ME, 1 + waited, Told::Other, 0);
+            manners.record(ME, 1, Told::Input(leave), 0);
+            manners.record(ME, 1 + waited, Told::Other, 0);
             let appended = Event::ConfigurationAppended {
                 index: 9,
                 reason: "1 node(s) asked to leave".to_owned(),
@@ -841,12 +863,12 @@ mod tests {
         let from = NodeId(3);
         let answers = |manners: &mut Manners, now| {
             let says = Some((Health::default(), FORMAT));
-            manners.told(ME, now, Told::Answer { from, says }, 0);
+            manners.record(ME, now, Told::Answer { from, says }, 0);
         };
         assert!(!manners.hears(ME, from), "never");
         answers(&mut manners, 10);
         for (wait, heard) in [(ELECT_TIMEOUT_MAX - 1, true), (ELECT_TIMEOUT_MAX, false)] {
-            manners.told(ME, 10 + wait, Told::Other, 0);
+            manners.record(ME, 10 + wait, Told::Other, 0);
             assert_eq!(manners.hears(ME, from), heard, "{wait}");
         }
         answers(&mut manners, 2_000_000);
@@ -866,14 +888,14 @@ mod tests {
                 ..Health::default()
             };
             let (from, says) = (LEADER, Some((health, FORMAT)));
-            manners.told(ME, 10, Told::Answer { from, says }, 0);
+            manners.record(ME, 10, Told::Answer { from, says }, 0);
             let word = Message::TimeoutNow {
                 term,
                 token,
                 hand_overs: Vec::new(),
             };
             let ledger = Ledger::default();
-            let said = manners.says((ME, &raft), from, &word, false, &ledger);
+            let said = manners.check_sent((ME, &raft), from, &word, false, &ledger);
             assert_eq!(said.is_ok(), held);
         }
     }

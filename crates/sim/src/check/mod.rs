@@ -50,7 +50,7 @@ use std::sync::Arc;
 use raft_core::message::{AppendOutcome, RequestVoteReply};
 use raft_core::sessions::OutcomeKind;
 use raft_core::{
-    ClusterId, Configuration, Entry, Event as CoreEvent, Index, Input, Message, NodeId, Position,
+    Boot, ClusterId, Recovered, Configuration, Entry, Event as CoreEvent, Index, Input, Message, NodeId, Position,
     Raft, RequestId, RoleName, Term, Write,
 };
 
@@ -58,7 +58,7 @@ use crate::coverage::Coverage;
 use crate::node::{Note, Server};
 pub use finally::at_end;
 use founding::Founding;
-pub(crate) use kept::{is_forgotten, undurable};
+pub(crate) use kept::{is_forgotten, unbacked_promise};
 use ledger::{Ledger, Standing};
 use manners::Manners;
 pub(crate) use manners::PROBE_PATIENCE;
@@ -103,7 +103,7 @@ pub struct Checker {
     /// Which node voted for which, in each term.
     votes: BTreeMap<(NodeId, Term), NodeId>,
     /// What was last seen of each node's running process.
-    seen: BTreeMap<NodeId, Seen>,
+    seen: BTreeMap<NodeId, LastSeen>,
     /// Ids that have left for good, and the index of the entry that says so.
     removed: BTreeMap<NodeId, Index>,
     /// Nodes whose disk was damaged or put back to an older state. They may break promises.
@@ -112,7 +112,7 @@ pub struct Checker {
     /// How many campaigns have begun, on all nodes.
     pub(crate) campaigns: u64,
     /// A course has forged a message of this node as leader of this term.
-    imagined: Option<(Term, NodeId)>,
+    forged_leader: Option<(Term, NodeId)>,
     founding: Founding,
     /// Nodes whose log was damaged since it was opened.
     damaged: BTreeSet<NodeId>,
@@ -125,14 +125,14 @@ pub struct Checker {
 }
 
 #[derive(Clone, Default)]
-struct Seen {
+struct LastSeen {
     term: Term,
     commit_index: Index,
     /// The last term in which it led.
     led: Term,
     configuration: (Index, Arc<Configuration>),
     /// After the last step it was a follower that was about to stop.
-    ends: bool,
+    is_stopping: bool,
     /// Peers that it has asked whether their disk lost promises, and that have not answered yet.
     suspects: BTreeSet<NodeId>,
 }
@@ -143,22 +143,23 @@ impl Checker {
         self.excused.insert(id);
     }
 
-    /// The votes that node `id` received before `term`, as messages that can be sent once more.
+    /// The votes that other nodes gave to node `id` in terms before `term`, each as the message in which it was
+    /// granted. The simulation delivers them once more, to see that an old vote does not count in a new election.
     pub(crate) fn votes_before(&self, id: NodeId, term: Term) -> Vec<Input> {
-        let given = self.votes.iter().filter(|((voter, given_in), candidate)| {
-            **candidate == id && *voter != id && *given_in < term
+        let old_votes = self.votes.iter().filter(|((voter, vote_term), candidate)| {
+            **candidate == id && *voter != id && *vote_term < term
         });
-        let as_sent = |(voter, given_in): (NodeId, Term)| Input::Message {
+        let as_message = |(voter, vote_term): (NodeId, Term)| Input::Message {
             from: voter,
             message: Message::RequestVoteReply(RequestVoteReply {
-                term: given_in,
+                term: vote_term,
                 pre_vote: false,
                 granted: true,
-                request_term: given_in,
+                request_term: vote_term,
                 hears_leader: false,
             }),
         };
-        given.map(|(vote, _)| as_sent(*vote)).collect()
+        old_votes.map(|(vote, _)| as_message(*vote)).collect()
     }
 
     /// The last "no" to the question whether the leader still leads. It is returned only if the node has
@@ -189,11 +190,14 @@ impl Checker {
 
     /// A course forges a message of that node as leader of that term. The checkers accept that other nodes
     /// follow it.
-    pub fn imagine(&mut self, term: Term, leader: NodeId) {
-        self.imagined = Some((term, leader));
+    pub fn accept_forged_leader(&mut self, term: Term, leader: NodeId) {
+        self.forged_leader = Some((term, leader));
     }
 
-    /// Runs all checks on a node that has just taken a step.
+    /// Runs all checks on a simulated node that has just taken a step. First goes through the "notes" that the
+    /// node has left of what it did (writes, messages, applied entries), then looks at its Raft core, and last
+    /// checks that its queues do not grow without limit. Events are counted in `coverage`, and described to
+    /// `trace`.
     ///
     /// # Errors
     /// The first check that fails.
@@ -206,20 +210,20 @@ impl Checker {
         let id = server.parts.id;
         let mut notes = std::mem::take(&mut server.parts.notes);
         for note in notes.drain(..) {
-            self.note(id, server, note, coverage, trace)?;
+            self.check_note(id, server, note, coverage, trace)?;
         }
-        server.parts.notes = notes;
+        server.parts.notes = notes; // The empty list is used again, to save an allocation.
         if let Some(raft) = server.raft() {
-            self.look_at_core(id, raft)?;
+            self.check_core(id, raft)?;
         }
         let what = format_args!("{} things wait at {id}", server.waiting());
         ensure(server.waiting() <= MAX_WAITING, "limits", what)
     }
 
-    /// Compares the core of a node with what was last seen of it. Terms and commit indexes must not fall, a
-    /// new leader must be the only one in its term, and a new commit index or configuration must be one that
-    /// the rules allow.
-    fn look_at_core(&mut self, id: NodeId, raft: &Raft) -> Result<(), Wrong> {
+    /// Checks the Raft core of node `id` after a step, by comparing it with what was seen of it after its last step. Its
+    /// term and commit index must not fall, and the leader that it follows must be the one that was elected. If it has
+    /// become leader, has committed as leader, or has a new configuration, that is checked, too.
+    fn check_core(&mut self, id: NodeId, raft: &Raft) -> Result<(), Wrong> {
         let seen = self.seen.entry(id).or_default();
         let (term, commit_index) = (raft.term(), raft.commit_index());
         let grows = term >= seen.term && commit_index >= seen.commit_index;
@@ -228,78 +232,88 @@ impl Checker {
             seen.term, seen.commit_index
         );
         ensure(grows, "monotone", what)?;
+
+        // Find out what is new, and remember the present state for the next step.
         let leads = raft.role() == RoleName::Leader;
-        let follows = raft.role() == RoleName::Follower;
-        // What is new since the last step of this node.
-        let ends = std::mem::replace(&mut seen.ends, follows && raft.health().stopping);
-        let begins = leads && seen.led != term;
-        let commits = leads && !begins && commit_index > seen.commit_index;
-        let configuration = raft.configuration();
-        // A new leader may have replaced it by another one at the same index.
-        let is_new = configuration != seen.configuration;
+        let became_leader = leads && seen.led != term;
+        let has_committed = leads && !became_leader && commit_index > seen.commit_index;
+        let is_stopping = raft.role() == RoleName::Follower && raft.health().stopping;
+        let was_stopping = std::mem::replace(&mut seen.is_stopping, is_stopping);
+        // Each of these two is a configuration with its index.
+        let new = raft.configuration();
+        let old = std::mem::replace(&mut seen.configuration, new.clone());
         (seen.term, seen.commit_index) = (term, commit_index);
-        seen.led = if leads { term } else { seen.led };
-        let before = if is_new {
-            std::mem::replace(&mut seen.configuration, configuration.clone())
-        } else {
-            configuration.clone()
-        };
-        if begins {
-            self.new_leader(id, raft)?;
+
+        if became_leader {
+            seen.led = term;
+            self.check_new_leader(id, raft)?;
         }
         if let Some(leader) = raft.leader() {
             let known = self.leaders.get(&term);
-            let is_led = known == Some(&leader) || self.imagined == Some((term, leader));
+            // A scripted test may have forged a leader.
+            let is_led = known == Some(&leader) || self.forged_leader == Some((term, leader));
             let what = format_args!("{id} follows {leader} in term {term}, which {known:?} leads");
             ensure(is_led, "election-safety", what)?;
         }
-        let is_voter = configuration.1.is_voter(id);
-        self.manners.look(id, raft, is_voter)?;
-        changes::fits(id, raft, ends)?;
-        if commits {
-            // Only configurations that were in force before this step count: the leader may have appended
-            // another one in the same step.
-            self.leader_commits(id, raft, commit_index, [&before.1, &configuration.1])?;
+        self.manners.check_deadlines(id, raft, new.1.is_voter(id))?;
+        changes::check_node(id, raft, was_stopping)?;
+        if has_committed {
+            // The leader may have appended a configuration in the same step, before or after the commit.
+            self.leader_commits(id, raft, commit_index, [&old.1, &new.1])?;
         }
-        self.ledger.is_in_log(id, raft, &configuration)?;
-        if is_new && leads {
-            changes::may_begin(id, raft, &before, &configuration)?;
-            let now = self.manners.clock(id);
-            let hears = |from| self.manners.hears(id, from);
-            changes::may_count((id, raft), now, hears, &before.1, &configuration)?;
-            // In one event the core may first act, and then hear that a node runs again, or the other way round.
-            let may_shrink = |with_news| {
-                let stops = |node| self.manners.stops(id, node, with_news);
-                changes::may_shrink(id, hears, stops, &before.1, &configuration)
-            };
-            may_shrink(true).or_else(|_| may_shrink(false))?;
-            self.manners.may_write(id, &before.1, &configuration.1)?;
-            self.manners
-                .may_date((id, raft), &before.1, &configuration.1)?;
-        }
-        if is_new {
-            for member in configuration.1.members() {
-                let (left, index) = (self.removed.get(&member), configuration.0);
-                // A leader that is cut off may not know that the node has left. Its entry will never be
-                // committed.
-                let returns = left.is_some_and(|at| *at < index && self.is_in_log(raft, *at));
-                let what = format_args!("{member} has left for good, and {index} has it");
-                ensure(!returns, "removed-stays-removed", what)?;
+        self.ledger.check_configuration_in_log(id, raft, &new)?;
+        if new != old {
+            if leads {
+                self.check_appended_configuration(id, raft, &old)?;
             }
+            self.check_nobody_returns(raft)?;
+        }
+        Ok(())
+    }
+
+    /// Checks the configuration that the leader `id` has just appended, after the one in `old`.
+    fn check_appended_configuration(&mut self, id: NodeId, raft: &Raft, old: &(Index, Arc<Configuration>)) -> Result<(), Wrong> {
+        let new = raft.configuration();
+        changes::check_timing(id, raft, old, &new)?;
+        let now = self.manners.clock(id);
+        // Whether that node has answered the leader lately.
+        let answers = |node| self.manners.hears(id, node);
+        changes::check_contact((id, raft), now, answers, &old.1, &new)?;
+        // Within one step the leader may act on a node's stop, and hear that the node runs again, in either order. So
+        // the change passes if it is right with or without the news of this step.
+        let check_shrinking = |with_news| {
+            let is_stopping = |node| self.manners.stops(id, node, with_news);
+            changes::check_shrinking(id, answers, is_stopping, &old.1, &new)
+        };
+        check_shrinking(true).or_else(|_| check_shrinking(false))?;
+        self.manners.check_versions(id, &old.1, &new.1)?;
+        self.manners.check_date((id, raft), &old.1, &new.1)
+    }
+
+    /// Checks that the latest configuration of this node has no member that was removed for good before.
+    fn check_nobody_returns(&self, raft: &Raft) -> Result<(), Wrong> {
+        let (index, configuration) = raft.configuration();
+        for member in configuration.members() {
+            // A leader that is cut off may not have the removal in its log. Its entry will never be committed.
+            let knows = |removal: &Index| *removal < index && self.is_in_log(raft, *removal);
+            let returns = self.removed.get(&member).is_some_and(knows);
+            let what = format_args!("{member} has left for good, and {index} has it");
+            ensure(!returns, "removed-stays-removed", what)?;
         }
         Ok(())
     }
 
     /// Whether the log of this node holds the entry that was committed at this index, or a snapshot that
     /// covers it.
-    fn is_in_log(&self, raft: &Raft, at: Index) -> bool {
-        let committed = self.ledger.entry(at).map(|entry| entry.term);
-        at <= raft.base().index || raft.term_at(at) == committed
+    fn is_in_log(&self, raft: &Raft, index: Index) -> bool {
+        let committed = self.ledger.entry(index).map(|entry| entry.term);
+        index <= raft.base().index || raft.term_at(index) == committed
     }
 
-    /// Checks a node that has just become leader: it is the only leader of its term (§5.2), a majority has
-    /// voted for it, and its log holds everything that was committed in earlier terms (§5.4).
-    fn new_leader(&mut self, id: NodeId, raft: &Raft) -> Result<(), Wrong> {
+    /// Checks the node `id`, which has just become leader: it is the only leader of its term (§5.2), a majority
+    /// was seen to vote for it, and its log or its snapshot holds everything that was committed in earlier terms
+    /// (§5.4).
+    fn check_new_leader(&mut self, id: NodeId, raft: &Raft) -> Result<(), Wrong> {
         let term = raft.term();
         let known = *self.leaders.entry(term).or_insert(id);
         let what = format_args!("{known} and {id} lead term {term}");
@@ -311,23 +325,25 @@ impl Checker {
         let configuration = raft.configuration().1;
         if !configuration.is_quorum(voted) {
             let voters = configuration.all_voters();
-            let gave: Vec<&NodeId> = voters.iter().filter(|voter| voted(**voter)).collect();
-            let what = format_args!("of {voters:?} only {gave:?} voted for {id} in term {term}");
+            let supporters: Vec<&NodeId> = voters.iter().filter(|voter| voted(**voter)).collect();
+            let what = format_args!("of {voters:?} only {supporters:?} voted for {id} in term {term}");
             return wrong("election-safety", what);
         }
         for (index, committed) in self.ledger.committed_before(term) {
-            let (has, due) = (raft.term_at(index), committed.term);
+            let (actual, expected) = (raft.term_at(index), committed.term);
             let what = format_args!(
-                "{id} leads term {term}, and at index {index} it has term {has:?}, where term {due} was committed"
+                "{id} leads term {term}, and at index {index} it has term {actual:?}, where term {expected} was committed"
             );
-            let is_there = index <= raft.base().index || has == Some(due);
+            let is_there = index <= raft.base().index || actual == Some(expected);
             ensure(is_there, "leader-completeness", what)?;
         }
         Ok(())
     }
 
-    /// A leader has raised its commit index. Checks that a majority of the voters has the entries on disk
-    /// (§5.4.2).
+    /// The leader `id` has raised its commit index. Checks that the entry there is of its own term (§5.4.2), and
+    /// that a majority of the voters has it on disk; in a joint configuration, of the old (`outgoing`) and of the
+    /// new voters. `in_force` are the leader's configurations before and after this step, and a majority in one
+    /// of them is enough. A voter does not count while the leader suspects that its disk has lost data.
     fn leader_commits(
         &mut self,
         id: NodeId,
@@ -335,9 +351,9 @@ impl Checker {
         commit_index: Index,
         in_force: [&Arc<Configuration>; 2],
     ) -> Result<(), Wrong> {
-        let (term, at) = (raft.term(), raft.term_at(commit_index));
-        let what = format_args!("{id} leads term {term} and commits {commit_index} of term {at:?}");
-        ensure(at == Some(term), "leader-commits-own-term", what)?;
+        let (term, entry_term) = (raft.term(), raft.term_at(commit_index));
+        let what = format_args!("{id} leads term {term} and commits {commit_index} of term {entry_term:?}");
+        ensure(entry_term == Some(term), "leader-commits-own-term", what)?;
         let position = Position {
             index: commit_index,
             term,
@@ -357,9 +373,11 @@ impl Checker {
         ensure(is_held, "committed-is-durable", what)
     }
 
-    /// Handles one note. Nodes of the simulation leave notes of everything that they do; this passes each
-    /// note to the checkers that need it, counts it, and writes it to the trace.
-    fn note(
+    /// Handles one "note" of the simulated node `id`. Nodes leave a note of everything that they do. This passes
+    /// each kind to the part of the checker that needs it: `ledger` records disks and committed entries, and
+    /// `manners` judges when a node may act. Some notes are also counted in `coverage`, or written to the
+    /// `trace`.
+    fn check_note(
         &mut self,
         id: NodeId,
         server: &Server,
@@ -370,28 +388,11 @@ impl Checker {
         match note {
             Note::Began { recovered, boot } => {
                 trace(format!("starts, boot {boot}, last {:?}", recovered.last));
-                self.manners.begins(id, server.parts.tuning.options.format);
-                let excused = self.excused.contains(&id);
-                let standing = Standing {
-                    excused,
-                    damaged: self.damaged.remove(&id),
-                    repaired: self.repaired.remove(&id),
-                };
-                self.ledger.begins(id, &recovered, boot, standing)?;
-                if let Some(raft) = server.raft() {
-                    kept::in_mind(id, raft, &recovered.hard_state)?;
-                }
-                let led = self.seen.get(&id).map_or(0, |seen| seen.led);
-                let seen = Seen {
-                    term: recovered.hard_state.current_term,
-                    led,
-                    ..Seen::default()
-                };
-                self.seen.insert(id, seen);
+                self.check_start(server, &recovered, boot)?;
             }
             Note::Step { now, told } => {
                 let committed = self.ledger.len();
-                self.manners.told(id, now, told, committed);
+                self.manners.record(id, now, told, committed);
             }
             Note::Probe(of) => self.manners.probes(id, of),
             Note::Read { request, index } => self.manners.reads(id, request, index)?,
@@ -399,6 +400,7 @@ impl Checker {
                 coverage.event("log repaired");
                 self.repaired.insert(id);
             }
+            // The node suspects that the disk of a peer has lost data, until it trusts that peer again.
             Note::Challenged(peer) => {
                 coverage.event("suspect");
                 self.seen.entry(id).or_default().suspects.insert(peer);
@@ -406,35 +408,29 @@ impl Checker {
             Note::Trusted(peer) => {
                 self.seen.entry(id).or_default().suspects.remove(&peer);
             }
+            // A client may be told that an outcome is lost only if some state machine has said so.
             Note::Forgotten(position) => {
                 let what = format_args!("{id} answers {position:?}, whose outcome is not known");
                 ensure(self.forgotten, "sessions", what)?;
             }
+            // A write may have reached the disk or not.
             Note::Doubtful => self.ledger.doubt(id),
             Note::Stored(writes) => self.stored(id, writes, coverage)?,
             Note::Sent { to, message } => {
                 if let Some(raft) = server.raft() {
-                    // If the node that shall take over is in a later term already, it may have given up
-                    // entries that it had acknowledged to this leader.
-                    let heir = self.ledger.mirror_of(to);
-                    let moved_on =
-                        heir.is_some_and(|heir| heir.hard_state.current_term > raft.term());
-                    let known = !self.excused.contains(&to) && !moved_on;
-                    self.manners
-                        .says((id, raft), to, &message, known, &self.ledger)?;
+                    // The log of the receiver proves nothing if a fault may have cut it, or if a later leader may have.
+                    let theirs = self.ledger.mirror_of(to);
+                    let moved_on = theirs.is_some_and(|it| it.hard_state.current_term > raft.term());
+                    let can_check_log = !self.excused.contains(&to) && !moved_on;
+                    self.manners.check_sent((id, raft), to, &message, can_check_log, &self.ledger)?;
                 }
                 self.sent(id, to, &message)?;
             }
             Note::Committed { index, entries } => self.committed(id, server, index, entries)?,
             Note::Snapshot { meta, installed } => {
-                let what = if installed {
-                    "snapshot install"
-                } else {
-                    "snapshot"
-                };
-                coverage.event(what);
-                trace(format!("{what} as of {:?}", meta.position));
-                self.ledger.covered(id, &meta)?;
+                let kind = match installed { true => "snapshot install", false => "snapshot" };
+coverage.event(kind); trace(format!("{kind} as of {:?}", meta.position));
+                self.ledger.check_snapshot(id, &meta)?;
             }
             Note::Applied {
                 position,
@@ -444,6 +440,7 @@ impl Checker {
                 self.forgotten |= command.is_some() && outcome.kind == OutcomeKind::AlreadyApplied;
                 self.ledger.applied(id, position, command, outcome)?;
             }
+            // A new connection between the node and its state machine.
             Note::Epoch { applied, restored } => {
                 coverage.event("state machine epoch");
                 if restored {
@@ -460,6 +457,7 @@ impl Checker {
                 self.campaigns += u64::from(matches!(event, CoreEvent::Election { .. }));
                 self.manners.event(id, server.raft(), &event)?;
             }
+            // A disk may be accused of a loss, by a peer or by its own node, only if a fault has caused one.
             Note::RolledBack(peer) => {
                 coverage.event("rollback detected");
                 trace(format!("{peer} was rolled back"));
@@ -468,11 +466,11 @@ impl Checker {
                 );
                 ensure(self.excused.contains(&peer), "rollback", what)?;
             }
-            Note::HasLost(told) => {
+            Note::HasLost(receipts) => {
                 coverage.event("rollback detected");
-                trace(format!("its disk has less than it told: {told:?}"));
+                trace(format!("its disk has less than it told: {receipts:?}"));
                 let what = format_args!(
-                    "{id} gives up its id, and its disk has lost nothing (rule: receipts): {told:?}"
+                    "{id} gives up its id, and its disk has lost nothing (rule: receipts): {receipts:?}"
                 );
                 ensure(self.excused.contains(&id), "rollback", what)?;
             }
@@ -491,7 +489,33 @@ impl Checker {
         Ok(())
     }
 
-    /// The disk of a node has completed these writes: records them, and checks them.
+    /// The process of a node has started, for the `boot`-th time, and has read `recovered` from its disk. Checks that
+    /// the disk has kept what was stored, and that the core uses it. What was seen of the last process is forgotten,
+    /// except the last term that it led.
+    fn check_start(&mut self, server: &Server, recovered: &Recovered, boot: Boot) -> Result<(), Wrong> {
+        let id = server.parts.id;
+        self.manners.begins(id, server.parts.tuning.options.format);
+        let standing = Standing {
+            excused: self.excused.contains(&id),
+            damaged: self.damaged.remove(&id),
+            repaired: self.repaired.remove(&id),
+        };
+        self.ledger.record_start(id, recovered, boot, standing)?;
+        if let Some(raft) = server.raft() {
+            kept::in_mind(id, raft, &recovered.hard_state)?;
+        }
+        let seen = self.seen.entry(id).or_default();
+        *seen = LastSeen {
+            term: recovered.hard_state.current_term,
+            led: seen.led,
+            ..LastSeen::default()
+        };
+        Ok(())
+    }
+
+    /// The disk of node `id` has completed these writes. Counts truncations and compactions for the statistics,
+    /// checks each write against the rules for founding and dissolving a cluster, and adds it to the `ledger`,
+    /// the record of all disks, which checks terms, votes and log matching.
     fn stored(
         &mut self,
         id: NodeId,
@@ -506,22 +530,25 @@ impl Checker {
                 coverage.event("compaction");
             }
             if let Some(mirror) = self.ledger.mirror_of(id) {
-                self.founding.stores(id, mirror, &write)?;
+                self.founding.check_write(id, mirror, &write)?;
             }
             self.ledger.stored(id, write)?;
         }
         Ok(())
     }
 
-    /// Checks that a message promises only what the sender's disk already holds, and that the sender votes once in a term.
+    /// Checks a message that node `id` sends to the node `to`, against the record of their disks. It may promise
+    /// only what the sender's disk already holds. The sender votes only once in a term; a candidate votes for
+    /// itself. And a follower must not acknowledge an index at which its leader, which is still in that term, has
+    /// another entry.
     fn sent(&mut self, id: NodeId, to: NodeId, message: &Message) -> Result<(), Wrong> {
         let Some(mirror) = self.ledger.mirror_of(id) else {
             return Ok(());
         };
-        let (hard, last) = (&mirror.hard_state, mirror.last());
-        if let Some(what) = undurable(hard, last, to, message) {
+        let (hard_state, last) = (&mirror.hard_state, mirror.last());
+        if let Some(what) = unbacked_promise(hard_state, last, to, message) {
             let what = format!(
-                "{id} sends {what}, and its disk holds {hard:?} up to {last:?}: {message:?}"
+                "{id} sends {what}, and its disk holds {hard_state:?} up to {last:?}: {message:?}"
             );
             return wrong("durable-promises", what);
         }
@@ -558,8 +585,10 @@ impl Checker {
         ensure(known == candidate, "durable-promises", what)
     }
 
-    /// Node `id` passes entries to its state machine. Checks that they are on its own disk, that they are the
-    /// committed ones, and that each configuration among them is an allowed change.
+    /// Node `id` reports that its log is committed up to `index`, and passes the new `entries` to its state
+    /// machine. Checks that they are on its own disk, and equal to what other nodes have committed. A
+    /// configuration that is committed here for the first time must be an allowed change of the one before it;
+    /// the ids that it removes for good are remembered.
     fn committed(
         &mut self,
         id: NodeId,
@@ -573,13 +602,12 @@ impl Checker {
         let what = format_args!("{id} hands out {index}, and its disk ends at {durable}");
         ensure(index <= durable, "applied-is-committed", what)?;
         for entry in entries {
-            if let Some(configuration) = self.ledger.commit(id, term, entry)? {
-                let before = self.ledger.configuration_at(configuration.0 - 1);
-                if let Some((_, before)) = before {
-                    changes::follows(&before, &configuration.1, configuration.0)?;
+            if let Some((new_index, new)) = self.ledger.commit(id, term, entry)? {
+                if let Some((_, old)) = self.ledger.configuration_at(new_index - 1) {
+                    changes::check_committed(&old, &new, new_index)?;
                 }
-                for id in &configuration.1.removed {
-                    self.removed.entry(*id).or_insert(configuration.0);
+                for removed in &new.removed {
+                    self.removed.entry(*removed).or_insert(new_index);
                 }
             }
         }

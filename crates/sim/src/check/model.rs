@@ -11,52 +11,61 @@ use raft_core::Entry;
 pub(crate) struct Model {
     pub pairs: BTreeMap<Bytes, Bytes>,
     /// The log times at which keys end.
-    ends: BTreeMap<Bytes, u64>,
+    expiries: BTreeMap<Bytes, u64>,
     /// Version 2 of the store is in force: it knows keys that end (rule: version in force).
-    pub knows_ends: bool,
+    pub has_expiry: bool,
 }
 
 impl Model {
     /// An entry has reached this log time: the keys that have ended are gone (rule: ends by the log).
-    pub fn pass(&mut self, log_time_ms: u64) {
-        let ended = self.ends.extract_if(.., |_, end| *end <= log_time_ms);
+    pub fn expire_keys(&mut self, log_time_ms: u64) {
+        let ended = self.expiries.extract_if(.., |_, end| *end <= log_time_ms);
         for (key, _) in ended {
             self.pairs.remove(&key);
         }
     }
 
-    /// Runs the command of an entry. The clients of the simulation write commands as words with spaces between them.
+    /// Runs the command of an entry on this model of the key-value store. A command is words with spaces between
+    /// them. Unknown commands, and commands that only read, change nothing.
+    ///
+    /// - `PUT`, `DELETE`, `CAS` (compare and swap) and `INCR` (add a number) are the usual ones.
+    /// - `SETEX` sets a key that expires after `time`, counted from the time stamp of the entry.
+    /// - `LOCK` sets such a key if it does not exist. The value begins with a token, the index of the entry.
+    /// - `RENEW` extends a lock if the token is right.
+    ///
+    /// The last three are ignored until the cluster runs a version of the store that has them.
     pub fn execute(&mut self, entry: &Entry, command: &[u8]) {
         let text = String::from_utf8_lossy(command).into_owned();
         let words: Vec<&str> = text.split(' ').collect();
         let bytes = |word: &str| Bytes::copy_from_slice(word.as_bytes());
-        let (pairs, ends) = (&mut self.pairs, &mut self.ends);
-        let end_of = |ms: &str| entry.log_time_ms + ms.parse::<u64>().unwrap_or(0);
+        let (pairs, expiries) = (&mut self.pairs, &mut self.expiries);
+        let millis = |time: &str| time.trim_end_matches("ms").parse::<u64>().unwrap_or(0);
+let expiry_after = |time: &str| entry.log_time_ms + millis(time);
         match words[..] {
-            ["SETEX" | "LOCK" | "RENEW", ..] if !self.knows_ends => {}
+            ["SETEX" | "LOCK" | "RENEW", ..] if !self.has_expiry => {}
             ["PUT", key, value] => {
                 pairs.insert(bytes(key), bytes(value));
-                ends.remove(key.as_bytes());
+                expiries.remove(key.as_bytes());
             }
             ["DELETE", key] => {
                 pairs.remove(key.as_bytes());
-                ends.remove(key.as_bytes());
+                expiries.remove(key.as_bytes());
             }
             ["SETEX", key, time, value] => {
                 pairs.insert(bytes(key), bytes(value));
-                ends.insert(bytes(key), end_of(time.trim_end_matches("ms")));
+                expiries.insert(bytes(key), expiry_after(time));
             }
             ["LOCK", key, time, holder] if !pairs.contains_key(key.as_bytes()) => {
                 pairs.insert(bytes(key), bytes(&format!("{} {holder}", entry.index)));
-                ends.insert(bytes(key), end_of(time.trim_end_matches("ms")));
+                expiries.insert(bytes(key), expiry_after(time));
             }
             ["RENEW", key, token, time] => {
                 let start = format!("{token} ");
                 let value = pairs.get(key.as_bytes());
                 if value.is_some_and(|value| value.starts_with(start.as_bytes())) {
-                    let before = ends.get(key.as_bytes()).copied().unwrap_or(0);
-                    let end = end_of(time.trim_end_matches("ms")).max(before);
-                    ends.insert(bytes(key), end);
+                    let before = expiries.get(key.as_bytes()).copied().unwrap_or(0);
+                    let end = expiry_after(time).max(before);
+                    expiries.insert(bytes(key), end);
                 }
             }
             ["CAS", key, old, new] => {

@@ -32,9 +32,11 @@ impl Table {
         Some(session)
     }
 
-    /// Updates the table with this entry, and returns whether the state machine must run it: only a command
-    /// that is new in its session, or that has no session.
-    fn runs(&mut self, entry: &Entry) -> bool {
+    /// Updates this model of the session table with the next committed entry, and returns whether the state
+    /// machine must run it: only a command that is new in its session, or that has no session (session 0). The id
+    /// of a session is the index of the entry that opened it. With `acked_below` a client says that it has the
+    /// outcomes of all lower sequence numbers.
+    fn apply(&mut self, entry: &Entry) -> bool {
         match &entry.payload {
             Payload::Command(command) if command.session == 0 => true,
             Payload::Command(command) => {
@@ -46,6 +48,7 @@ impl Table {
                     return false; // The client has acknowledged it already.
                 }
                 let is_new = session.kept.insert(command.sequence);
+                // A session keeps a limited number of outcomes. One that is pushed out counts as acknowledged.
                 while session.kept.len() > SESSION_WINDOW {
                     if let Some(oldest) = session.kept.pop_first() {
                         session.acked_below = session.acked_below.max(oldest + 1);
@@ -72,6 +75,7 @@ impl Table {
                 session,
                 seen_activity,
             } => {
+                // It expires only if it was not used since the leader saw it idle.
                 let idle = self.sessions.get(session);
                 if idle.is_some_and(|idle| idle.last_activity <= *seen_activity) {
                     self.sessions.remove(session);
@@ -83,27 +87,25 @@ impl Table {
     }
 }
 
-/// Checks that the state machines have run each command of a session once: when it was new, and not when it
-/// was a retry or came after the end of its session.
-pub(super) fn run_what_is_new(checker: &Checker) -> Result<(), Wrong> {
-    let skipped: BTreeSet<Index> = checker
-        .ledger
-        .committed_entries()
-        .filter_map(named)
-        .collect();
+/// Checks, at the end of a run, that the state machines ran exactly those committed entries that a simple model
+/// of the session table would run: a command when it was new, and not when it was a retry, came after the end of
+/// its session, or was named by an operator's Skip entry.
+pub(super) fn check_what_ran(checker: &Checker) -> Result<(), Wrong> {
+    let entries = checker.ledger.committed_entries();
+let skipped: BTreeSet<Index> = entries.filter_map(skipped_index).collect();
     let mut table = Table::default();
-    let mut next = 1;
+    let mut next_index = 1;
     for entry in checker.ledger.committed_entries() {
-        if entry.index != next {
-            table = Table::default(); // A recovered cluster begins here: sessions end with the old cluster.
+        if entry.index != next_index {
+            table = Table::default(); // The indexes jump where a recovery began a new cluster. Sessions end there.
         }
-        next = entry.index + 1;
-        let expected = table.runs(entry) && !skipped.contains(&entry.index);
+        next_index = entry.index + 1;
+        let must_run = table.apply(entry) && !skipped.contains(&entry.index);
         let Some(applied) = checker.ledger.applied.get(&entry.index) else {
             continue; // No node has applied this entry yet.
         };
-        if applied.command.is_some() != expected {
-            let what = match expected {
+        if applied.command.is_some() != must_run {
+            let what = match must_run {
                 true => format!("{entry:?} is new, and was not run"),
                 false => format!("{entry:?} was run, and was not to be"),
             };
@@ -114,7 +116,7 @@ pub(super) fn run_what_is_new(checker: &Checker) -> Result<(), Wrong> {
 }
 
 /// The index of the entry that an operator's order tells all nodes to skip (rule: skipped entry).
-fn named(entry: &Entry) -> Option<Index> {
+fn skipped_index(entry: &Entry) -> Option<Index> {
     match entry.payload {
         Payload::Skip { index } => Some(index),
         _ => None,

@@ -90,8 +90,8 @@ fn founder(id: NodeId) -> Raft {
 #[test]
 fn two_leaders_in_one_term() {
     let mut checker = Checker::default();
-    checker.look_at_core(node(1), &founder(node(1))).unwrap();
-    let second = checker.look_at_core(node(2), &founder(node(2)));
+    checker.check_core(node(1), &founder(node(1))).unwrap();
+    let second = checker.check_core(node(2), &founder(node(2)));
     assert_eq!(caught(second), "election-safety");
 }
 
@@ -101,7 +101,7 @@ fn a_leader_that_lacks_what_was_committed() {
     let (first, second) = (entry(1, 1, "PUT a 1"), entry(2, 1, "PUT b 2"));
     checker.ledger.commit(node(9), 1, first).unwrap();
     checker.ledger.commit(node(9), 1, second).unwrap();
-    let leads = checker.look_at_core(node(1), &founder(node(1)));
+    let leads = checker.check_core(node(1), &founder(node(1)));
     assert_eq!(caught(leads), "leader-completeness");
 }
 
@@ -127,10 +127,10 @@ fn what_goes_back_and_who_comes_back() {
     let raft = founder(node(1));
     let mut checker = Checker::default();
     checker.seen.entry(node(1)).or_default().commit_index = 99;
-    assert_eq!(caught(checker.look_at_core(node(1), &raft)), "monotone");
+    assert_eq!(caught(checker.check_core(node(1), &raft)), "monotone");
     let mut checker = Checker::default();
     checker.removed.insert(node(1), 0);
-    let back = checker.look_at_core(node(1), &raft);
+    let back = checker.check_core(node(1), &raft);
     assert_eq!(caught(back), "removed-stays-removed");
     // Who has another entry in that place has not heard of it.
     for (term, knows) in [(1, true), (7, false)] {
@@ -166,7 +166,7 @@ fn a_history_that_differs() {
         configuration: Arc::default(),
     };
     assert_eq!(
-        caught(ledger.covered(node(1), &meta)),
+        caught(ledger.check_snapshot(node(1), &meta)),
         "state-machine-safety"
     );
 }
@@ -201,7 +201,7 @@ fn a_state_machine_that_goes_its_own_way() {
     ledger
         .applied(node(1), at(2, 1), command, said("done"))
         .unwrap();
-    assert_eq!(caught(finally::once(&checker)), "exactly-once");
+    assert_eq!(caught(finally::check_ran_once(&checker)), "exactly-once");
 }
 
 #[test]
@@ -266,7 +266,7 @@ fn a_read_of_what_never_was_and_a_write_that_is_gone() {
         answer,
     };
     let value = |text: &str| Answer::Value(Bytes::from(text.to_owned()));
-    let states = |checker: &Checker, reads: &[StaleRead]| finally::states(checker, &[], &[reads]);
+    let states = |checker: &Checker, reads: &[StaleRead]| finally::check_states(checker, &[], &[reads]);
     checker
         .ledger
         .commit(node(1), 1, entry(1, 1, "PUT a 1"))
@@ -296,7 +296,7 @@ fn a_read_of_what_never_was_and_a_write_that_is_gone() {
             index: 1,
         },
     };
-    finally::acknowledged(&checker, &[put("1")]).unwrap();
-    let gone = finally::acknowledged(&checker, &[put("2")]);
+    finally::check_writes(&checker, &[put("1")]).unwrap();
+    let gone = finally::check_writes(&checker, &[put("2")]);
     assert_eq!(caught(gone), "committed-is-durable");
 }

@@ -214,9 +214,9 @@ self.start_with_input(SECOND, Input::Found { cluster_id, alone });
             commit_index: 0,
         });
         // The checkers of both clusters must accept this leader, which nobody has elected.
-        self.checker.imagine(FORGED_TERM, founder);
+        self.checker.accept_forged_leader(FORGED_TERM, founder);
         if let Some((_, checker)) = &mut self.beside {
-            checker.imagine(FORGED_TERM, founder);
+            checker.accept_forged_leader(FORGED_TERM, founder);
         }
         self.kill(SECOND);
         let from = founder;

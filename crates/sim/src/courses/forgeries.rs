@@ -46,7 +46,7 @@ impl Run<'_> {
             entries: vec![dissolve],
         });
         // The checkers must accept that nodes follow this leader, which does not exist.
-        self.checker.imagine(term, from);
+        self.checker.accept_forged_leader(term, from);
         let id = self.id(victim);
         self.input(victim, Input::Message { from, message });
         self.pass(ROUND_TIME)?;

@@ -24,7 +24,7 @@ pub enum Start {
 
 /// How often each kind of event may happen, or may still happen.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-pub struct Most {
+pub struct EventBudget {
     /// How often a node may miss its leader and campaign, over all nodes.
     pub campaigns: u8,
     /// How often a leader may find that no node answers it any more.
@@ -58,7 +58,7 @@ pub struct Bounds {
     /// leader.
     pub terms: Term,
     /// How often each kind of event may happen.
-    pub most: Most,
+    pub most: EventBudget,
     /// How many messages may be delayed at the same time, at most [`MAX_IN_FLIGHT`]. The others are lost, or
     /// arrive in the order in which they were sent.
     pub in_flight: usize,
@@ -74,18 +74,19 @@ pub struct Bounds {
 }
 
 impl Bounds {
-    /// For elections: pre-votes, votes, what candidates and voters write to their disks, and one crash at any
-    /// moment.
+    /// Limits for an exhaustive search through all orders of events that concentrates on elections: three voters,
+    /// terms up to 3, two campaigns with pre-votes, and one crash at any moment. Everything else is off or 0, and
+    /// the number of states is not limited.
     pub fn elections() -> Bounds {
         Bounds {
             name: "elections",
             nodes: 3,
             start: Start::AllVote,
             terms: 3,
-            most: Most {
+            most: EventBudget {
                 campaigns: 2,
                 crashes: 1,
-                ..Most::default()
+                ..EventBudget::default()
             },
             pre_votes: true,
             states: usize::MAX,
@@ -99,10 +100,10 @@ impl Bounds {
         Bounds {
             name: "figure-8",
             terms: 5,
-            most: Most {
+            most: EventBudget {
                 campaigns: 4,
                 silences: 2,
-                ..Most::default()
+                ..EventBudget::default()
             },
             pre_votes: false,
             disks_at_once: true,
@@ -115,10 +116,10 @@ impl Bounds {
         Bounds {
             name: "delays",
             terms: 3,
-            most: Most {
+            most: EventBudget {
                 campaigns: 2,
                 duplicates: 1,
-                ..Most::default()
+                ..EventBudget::default()
             },
             in_flight: 2,
             ..Bounds::figure_8()
@@ -142,10 +143,10 @@ impl Bounds {
         Bounds {
             name: "shrinking",
             terms: 3,
-            most: Most {
+            most: EventBudget {
                 campaigns: 4,
                 leaves: 1,
-                ..Most::default()
+                ..EventBudget::default()
             },
             ..Bounds::figure_8()
         }
@@ -157,10 +158,10 @@ impl Bounds {
             name: "growing",
             start: Start::OneVotes,
             terms: 3,
-            most: Most {
+            most: EventBudget {
                 campaigns: 2,
                 silences: 1,
-                ..Most::default()
+                ..EventBudget::default()
             },
             heartbeats: true,
             ..Bounds::figure_8()
@@ -182,10 +183,10 @@ impl Bounds {
     pub fn handing_over() -> Bounds {
         Bounds {
             name: "handing-over",
-            most: Most {
+            most: EventBudget {
                 campaigns: 2,
                 transfers: 1,
-                ..Most::default()
+                ..EventBudget::default()
             },
             in_flight: 1,
             ..Bounds::delays()
@@ -206,7 +207,8 @@ impl Bounds {
         ]
     }
 
-    /// Changes the bound that is called `name`, for the option `--set` of the command line.
+    /// Changes one limit of the exhaustive search, for the option `--set name=value` of the command line. Every
+    /// value is a number up to 255. For the switches, 0 means off.
     ///
     /// # Errors
     /// There is no such bound, or `value` is not a number that it may have.
@@ -282,6 +284,9 @@ pub struct Violation {
 }
 
 impl fmt::Display for Report {
+    /// Prints the result of an exhaustive search for people: a line with how far it came and how fast, a line
+    /// with its limits, how often each kind of step and of event occurred, and, if a property was broken, the
+    /// numbered steps that lead there.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let bounds = &self.bounds;
         let seconds = self.took.as_secs_f64();

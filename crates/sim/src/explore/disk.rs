@@ -35,14 +35,13 @@ impl Disk {
         self.entries.last().map_or(base, Entry::position)
     }
 
-    /// Completes the oldest waiting writes, and returns the report of the last one. `None` if no write waits.
+    /// Completes the oldest writes that wait in the queue of this model of a disk, at most `writes` of them.
+    /// Returns the report for the Raft core: the numbers by which it knows the last of these writes, and where
+    /// the log on the disk ends now. `None` if no write waits.
     pub fn persist(&mut self, writes: usize) -> Option<Persisted> {
         let mut done = None;
-        for write in self
-            .queue
-            .drain(..writes.min(self.queue.len()))
-            .collect::<Vec<_>>()
-        {
+        let count = writes.min(self.queue.len());
+        for write in self.queue.drain(..count).collect::<Vec<_>>() {
             done = Some((write.sequence, write.generation));
             self.apply(write);
         }
@@ -73,9 +72,11 @@ impl Disk {
         self.queue.iter().map(parts).sum()
     }
 
-    /// A crash: the first `parts` parts of the waiting writes have reached the disk, the others are lost. The
-    /// node receives no report.
+    /// Lets the node crash in the middle of the writes that wait for this model of a disk. Each write consists of
+    /// parts, in this order: term and vote, a truncation, and each entry. The first `parts` parts of all writes
+    /// have reached the disk; the others are lost.
     pub fn crash(&mut self, mut parts: usize) {
+        // Whether the next part reaches the disk, if the write has it. If so, it is counted.
         let mut reached = |is_there: bool| {
             let reached = is_there && parts > 0;
             parts -= usize::from(reached);
@@ -93,7 +94,9 @@ impl Disk {
         }
     }
 
-    /// What a node reads from its disk when it starts.
+    /// What a Raft core reads from this model of a disk when it starts: term and vote, the snapshot, and the
+    /// entries after it. From the entries it also needs the first index of each term, the latest time stamp, and
+    /// all configurations with their indexes.
     pub fn recover(&self) -> Recovered {
         let snapshot = &self.snapshot;
         let mut recovered = Recovered {

@@ -3,9 +3,10 @@
 
 use std::collections::BTreeMap;
 
-use raft_core::{Configuration, Index, NodeId, RoleName, Term};
+use raft_core::{Configuration, Entry, Index, NodeId, Payload, RoleName, Term};
 
 use super::bounds::MAX_NODES;
+use super::intern::Interner;
 use super::node::{Node, number};
 
 /// The number that stands for an entry.
@@ -13,7 +14,7 @@ pub(super) type EntryNumber = u32;
 
 /// What is compared of a node. The entries of its logs are replaced by their numbers.
 #[derive(Clone, Debug)]
-pub(super) struct Facts {
+pub(super) struct NodeFacts {
     pub retired: bool,
     pub role: RoleName,
     pub term: Term,
@@ -26,11 +27,11 @@ pub(super) struct Facts {
     pub parts: usize,
 }
 
-impl Facts {
-    pub fn of(node: &Node, log: Vec<EntryNumber>, disk: Vec<EntryNumber>) -> Facts {
+impl NodeFacts {
+    pub fn of(node: &Node, log: Vec<EntryNumber>, disk: Vec<EntryNumber>) -> NodeFacts {
         let base = node.disk.snapshot.position.index;
         let commit = node.raft.commit_index();
-        Facts {
+        NodeFacts {
             retired: node.retired,
             role: node.raft.role(),
             term: node.raft.term(),
@@ -56,67 +57,80 @@ pub(super) struct History {
     pub floors: [Option<usize>; MAX_NODES],
 }
 
-/// Gives access to the entries behind the numbers.
-pub(super) trait Entries {
-    fn term(&self, entry: EntryNumber) -> Term;
-    fn configuration(&self, entry: EntryNumber) -> Option<&Configuration>;
-    fn first_configuration(&self) -> &Configuration;
+/// The entries behind the numbers, and the configuration with which the exploration begins.
+pub(super) struct EntryTable<'a> {
+    pub entries: &'a Interner<Entry>,
+    pub first_configuration: &'a Configuration,
+}
+
+impl EntryTable<'_> {
+    fn term(&self, entry: EntryNumber) -> Term {
+        self.entries.get(entry).term
+    }
+
+    fn configuration(&self, entry: EntryNumber) -> Option<&Configuration> {
+        match &self.entries.get(entry).payload {
+            Payload::Configuration(configuration) => Some(configuration),
+            _ => None,
+        }
+    }
+}
+
+/// The index in the Raft log of the entry at this offset of a list. Entry 1 is in the snapshot, and in no list.
+fn log_index(offset: usize) -> usize {
+    offset + 2
 }
 
 impl History {
-    /// Checks the properties after a step of node `at`: one leader in a term, a new leader has every
-    /// committed entry, no committed entry is replaced, and each is on the disks of a majority.
+    /// Checks the safety properties of Raft after a step of the node `nodes[actor]` in the exhaustive search, and
+    /// records its leadership and what it has newly committed. There is one leader in a term, a leader has every
+    /// entry that was committed in earlier terms, no committed entry is replaced, and each is on the disks of a
+    /// majority. Logs are lists of numbers that stand for entries.
     ///
     /// # Errors
     /// The property that does not hold.
-    pub fn see(
+    pub fn check_step(
         &mut self,
-        at: usize,
-        nodes: &[&Facts],
-        entries: &impl Entries,
+        actor: usize,
+        nodes: &[&NodeFacts],
+        entries: &EntryTable<'_>,
     ) -> Result<(), String> {
-        let node = nodes[at];
+        let (node, name) = (nodes[actor], actor + 1); // In messages, nodes are counted from 1.
         if node.role == RoleName::Leader {
-            let leader = *self.leaders.entry(node.term).or_insert(at);
-            if leader != at {
-                let term = node.term;
-                return Err(format!(
-                    "election safety: nodes {} and {} both led term {term}",
-                    leader + 1,
-                    at + 1
-                ));
+            let term = node.term;
+            let first = *self.leaders.entry(term).or_insert(actor) + 1;
+            if first != name {
+                return Err(format!("election safety: nodes {first} and {name} both led term {term}"));
             }
-            for (place, (entry, term)) in self.committed.iter().enumerate() {
-                if *term < node.term && node.log.get(place) != Some(entry) {
+            for (offset, (entry, committed_in)) in self.committed.iter().enumerate() {
+                if *committed_in < term && node.log.get(offset) != Some(entry) {
+                    let index = log_index(offset);
                     return Err(format!(
-                        "leader completeness: node {} leads term {} without the entry {} that was committed in term {term}",
-                        at + 1,
-                        node.term,
-                        place + 2
+                        "leader completeness: node {name} leads term {term} without the entry {index} that was committed in term {committed_in}"
                     ));
                 }
             }
         }
-        for place in 0..node.committed {
-            let Some(entry) = node.log.get(place).copied() else {
-                return Err(format!("node {} takes for committed what it lacks", at + 1));
+        for offset in 0..node.committed {
+            let Some(entry) = node.log.get(offset).copied() else {
+                return Err(format!("node {name} takes for committed what it lacks"));
             };
-            match self.committed.get(place) {
+            match self.committed.get(offset) {
                 Some((known, _)) if *known == entry => {}
                 Some(_) => {
+                    let index = log_index(offset);
                     return Err(format!(
-                        "state machine safety: node {} has another entry {} than was committed",
-                        at + 1,
-                        place + 2
+                        "state machine safety: node {name} has another entry {index} than was committed"
                     ));
                 }
                 None => self.committed.push((entry, node.term)),
             }
         }
-        self.is_durable(nodes, entries)?;
-        // No node can go back to a term below the lowest one on a disk, so earlier leaders may be forgotten.
-        let still = nodes.iter().filter(|node| !node.retired);
-        let lowest = still.map(|node| node.durable_term).min().unwrap_or(0);
+        self.check_durable(nodes, entries)?;
+        // No node can go back to a term below the lowest one on a disk, so earlier terms are forgotten.
+        // Then more states of the search are equal.
+        let active = nodes.iter().filter(|node| !node.retired);
+        let lowest = active.map(|node| node.durable_term).min().unwrap_or(0);
         self.leaders.retain(|term, _| *term >= lowest);
         for (_, term) in &mut self.committed {
             if *term < lowest {
@@ -126,25 +140,26 @@ impl History {
         Ok(())
     }
 
-    /// Checks that every committed entry is on the disks of a majority of the voters. In a joint
-    /// configuration both the old and the new voters need a majority.
-    fn is_durable(&self, nodes: &[&Facts], entries: &impl Entries) -> Result<(), String> {
+    /// Checks that every committed entry is on the disks of a majority of the voters, by the newest committed
+    /// configuration. In a joint configuration both the new voters and the old (`outgoing`) ones need a majority.
+    /// Entries are given by numbers that stand for them, and `entries` looks them up.
+    fn check_durable(&self, nodes: &[&NodeFacts], entries: &EntryTable<'_>) -> Result<(), String> {
         let mut newest = self.committed.iter().rev();
         let configuration = newest
             .find_map(|(entry, _)| entries.configuration(*entry))
-            .unwrap_or_else(|| entries.first_configuration());
-        for (place, (entry, _)) in self.committed.iter().enumerate() {
+            .unwrap_or(entries.first_configuration);
+        for (offset, (entry, _)) in self.committed.iter().enumerate() {
             let holds = |node: &NodeId| {
                 nodes
                     .get(number(*node))
-                    .is_some_and(|node| node.disk.get(place) == Some(entry))
+                    .is_some_and(|node| node.disk.get(offset) == Some(entry))
             };
             for voters in [&configuration.voters, &configuration.outgoing] {
                 let holders = voters.iter().filter(|voter| holds(voter)).count();
                 if !voters.is_empty() && holders * 2 <= voters.len() {
                     return Err(format!(
                         "durability: the committed entry {} is on {holders} disks of {} voters",
-                        place + 2,
+                        log_index(offset),
                         voters.len()
                     ));
                 }
@@ -153,21 +168,21 @@ impl History {
         Ok(())
     }
 
-    /// Node `at` is asked for a read.
-    pub fn ask(&mut self, at: usize) {
-        self.floors[at] = Some(self.committed.len());
+    /// Node `actor` is asked for a read.
+    pub fn ask(&mut self, actor: usize) {
+        self.floors[actor] = Some(self.committed.len());
     }
 
-    /// The read of node `at` is answered as of `index`, or fails.
+    /// The read of node `actor` is answered as of `index`, or fails.
     ///
     /// # Errors
     /// The answer misses an entry that was committed before the read was asked for.
-    pub fn answer(&mut self, at: usize, index: Option<Index>) -> Result<(), String> {
-        let floor = self.floors[at].take().unwrap_or(0) as Index + 1;
+    pub fn answer(&mut self, actor: usize, index: Option<Index>) -> Result<(), String> {
+        let floor = self.floors[actor].take().unwrap_or(0) as Index + 1;
         match index {
             Some(index) if index < floor => Err(format!(
                 "linearizable reads: node {} reads as of {index}, and {floor} was committed when it was asked",
-                at + 1
+                actor + 1
             )),
             _ => Ok(()),
         }
@@ -182,14 +197,14 @@ impl History {
 pub(super) fn logs_match(
     one: &[EntryNumber],
     other: &[EntryNumber],
-    entries: &impl Entries,
+    entries: &EntryTable<'_>,
 ) -> Result<(), String> {
     let mut both = one.iter().zip(other);
     let same_term = both.rposition(|(a, b)| entries.term(*a) == entries.term(*b));
     match same_term {
         Some(last) if one[..=last] != other[..=last] => Err(format!(
             "log matching: two logs agree in the term of entry {}, and not up to there",
-            last + 2
+            log_index(last)
         )),
         _ => Ok(()),
     }

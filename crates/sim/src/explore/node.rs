@@ -5,17 +5,19 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
+
 use raft_core::message::RequestVoteReply;
 use raft_core::{
-    Boot, ClusterId, Command, Configuration, Effect, Entry, Event, Index, Input, MemberHint,
-    Message, NodeId, Options, Payload, Position, Proposal, Raft, RoleName, SnapshotMeta, Time,
+    Boot, ClusterId, Configuration, Effect, Entry, Event, Index, Input, MemberHint,
+    Message, NodeId, Options, Position, Proposal, Raft, RoleName, SnapshotMeta, Time,
 };
 
 use super::bounds::{Bounds, Start};
 use super::disk::Disk;
 use super::state::{Envelope, Step};
-use crate::check::{is_forgotten, undurable};
+use crate::check::{is_forgotten, unbacked_promise};
+use crate::courses::put;
+use crate::run::panic_message;
 
 /// The time that every clock shows between two steps.
 const NOW: Time = Time(1_000_000_000_000);
@@ -52,8 +54,8 @@ pub(super) fn number(id: NodeId) -> usize {
     usize::try_from(id.0).map_or(usize::MAX, |id| id.wrapping_sub(1))
 }
 
-/// The options of all nodes here. Timers that only prevent needless elections or changes are switched off:
-/// safety must not depend on them.
+/// The options of the Raft cores in the exhaustive search. Timers that only prevent needless elections or changes
+/// are set to zero, because safety must not depend on them. Voters are never removed for their silence.
 fn options() -> Options {
     Options {
         // Nodes refuse candidates while they hear a leader only to avoid needless elections (rule: leader
@@ -72,7 +74,8 @@ fn options() -> Options {
     }
 }
 
-/// The snapshot with which all logs begin. It stands for entry 1 of term 1, and says which nodes vote.
+/// The snapshot with which the logs of all nodes begin in the exhaustive search. It stands for entry 1 of term 1,
+/// and holds the first configuration: all nodes vote, or only the first, as `bounds` says.
 fn beginning(bounds: &Bounds) -> SnapshotMeta {
     let ids = (0..bounds.nodes).map(node_id);
     let (voters, learners) = match bounds.start {
@@ -87,7 +90,7 @@ fn beginning(bounds: &Bounds) -> SnapshotMeta {
         configuration: Arc::new(Configuration {
             voters,
             learners,
-            grown: true,
+            grown: true, // The cluster has more than its founder, so it takes entries of clients.
             ..Configuration::default()
         }),
     }
@@ -106,8 +109,9 @@ impl Node {
         (0..bounds.nodes).map(node).collect()
     }
 
-    /// Lets something happen to the node, and returns the new node with the messages that it sends. `delivered`: the message
-    /// that arrives in this step.
+    /// One step of the exhaustive search: lets `step` happen to a copy of this node, and returns the copy with
+    /// the messages that it sends. `delivered` is the message that arrives, if the step is a delivery. `bounds`
+    /// switches off details that this search leaves out, so that there are fewer states.
     ///
     /// # Errors
     /// The rule that this step breaks, if the node alone can show it.
@@ -133,7 +137,7 @@ impl Node {
             let (now, input) = outcome.node.input(step, delivered);
             outcome.step(now, input)?;
             if step == Step::Timeout && !bounds.pre_votes {
-                outcome.campaign()?;
+                outcome.grant_pre_votes()?; // Pre-votes are left out: they count as granted.
             }
         }
         if bounds.disks_at_once {
@@ -149,6 +153,8 @@ impl Node {
         });
         let node = &mut outcome.node;
         promises_are_kept(self, node, step)?;
+        // Nodes that differ only in clocks and counters shall be equal. The core resets its counters of writes, so
+        // the waiting writes get the matching numbers: generation 1 is the present one, and 0 any earlier one.
         let renamed = node.raft.canonicalise(NOW);
         for write in &mut node.disk.queue {
             write.sequence -= renamed.sequences;
@@ -157,29 +163,30 @@ impl Node {
         Ok(outcome)
     }
 
-    /// The input that the core gets in this step, and the time on the node's clock.
+    /// Turns a step of the exhaustive search into the input for this node's Raft core, and the time on its clock
+    /// at that moment. Between steps every clock shows `NOW`; a step that stands for a timer moves it forward by
+    /// just enough. A `Persist` step also completes the writes on the model of the disk. Request ids are fixed
+    /// numbers, so that equal states stay equal.
     fn input(&mut self, step: Step, delivered: Option<&Envelope>) -> (Time, Input) {
-        let patience = options().elect_timeout_max;
+        let max_timeout = options().elect_timeout_max;
         if let Some(envelope) = delivered {
             let (from, message) = (node_id(envelope.from), envelope.message.clone());
             return (NOW, Input::Message { from, message });
         }
         let input = match step {
-            Step::Timeout => return (NOW + (patience - Duration::from_micros(1)), Input::Tick),
+            // Just below the longest election timeout: the timer of any follower has ended.
+            Step::Timeout => return (NOW + (max_timeout - Duration::from_micros(1)), Input::Tick),
             Step::Heartbeat => return (NOW + options().heartbeat_interval, Input::Tick),
-            Step::Silence => return (NOW + patience, Input::Tick),
+            // A leader has heard no answer for a whole election timeout.
+            Step::Silence => return (NOW + max_timeout, Input::Tick),
             Step::Persist { all } => match self.disk.persist(if all { usize::MAX } else { 1 }) {
                 Some(report) => Input::Persisted(report),
                 None => Input::Tick,
             },
             Step::Put => Input::PutEntries(vec![Proposal {
                 request: 1,
-                payload: Payload::Command(Command {
-                    session: 0,
-                    sequence: 0,
-                    acked_below: 0,
-                    bytes: Bytes::copy_from_slice(&self.id.0.to_be_bytes()[15..]),
-                }),
+                // The command is the last byte of the node's id, so entries of different leaders differ.
+                payload: put(self.id.0.to_be_bytes()[15..].to_vec()),
             }]),
             Step::Leave { leaver } => Input::Leave {
                 request: 2,
@@ -212,12 +219,13 @@ impl Outcome {
     fn step(&mut self, now: Time, input: Input) -> Result<(), String> {
         let raft = &mut self.node.raft;
         let step = catch_unwind(AssertUnwindSafe(|| raft.step(now, input)));
-        let effects = step.map_err(|panic| format!("the core panics: {}", said(&panic)))?;
+        let effects = step.map_err(|panic| format!("the core panics: {}", panic_message(&*panic)))?;
         self.carry_out(effects)
     }
 
-    /// Lets the candidate win its pre-vote, as if all other voters had granted it.
-    fn campaign(&mut self) -> Result<(), String> {
+    /// For a search that leaves pre-votes out: gives this node a granted pre-vote from one other voter after the
+    /// other, until it is no pre-candidate any more and has begun the real election.
+    fn grant_pre_votes(&mut self) -> Result<(), String> {
         let id = self.node.id;
         let voters = self.node.raft.configuration().1.all_voters();
         for from in voters.into_iter().filter(|voter| *voter != id) {
@@ -236,16 +244,18 @@ impl Outcome {
         Ok(())
     }
 
-    /// Carries out what the core wants: collects its messages, queues its writes, and checks that every
-    /// promise is on disk before it is sent.
+    /// Carries out the effects of a step of the Raft core in the exhaustive search: queues its writes, collects
+    /// its messages, and notes the answer to a read, or that the node has left for good ("retired"). Returns an
+    /// error if a message promises what is not on the disk yet, if an entry is handed to the state machine before
+    /// it is on the disk, or if the core rejects a message as impossible ("nonsense").
     fn carry_out(&mut self, effects: Vec<Effect>) -> Result<(), String> {
         let node = &mut self.node;
         for effect in effects {
             match effect {
                 Effect::Persist(write) => node.disk.queue.push_back(write),
                 Effect::Send { to, message } => {
-                    let (hard, last) = (&node.disk.hard_state, node.disk.last());
-                    if let Some(what) = undurable(hard, last, to, &message) {
+                    let (hard_state, last) = (&node.disk.hard_state, node.disk.last());
+                    if let Some(what) = unbacked_promise(hard_state, last, to, &message) {
                         return Err(format!("{what} leaves before it is durable"));
                     }
                     self.sent.push((to, message));
@@ -257,7 +267,7 @@ impl Outcome {
                     ));
                 }
                 Effect::ReadReady { index, .. } => self.read = Some(Some(index)),
-                Effect::ReadFailed { .. } => self.read = Some(None),
+                Effect::ReadFailed { .. } => self.read = Some(None), // It was answered, with a failure.
                 Effect::Retired => node.retired = true,
                 // There are only correct nodes here, so no message may look like nonsense.
                 Effect::Event(Event::Nonsense { peer, what }) if !is_late(what) => {
@@ -273,11 +283,6 @@ impl Outcome {
     }
 }
 
-fn said(panic: &Box<dyn std::any::Any + Send>) -> String {
-    let text = panic.downcast_ref::<String>().cloned();
-    let text = text.or_else(|| panic.downcast_ref::<&str>().map(|text| (*text).to_owned()));
-    text.unwrap_or_else(|| "it does not say why".to_owned())
-}
 
 /// A refusal that arrives after a later acknowledgement looks as if the sender's disk had lost entries. That
 /// is allowed.
@@ -285,8 +290,9 @@ fn is_late(what: &str) -> bool {
     what.starts_with("it denies an entry that it acknowledged")
 }
 
-/// Checks what a single node can break: it votes once in a term (§5.2), its term never falls, and its commit
-/// index never falls while the process lives.
+/// Compares one node `before` and `after` a step of the exhaustive search. Its disk must not lose its term or
+/// change its vote within a term (§5.2), and the term in memory must not be behind that on the disk. Unless the
+/// step is a crash, the term and the commit index in memory must not fall either.
 fn promises_are_kept(before: &Node, after: &Node, step: Step) -> Result<(), String> {
     let (old, new) = (&before.disk.hard_state, &after.disk.hard_state);
     if is_forgotten(old, new) {

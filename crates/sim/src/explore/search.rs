@@ -6,45 +6,45 @@ use std::hash::BuildHasherDefault;
 use std::sync::Arc;
 use std::time::Instant;
 
-use raft_core::{Configuration, Entry, Message, Payload, RoleName, Term};
+use raft_core::{Configuration, Entry, Message, Payload, RoleName};
 
 use super::bounds::{Bounds, MAX_IN_FLIGHT, MAX_NODES, Report, Start, Violation};
-use super::history::{Entries, EntryNumber, Facts, History, logs_match};
+use super::history::{EntryTable, EntryNumber, NodeFacts, History, logs_match};
 use super::intern::{Folding, Interner};
 use super::node::{Node, log, number};
-use super::state::{Envelope, MAX_FRESH, NONE, State, Step, WRITE, fixed, of};
+use super::state::{Envelope, MAX_FRESH, NONE, ClusterState, Step, WRITE, fixed, listed, writer};
 use super::trace;
 
 /// The step by which a state was first reached.
 #[derive(Clone, Copy)]
 struct Origin {
     parent: u32,
-    at: u8,
+    actor: u8,
     step: Step,
 }
 
 /// The result of a node's step, with numbers in place of values.
-struct Local {
+struct StepResult {
     node: u32,
     sent: Vec<u32>,
     read: Option<Option<u64>>,
 }
 
 /// The result of a step, or the rule that the step breaks.
-type Computed = Result<Arc<Local>, String>;
+type Computed = Result<Arc<StepResult>, String>;
 
 #[derive(Default)]
-pub(super) struct Search {
+struct Search {
     bounds: Bounds,
-    pub nodes: Interner<Node>,
-    facts: Vec<Facts>,
-    pub envelopes: Interner<Envelope>,
+    nodes: Interner<Node>,
+    facts: Vec<NodeFacts>,
+    envelopes: Interner<Envelope>,
     entries: Interner<Entry>,
     histories: Interner<History>,
     first_configuration: Arc<Configuration>,
-    locals: HashMap<(u32, Step), Computed, BuildHasherDefault<Folding>>,
+    results: HashMap<(u32, Step), Computed, BuildHasherDefault<Folding>>,
     matched: HashSet<(u32, u32), BuildHasherDefault<Folding>>,
-    states: HashSet<State, BuildHasherDefault<Folding>>,
+    states: HashSet<ClusterState, BuildHasherDefault<Folding>>,
     origins: Vec<Origin>,
     report: Report,
 }
@@ -78,12 +78,12 @@ impl Search {
     }
 
     /// The state with which every exploration begins.
-    fn first(&mut self) -> State {
+    fn first(&mut self) -> ClusterState {
         let mut nodes = [NONE; MAX_NODES];
-        for (at, node) in Node::first(&self.bounds).into_iter().enumerate() {
-            nodes[at] = self.number_node(node);
+        for (actor, node) in Node::first(&self.bounds).into_iter().enumerate() {
+            nodes[actor] = self.number_node(node);
         }
-        State {
+        ClusterState {
             nodes,
             fresh: [NONE; MAX_FRESH],
             delayed: [NONE; MAX_IN_FLIGHT],
@@ -92,13 +92,16 @@ impl Search {
         }
     }
 
-    /// Visits the states level by level: first all that are one step away from the beginning, then those that
-    /// are two steps away, and so on. Returns the first violation.
+    /// The breadth-first search through all states of a small cluster: first all that are one step away from the
+    /// beginning, then those that are two steps away, and so on. Each state has a number, under which `origins`
+    /// keeps the step that first led to it. Returns the first violation of a property; `None` if all states were
+    /// seen, or their limit is reached.
     fn run(&mut self) -> Option<Violation> {
         let first = self.first();
+        // The first state has number 0. No step leads to it, so this is never read.
         let root = Origin {
             parent: 0,
-            at: 0,
+            actor: 0,
             step: Step::Timeout,
         };
         self.states.insert(first);
@@ -107,18 +110,18 @@ impl Search {
         while !level.is_empty() {
             let mut next = Vec::new();
             for (state, number) in level {
-                for (at, step) in self.steps(&state) {
+                for (actor, step) in self.steps(&state) {
                     // If all nodes vote, they are equal at the beginning. So only node 1 needs to take the
                     // first step.
-                    if number == 0 && at > 0 && self.bounds.start == Start::AllVote {
+                    if number == 0 && actor > 0 && self.bounds.start == Start::AllVote {
                         continue;
                     }
                     let origin = Origin {
                         parent: number,
-                        at: u8::try_from(at).unwrap_or(u8::MAX),
+                        actor: u8::try_from(actor).unwrap_or(u8::MAX),
                         step,
                     };
-                    if let Err(property) = self.take(&state, origin, &mut next) {
+                    if let Err(property) = self.take_step(&state, origin, &mut next) {
                         return Some(self.violation(property, origin));
                     }
                 }
@@ -133,82 +136,80 @@ impl Search {
         None
     }
 
-    /// Everything that can happen next in this state. A message or write that is new comes first: what
-    /// happens to it is decided before anything else.
-    fn steps(&self, state: &State) -> Vec<(usize, Step)> {
-        let left = &state.left;
+    /// All steps that the exhaustive search can take in this state, each with the number of the node to which it
+    /// happens. If a message or a write is new ("fresh"), the only steps are those that decide what becomes of
+    /// it. Otherwise: writes complete, timers end, clients ask, nodes crash, or a delayed message arrives.
+    /// `state.budget` limits how often each may still happen.
+    fn steps(&self, state: &ClusterState) -> Vec<(usize, Step)> {
+        let budget = &state.left;
         if state.fresh[0] != NONE {
-            return self.fates(state);
+            return self.fates_of_first(state);
         }
         let mut steps = Vec::new();
-        for at in 0..self.bounds.nodes {
-            let facts = &self.facts[state.nodes[at] as usize];
+        for actor in 0..self.bounds.nodes {
+            let facts = &self.facts[state.nodes[actor] as usize];
             if facts.retired {
-                continue;
+                continue; // It has left the cluster for good.
             }
             if facts.queued > 0 {
-                steps.push((at, Step::Persist { all: false }));
+                steps.push((actor, Step::Persist { all: false }));
             }
             if facts.queued > 1 {
-                steps.push((at, Step::Persist { all: true }));
+                steps.push((actor, Step::Persist { all: true }));
             }
             if facts.role == RoleName::Leader {
                 if self.bounds.heartbeats {
-                    steps.push((at, Step::Heartbeat));
+                    steps.push((actor, Step::Heartbeat));
                 }
                 // A leader whose disk is that slow has a sick disk, which the simulator tests, not this
                 // exploration (rule: sick disk).
-                if left.silences > 0 && facts.queued == 0 {
-                    steps.push((at, Step::Silence));
+                if budget.silences > 0 && facts.queued == 0 {
+                    steps.push((actor, Step::Silence));
                 }
-                if left.entries > 0 {
-                    steps.push((at, Step::Put));
+                if budget.entries > 0 {
+                    steps.push((actor, Step::Put));
                 }
-                if left.leaves > 0 {
+                if budget.leaves > 0 {
                     let leavers = 0..u8::try_from(self.bounds.nodes).unwrap_or(u8::MAX);
-                    steps.extend(leavers.map(|leaver| (at, Step::Leave { leaver })));
+                    steps.extend(leavers.map(|leaver| (actor, Step::Leave { leaver })));
                 }
-                if left.transfers > 0 {
-                    steps.push((at, Step::Transfer));
+                if budget.transfers > 0 {
+                    steps.push((actor, Step::Transfer));
                 }
-            } else if facts.term < self.bounds.terms && left.campaigns > 0 {
-                steps.push((at, Step::Timeout));
+            } else if facts.term < self.bounds.terms && budget.campaigns > 0 {
+                steps.push((actor, Step::Timeout));
             }
-            if left.reads > 0 {
-                steps.push((at, Step::Read));
+            if budget.reads > 0 {
+                steps.push((actor, Step::Read));
             }
-            if left.crashes > 0 {
+            if budget.crashes > 0 {
+                // Any number of the parts of its waiting writes may have reached the disk.
                 let parts = 0..=u8::try_from(facts.parts).unwrap_or(u8::MAX);
-                steps.extend(parts.map(|parts| (at, Step::Crash { parts })));
+                steps.extend(parts.map(|parts| (actor, Step::Crash { parts })));
             }
         }
-        for message in of(&state.delayed) {
+        for message in listed(&state.delayed) {
             let to = self.envelopes.get(message).to;
-            let again = false;
-            steps.push((to, Step::Deliver { message, again }));
+            steps.push((to, Step::deliver(message)));
         }
         steps
     }
 
-    /// What can happen to the first new message or write: a write is completed or delayed, a message arrives,
-    /// is lost, or is delayed.
-    fn fates(&self, state: &State) -> Vec<(usize, Step)> {
+    /// The steps that decide what becomes of the first new message or write in this state of the search
+    /// (`state.fresh[0]`), each with the number of the node concerned. A write is completed, or held back. A
+    /// message arrives, or is lost. If there is room among the delayed messages, it may also be delayed, or
+    /// arrive now and `again` later. Messages are given by numbers.
+    fn fates_of_first(&self, state: &ClusterState) -> Vec<(usize, Step)> {
         let first = state.fresh[0];
-        if first > WRITE - MAX_NODES as u32 {
-            let at = (WRITE - first) as usize;
-            return vec![(at, Step::Persist { all: true }), (at, Step::Hold)];
+        if let Some(actor) = writer(first) {
+            return vec![(actor, Step::Persist { all: true }), (actor, Step::Hold)];
         }
         let message = first;
         let to = self.envelopes.get(message).to;
-        let mut steps = vec![
-            Step::Deliver {
-                message,
-                again: false,
-            },
-            Step::Lose { message },
+        let mut steps = vec![Step::deliver(message), Step::Lose { message },
         ];
-        let waiting = of(&state.delayed).count();
-        if waiting < self.bounds.in_flight && of(&state.delayed).all(|one| one != message) {
+        let waiting = listed(&state.delayed).count();
+        if waiting < self.bounds.in_flight && listed(&state.delayed).all(|one| one != message) {
             steps.push(Step::Delay { message });
             if state.left.duplicates > 0 {
                 steps.push(Step::Deliver {
@@ -220,99 +221,87 @@ impl Search {
         steps.into_iter().map(|step| (to, step)).collect()
     }
 
-    /// Takes a step. If it leads to a state that is not known yet, the state is added to `next`.
-    fn take(
+    /// Takes one step of the breadth-first search from `state`; `origin` says which step, and on which node. If
+    /// it leads to a state that was not seen yet, that state gets the next number and is added to `next`, the
+    /// next level of the search. Also counts the step for the report. The error is a property that the step
+    /// breaks.
+    fn take_step(
         &mut self,
-        state: &State,
+        state: &ClusterState,
         origin: Origin,
-        next: &mut Vec<(State, u32)>,
+        next: &mut Vec<(ClusterState, u32)>,
     ) -> Result<(), String> {
-        let (at, step) = (origin.at as usize, origin.step);
-        let (after, sent) = match self.after(state, at, step)? {
-            Some(after) => after,
-            None => {
-                self.report.beyond += 1;
-                return Ok(());
-            }
+        let (actor, step) = (origin.actor as usize, origin.step);
+        let Some((after, result)) = self.state_after(state, actor, step)? else {
+            self.report.beyond += 1; // The step leads beyond the last term, and is not taken.
+            return Ok(());
         };
         *self.report.actions.entry(step.name()).or_default() += 1;
-        let reached = self.with_messages(state, after, step, &sent);
+        let reached = self.update_messages(state, after, step, &result);
         self.report.transitions += 1;
         if self.states.insert(reached) {
-            next.push((
-                reached,
-                u32::try_from(self.origins.len()).unwrap_or(u32::MAX),
-            ));
+            let number = u32::try_from(self.origins.len()).unwrap_or(u32::MAX);
+next.push((reached, number));
             self.origins.push(origin);
-            self.note(state, &reached);
+            self.count_events(state, &reached);
         }
         Ok(())
     }
 
-    /// The state after a step, before its messages are added, and the result of the node's step. Also checks
-    /// all properties. `None` if the step leads beyond the last term.
-    fn after(
+    /// Lets `step` happen to the node with the number `actor` in this state of the search, and checks all safety
+    /// properties. Returns the new state, whose lists of messages are not updated yet, and the result of the
+    /// node's step, which has the messages that it sends. `None` if the step leads beyond the highest term that
+    /// is searched. The error is the property that is broken.
+    ///
+    /// A state holds only numbers, which stand for nodes and for the history that the properties need.
+    fn state_after(
         &mut self,
-        state: &State,
-        at: usize,
+        state: &ClusterState,
+        actor: usize,
         step: Step,
-    ) -> Result<Option<(State, Arc<Local>)>, String> {
+    ) -> Result<Option<(ClusterState, Arc<StepResult>)>, String> {
         // These steps change no node.
         if matches!(step, Step::Lose { .. } | Step::Delay { .. } | Step::Hold) {
-            let nothing = Local {
-                node: state.nodes[at],
+            let nothing = StepResult {
+                node: state.nodes[actor],
                 sent: Vec::new(),
                 read: None,
             };
             return Ok(Some((*state, Arc::new(nothing))));
         }
-        let local = self.local(state.nodes[at], step)?;
+        let result = self.node_step(state.nodes[actor], step)?;
         let mut after = *state;
-        after.nodes[at] = local.node;
-        if self.facts[local.node as usize].term > self.bounds.terms {
+        after.nodes[actor] = result.node;
+        if self.facts[result.node as usize].term > self.bounds.terms {
             return Ok(None);
         }
-        let left = &mut after.left;
-        // Each of these steps is allowed only a limited number of times.
-        match step {
-            Step::Deliver { again: true, .. } => left.duplicates -= 1,
-            Step::Crash { .. } => left.crashes -= 1,
-            Step::Timeout => left.campaigns -= 1,
-            Step::Silence => left.silences -= 1,
-            Step::Put => left.entries -= 1,
-            Step::Leave { .. } => left.leaves -= 1,
-            Step::Transfer => left.transfers -= 1,
-            Step::Read => left.reads -= 1,
-            _ => {}
-        }
+        step.spend(&mut after.left);
+        // A read must include all that was committed when it was asked for. A crash ends an open read.
         let known = self.histories.get(state.history);
         let mut history = History::clone(known);
         if step == Step::Read {
-            history.ask(at);
+            history.ask(actor);
         }
-        if let Some(index) = local.read {
-            history.answer(at, index)?;
+        if let Some(index) = result.read {
+            history.answer(actor, index)?;
         }
         if matches!(step, Step::Crash { .. }) {
-            history.floors[at] = None;
+            history.floors[actor] = None;
         }
-        let facts: Vec<&Facts> = after.nodes[..self.bounds.nodes]
+        let facts: Vec<&NodeFacts> = after.nodes[..self.bounds.nodes]
             .iter()
             .map(|node| &self.facts[*node as usize])
             .collect();
-        let book = Book {
-            entries: &self.entries,
-            first: &self.first_configuration,
-        };
-        history.see(at, &facts, &book)?;
-        // Compare each pair of nodes only once.
+        let entries = EntryTable { entries: &self.entries, first_configuration: &self.first_configuration };
+        history.check_step(actor, &facts, &entries)?;
+        // Log matching, between this node and each other one, in memory and on disk. A pair is compared only once.
         for (other, node) in after.nodes[..self.bounds.nodes].iter().enumerate() {
-            let pair = (local.node.min(*node), local.node.max(*node));
-            if other != at && !self.matched.contains(&pair) {
-                let (one, other) = (facts[at], facts[other]);
+            let pair = (result.node.min(*node), result.node.max(*node));
+            if other != actor && !self.matched.contains(&pair) {
+                let (one, other) = (facts[actor], facts[other]);
                 for one in [&one.log, &one.disk] {
-                    logs_match(one, &other.log, &book)?;
-                    logs_match(one, &other.disk, &book)?;
+                    logs_match(one, &other.log, &entries)?;
+                    logs_match(one, &other.disk, &entries)?;
                 }
                 self.matched.insert(pair);
             }
@@ -320,21 +309,19 @@ impl Search {
         if history != **known {
             after.history = self.histories.number(history).0;
         }
-        Ok(Some((after, local)))
+        Ok(Some((after, result)))
     }
 
-    /// The result of a step of one node. It depends only on that node, so each result is computed once and
-    /// then looked up.
-    fn local(&mut self, node: u32, step: Step) -> Computed {
+    /// The result of a step of one node in the search: the node afterwards, and the messages that it sends. Nodes
+    /// and messages are given by numbers that stand for them. The result depends only on that node and that step,
+    /// so it is computed once and then looked up. The error is a rule that the step breaks.
+    fn node_step(&mut self, node: u32, step: Step) -> Computed {
         // A message that arrives a second time has the same effect as one that arrives for the first time.
         let key = match step {
-            Step::Deliver { message, .. } => Step::Deliver {
-                message,
-                again: false,
-            },
+            Step::Deliver { message, .. } => Step::deliver(message),
             other => other,
         };
-        if let Some(known) = self.locals.get(&(node, key)) {
+        if let Some(known) = self.results.get(&(node, key)) {
             return known.clone();
         }
         let delivered = match step {
@@ -354,13 +341,13 @@ impl Search {
                     self.envelopes.number(envelope).0
                 });
                 let sent = sent.collect();
-                Arc::new(Local {
+                Arc::new(StepResult {
                     node: self.number_node(outcome.node),
                     sent,
                     read: outcome.read,
                 })
             });
-        self.locals.insert((node, key), result.clone());
+        self.results.insert((node, key), result.clone());
         result
     }
 
@@ -371,7 +358,7 @@ impl Search {
                 .map(|entry| entries.number(entry.clone()).0)
                 .collect()
         };
-        let facts = Facts::of(&node, numbers(&log(&node)), numbers(&node.disk.entries));
+        let facts = NodeFacts::of(&node, numbers(&log(&node)), numbers(&node.disk.entries));
         let (number, new) = self.nodes.number(node);
         if new {
             self.facts.push(facts);
@@ -379,18 +366,21 @@ impl Search {
         number
     }
 
-    /// Adds the messages and writes of a step to the state, and removes the message that was delivered or
-    /// lost, and all that cannot matter any more.
-    fn with_messages(
+    /// Completes a step of the search from the state `before` to `after` by updating the two lists of messages in
+    /// `after`: `fresh`, the new messages and writes whose fate is not decided yet, and `delayed`. `result` has
+    /// the messages that the step sends. Messages are given by numbers; `WRITE - n` stands for a write of node
+    /// `n`. Messages that cannot change anything any more are dropped, so that there are fewer states.
+    fn update_messages(
         &mut self,
-        before: &State,
-        mut after: State,
+        before: &ClusterState,
+        mut after: ClusterState,
         step: Step,
-        local: &Local,
-    ) -> State {
+        result: &StepResult,
+    ) -> ClusterState {
+        // If anything was fresh, this step has decided the fate of the first one.
         let resolves_first = before.fresh[0] != NONE;
-        let mut fresh: Vec<u32> = of(&before.fresh).skip(resolves_first.into()).collect();
-        let mut delayed: Vec<u32> = of(&before.delayed).collect();
+        let mut fresh: Vec<u32> = listed(&before.fresh).skip(resolves_first.into()).collect();
+        let mut delayed: Vec<u32> = listed(&before.delayed).collect();
         match step {
             Step::Delay { message }
             | Step::Deliver {
@@ -404,33 +394,34 @@ impl Search {
             }
             _ => {}
         }
-        for message in &local.sent {
+        for message in &result.sent {
             if !fresh.contains(message) {
                 fresh.push(*message);
             }
         }
-        for at in 0..self.bounds.nodes {
-            let queued = |state: &State| self.facts[state.nodes[at] as usize].queued;
-            let write = WRITE - at as u32;
+        for actor in 0..self.bounds.nodes {
+            let queued = |state: &ClusterState| self.facts[state.nodes[actor] as usize].queued;
+            let write = WRITE - actor as u32;
             if queued(&after) > queued(before) && !fresh.contains(&write) {
                 fresh.push(write);
             } else if queued(&after) == 0 {
                 fresh.retain(|one| *one != write);
             }
         }
-        fresh.retain(|one| *one > WRITE - MAX_NODES as u32 || self.may_matter(&after, *one));
+        fresh.retain(|one| writer(*one).is_some() || self.may_matter(&after, *one));
         delayed.retain(|one| self.may_matter(&after, *one));
-        delayed.sort_unstable();
+        delayed.sort_unstable(); // Their order does not matter, so it must not make states differ.
         self.report.overflowed += fresh.len().saturating_sub(MAX_FRESH) as u64;
         after.fresh = fixed(&fresh);
         after.delayed = fixed(&delayed);
         after
     }
 
-    /// Whether a message can still change its receiver in a way that matters. A message of a term that is
-    /// over on the receiver's disk could only tell its sender of the new term, and a vote for a node that no
-    /// longer campaigns is ignored.
-    fn may_matter(&self, state: &State, message: u32) -> bool {
+    /// Whether the message with this number can still change its receiver in this state of the search. If not, it
+    /// is dropped, so that there are fewer states. Terms are compared with the term on the receiver's disk, below
+    /// which it can never fall. A message of an older term could only make the receiver tell the sender of the
+    /// new term. A vote is ignored by a node that no longer campaigns, and an answer by one that no longer leads.
+    fn may_matter(&self, state: &ClusterState, message: u32) -> bool {
         let envelope = self.envelopes.get(message);
         let Some(receiver) = state.nodes[..self.bounds.nodes].get(envelope.to) else {
             return false;
@@ -439,27 +430,30 @@ impl Search {
         if receiver.retired {
             return false;
         }
-        let (term, role) = (receiver.durable_term, receiver.role);
-        let said = envelope.message.term();
+        let (disk_term, role) = (receiver.durable_term, receiver.role);
+        let message_term = envelope.message.term();
         match &envelope.message {
-            Message::RequestVote(request) if request.pre_vote => said > term,
+            Message::RequestVote(request) if request.pre_vote => message_term > disk_term,
             Message::RequestVoteReply(reply) if reply.pre_vote => {
-                reply.term > term || reply.request_term > term
+                reply.term > disk_term || reply.request_term > disk_term
             }
             Message::RequestVoteReply(reply) => {
-                let asks = role == RoleName::Candidate || receiver.term > term;
-                reply.term > term || (reply.request_term == term && asks)
+                let may_campaign = role == RoleName::Candidate || receiver.term > disk_term;
+                reply.term > disk_term || (reply.request_term == disk_term && may_campaign)
             }
             Message::AppendEntriesReply(_) | Message::HeartbeatReply(_) => {
-                said > term || (said == term && role == RoleName::Leader)
+                message_term > disk_term || (message_term == disk_term && role == RoleName::Leader)
             }
-            Message::HigherTerm { .. } => said > term,
-            _ => said >= term,
+            Message::HigherTerm { .. } => message_term > disk_term,
+            _ => message_term >= disk_term,
         }
     }
 
-    /// Counts what happened in the step from `before` to `after`, for the report.
-    fn note(&mut self, before: &State, after: &State) {
+    /// Counts, for the report of the search, what happened in the step from the state `before` to the new state
+    /// `after`: elections, truncations, nodes that left for good, commits, and reads that ended. The counts show
+    /// whether the search has reached the cases that it is meant for. States hold numbers, which are looked up in
+    /// `facts` and `histories`.
+    fn count_events(&mut self, before: &ClusterState, after: &ClusterState) {
         let mut count = |what: &'static str| *self.report.reached.entry(what).or_default() += 1;
         let pairs = before.nodes.iter().zip(&after.nodes);
         for (old, new) in pairs
@@ -490,10 +484,9 @@ impl Search {
                 _ => {}
             }
         }
-        let answered = old.floors.iter().zip(&new.floors);
-        if answered
-            .into_iter()
-            .any(|(old, new)| old.is_some() && new.is_none())
+        // A node has a "floor" while a read is open there.
+        let mut reads = old.floors.iter().zip(&new.floors);
+        if reads.any(|(old, new)| old.is_some() && new.is_none())
         {
             count("reads answered or lost");
         }
@@ -501,7 +494,8 @@ impl Search {
 
     // ---- how a violation came about ----
 
-    /// Goes back from the last step to the beginning, and describes each step of that way in words.
+    /// Makes the report of a broken `property`, which the step `last` has caused. Follows `origins` back to the
+    /// first state (number 0), and then takes those steps again from the beginning to describe each in words.
     fn violation(&mut self, property: String, last: Origin) -> Violation {
         let mut way = vec![last];
         let mut number = last.parent;
@@ -513,30 +507,32 @@ impl Search {
         let mut trace = Vec::new();
         let mut state = self.first();
         for origin in way.into_iter().rev() {
-            let (line, reached) = self.tell(&state, origin);
+            let (line, reached) = self.describe_step(&state, origin);
             trace.push(line);
             state = reached;
         }
         Violation { property, trace }
     }
 
-    /// Describes a step in words, and returns the state to which it leads.
-    fn tell(&mut self, state: &State, origin: Origin) -> (String, State) {
-        let (at, step) = (origin.at as usize, origin.step);
-        let told = trace::step(at, step, self);
-        let after = self.after(state, at, step);
-        let Ok(Some((mut after, local))) = after else {
-            return (told, *state);
+    /// Takes a step of the search again, to describe it for a person: what happens, the node afterwards if it has
+    /// changed, and the messages that it sends. Also returns the state to which the step leads. For the step that
+    /// breaks a property there is only the first part, and the state stays.
+    fn describe_step(&mut self, state: &ClusterState, origin: Origin) -> (String, ClusterState) {
+        let (actor, step) = (origin.actor as usize, origin.step);
+        let description = trace::step(actor, step, &self.envelopes);
+        let after = self.state_after(state, actor, step);
+        let Ok(Some((mut after, result))) = after else {
+            return (description, *state);
         };
-        after = self.with_messages(state, after, step, &local);
-        let sent: Vec<String> = local
+        after = self.update_messages(state, after, step, &result);
+        let sent: Vec<String> = result
             .sent
             .iter()
             .map(|message| trace::envelope(self.envelopes.get(*message)))
             .collect();
-        let mut line = told;
+        let mut line = description;
         if state.nodes != after.nodes {
-            let node = trace::node(self.nodes.get(local.node));
+            let node = trace::node(self.nodes.get(result.node));
             line.push_str(&format!("\n       {node}"));
         }
         if !sent.is_empty() {
@@ -546,23 +542,3 @@ impl Search {
     }
 }
 
-/// The entries behind the numbers, and the configuration with which the exploration begins.
-struct Book<'a> {
-    entries: &'a Interner<Entry>,
-    first: &'a Configuration,
-}
-
-impl Entries for Book<'_> {
-    fn term(&self, entry: EntryNumber) -> Term {
-        self.entries.get(entry).term
-    }
-    fn configuration(&self, entry: EntryNumber) -> Option<&Configuration> {
-        match &self.entries.get(entry).payload {
-            Payload::Configuration(configuration) => Some(configuration),
-            _ => None,
-        }
-    }
-    fn first_configuration(&self) -> &Configuration {
-        self.first
-    }
-}

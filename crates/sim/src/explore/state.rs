@@ -2,13 +2,18 @@
 
 use raft_core::Message;
 
-use super::bounds::{MAX_IN_FLIGHT, MAX_NODES, Most};
+use super::bounds::{MAX_IN_FLIGHT, MAX_NODES, EventBudget};
 
 /// The number that stands for "no message".
 pub(super) const NONE: u32 = u32::MAX;
 
 /// In the list of new messages, `WRITE` minus the number of a node stands for a new write of that node.
 pub(super) const WRITE: u32 = u32::MAX - 1;
+
+/// The node whose write this number stands for in the list of new messages. `None` if it is a message.
+pub(super) fn writer(number: u32) -> Option<usize> {
+    Some(WRITE.checked_sub(number)? as usize).filter(|node| *node < MAX_NODES)
+}
 
 /// How many messages and writes may be new at the same time.
 pub(super) const MAX_FRESH: usize = 16;
@@ -23,7 +28,7 @@ pub(super) struct Envelope {
 
 /// The state of the whole cluster. Nodes, messages and the history are given by their numbers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(super) struct State {
+pub(super) struct ClusterState {
     pub nodes: [u32; MAX_NODES],
     /// The messages and writes of the last steps, in order. What happens to the first one is decided before
     /// anything else happens.
@@ -32,7 +37,7 @@ pub(super) struct State {
     pub delayed: [u32; MAX_IN_FLIGHT],
     pub history: u32,
     /// How often each kind of event may still happen.
-    pub left: Most,
+    pub left: EventBudget,
 }
 
 /// What can happen next.
@@ -51,27 +56,36 @@ pub(super) enum Step {
     Delay {
         message: u32,
     },
+    /// The oldest waiting write reaches the disk, or all do.
     Persist {
         all: bool,
     },
     /// A write is delayed.
     Hold,
+    /// The election timer ends.
     Timeout,
+    /// A heartbeat is due.
     Heartbeat,
+    /// A leader has heard no answer for too long.
     Silence,
+    /// The node crashes and starts again. So many parts of its waiting writes have reached the disk.
     Crash {
         parts: u8,
     },
+    /// A client writes an entry.
     Put,
+    /// The leader is asked to remove the node with this number.
     Leave {
         leaver: u8,
     },
+    /// The leader is asked to hand over.
     Transfer,
+    /// A client asks for a linearizable read.
     Read,
 }
 
 impl Step {
-    /// The name of this kind of step in the report.
+    /// The name under which steps of this kind are counted in the report of the exhaustive search.
     pub fn name(self) -> &'static str {
         match self {
             Step::Deliver { again: false, .. } => "deliver",
@@ -90,10 +104,31 @@ impl Step {
             Step::Read => "read",
         }
     }
+
+    /// This message arrives, once.
+    pub fn deliver(message: u32) -> Step {
+        let again = false;
+        Step::Deliver { message, again }
+    }
+
+    /// Takes this step from the `budget`, if it is of a kind that may happen only a limited number of times.
+    pub fn spend(self, budget: &mut EventBudget) {
+        match self {
+            Step::Deliver { again: true, .. } => budget.duplicates -= 1,
+            Step::Crash { .. } => budget.crashes -= 1,
+            Step::Timeout => budget.campaigns -= 1,
+            Step::Silence => budget.silences -= 1,
+            Step::Put => budget.entries -= 1,
+            Step::Leave { .. } => budget.leaves -= 1,
+            Step::Transfer => budget.transfers -= 1,
+            Step::Read => budget.reads -= 1,
+            _ => {}
+        }
+    }
 }
 
 /// The numbers in the list, without the places that are empty.
-pub(super) fn of(numbers: &[u32]) -> impl Iterator<Item = u32> + '_ {
+pub(super) fn listed(numbers: &[u32]) -> impl Iterator<Item = u32> + '_ {
     numbers.iter().copied().take_while(|one| *one != NONE)
 }
 

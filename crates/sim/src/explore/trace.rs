@@ -4,14 +4,15 @@ use raft_core::message::AppendOutcome;
 use raft_core::{Entry, Message, Payload, Position};
 
 use super::node::{Node, log};
-use super::search::Search;
+use super::intern::Interner;
 use super::state::{Envelope, Step};
 
 fn position(position: Position) -> String {
     format!("{}@{}", position.index, position.term)
 }
 
-/// The entries in words, with position and content.
+/// Describes entries of a log for a person, as in `[2@2 no-op, 3@2 joint {1,2,3}+{1}]`: each with its index, its
+/// term and its content.
 fn entries(entries: &[Entry]) -> String {
     let entry = |entry: &Entry| {
         let what = match &entry.payload {
@@ -64,7 +65,8 @@ pub(super) fn envelope(envelope: &Envelope) -> String {
     format!("to {}: {}", envelope.to + 1, message(&envelope.message))
 }
 
-/// Describes a message in words.
+/// Describes a Raft message in one line, for the list of steps that a person reads when the search has found a
+/// violation.
 fn message(message: &Message) -> String {
     let term = message.term();
     let what = match message {
@@ -103,42 +105,38 @@ fn message(message: &Message) -> String {
     format!("{what} (term {term})")
 }
 
-/// Describes a step in words.
-pub(super) fn step(at: usize, step: Step, search: &Search) -> String {
-    let at = at + 1;
+/// Describes a step of the exhaustive search in one line, for a person. `actor` is the number of the node to which
+/// it happens, counted from 0; the text counts nodes from 1. A step has only the number of its message, which is
+/// looked up in `envelopes`.
+pub(super) fn step(actor: usize, step: Step, envelopes: &Interner<Envelope>) -> String {
+    let name = actor + 1;
     match step {
         Step::Deliver {
             message: one,
             again,
         } => {
-            let envelope = search.envelopes.get(one);
+            let envelope = envelopes.get(one);
             let twice = if again { ", and will come again" } else { "" };
             format!(
-                "node {at} hears from {}: {}{twice}",
+                "node {name} hears from {}: {}{twice}",
                 envelope.from + 1,
                 message(&envelope.message)
             )
         }
-        Step::Lose { message } | Step::Delay { message } => {
-            let fate = match step {
-                Step::Lose { .. } => "is lost",
-                _ => "is delayed",
-            };
-            let told = envelope(search.envelopes.get(message));
-            format!("{fate}, {told}")
-        }
-        Step::Hold => format!("node {at}'s write is delayed"),
-        Step::Persist { all: false } => format!("node {at}'s oldest write is durable"),
-        Step::Persist { all: true } => format!("all of node {at}'s writes are durable"),
-        Step::Timeout => format!("node {at} has heard no leader in time"),
-        Step::Heartbeat => format!("node {at}'s heartbeat is due"),
-        Step::Silence => format!("node {at}, which leads, has heard of nobody for too long"),
+        Step::Lose { message } => format!("is lost, {}", envelope(envelopes.get(message))),
+Step::Delay { message } => format!("is delayed, {}", envelope(envelopes.get(message))),
+        Step::Hold => format!("node {name}'s write is delayed"),
+        Step::Persist { all: false } => format!("node {name}'s oldest write is durable"),
+        Step::Persist { all: true } => format!("all of node {name}'s writes are durable"),
+        Step::Timeout => format!("node {name} has heard no leader in time"),
+        Step::Heartbeat => format!("node {name}'s heartbeat is due"),
+        Step::Silence => format!("node {name}, which leads, has heard of nobody for too long"),
         Step::Crash { parts } => {
-            format!("node {at} crashes and starts again; {parts} parts of its writes are durable")
+            format!("node {name} crashes and starts again; {parts} parts of its writes are durable")
         }
-        Step::Put => format!("node {at} is asked to put an entry"),
-        Step::Leave { leaver } => format!("node {at} is asked to let node {} leave", leaver + 1),
-        Step::Transfer => format!("node {at} is asked to hand over"),
-        Step::Read => format!("node {at} is asked for a read"),
+        Step::Put => format!("node {name} is asked to put an entry"),
+        Step::Leave { leaver } => format!("node {name} is asked to let node {} leave", leaver + 1),
+        Step::Transfer => format!("node {name} is asked to hand over"),
+        Step::Read => format!("node {name} is asked for a read"),
     }
 }

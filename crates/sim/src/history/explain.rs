@@ -4,33 +4,38 @@
 use bytes::Bytes;
 
 use super::search::{Found, search};
-use super::store::{State, number};
+use super::store::{KeyState, number};
 use super::{Answer, Operation, Outcome, Time, Violation};
 
 /// Single operations are left out one by one only if there are no more than this.
 const THINNED_MAX: usize = 200;
 
-/// Reduces the operations on a key that no correct store explains to a small group that is still
-/// contradictory. Leaving operations out only gives a store more freedom, so the small group is a full proof.
+/// The operations on this key are not linearizable. Reduces them to a small group that is still contradictory, so
+/// that a person can see why: cuts off the end of the history, then its beginning, and then leaves out single
+/// operations. Leaving operations out only gives a store more freedom, so the small group is a full proof.
+/// `limit` bounds each search for an order.
 pub(super) fn explain(key: &Bytes, operations: &[&Operation], limit: usize) -> Violation {
-    let refused = |window: &[Operation], starts: &[State]| {
+    // `starts` are the values that the key may have before the window. `None`: it does not exist.
+    let is_contradictory = |window: &[Operation], starts: &[KeyState]| {
         let window: Vec<&Operation> = window.iter().collect();
         search(&window, starts, limit) == Found::Nothing
     };
     let absent = [None];
-    let mut window = shortest(operations, |window| refused(window, &absent));
-    let starts = any_start(&window);
-    let mut any = false;
-    if let Some(later) = latest_start(&window, |window| refused(window, &starts)) {
+    let mut window = shortest(operations, |window| is_contradictory(window, &absent));
+    // Without its beginning, the window must be contradictory whatever the key held before.
+    let starts = possible_starts(&window);
+    let mut is_beginning_cut = false;
+    if let Some(later) = latest_start(&window, |window| is_contradictory(window, &starts)) {
         window = later;
-        any = true;
+        is_beginning_cut = true;
     }
-    let starts: &[State] = if any { &starts } else { &absent };
+    let starts: &[KeyState] = if is_beginning_cut { &starts } else { &absent };
     window.sort_by_key(|operation| operation.invoked);
     let mut needed = window.clone();
     if window.len() <= THINNED_MAX {
-        thin_out(&mut needed, |window| refused(window, starts));
+        thin_out(&mut needed, |window| is_contradictory(window, starts));
     }
+    // The report shows the answered operations that are needed, and apart from them all other writes.
     needed.retain(|operation| operation.returned().is_some());
     window.retain(|operation| {
         let writes = operation.outcome != Outcome::Refused && !operation.action.reads();
@@ -40,20 +45,20 @@ pub(super) fn explain(key: &Bytes, operations: &[&Operation], limit: usize) -> V
         key: key.clone(),
         contradiction: needed,
         others: window,
-        of: operations.len(),
-        any_start: any,
+        total: operations.len(),
+        any_start: is_beginning_cut,
     }
 }
 
 /// The history up to the earliest moment at which it was already contradictory.
-fn shortest(operations: &[&Operation], refused: impl Fn(&[Operation]) -> bool) -> Vec<Operation> {
+fn shortest(operations: &[&Operation], is_contradictory: impl Fn(&[Operation]) -> bool) -> Vec<Operation> {
     let mut moments: Vec<Time> = operations.iter().filter_map(|one| one.returned()).collect();
     moments.sort_unstable();
     let at = |moment: Time| until(operations, moment);
     let (mut low, mut high) = (0, moments.len() - 1);
     while low < high {
         let middle = (low + high) / 2;
-        if refused(&at(moments[middle])) {
+        if is_contradictory(&at(moments[middle])) {
             high = middle;
         } else {
             low = middle + 1;
@@ -69,39 +74,41 @@ fn until(operations: &[&Operation], moment: Time) -> Vec<Operation> {
     begun.map(|one| with_answer_if(one, answers)).collect()
 }
 
-/// A copy of the operation. If it has an answer and `so` is false, the answer is forgotten.
-fn with_answer_if(operation: &Operation, so: impl Fn(&Operation) -> bool) -> Operation {
+/// A copy of the operation. If it has an answer and `keeps_answer` is false, the answer is forgotten.
+fn with_answer_if(operation: &Operation, keeps_answer: impl Fn(&Operation) -> bool) -> Operation {
     let mut operation = operation.clone();
-    if operation.returned().is_some() && !so(&operation) {
+    if operation.returned().is_some() && !keeps_answer(&operation) {
         operation.outcome = Outcome::Unknown;
     }
     operation
 }
 
-/// Removes as many old operations as possible from the beginning of the window. The rest must still be
-/// contradictory (`refused`), whatever the key held at its beginning. `None` if the beginning is needed.
+/// `window` is a history of one key that is not linearizable. Finds by binary search the latest moment such that
+/// the operations which were answered after it are still contradictory, and returns that end of the history.
+/// `None` if the beginning is needed.
 fn latest_start(
     window: &[Operation],
-    refused: impl Fn(&[Operation]) -> bool,
+    is_contradictory: impl Fn(&[Operation]) -> bool,
 ) -> Option<Vec<Operation>> {
     let mut moments: Vec<Time> = window.iter().filter_map(Operation::returned).collect();
     moments.sort_unstable();
-    let after = |moment: Time| -> Vec<Operation> {
-        let answers = |one: &Operation| one.returned().is_some_and(|at| at > moment);
-        let left = window.iter().filter(|one| answers(one));
-        let begins = left.map(|one| one.invoked).min();
+    // The history without the answers that came up to this moment.
+    let history_after = |moment: Time| -> Vec<Operation> {
+        let is_answered_later = |one: &Operation| one.returned().is_some_and(|at| at > moment);
+        let remaining = window.iter().filter(|one| is_answered_later(one));
+        let first_call = remaining.map(|one| one.invoked).min();
         // An operation that ended while others were under way may still have taken effect between them. Only
         // its answer is forgotten.
         let later = window.iter();
-        let later = later.filter(|one| one.returned().is_none() || one.returned() >= begins);
-        later.map(|one| with_answer_if(one, answers)).collect()
+        let later = later.filter(|one| one.returned().is_none() || one.returned() >= first_call);
+        later.map(|one| with_answer_if(one, is_answered_later)).collect()
     };
     let mut found = None;
     let (mut low, mut high) = (0, moments.len());
     while low < high {
         let middle = (low + high) / 2;
-        let later = after(moments[middle]);
-        if refused(&later) {
+        let later = history_after(moments[middle]);
+        if is_contradictory(&later) {
             found = Some(later);
             low = middle + 1;
         } else {
@@ -111,8 +118,10 @@ fn latest_start(
     found
 }
 
-/// Every value that the key could have had at the beginning, as far as it makes a difference for this window.
-fn any_start(window: &[Operation]) -> Vec<State> {
+/// Every value that a key could have had before these operations, as far as it makes a difference to their
+/// answers: no value (`None`), each value that they write, expect or return, the number before each increment,
+/// and two that stand for all other texts and numbers.
+fn possible_starts(window: &[Operation]) -> Vec<KeyState> {
     let mut values: Vec<Bytes> = vec![
         Bytes::from_static(b"anything else"),
         Bytes::from_static(b"0"),
@@ -138,26 +147,25 @@ fn any_start(window: &[Operation]) -> Vec<State> {
         .collect()
 }
 
-/// Removes operations one by one if the rest is still contradictory. An operation that changed nothing is
-/// removed completely; of one that may have changed the key only the answer is forgotten.
-fn thin_out(window: &mut Vec<Operation>, refused: impl Fn(&[Operation]) -> bool) {
+/// Shrinks a history of one key that is not linearizable, from its last operation to its first. Each answered
+/// operation is taken out on trial, and put back unless the rest is still contradictory. One that changed nothing
+/// (it only "observes") is removed completely. Of one that may have changed the key only the answer is forgotten.
+fn thin_out(window: &mut Vec<Operation>, is_contradictory: impl Fn(&[Operation]) -> bool) {
     window.retain(|operation| operation.outcome != Outcome::Refused);
-    let mut number = window.len();
-    while number > 0 {
-        number -= 1;
-        let operation = window[number].clone();
+    for position in (0..window.len()).rev() {
+        let operation = window[position].clone();
         let Some(answer) = operation.answer() else {
             continue;
         };
         if operation.action.observes(answer) {
-            window.remove(number);
-            if !refused(window) {
-                window.insert(number, operation);
+            window.remove(position);
+            if !is_contradictory(window) {
+                window.insert(position, operation);
             }
         } else {
-            window[number].outcome = Outcome::Unknown;
-            if !refused(window) {
-                window[number] = operation;
+            window[position].outcome = Outcome::Unknown;
+            if !is_contradictory(window) {
+                window[position] = operation;
             }
         }
     }

@@ -9,45 +9,46 @@ use super::store::{number, shown};
 use super::{Action, Answer, Operation, Outcome, by_key, zones};
 
 /// How many errors of one kind are reported.
-const TOLD_MAX: usize = 5;
+const REPORTED_MAX: usize = 5;
 
-/// Runs all checks on the operations that ask for linearizability. Returns a sentence for each error.
+/// Runs the quick checks on a history of a key-value store that should be linearizable. For each key: no read
+/// returns a value that nobody wrote, no two values were held at the same time, and counters have possible sums.
+/// Over all keys: no read sees an older log index than an earlier answer. Returns a sentence for each error, and
+/// only a few of each kind.
 pub fn check(history: &[Operation]) -> Vec<String> {
-    let mut wrong = Vec::new();
+    let mut errors = Vec::new();
     for (key, operations) in by_key(history) {
         let key = shown(key);
-        let mut tell = |found: Vec<String>| {
-            let sentences = found.into_iter().take(TOLD_MAX);
-            wrong.extend(sentences.map(|sentence| format!("key {key}: {sentence}")));
+        let mut report = |found: Vec<String>| {
+            let sentences = found.into_iter().take(REPORTED_MAX);
+            errors.extend(sentences.map(|sentence| format!("key {key}: {sentence}")));
         };
-        tell(from_nowhere(&operations, &operations));
-        tell(
-            zones::contradiction(&operations).map_or_else(Vec::new, |found| {
-                vec![format!("these cannot be reconciled:{}", listed(&found))]
-            }),
-        );
+        report(unwritten_values(&operations, &operations));
+        if let Some(found) = zones::contradiction(&operations) {
+    report(vec![format!("these cannot be reconciled:{}", listed(&found))]);
+}
         tell(wrong_sums(&operations));
     }
-    wrong.extend(indices_that_go_back(history).into_iter().take(TOLD_MAX));
+    wrong.extend(indices_that_go_back(history).into_iter().take(REPORTED_MAX));
     wrong
 }
 
 /// Checks stale reads. Each must return a value that was written, and that was not certainly overwritten at
 /// the index which the answer names. At the same index all reads must return the same value.
 pub fn check_stale(history: &[Operation], stale: &[Operation]) -> Vec<String> {
-    let mut wrong = Vec::new();
+    let mut errors = Vec::new();
     let written = by_key(history);
     for (key, reads) in by_key(stale) {
         let key_shown = shown(key);
         let empty = Vec::new();
         let operations = written.get(key).unwrap_or(&empty);
-        let mut found = from_nowhere(operations, &reads);
+        let mut found = unwritten_values(operations, &reads);
         found.extend(two_at_one_index(&reads));
-        found.extend(stale_backwards(operations, &reads));
-        let sentences = found.into_iter().take(TOLD_MAX);
-        wrong.extend(sentences.map(|sentence| format!("key {key_shown}: {sentence}")));
+        found.extend(overwritten_values(operations, &reads));
+        let sentences = found.into_iter().take(REPORTED_MAX);
+        errors.extend(sentences.map(|sentence| format!("key {key_shown}: {sentence}")));
     }
-    wrong
+    errors
 }
 
 fn listed(operations: &[&Operation]) -> String {
@@ -57,36 +58,39 @@ fn listed(operations: &[&Operation]) -> String {
     lines.collect()
 }
 
-/// Finds reads that returned a value which no client had written by then.
-fn from_nowhere(operations: &[&Operation], reads: &[&Operation]) -> Vec<String> {
-    let mut first: HashMap<&Bytes, u64> = HashMap::new();
-    let mut increments = false;
+/// Finds the GETs among `reads` that returned a value which no write among `operations` had been called with by
+/// the time of the answer. All are on one key. If the key was ever incremented, any number passes. Returns a
+/// sentence for each.
+fn unwritten_values(operations: &[&Operation], reads: &[&Operation]) -> Vec<String> {
+    let mut first_written: HashMap<&Bytes, u64> = HashMap::new();
+    let mut has_increments = false;
     for operation in operations {
         if operation.outcome == Outcome::Refused {
             continue;
         }
-        increments |= matches!(operation.action, Action::Increment(_));
+        has_increments |= matches!(operation.action, Action::Increment(_));
         if let Some(value) = operation.action.sets() {
-            let first = first.entry(value).or_insert(operation.invoked);
-            *first = operation.invoked.min(*first);
+            let first_written = first_written.entry(value).or_insert(operation.invoked);
+            *first_written = operation.invoked.min(*first_written);
         }
     }
-    let read = reads.iter().filter_map(|operation| {
+    let errors = reads.iter().filter_map(|operation| {
         let (Action::Get, Some(Answer::Value(value))) = (&operation.action, operation.answer())
         else {
             return None;
         };
-        let written = first
+        let was_written = first_written
             .get(value)
-            .is_some_and(|at| operation.returned().is_some_and(|returned| *at <= returned));
-        let sum = increments && number(value).is_some();
-        (!written && !sum).then(|| format!("nobody had written what this read:\n  {operation}"))
+            .is_some_and(|time| operation.returned().is_some_and(|returned| *time <= returned));
+        let may_be_sum = has_increments && number(value).is_some();
+        (!was_written && !may_be_sum).then(|| format!("nobody had written what this read:\n  {operation}"))
     });
-    read.collect()
+    errors.collect()
 }
 
-/// For each value, the operations that may have written it. Empty if the key was also incremented, because
-/// then the writer of a number is not certain.
+/// For each value of one key, the operations that may have written it: all PUTs and swaps to that value, except
+/// those that are known to have failed. Empty if the key was also incremented, because then the writer of a
+/// number is not certain.
 fn writers<'a>(operations: &[&'a Operation]) -> HashMap<&'a Bytes, Vec<&'a Operation>> {
     let mut writers: HashMap<&Bytes, Vec<&Operation>> = HashMap::new();
     for operation in operations {
@@ -106,9 +110,10 @@ fn writers<'a>(operations: &[&'a Operation]) -> HashMap<&'a Bytes, Vec<&'a Opera
     writers
 }
 
-/// Checks a key that was only incremented. Every read must return at least the sum of the increments that
-/// were acknowledged before it, and at most the sum of those that were called before its end. No two
-/// increments may have returned the same sum.
+/// Checks the operations on a key that was only incremented, by positive numbers, and read; other keys pass.
+/// Every read must return at least the sum of the increments that were acknowledged before its call, and at most
+/// the sum of those that were called before its answer. No two increments may have returned the same sum. Returns
+/// a sentence for each error.
 fn wrong_sums(operations: &[&Operation]) -> Vec<String> {
     let mut additions: Vec<(&Operation, i128)> = Vec::new();
     let mut reads = Vec::new();
@@ -131,6 +136,7 @@ fn wrong_sums(operations: &[&Operation]) -> Vec<String> {
             found.push(format!("two have the same sum:\n  {other}\n  {operation}"));
         }
     }
+    // For each moment: the sum of the increments that were called until then, and of those that were answered.
     let mut by_call: Vec<(u64, i128)> = Vec::new();
     let mut by_answer: Vec<(u64, i128)> = Vec::new();
     for (operation, by) in &additions {
@@ -147,8 +153,8 @@ fn wrong_sums(operations: &[&Operation]) -> Vec<String> {
             _ => continue,
         };
         let returned = read.returned().unwrap_or_default();
-        let least = sum_where(&by_answer, |at| at < read.invoked);
-        let most = sum_where(&by_call, |at| at <= returned);
+        let least = sum_where(&by_answer, |time| time < read.invoked);
+        let most = sum_where(&by_call, |time| time <= returned);
         if sum.is_none_or(|sum| sum < least || sum > most) {
             found.push(format!(
                 "{least} was acknowledged before this read, and {most} was asked for by its end:\n  {read}"
@@ -173,24 +179,27 @@ fn sum_where(sums: &[(u64, i128)], holds: impl Fn(u64) -> bool) -> i128 {
     count.checked_sub(1).map_or(0, |last| sums[last].1)
 }
 
-/// Checks that a linearizable read never sees an older index than an operation that was answered before the
-/// read was called, for any key and any node.
+/// For each item, the greatest one up to there. Of equal ones the first counts.
+fn running_max<T: Copy>(items: impl Iterator<Item = T>, key: impl Fn(&T) -> u64) -> Vec<T> {
+    let mut maxima: Vec<T> = Vec::new();
+    for item in items {
+        let earlier = maxima.last().filter(|max| key(max) >= key(&item));
+        maxima.push(earlier.copied().unwrap_or(item));
+    }
+    maxima
+}
+
+/// Each answer of the store names the log index of the state that it saw. Checks that a linearizable read never
+/// names a lower index than an operation, on any key, that was answered before the read was called. Returns a
+/// sentence for each error.
 fn indices_that_go_back(history: &[Operation]) -> Vec<String> {
     let mut answered: Vec<(u64, &Operation)> = history
         .iter()
         .filter_map(|one| Some((one.index()?, one)))
         .collect();
     answered.sort_by_key(|(_, one)| one.returned());
-    let mut highest: Vec<(u64, &Operation)> = Vec::with_capacity(answered.len());
-    for (index, operation) in &answered {
-        let last = highest.last().copied().unwrap_or((0, operation));
-        let higher = if *index > last.0 {
-            (*index, *operation)
-        } else {
-            last
-        };
-        highest.push(higher);
-    }
+    // `highest[n]` is the one with the highest index among `answered[..=n]`.
+    let highest = running_max(answered.iter().copied(), |(index, _)| *index);
     let mut found = Vec::new();
     for (index, read) in answered.iter().filter(|(_, one)| one.action.reads()) {
         let before = answered.partition_point(|(_, one)| one.precedes(read));
@@ -219,19 +228,22 @@ fn two_at_one_index(reads: &[&Operation]) -> Vec<String> {
     found
 }
 
-/// Checks that stale reads do not return a value that was certainly overwritten at the index which the answer
-/// names. Only values that were written once are compared.
-fn stale_backwards(operations: &[&Operation], reads: &[&Operation]) -> Vec<String> {
+/// Checks the stale `reads` of one key against its other `operations`. A stale read may return an old state, but
+/// names the log index of that state. It is wrong if a second write was certainly executed by that index, and was
+/// called only after the write whose value the read returns had been answered. Only values that were written once
+/// are compared. Returns a sentence for each error.
+fn overwritten_values(operations: &[&Operation], reads: &[&Operation]) -> Vec<String> {
     let writers = writers(operations);
-    // Writes that were certainly executed at or before an index, because they were acknowledged or a read saw
-    // their value.
-    let mut seen: Vec<(u64, &Operation, &Operation)> = Vec::new();
-    let mut returned: Vec<(u64, &Operation, &Operation)> = Vec::new();
+    // Writes that were certainly executed at or before an index, as (index, write, proof). The proof is the write
+    // itself if it was acknowledged, or a read that saw its value.
+    let mut executed: Vec<(u64, &Operation, &Operation)> = Vec::new();
+    // The stale reads, as (index, the write whose value it returned, read).
+    let mut checked: Vec<(u64, &Operation, &Operation)> = Vec::new();
     for operation in operations {
         if let (Some(_), Some(index)) = (operation.action.sets(), operation.index())
             && operation.answer() == Some(&Answer::Done)
         {
-            seen.push((index, operation, operation));
+            executed.push((index, operation, operation));
         }
     }
     for read in reads {
@@ -239,29 +251,20 @@ fn stale_backwards(operations: &[&Operation], reads: &[&Operation]) -> Vec<Strin
             (&read.action, read.answer(), read.index())
             && let Some([writer]) = writers.get(value).map(Vec::as_slice)
         {
-            seen.push((index, writer, read));
-            returned.push((index, writer, read));
+            executed.push((index, writer, read));
+            checked.push((index, writer, read));
         }
     }
-    seen.sort_by_key(|(index, ..)| *index);
-    // For each place in `seen`: of the writes up to there, the one that was called last.
-    let mut latest: Vec<(&Operation, &Operation)> = Vec::with_capacity(seen.len());
-    for (_, writer, by) in &seen {
-        let last = latest.last().copied().unwrap_or((writer, by));
-        let later = if writer.invoked > last.0.invoked {
-            (*writer, *by)
-        } else {
-            last
-        };
-        latest.push(later);
-    }
+    executed.sort_by_key(|(index, ..)| *index);
+    // `latest[n]` is the one whose write was called last among `executed[..=n]`.
+    let latest = running_max(executed.iter().copied(), |(_, write, _)| write.invoked);
     let mut found = Vec::new();
-    for (index, writer, read) in returned {
-        let upto = seen.partition_point(|(other, ..)| *other <= index);
-        if let Some((later, by)) = upto.checked_sub(1).map(|last| latest[last])
-            && writer.precedes(later)
+    for (index, writer, read) in checked {
+        let count = executed.partition_point(|(other, ..)| *other <= index);
+        if let Some((_, later_write, proof)) = count.checked_sub(1).map(|last| latest[last])
+            && writer.precedes(later_write)
         {
-            let mut all = vec![writer, later, by, read];
+            let mut all = vec![writer, later_write, proof, read];
             all.dedup();
             found.push(format!(
                 "a stale read returned what was overwritten at its index:{}",

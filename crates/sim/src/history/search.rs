@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-use super::store::{State, execute, number};
+use super::store::{KeyState, execute, number};
 use super::{Action, Answer, Operation, Time};
 
 /// The result of a search.
@@ -32,47 +32,50 @@ struct Unknown<'a> {
     same_before: Option<usize>,
 }
 
-/// A place in the search: a beginning of an order of the operations.
+/// A beginning of an order of the operations.
 #[derive(Clone)]
-struct Configuration {
+struct Prefix {
     /// The answered operations in this beginning.
     placed: Placed,
     /// The operations in it whose outcome is unknown.
     used: Used,
     /// The value of the key after them.
-    state: State,
+    state: KeyState,
     /// Whether the last operation that was placed has an unknown outcome.
     after_unknown: bool,
 }
 
-/// Searches for an order of the operations on one key. `starts` are the values that the key may have at the
-/// beginning. The search stops after `limit` configurations.
-pub(super) fn search(operations: &[&Operation], starts: &[State], limit: usize) -> Found {
+/// Searches depth first for an order of the operations on one key in which a correct store gives all their
+/// answers (Wing and Gong). A `Prefix` is a beginning of such an order: which answered operations are `placed` in
+/// it, which of those with an unknown outcome are `used`, and the value of the key after them. `starts` are the
+/// values that the key may have at the beginning. The search gives up after `limit` prefixes.
+pub(super) fn search(operations: &[&Operation], starts: &[KeyState], limit: usize) -> Found {
     let search = Search::new(operations);
     let mut seen = Seen::default();
-    let mut open: Vec<Configuration> = starts
+    let mut open: Vec<Prefix> = starts
         .iter()
         .rev()
-        .map(|state| Configuration {
+        .map(|state| Prefix {
             placed: Placed::default(),
             used: Used::new(search.unknown.len()),
             state: state.clone(),
             after_unknown: false,
         })
         .collect();
-    while let Some(mut configuration) = open.pop() {
-        search.place_observations(&mut configuration);
-        if configuration.placed.first_missing == search.answered.len() {
+    while let Some(mut prefix) = open.pop() {
+        search.place_observations(&mut prefix);
+        // All answered operations are placed. The others need not have happened.
+        if prefix.placed.first_missing == search.answered.len() {
             return Found::Order;
         }
-        if !seen.is_new(&configuration) {
+        if !seen.is_new(&prefix) {
             continue;
         }
         if seen.count > limit {
             return Found::Limit;
         }
         let before = open.len();
-        search.successors(&configuration, &mut open);
+        search.successors(&prefix, &mut open);
         // The most promising successor was found first. The end of `open` is taken first, so the order is
         // reversed.
         open[before..].reverse();
@@ -87,7 +90,7 @@ struct Search<'a> {
     /// Sorted by the time of their calls.
     answered: Vec<Answered<'a>>,
     unknown: Vec<Unknown<'a>>,
-    values: HashMap<State, Value>,
+    values: HashMap<KeyState, Value>,
     /// Whether an increment has an unknown outcome. Then the key may hold numbers that no answer names.
     unknown_increments: bool,
 }
@@ -103,8 +106,10 @@ struct Value {
 }
 
 impl<'a> Search<'a> {
-    /// Sorts the operations by their calls, and notes for each value which operations need it and which can
-    /// set it. Refused operations and reads without an answer are left out.
+    /// Prepares the search for a linearizable order of the operations on one key. Sorts them by their calls into
+    /// those with an answer and those whose outcome is unknown; refused operations and reads without an answer
+    /// are left out. For each value of the key, notes which operations need it and which can set it, so that the
+    /// search can stop early on a hopeless path.
     fn new(operations: &[&'a Operation]) -> Search<'a> {
         let mut answered = Vec::new();
         let mut unknown: Vec<Unknown<'_>> = Vec::new();
@@ -132,7 +137,7 @@ impl<'a> Search<'a> {
                 super::Outcome::Unknown | super::Outcome::Refused => {}
             }
         }
-        let mut values: HashMap<State, Value> = HashMap::new();
+        let mut values: HashMap<KeyState, Value> = HashMap::new();
         for (number, one) in answered.iter().enumerate() {
             if let Some(needed) = one.action.needs(one.answer) {
                 values.entry(needed).or_default().needed_by.push(number);
@@ -157,7 +162,7 @@ impl<'a> Search<'a> {
 
     /// Whether the key may change from this value: no answered operation that is still to be placed needs
     /// this value, or another operation can set it again.
-    fn may_leave(&self, state: &State, placed: &Placed, used: &Used) -> bool {
+    fn may_leave(&self, state: &KeyState, placed: &Placed, used: &Used) -> bool {
         let Some(value) = self.values.get(state) else {
             return true;
         };
@@ -168,8 +173,10 @@ impl<'a> Search<'a> {
             || self.unknown_increments && state.as_ref().and_then(number).is_some()
     }
 
-    /// The answered operations that may come next, and the end of the first one that is still missing. An
-    /// operation can only come next if it was called before that end.
+    /// The answered operations that may come next in a linearization that holds those in `placed` already, as
+    /// positions in `self.answered`, which is sorted by the time of the call. Also returns the earliest time at
+    /// which an operation that is not placed yet was answered. Only operations that were called by then can come
+    /// next.
     fn candidates(&self, placed: &Placed) -> (Vec<usize>, Time) {
         let mut candidates = Vec::new();
         let mut first_return = Time::MAX;
@@ -189,74 +196,77 @@ impl<'a> Search<'a> {
         (candidates, first_return)
     }
 
-    /// Places all operations that changed nothing and whose answer fits the present value. Placing them early
-    /// never prevents a solution.
-    fn place_observations(&self, configuration: &mut Configuration) {
+    /// Extends a beginning of a linearization by all operations that may come next, change nothing (reads, and
+    /// writes that failed), and whose answer fits the present value of the key. Repeats that until none is left.
+    /// Placing them early never prevents a solution, so the search need not branch for them.
+    fn place_observations(&self, prefix: &mut Prefix) {
         loop {
-            let (candidates, _) = self.candidates(&configuration.placed);
+            let (candidates, _) = self.candidates(&prefix.placed);
             let fitting = candidates.into_iter().filter(|number| {
                 let Answered { action, answer, .. } = self.answered[*number];
-                action.observes(answer) && execute(&configuration.state, action).1 == *answer
+                action.observes(answer) && execute(&prefix.state, action).1 == *answer
             });
             let fitting: Vec<usize> = fitting.collect();
             if fitting.is_empty() {
                 return;
             }
             for number in fitting {
-                configuration.placed.insert(number);
+                prefix.placed.insert(number);
             }
-            configuration.after_unknown = false;
+            prefix.after_unknown = false;
         }
     }
 
-    /// Adds every configuration that can follow this one to `found`: first the answered operations that fit,
-    /// and then, only if one does not fit, those with an unknown outcome.
-    fn successors(&self, configuration: &Configuration, found: &mut Vec<Configuration>) {
-        let (mut candidates, first_return) = self.candidates(&configuration.placed);
+    /// Adds to `found` every way to extend this beginning of a linearization by one operation. First come the
+    /// answered operations that may be next and whose answer fits the present value (`state`) of the key.
+    /// Operations with an unknown outcome are tried only if some answer does not fit, because only then can one
+    /// of them be needed. `may_leave` drops paths that overwrite a value which is still needed.
+    fn successors(&self, prefix: &Prefix, found: &mut Vec<Prefix>) {
+        let (mut candidates, first_return) = self.candidates(&prefix.placed);
         candidates.sort_by_key(|number| self.answered[*number].returned);
         let mut one_does_not_fit = false;
         for number in candidates {
             let Answered { action, answer, .. } = self.answered[number];
-            let (state, given) = execute(&configuration.state, action);
-            if given != *answer {
+            let (state, correct_answer) = execute(&prefix.state, action);
+            if correct_answer != *answer {
                 one_does_not_fit = true;
                 continue;
             }
-            let mut placed = configuration.placed.clone();
+            let mut placed = prefix.placed.clone();
             placed.insert(number);
             // Another operation still has to see the present value, and nobody could set it again.
-            if state != configuration.state
-                && !self.may_leave(&configuration.state, &placed, &configuration.used)
+            if state != prefix.state
+                && !self.may_leave(&prefix.state, &placed, &prefix.used)
             {
                 continue;
             }
-            found.push(Configuration {
+            found.push(Prefix {
                 placed,
-                used: configuration.used.clone(),
+                used: prefix.used.clone(),
                 state,
                 after_unknown: false,
             });
         }
-        let Configuration { placed, used, .. } = configuration;
-        if !one_does_not_fit || !self.may_leave(&configuration.state, placed, used) {
+        let Prefix { placed, used, .. } = prefix;
+        if !one_does_not_fit || !self.may_leave(&prefix.state, placed, used) {
             return;
         }
         for (number, unknown) in self.unknown.iter().enumerate() {
             // Of operations that do the same, the earlier one comes first. And if one operation without an answer
             // overwrites what another has just written, the order without that other one is the same.
-            let waits = unknown.same_before.is_some_and(|same| !used.contains(same));
-            let overwrites = configuration.after_unknown && unknown.action.overwrites();
-            if unknown.invoked > first_return || used.contains(number) || waits || overwrites {
+            let twin_comes_first = unknown.same_before.is_some_and(|same| !used.contains(same));
+            let overwrites = prefix.after_unknown && unknown.action.overwrites();
+            if unknown.invoked > first_return || used.contains(number) || twin_comes_first || overwrites {
                 continue;
             }
-            let (state, _) = execute(&configuration.state, unknown.action);
-            if state == configuration.state {
+            let (state, _) = execute(&prefix.state, unknown.action);
+            if state == prefix.state {
                 continue;
             }
             let mut used = used.clone();
             used.insert(number);
-            found.push(Configuration {
-                placed: configuration.placed.clone(),
+            found.push(Prefix {
+                placed: prefix.placed.clone(),
                 used,
                 state,
                 after_unknown: true,
@@ -281,18 +291,18 @@ impl Placed {
         if number < self.first_missing {
             return true;
         }
-        let place = number / WORD - self.first_missing / WORD;
+        let word_index = number / WORD - self.first_missing / WORD;
         self.words
-            .get(place)
+            .get(word_index)
             .is_some_and(|word| word & (1 << (number % WORD)) != 0)
     }
 
     fn insert(&mut self, number: usize) {
-        let place = number / WORD - self.first_missing / WORD;
-        if self.words.len() <= place {
-            self.words.resize(place + 1, 0);
+        let word_index = number / WORD - self.first_missing / WORD;
+        if self.words.len() <= word_index {
+            self.words.resize(word_index + 1, 0);
         }
-        self.words[place] |= 1 << (number % WORD);
+        self.words[word_index] |= 1 << (number % WORD);
         let full = self.words.iter().take_while(|word| **word == u64::MAX);
         let full = full.count();
         self.words.drain(..full);
@@ -325,28 +335,30 @@ impl Used {
     }
 }
 
-/// The configurations that the search has visited, by their answered operations and value. For each it keeps
+/// The prefixes that the search has visited, by their answered operations and value. For each it keeps
 /// which operations with an unknown outcome were used, and whether the last one was such an operation.
 #[derive(Default)]
 struct Seen {
-    met: HashMap<(Placed, State), Vec<(Used, bool)>>,
+    met: HashMap<(Placed, KeyState), Vec<(Used, bool)>>,
     count: usize,
 }
 
 impl Seen {
-    /// Remembers the configuration. Returns false if an earlier one allows at least everything that this one
-    /// allows.
-    fn is_new(&mut self, configuration: &Configuration) -> bool {
-        let Configuration {
+    /// Remembers a beginning of a linearization that the search has reached. Returns false if it need not be
+    /// followed, because an earlier one leaves at least the same choices: it has the same answered operations and
+    /// the same value, has used only a subset of these operations with an unknown outcome, and does not end with
+    /// such an operation unless this one does. (After one of those, the search tries fewer next steps.)
+    fn is_new(&mut self, prefix: &Prefix) -> bool {
+        let Prefix {
             placed,
             used,
             state,
             after_unknown,
-        } = configuration;
+        } = prefix;
         let others = self.met.entry((placed.clone(), state.clone())).or_default();
         let covered = others
             .iter()
-            .any(|(other, after)| (!after || *after_unknown) && other.is_part_of(used));
+            .any(|(other_used, other_after_unknown)| (!other_after_unknown || *after_unknown) && other_used.is_part_of(used));
         if covered {
             return false;
         }

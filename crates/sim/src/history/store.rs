@@ -43,13 +43,14 @@ pub enum Answer {
 }
 
 /// The value of a key, or `None` if the key does not exist.
-pub(super) type State = Option<Bytes>;
+pub(super) type KeyState = Option<Bytes>;
 
-/// What a correct store does with this action: the new value, and the answer.
+/// What a correct key-value store does with this action on a key that holds `state` (`None`: the key does not exist).
+/// Returns the new value, and the answer.
 ///
-/// The search depends on one property of it: for a given answer, the new value is either the old one, or does
+/// The search for a linearization relies on this: for a given answer, the new value is either the old one, or does
 /// not depend on the old one.
-pub(super) fn execute(state: &State, action: &Action) -> (State, Answer) {
+pub(super) fn execute(state: &KeyState, action: &Action) -> (KeyState, Answer) {
     match (action, state) {
         (Action::Put(value), _) => (Some(value.clone()), Answer::Done),
         (Action::Get, Some(value)) => (state.clone(), Answer::Value(value.clone())),
@@ -93,7 +94,7 @@ impl Action {
 
     /// The value that the key must have had for this answer, if only one is possible. (A number can be
     /// written in several ways, so a sum does not tell the value before it.)
-    pub(super) fn needs(&self, answer: &Answer) -> Option<State> {
+    pub(super) fn needs(&self, answer: &Answer) -> Option<KeyState> {
         match (self, answer) {
             (_, Answer::NotFound) => Some(None),
             (Action::Get, Answer::Value(value)) => Some(Some(value.clone())),
@@ -103,7 +104,7 @@ impl Action {
     }
 
     /// The value that the operation has set, if it has set one.
-    pub(super) fn leaves(&self, answer: &Answer) -> Option<State> {
+    pub(super) fn leaves(&self, answer: &Answer) -> Option<KeyState> {
         match (self, answer) {
             (_, Answer::NotFound | Answer::Rejected) | (Action::Get | Action::Exists, _) => None,
             (Action::Put(value) | Action::CompareAndSwap { new: value, .. }, _) => {
@@ -116,7 +117,7 @@ impl Action {
     }
 
     /// The operation as a person would write it.
-    pub(super) fn said_of(&self, key: &Bytes) -> String {
+    pub(super) fn describe(&self, key: &Bytes) -> String {
         let key = shown(key);
         match self {
             Action::Put(value) => format!("PUT {key} {}", shown(value)),

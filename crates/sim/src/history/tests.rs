@@ -10,7 +10,7 @@ use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
 
-use super::store::{State, execute};
+use super::store::{KeyState, execute};
 use super::*;
 
 fn bytes(text: &str) -> Bytes {
@@ -351,7 +351,7 @@ const STEP: Time = 100;
 /// around it.
 fn made(seed: u64, shape: Shape) -> Vec<Operation> {
     let mut random = StdRng::seed_from_u64(seed);
-    let mut state: State = None;
+    let mut state: KeyState = None;
     let mut recent = vec![bytes("0"), bytes("1")];
     let mut history = Vec::new();
     for number in 0..shape.operations {
@@ -409,7 +409,7 @@ fn made(seed: u64, shape: Shape) -> Vec<Operation> {
 }
 
 /// Whether there is an order, by trying all of them.
-fn by_all_orders(history: &[Operation], state: &State, placed: &mut Vec<bool>) -> bool {
+fn by_all_orders(history: &[Operation], state: &KeyState, placed: &mut Vec<bool>) -> bool {
     let missing =
         |placed: &[bool]| -> Vec<usize> { (0..history.len()).filter(|n| !placed[*n]).collect() };
     let left = missing(placed);

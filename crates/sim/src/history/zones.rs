@@ -11,45 +11,51 @@
 
 use std::collections::HashMap;
 
-use super::store::{State, number};
+use super::store::{KeyState, number};
 use super::{Action, Answer, Operation, Outcome, Time};
 
 /// All operations that set or saw one value.
 struct Zone<'a> {
     /// The only operation that can have set the value, if that is known.
     setter: Option<&'a Operation>,
-    /// The operation that ended first, and when.
-    first: (&'a Operation, Time),
-    /// The operation that was called last, and when.
-    last: (&'a Operation, Time),
+    /// The operation that was answered first, and when.
+    first: &'a Operation,
+    first_answer: Time,
+    /// The operation that was called last.
+    last: &'a Operation,
 }
 
-/// Finds three to five operations on one key that contradict each other, in the order of their calls. `None`
-/// if there is no simple contradiction; the history may still be wrong.
+/// A quick test of linearizability for one key, without a search. A "zone" stands for a value that only one
+/// operation (`setter`) can have written, and for all operations that wrote or saw it. If the first of them was
+/// answered before the last was called, the key certainly held that value for all the time between, and no other
+/// value fits in there. Otherwise it held the value at some moment between that call and that answer.
+///
+/// Returns two to six operations that contradict each other, in the order of their calls. `None` if there is no
+/// such simple contradiction; the history may still be wrong.
 pub(super) fn contradiction<'a>(operations: &[&'a Operation]) -> Option<Vec<&'a Operation>> {
     let zones = zones(operations);
     // An operation saw a value and ended before the only operation that can have set it was called.
-    let early = zones.iter().find_map(|zone| {
+    let seen_before_written = zones.iter().find_map(|zone| {
         let setter = zone.setter?;
-        (zone.first.1 < setter.invoked).then(|| vec![setter, zone.first.0])
+        (zone.first_answer < setter.invoked).then(|| vec![setter, zone.first])
     });
     // The key certainly held the values of `held` for some time. Of the others only a moment is known.
-    let (mut held, moments): (Vec<Zone<'_>>, Vec<Zone<'_>>) = zones
+    let (mut held, momentary): (Vec<Zone<'_>>, Vec<Zone<'_>>) = zones
         .into_iter()
-        .partition(|zone| zone.first.1 < zone.last.1);
-    held.sort_by_key(|zone| zone.first.1);
+        .partition(|zone| zone.first_answer < zone.last.invoked);
+    held.sort_by_key(|zone| zone.first_answer);
     // Two values at the same time.
     let overlap = held
         .windows(2)
-        .find(|pair| pair[1].first.1 < pair[0].last.1)
+        .find(|pair| pair[1].first_answer < pair[0].last.invoked)
         .map(|pair| pair[0].members().chain(pair[1].members()).collect());
     // The moment of one value lies within the time of another.
-    let within = moments.iter().find_map(|moment| {
-        let before = held.partition_point(|zone| zone.first.1 < moment.last.1);
+    let within = momentary.iter().find_map(|moment| {
+        let before = held.partition_point(|zone| zone.first_answer < moment.last.invoked);
         let zone = &held[before.checked_sub(1)?];
-        (moment.first.1 < zone.last.1).then(|| zone.members().chain(moment.members()).collect())
+        (moment.first_answer < zone.last.invoked).then(|| zone.members().chain(moment.members()).collect())
     });
-    let mut found: Vec<&Operation> = early.or(overlap).or(within)?;
+    let mut found: Vec<&Operation> = seen_before_written.or(overlap).or(within)?;
     found.sort_by_key(|operation| operation.invoked);
     found.dedup_by(|one, other| std::ptr::eq(*one, *other));
     Some(found)
@@ -59,36 +65,40 @@ impl<'a> Zone<'a> {
     fn at(operation: &'a Operation, returned: Time) -> Zone<'a> {
         Zone {
             setter: None,
-            first: (operation, returned),
-            last: (operation, operation.invoked),
+            first: operation,
+first_answer: returned,
+last: operation,
         }
     }
 
     fn members(&self) -> impl Iterator<Item = &'a Operation> {
-        let all = [self.setter, Some(self.first.0), Some(self.last.0)];
+        let all = [self.setter, Some(self.first), Some(self.last)];
         all.into_iter().flatten()
     }
 }
 
-/// For each value that only one operation can have set: the time between the first end and the last call of
-/// the operations that set or saw it. "The key does not exist" counts as a value of its own each time.
+/// Groups the answered operations on one key by the value that they wrote (`leaves`) or saw (`needs`). Each group
+/// is a "zone", which keeps the operation that was answered first and the one that was called last. Only values
+/// that exactly one operation can have written get a zone, because only those are held during a single interval.
+/// The key can be absent many times, so each operation that deletes it or finds it absent is a zone of its own.
 fn zones<'a>(operations: &[&'a Operation]) -> Vec<Zone<'a>> {
-    let mut setters: HashMap<State, Vec<&Operation>> = HashMap::new();
+    let mut setters: HashMap<KeyState, Vec<&Operation>> = HashMap::new();
     let mut numbers_are_unsure = false;
     for operation in operations {
-        let left = match &operation.outcome {
+        let written = match &operation.outcome {
             Outcome::Refused => None,
             Outcome::Unknown => operation.action.leaves(&Answer::Done),
             Outcome::Done { answer, .. } => operation.action.leaves(answer),
         };
-        if let Some(left) = left {
-            setters.entry(left).or_default().push(operation);
+        if let Some(written) = written {
+            setters.entry(written).or_default().push(operation);
         }
         let increment = matches!(operation.action, Action::Increment(_));
+        // An increment without an answer may have written any number.
         numbers_are_unsure |= increment && operation.outcome == Outcome::Unknown;
     }
-    let mut zones: HashMap<State, Zone<'_>> = HashMap::new();
-    let mut moments = Vec::new();
+    let mut zones: HashMap<KeyState, Zone<'_>> = HashMap::new();
+    let mut found = Vec::new();
     for operation in operations {
         let Outcome::Done {
             returned, answer, ..
@@ -96,13 +106,13 @@ fn zones<'a>(operations: &[&'a Operation]) -> Vec<Zone<'a>> {
         else {
             continue;
         };
-        let (needed, left) = (
+        let (seen, written) = (
             operation.action.needs(answer),
             operation.action.leaves(answer),
         );
-        for state in [&needed, &left].into_iter().flatten() {
+        for state in [&seen, &written].into_iter().flatten() {
             let Some(value) = state else {
-                moments.push(Zone::at(operation, *returned));
+                found.push(Zone::at(operation, *returned));
                 continue;
             };
             let Some([setter]) = setters.get(state).map(Vec::as_slice) else {
@@ -113,19 +123,19 @@ fn zones<'a>(operations: &[&'a Operation]) -> Vec<Zone<'a>> {
             }
             let zone = zones.entry(state.clone()).or_insert_with(|| Zone {
                 setter: Some(setter),
-                first: (operation, *returned),
-                last: (setter, setter.invoked),
+                last: setter,
+..Zone::at(operation, *returned)
             });
-            if *returned < zone.first.1 {
-                zone.first = (operation, *returned);
+            if *returned < zone.first_answer {
+                (zone.first, zone.first_answer) = (operation, *returned);
             }
-            if operation.invoked > zone.last.1 {
-                zone.last = (operation, operation.invoked);
+            if operation.invoked > zone.last.invoked {
+                zone.last = operation;
             }
         }
     }
-    moments.extend(zones.into_values());
+    found.extend(zones.into_values());
     // Sorted, because the order of a hash table is random.
-    moments.sort_by_key(|zone| (zone.first.1, zone.last.1));
-    moments
+    found.sort_by_key(|zone| (zone.first_answer, zone.last.invoked));
+    found
 }
