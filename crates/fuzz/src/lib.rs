@@ -21,8 +21,9 @@ use raft_core::{
 };
 use raft_disk::{Disk, LogStore, Options, SimDisk, SnapshotOptions, SnapshotStore};
 
-/// Changes bytes of a file: the first byte of each five says which file and how, then the place, then
-/// what is put there.
+/// Returns a copy of a simulated disk whose files are damaged as the fuzzer's input `data` says. Each five bytes
+/// are one change. The first chooses the file, and by its two highest bits the kind: cut the file off, make it
+/// longer, or overwrite one byte. The next three are the offset, and the last is the byte that is written.
 pub fn damage(disk: &SimDisk, data: &[u8]) -> SimDisk {
     let disk = disk.fork();
     let names = disk.list().unwrap_or_default();
@@ -31,12 +32,12 @@ pub fn damage(disk: &SimDisk, data: &[u8]) -> SimDisk {
         let Some(mut bytes) = disk.contents(name) else {
             continue;
         };
-        let place = u32::from_be_bytes([0, change[1], change[2], change[3]]) as usize;
-        let place = place % bytes.len().max(1);
+        let offset = u32::from_be_bytes([0, change[1], change[2], change[3]]) as usize;
+        let offset = offset % bytes.len().max(1);
         match change[0] / 64 {
-            0 => bytes.truncate(place),
-            1 => bytes.resize(bytes.len() + place % 64, change[4]),
-            _ if place < bytes.len() => bytes[place] = change[4],
+            0 => bytes.truncate(offset),
+            1 => bytes.resize(bytes.len() + offset % 64, change[4]),
+            _ if offset < bytes.len() => bytes[offset] = change[4],
             _ => {}
         }
         disk.put(name, &bytes);
@@ -44,7 +45,8 @@ pub fn damage(disk: &SimDisk, data: &[u8]) -> SimDisk {
     disk
 }
 
-/// The entry `index` of the log. The first one founds the cluster.
+/// The entry at `index` of the sample log that the fuzzer damages. The first founds the cluster, the second is a
+/// no-op, and all others are commands of 30 bytes without a session. The term grows with every fourth entry.
 fn entry(index: u64) -> Entry {
     let payload = match index {
         1 => Payload::Founding {
@@ -68,7 +70,8 @@ fn entry(index: u64) -> Entry {
     }
 }
 
-/// A log of two segments.
+/// A simulated disk with an intact Raft log of 40 entries in two files, which fuzz targets copy and damage. Each
+/// entry is a write of its own, and every third write also stores the term. It is made once.
 pub fn good_log() -> &'static SimDisk {
     static DISK: OnceLock<SimDisk> = OnceLock::new();
     DISK.get_or_init(|| {
@@ -111,7 +114,8 @@ pub fn small_chunks() -> SnapshotOptions {
     }
 }
 
-/// A snapshot of some chunks.
+/// A simulated disk with one intact snapshot, which fuzz targets copy and damage: an empty session table, and 100
+/// bytes of state in several chunks. It is made once.
 pub fn good_snapshot() -> &'static SimDisk {
     static DISK: OnceLock<SimDisk> = OnceLock::new();
     DISK.get_or_init(|| {

@@ -17,7 +17,6 @@ mod succession;
 #[cfg(test)]
 mod tests;
 
-
 use raft_core::message::RequestVoteReply;
 use raft_core::{Input, Message, NodeId, Term, Time};
 
@@ -43,8 +42,6 @@ const RESETS: usize = 6;
 /// leader).
 const LONG_LEADERSHIP: Micros = 1_600_000;
 
-
-
 /// How often [`Run::wait_for`] looks whether its condition holds.
 const POLL_STEP: Micros = 10_000;
 
@@ -67,7 +64,10 @@ impl<'a> Run<'a> {
             ("leaders that died", Run::leaders_die),
             ("resets", Run::reset_leader_streams),
             ("a deaf voter", Run::deaf_voter),
-            ("a commit behind which nothing comes", Run::commit_of_last_entry),
+            (
+                "a commit behind which nothing comes",
+                Run::commit_of_last_entry,
+            ),
             ("reads beside writes", Run::reads_beside_writes),
             ("a hand-over beside writes", Run::hand_over_beside_writes),
             ("a flapping link", Run::flapping),
@@ -129,7 +129,6 @@ impl<'a> Run<'a> {
             },
         ];
         for message in messages {
-            
             self.input_and_check(leader, |_| Input::Message { from, message })?;
         }
         self.check_still_leads(leader, term, "a stranger spoke")
@@ -247,7 +246,11 @@ impl<'a> Run<'a> {
     }
 
     /// Gives the core of a node an input, and lets the checkers look at the result.
-    fn input_and_check(&mut self, at: Address, input: impl FnOnce(Time) -> Input) -> Result<(), Wrong> {
+    fn input_and_check(
+        &mut self,
+        at: Address,
+        input: impl FnOnce(Time) -> Input,
+    ) -> Result<(), Wrong> {
         self.with_server(at, |server| {
             let now = Time(server.parts.host.now());
             server.input(input(now));

@@ -124,7 +124,7 @@ impl Client {
             habits,
             dice: Dice::new(seed, &format!("client {number}")),
             token: "1".to_owned(),
-..Client::default()
+            ..Client::default()
         }
     }
 
@@ -342,13 +342,13 @@ impl Client {
     /// Whether the request may be sent again although a node may have received it before.
     fn is_repeatable(&self) -> bool {
         let in_session = self.session.is_some();
-        self.open
-            .as_ref()
-            .is_some_and(|open| match open.kind {
-                RequestKind::Register | RequestKind::Stale(_) => true,
-                RequestKind::Expiring(_) => in_session,
-                RequestKind::Operation(slot) => in_session || matches!(self.history[slot].action, Action::Get),
-            })
+        self.open.as_ref().is_some_and(|open| match open.kind {
+            RequestKind::Register | RequestKind::Stale(_) => true,
+            RequestKind::Expiring(_) => in_session,
+            RequestKind::Operation(slot) => {
+                in_session || matches!(self.history[slot].action, Action::Get)
+            }
+        })
     }
 
     fn on_timeout(&mut self, number: u64) {
@@ -485,7 +485,8 @@ impl Client {
                 let operation = &self.history[slot];
                 let answer = answer_to(&operation.action, outcome);
                 if let (Some(value), Answer::Done) = (operation.action.sets(), &answer) {
-                    self.last_values.insert(operation.key.clone(), value.clone());
+                    self.last_values
+                        .insert(operation.key.clone(), value.clone());
                 }
                 self.record_answer(slot, answer, position.index);
             }
@@ -521,7 +522,8 @@ impl Client {
             }),
             RequestKind::Operation(slot) => {
                 if let Answer::Value(value) = &answer {
-                    self.last_values.insert(self.history[slot].key.clone(), value.clone());
+                    self.last_values
+                        .insert(self.history[slot].key.clone(), value.clone());
                 }
                 self.record_answer(slot, answer, index);
             }

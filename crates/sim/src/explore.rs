@@ -54,7 +54,7 @@ mod search;
 mod state;
 mod trace;
 
-pub use bounds::{Bounds, MAX_IN_FLIGHT, MAX_NODES, EventBudget, Report, Start, Violation};
+pub use bounds::{Bounds, EventBudget, MAX_IN_FLIGHT, MAX_NODES, Report, Start, Violation};
 
 /// Visits every state within the bounds, those with the fewest steps first, until there are no more, the
 /// limit for states is reached, or a property is broken. The same bounds always give the same report, except

@@ -263,7 +263,7 @@ impl<'a> Run<'a> {
             coverage.operations += client.history.len() as u64;
             let answered = client.history.iter().filter(|o| o.answer().is_some());
             coverage.answered += answered.count() as u64;
-            
+
             events.extend([
                 ("session opened", client.sessions_opened),
                 ("session expired", client.sessions_expired),
@@ -376,7 +376,8 @@ impl<'a> Run<'a> {
             )
         });
         // Nodes that were in the middle of such a stop restart now.
-        for at in self.started() { if self.goodbyes.contains(&at) {
+        for at in self.started() {
+            if self.goodbyes.contains(&at) {
                 self.kill(at);
                 self.later(100_000, Chore::Start(at));
             }
@@ -501,13 +502,14 @@ impl<'a> Run<'a> {
         let mut steps = 0;
         loop {
             let first_chore = self.agenda.first_key_value();
-let chore_time = first_chore.map_or(NEVER, |((time, _), _)| *time);
-let next = self.world.next_at().min(chore_time);
+            let chore_time = first_chore.map_or(NEVER, |((time, _), _)| *time);
+            let next = self.world.next_at().min(chore_time);
             if next > until {
                 self.world.wait_until(until);
                 return Ok(done(self));
             }
-            if chore_time <= next { self.world.wait_until(chore_time);
+            if chore_time <= next {
+                self.world.wait_until(chore_time);
                 if let Some((_, chore)) = self.agenda.pop_first() {
                     self.run_chore(chore);
                     self.look_at_all()?;

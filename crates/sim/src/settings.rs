@@ -67,12 +67,13 @@ pub struct Plan {
 }
 
 impl Plan {
-    /// Draws the plan of a run from its seed: how many nodes and clients there are, how good the network is,
-    /// and which faults happen. `settings` may fix some of these.
+    /// Draws the plan of one run of the simulator from its seed: how many nodes and clients there are, how good
+    /// the network is, and which kinds of faults happen (about half of all). `settings` may fix some of these.
+    /// Times are in microseconds, and chances are given in 1,000: `either(300, a, b)` is `a` in 30% of the runs.
     pub fn draw(seed: u64, settings: &Settings) -> Plan {
         let mut dice = Dice::new(seed, "plan");
-        let drawn = [3, 4, 5, 5, 5, 5, 5, 6, 7];
-        let nodes = dice.pick(&drawn).copied().unwrap_or(5);
+        let cluster_sizes = [3, 4, 5, 5, 5, 5, 5, 6, 7];
+        let nodes = dice.pick(&cluster_sizes).copied().unwrap_or(5);
         let is_raw = dice.per_mille(350);
         let (loss, straggling) = (dice.below(60), dice.below(10));
         let network = Network {
@@ -87,11 +88,11 @@ impl Plan {
         if kinds.is_empty() {
             kinds = Kind::ALL.to_vec();
         }
-        let count = dice.between(4, 7);
+        let client_count = dice.between(4, 7);
         let keys = dice.between(2, 6);
         let reads = dice.between(200, 600);
         let think = dice.between(300_000, 900_000);
-        let clients = (0..count)
+        let clients = (0..client_count)
             .map(|_| Habits {
                 in_session: dice.per_mille(650),
                 think,
@@ -115,7 +116,9 @@ impl Plan {
     }
 }
 
-/// Draws the settings of the nodes. Small limits are frequent, so that they are reached.
+/// Draws the settings that all nodes of one simulated run have. Small limits are frequent, so that they are
+/// reached. `either(400, a, b)` is `a` in 400 of 1,000 runs, and otherwise `b`. `sync` and `execute` are the
+/// shortest and the longest time, in microseconds, of a write to the disk and of a call of the state machine.
 fn tuning(dice: &mut Dice) -> Tuning {
     let small = dice.per_mille(500);
     let options = Options {
@@ -138,7 +141,7 @@ fn tuning(dice: &mut Dice) -> Tuning {
         segment_bytes: dice.between(2, 16) * 1024,
         sync: dice.either(250, (2_000, 60_000), (100, 3_000)),
         execute: (20, dice.between(100, 5_000)),
-        // Never before a cluster that was founded by mistake gives way: a log without its beginning stays.
+        // At least 25, so that a cluster that was founded by mistake has no snapshot yet: with one it could not dissolve.
         snapshot_entries: dice.between(25, 150),
         kept_bytes: dice.between(0, 8) * 1024,
         part_bytes: 1024,

@@ -154,6 +154,10 @@ impl Run<'_> {
             leader_term.is_some() && others.iter().all(|at| term_of(at) == leader_term)
         };
         let what = format!("node {successor} is left behind in a term of its own");
-        ensure(self.wait_for(ELECTION_WITHIN, POLL_STEP, have_same_term)?, "calm", what)
+        ensure(
+            self.wait_for(ELECTION_WITHIN, POLL_STEP, have_same_term)?,
+            "calm",
+            what,
+        )
     }
 }

@@ -43,14 +43,15 @@ impl Run<'_> {
         self.request_appends(leader, 1)?;
         let last = last_index(self);
         let ((_, max_delay), (_, max_write)) = (self.plan.network.delay, self.plan.tuning.sync);
-self.pass(3 * max_delay + 2 * max_write + MARGIN)?;
+        self.pass(3 * max_delay + 2 * max_write + MARGIN)?;
         if last_index(self) != last {
             // Another entry has followed, for example because the leader ends idle sessions. If it left before the
             // commit, the followers hear of the commit only after they have acknowledged that entry, too. So this run
             // cannot show the case.
             return Ok(());
         }
-        let knows_commit = |at: Address| self.raft(at).is_none_or(|raft| raft.commit_index() >= last);
+        let knows_commit =
+            |at: Address| self.raft(at).is_none_or(|raft| raft.commit_index() >= last);
         let all_know = !knows_commit(leader) || others.into_iter().all(knows_commit);
         let what = format!("a node was not told that entry {last} is committed");
         ensure(all_know, "calm", what)
@@ -188,7 +189,7 @@ self.pass(3 * max_delay + 2 * max_write + MARGIN)?;
         self.request_appends(leader, 1)?;
         self.pass(GRACE_TIME)?;
         let after = "all others stopped (rule: stops that shrink the voters)";
-self.check_still_leads(leader, term, after)?;
+        self.check_still_leads(leader, term, after)?;
         for at in others {
             self.start(at);
         }

@@ -31,7 +31,8 @@ impl Run<'_> {
             return Ok(());
         }
         self.kill(first);
-        let (second, second_term) = self.wait_for_new_leader(first_term, "its leader was killed")?;
+        let (second, second_term) =
+            self.wait_for_new_leader(first_term, "its leader was killed")?;
         self.start(first);
         self.pass(TWO_CAMPAIGNS)?;
         if self.leading() != Some((second, second_term)) {

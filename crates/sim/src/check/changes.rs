@@ -58,7 +58,7 @@ pub(super) fn check_committed(
         return Ok(());
     };
     let what = format!("{index}: {what}: {next:?} behind {before:?}");
-wrong("configuration", what)
+    wrong("configuration", what)
 }
 
 /// Checks the node `id` after each step against its latest configuration: that entry is within its log, and the
@@ -115,7 +115,7 @@ pub(super) fn check_timing(
         return Ok(());
     };
     let what = format!("{id} appends configuration {index}, {what}");
-wrong("configuration", what)
+    wrong("configuration", what)
 }
 
 /// Checks that the leader `id` is in contact with enough nodes to append the configuration `new`, at `index`,
@@ -151,12 +151,12 @@ pub(super) fn check_contact(
         "and no majority answers (rule: dead voter)".to_owned()
     } else if let Some(node) = replaced_too_soon {
         let micros = silence(node);
-format!("and {node} is replaced, silent for {micros} us (rule: dead voter)")
+        format!("and {node} is replaced, silent for {micros} us (rule: dead voter)")
     } else {
         return Ok(());
     };
     let what = format!("{id} appends configuration {index} behind {old:?}, {what}: {new:?}");
-wrong("configuration", what)
+    wrong("configuration", what)
 }
 
 /// Checks a configuration `new`, at `index`, that the leader `id` appends after `old` because voters are about to
@@ -183,15 +183,17 @@ pub(super) fn check_shrinking(
     let what = if !old.voters.iter().any(|node| is_stopping(*node)) {
         "and nobody stops (rule: late news of a stop)"
     } else if let Some(node) = new.voters.iter().find(|node| is_stopping(**node)) {
-        let what = format!("{id}: {node} stops, and is to vote by {index} (rule: stops that shrink the voters)");
-return wrong("configuration", what);
+        let what = format!(
+            "{id}: {node} stops, and is to vote by {index} (rule: stops that shrink the voters)"
+        );
+        return wrong("configuration", what);
     } else if !is_gain {
         "and nothing is gained by it (rule: stops that shrink the voters)"
     } else {
         return Ok(());
     };
     let what = format!("{id} appends configuration {index} behind {old:?}, {what}: {new:?}");
-wrong("configuration", what)
+    wrong("configuration", what)
 }
 
 #[cfg(test)]
@@ -225,7 +227,10 @@ mod tests {
             (&three, &three),
         ];
         for (before, next) in steps {
-            assert!(check_committed(before, next, 9).is_ok(), "{before:?} {next:?}");
+            assert!(
+                check_committed(before, next, 9).is_ok(),
+                "{before:?} {next:?}"
+            );
         }
     }
 
@@ -261,7 +266,10 @@ mod tests {
             (&three, &replaced),
         ];
         for (before, next) in steps {
-            assert!(check_committed(before, next, 9).is_err(), "{before:?} {next:?}");
+            assert!(
+                check_committed(before, next, 9).is_err(),
+                "{before:?} {next:?}"
+            );
         }
     }
 
@@ -291,7 +299,10 @@ mod tests {
             let mut removed = by_stops(voters);
             assert!(check_committed(&five, &removed, 9).is_ok());
             removed.removed.insert(NodeId(5));
-            assert!(check_committed(&five, &removed, 9).is_err(), "a stop removes");
+            assert!(
+                check_committed(&five, &removed, 9).is_err(),
+                "a stop removes"
+            );
         }
     }
 

@@ -46,7 +46,8 @@ pub(super) fn check_ran_once(checker: &Checker) -> Result<(), Wrong> {
         let entry = checker.ledger.entry(*index).map(|entry| &entry.payload);
         if let (Some(_), Some(Payload::Command(command))) = (&applied.command, entry)
             && command.session != 0
-            && let Some(first_index) = first_run_at.insert((command.session, command.sequence), *index)
+            && let Some(first_index) =
+                first_run_at.insert((command.session, command.sequence), *index)
         {
             let what = format!(
                 "sequence {} of session {} ran at {first_index} and at {index}",

@@ -55,7 +55,7 @@ impl Founding {
     pub fn check_write(&mut self, id: NodeId, mirror: &Mirror, write: &Write) -> Result<(), Wrong> {
         if write.truncate_from.is_some_and(|from| from <= 1) && mirror.last().index >= 1 {
             let what = format!("{id} takes its founding entry back (rule: bound to a cluster)");
-return wrong("founding", what);
+            return wrong("founding", what);
         }
         if let Some(snapshot) = &write.install {
             self.first_content.insert(id, snapshot.position.index);
@@ -65,7 +65,11 @@ return wrong("founding", what);
             // Whether the entry at the index `known` exists, and comes before this one.
             let is_earlier = |known: Option<Index>| known.is_some_and(|known| known < index);
             // The write replaces the log from this index on.
-            if self.first_content.get(&id).is_some_and(|first| *first >= index) {
+            if self
+                .first_content
+                .get(&id)
+                .is_some_and(|first| *first >= index)
+            {
                 self.first_content.remove(&id);
             }
             if is_of_client(payload) && !is_earlier(self.second_node_at) {
@@ -79,13 +83,17 @@ return wrong("founding", what);
                 );
                 return wrong("founding", what);
             }
-            if is_earlier(self.dissolved_at) && !matches!(payload, Payload::Noop | Payload::Dissolve) {
+            if is_earlier(self.dissolved_at)
+                && !matches!(payload, Payload::Noop | Payload::Dissolve)
+            {
                 let what = format!("{id} stores {entry:?} behind a Dissolve (rule: giving way)");
                 return wrong("founding", what);
             }
             let mut is_content = is_of_client(payload);
             match payload {
-                Payload::Founding { alone: true, .. } => keep_lowest(&mut self.second_node_at, index),
+                Payload::Founding { alone: true, .. } => {
+                    keep_lowest(&mut self.second_node_at, index)
+                }
                 Payload::Configuration(next) => {
                     is_content = next.agreement.number > 0;
                     if next.members().len() > 1 {

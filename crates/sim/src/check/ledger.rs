@@ -258,7 +258,8 @@ impl Ledger {
     pub fn succeeded_by(&self, cluster: ClusterId, source: NodeId) -> Ledger {
         let mirror = self.mirrors.get(&source).cloned().unwrap_or_default();
         let in_snapshot = usize::try_from(mirror.base.index).unwrap_or(usize::MAX);
-        let mut committed: Vec<Committed> = self.committed.iter().take(in_snapshot).cloned().collect();
+        let mut committed: Vec<Committed> =
+            self.committed.iter().take(in_snapshot).cloned().collect();
         let after_snapshot = (mirror.base.index + 1..).zip(&mirror.terms);
         let entries = after_snapshot.filter_map(|(index, term)| self.entries.get(&(index, *term)));
         committed.extend(entries.map(|(_, entry)| Committed {
@@ -274,7 +275,10 @@ impl Ledger {
             ..Ledger::default()
         };
         let last_common = self.kept_by(&next);
-        let applied = self.applied.iter().filter(|(index, _)| **index <= last_common);
+        let applied = self
+            .applied
+            .iter()
+            .filter(|(index, _)| **index <= last_common);
         next.applied = applied
             .map(|(index, applied)| (*index, applied.clone()))
             .collect();

@@ -165,17 +165,20 @@ impl Manners {
         (node.now, node.vote_request) = (Some(now), None);
         match told {
             // A message of its leader. It may prove that both logs are equal up to an index.
-            Told::Leader { shows, term } => {
+            Told::Leader {
+                matches_up_to,
+                term,
+            } => {
                 node.heard_leader_at = Some(now);
                 node.leaderless_since = now;
                 (node.loss, node.probe) = (None, None);
-                node.note_match(term, shows.unwrap_or(0));
+                node.note_match(term, matches_up_to.unwrap_or(0));
             }
             Told::Snapshot { index, term } => node.note_match(term, index),
             Told::AsksVote { leads, token } => node.vote_request = Some((leads, token)),
             Told::Input(input) => node.record(now, input, committed),
             // It leads, and a follower answers. Only some answers say how the follower is; the last report stays.
-            Told::Answer { from, says } => {
+            Told::Answer { from, report } => {
                 let answers = node.answers.entry(from).or_insert(LastAnswer {
                     at: now,
                     health: Health::default(),
@@ -183,7 +186,7 @@ impl Manners {
                     reported_at: now,
                 });
                 answers.at = now;
-                if let Some((health, format)) = says {
+                if let Some((health, format)) = report {
                     (answers.health, answers.format, answers.reported_at) = (health, format, now);
                 }
             }
@@ -252,7 +255,8 @@ impl Manners {
             let is_removed_now = new.removed.contains(who) && !old.removed.contains(who);
             can_mark && is_removed_now && !new.expelled.contains(who)
         });
-        let what = format_args!( "{id} forgets that a person takes {forgotten:?} out (rule: an order names one node)"
+        let what = format_args!(
+            "{id} forgets that a person takes {forgotten:?} out (rule: an order names one node)"
         );
         ensure(forgotten.is_none(), "configuration", what)
     }
@@ -276,7 +280,8 @@ impl Manners {
         let date_ms = new.calendar.by_clocks_ms(log_time_ms);
         let now = node.now.unwrap_or(0);
         // The clock of a follower now: what it last reported, plus the time since then.
-        let clock_of = |it: &LastAnswer| it.health.clock_ms + (now - it.reported_at) / 1_000 + ROUNDED_MS;
+        let clock_of =
+            |it: &LastAnswer| it.health.clock_ms + (now - it.reported_at) / 1_000 + ROUNDED_MS;
         let has_reached_date = |peer| {
             let clock = node.answers.get(&peer).map(clock_of);
             peer == id || clock.is_some_and(|clock| clock >= date_ms)
@@ -299,7 +304,11 @@ impl Manners {
     /// The node asks its leader whether that still leads.
     pub fn probes(&mut self, id: NodeId, of: Leadership) {
         if let Some(node) = self.nodes.get_mut(&id) {
-            node.probe = Some(Probe { leadership: of, asked_at: node.now.unwrap_or(0), is_denied: false });
+            node.probe = Some(Probe {
+                leadership: of,
+                asked_at: node.now.unwrap_or(0),
+                is_denied: false,
+            });
             node.late = node.last_no.filter(|last| *last != of);
         }
     }
@@ -483,7 +492,12 @@ impl Manners {
     /// Checks node `id` after each step for things that it should have done by now, by its own clock. A voter
     /// that hears no leader must campaign at last, also with a hanging ("sick") disk. A leader whose disk began
     /// to hang while it leads must step down. A leader that hands over must take no new entries.
-    pub fn check_deadlines(&mut self, id: NodeId, raft: &Raft, is_voter: bool) -> Result<(), Wrong> {
+    pub fn check_deadlines(
+        &mut self,
+        id: NodeId,
+        raft: &Raft,
+        is_voter: bool,
+    ) -> Result<(), Wrong> {
         let Some(node) = self.nodes.get_mut(&id) else {
             return Ok(());
         };
@@ -499,7 +513,7 @@ impl Manners {
             .filter(|sick| node.leads_since.is_some_and(|since| *sick > since));
         let what = if now > node.leaderless_since + SICK_FACTOR * ELECT_TIMEOUT_MAX {
             let since = node.leaderless_since;
-format!("{id} has heard nobody since {since}, and does not campaign (rule: sick disk)")
+            format!("{id} has heard nobody since {since}, and does not campaign (rule: sick disk)")
         } else if let Some(since) = sick_as_leader
             && leads
             && now > since + ELECT_TIMEOUT_MAX
@@ -534,7 +548,9 @@ impl Manner {
                 leads,
             } => {
                 let leadership = (peer, boot, term);
-                if let Some(probe) = self.probe.as_mut().filter(|it| it.leadership == leadership) { probe.is_denied = !leads; }
+                if let Some(probe) = self.probe.as_mut().filter(|it| it.leadership == leadership) {
+                    probe.is_denied = !leads;
+                }
                 if !leads {
                     self.last_no = Some(leadership);
                 }
@@ -543,7 +559,8 @@ impl Manner {
                 self.reads.insert(request, committed); // The answer must include at least this entry.
             }
             // The last field says whether an operator removes the node by force.
-            Input::Leave { request, node } => { self.leaves.insert(request, (node, now, false));
+            Input::Leave { request, node } => {
+                self.leaves.insert(request, (node, now, false));
             }
             Input::Expel { request, node } => {
                 self.leaves.insert(request, (node, now, true));
@@ -591,7 +608,7 @@ impl Manner {
     fn check_early_campaign(&mut self, now: Micros) -> Option<String> {
         let Some(loss) = &mut self.loss else {
             let what = "campaigns as an heir, and no leader is lost (rule: lost leader)";
-return Some(what.to_owned());
+            return Some(what.to_owned());
         };
         loss.attempts += 1;
         if loss.attempts > EARLY_CAMPAIGNS {
@@ -616,7 +633,11 @@ return Some(what.to_owned());
         let heard = self.heard_leader_at?;
         let sick = self.sick_since.is_some_and(|since| since < heard);
         let wait = ELECT_TIMEOUT_MIN * if sick { SICK_FACTOR } else { 1 };
-        let sickness = if sick { ", and is sick (rule: sick disk)" } else { "" };
+        let sickness = if sick {
+            ", and is sick (rule: sick disk)"
+        } else {
+            ""
+        };
         (now < heard + wait)
             .then(|| format!("campaigns at {now}, and heard its leader at {heard}{sickness} (rule: heartbeats beside bulk)"))
     }
@@ -625,9 +646,13 @@ return Some(what.to_owned());
     /// requests. Returns what is wrong.
     fn check_change(&self, now: Micros, reason: &str) -> Option<String> {
         let has_waited = |since: &Micros| now >= since + GATHERING;
-        let what = if reason.contains(" stop:") && !self.open_stops.values().min().is_none_or(has_waited) {
+        let what = if reason.contains(" stop:")
+            && !self.open_stops.values().min().is_none_or(has_waited)
+        {
             "carries out a stop before it has gathered others (rule: stops that shrink the voters)"
-        } else if reason.contains("asked to leave") && !self.leaves.values().any(|(_, since, _)| has_waited(since)) {
+        } else if reason.contains("asked to leave")
+            && !self.leaves.values().any(|(_, since, _)| has_waited(since))
+        {
             "carries out a leave before it has gathered others (rule: graceful leave)"
         } else {
             return None;
@@ -667,7 +692,8 @@ return Some(what.to_owned());
                 "refuses a vote for no reason that is one: {reason}"
             ));
         }
-        let is_false_reason = reason == HEARS_LEADER && led_term.is_none() && !self.hears_leader(now);
+        let is_false_reason =
+            reason == HEARS_LEADER && led_term.is_none() && !self.hears_leader(now);
         is_false_reason.then(|| {
             let heard = self.heard_leader_at;
             format!("refuses at {now} because of a leader, and heard one at {heard:?} (rule: leader still heard)")
@@ -720,8 +746,11 @@ mod tests {
     const QUESTION: Leadership = (LEADER, 1, 1);
 
     fn word() -> Told {
-        let (shows, term) = (None, 1);
-        Told::Leader { shows, term }
+        let (matches_up_to, term) = (None, 1);
+        Told::Leader {
+            matches_up_to,
+            term,
+        }
     }
 
     /// A node that has heard its leader at time 0 and has followed it since.
@@ -862,8 +891,8 @@ mod tests {
         let mut manners = follower();
         let from = NodeId(3);
         let answers = |manners: &mut Manners, now| {
-            let says = Some((Health::default(), FORMAT));
-            manners.record(ME, now, Told::Answer { from, says }, 0);
+            let report = Some((Health::default(), FORMAT));
+            manners.record(ME, now, Told::Answer { from, report }, 0);
         };
         assert!(!manners.hears(ME, from), "never");
         answers(&mut manners, 10);
@@ -887,8 +916,8 @@ mod tests {
                 stopping,
                 ..Health::default()
             };
-            let (from, says) = (LEADER, Some((health, FORMAT)));
-            manners.record(ME, 10, Told::Answer { from, says }, 0);
+            let (from, report) = (LEADER, Some((health, FORMAT)));
+            manners.record(ME, 10, Told::Answer { from, report }, 0);
             let word = Message::TimeoutNow {
                 term,
                 token,

@@ -50,8 +50,8 @@ use std::sync::Arc;
 use raft_core::message::{AppendOutcome, RequestVoteReply};
 use raft_core::sessions::OutcomeKind;
 use raft_core::{
-    Boot, ClusterId, Recovered, Configuration, Entry, Event as CoreEvent, Index, Input, Message, NodeId, Position,
-    Raft, RequestId, RoleName, Term, Write,
+    Boot, ClusterId, Configuration, Entry, Event as CoreEvent, Index, Input, Message, NodeId,
+    Position, Raft, Recovered, RequestId, RoleName, Term, Write,
 };
 
 use crate::coverage::Coverage;
@@ -272,7 +272,12 @@ impl Checker {
     }
 
     /// Checks the configuration that the leader `id` has just appended, after the one in `old`.
-    fn check_appended_configuration(&mut self, id: NodeId, raft: &Raft, old: &(Index, Arc<Configuration>)) -> Result<(), Wrong> {
+    fn check_appended_configuration(
+        &mut self,
+        id: NodeId,
+        raft: &Raft,
+        old: &(Index, Arc<Configuration>),
+    ) -> Result<(), Wrong> {
         let new = raft.configuration();
         changes::check_timing(id, raft, old, &new)?;
         let now = self.manners.clock(id);
@@ -326,7 +331,8 @@ impl Checker {
         if !configuration.is_quorum(voted) {
             let voters = configuration.all_voters();
             let supporters: Vec<&NodeId> = voters.iter().filter(|voter| voted(**voter)).collect();
-            let what = format_args!("of {voters:?} only {supporters:?} voted for {id} in term {term}");
+            let what =
+                format_args!("of {voters:?} only {supporters:?} voted for {id} in term {term}");
             return wrong("election-safety", what);
         }
         for (index, committed) in self.ledger.committed_before(term) {
@@ -352,7 +358,9 @@ impl Checker {
         in_force: [&Arc<Configuration>; 2],
     ) -> Result<(), Wrong> {
         let (term, entry_term) = (raft.term(), raft.term_at(commit_index));
-        let what = format_args!("{id} leads term {term} and commits {commit_index} of term {entry_term:?}");
+        let what = format_args!(
+            "{id} leads term {term} and commits {commit_index} of term {entry_term:?}"
+        );
         ensure(entry_term == Some(term), "leader-commits-own-term", what)?;
         let position = Position {
             index: commit_index,
@@ -420,16 +428,27 @@ impl Checker {
                 if let Some(raft) = server.raft() {
                     // The log of the receiver proves nothing if a fault may have cut it, or if a later leader may have.
                     let theirs = self.ledger.mirror_of(to);
-                    let moved_on = theirs.is_some_and(|it| it.hard_state.current_term > raft.term());
+                    let moved_on =
+                        theirs.is_some_and(|it| it.hard_state.current_term > raft.term());
                     let can_check_log = !self.excused.contains(&to) && !moved_on;
-                    self.manners.check_sent((id, raft), to, &message, can_check_log, &self.ledger)?;
+                    self.manners.check_sent(
+                        (id, raft),
+                        to,
+                        &message,
+                        can_check_log,
+                        &self.ledger,
+                    )?;
                 }
                 self.sent(id, to, &message)?;
             }
             Note::Committed { index, entries } => self.committed(id, server, index, entries)?,
             Note::Snapshot { meta, installed } => {
-                let kind = match installed { true => "snapshot install", false => "snapshot" };
-coverage.event(kind); trace(format!("{kind} as of {:?}", meta.position));
+                let kind = match installed {
+                    true => "snapshot install",
+                    false => "snapshot",
+                };
+                coverage.event(kind);
+                trace(format!("{kind} as of {:?}", meta.position));
                 self.ledger.check_snapshot(id, &meta)?;
             }
             Note::Applied {
@@ -492,7 +511,12 @@ coverage.event(kind); trace(format!("{kind} as of {:?}", meta.position));
     /// The process of a node has started, for the `boot`-th time, and has read `recovered` from its disk. Checks that
     /// the disk has kept what was stored, and that the core uses it. What was seen of the last process is forgotten,
     /// except the last term that it led.
-    fn check_start(&mut self, server: &Server, recovered: &Recovered, boot: Boot) -> Result<(), Wrong> {
+    fn check_start(
+        &mut self,
+        server: &Server,
+        recovered: &Recovered,
+        boot: Boot,
+    ) -> Result<(), Wrong> {
         let id = server.parts.id;
         self.manners.begins(id, server.parts.tuning.options.format);
         let standing = Standing {

@@ -40,7 +40,7 @@ impl Model {
         let bytes = |word: &str| Bytes::copy_from_slice(word.as_bytes());
         let (pairs, expiries) = (&mut self.pairs, &mut self.expiries);
         let millis = |time: &str| time.trim_end_matches("ms").parse::<u64>().unwrap_or(0);
-let expiry_after = |time: &str| entry.log_time_ms + millis(time);
+        let expiry_after = |time: &str| entry.log_time_ms + millis(time);
         match words[..] {
             ["SETEX" | "LOCK" | "RENEW", ..] if !self.has_expiry => {}
             ["PUT", key, value] => {

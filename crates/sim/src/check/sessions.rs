@@ -92,7 +92,7 @@ impl Table {
 /// its session, or was named by an operator's Skip entry.
 pub(super) fn check_what_ran(checker: &Checker) -> Result<(), Wrong> {
     let entries = checker.ledger.committed_entries();
-let skipped: BTreeSet<Index> = entries.filter_map(skipped_index).collect();
+    let skipped: BTreeSet<Index> = entries.filter_map(skipped_index).collect();
     let mut table = Table::default();
     let mut next_index = 1;
     for entry in checker.ledger.committed_entries() {

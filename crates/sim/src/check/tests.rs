@@ -266,7 +266,8 @@ fn a_read_of_what_never_was_and_a_write_that_is_gone() {
         answer,
     };
     let value = |text: &str| Answer::Value(Bytes::from(text.to_owned()));
-    let states = |checker: &Checker, reads: &[StaleRead]| finally::check_states(checker, &[], &[reads]);
+    let states =
+        |checker: &Checker, reads: &[StaleRead]| finally::check_states(checker, &[], &[reads]);
     checker
         .ledger
         .commit(node(1), 1, entry(1, 1, "PUT a 1"))

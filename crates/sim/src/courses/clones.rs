@@ -4,7 +4,7 @@
 
 use raft_core::{Input, Raft};
 
-use super::{Run, ROUND_TIME, put};
+use super::{ROUND_TIME, Run, put};
 use crate::check::{Wrong, ensure};
 use crate::node::Server;
 use crate::run::Image;
@@ -60,7 +60,13 @@ impl Run<'_> {
     /// The second half of a scripted test: puts the follower `victim` back to an older `image` of its disks, while so
     /// many of the `voters` are down that the leader needs it for a majority. Checks that it keeps its id for that
     /// time, and that it takes a new one when the others are back, because its disk has lost what it acknowledged.
-    fn restore_image(&mut self, leader: Address, victim: Address, image: &Image, voters: &[Address]) -> Result<(), Wrong> {
+    fn restore_image(
+        &mut self,
+        leader: Address,
+        victim: Address,
+        image: &Image,
+        voters: &[Address],
+    ) -> Result<(), Wrong> {
         let leader_before = self.leading();
         // Whether all voters keep receipts (proofs of what a disk held), and none obeys its leader without such a
         // proof. If not, the victim gives up its id as soon as the leader says so.

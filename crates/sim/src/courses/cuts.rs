@@ -2,15 +2,13 @@
 //! disks have not written what they had confirmed, or when all machines are put back to images. No node may give up its
 //! id for that, because no majority would be left (rule: receipts).
 
-use super::{ELECTION_WITHIN, Run, ROUND_TIME};
+use super::{ELECTION_WITHIN, ROUND_TIME, Run};
 use crate::check::{Wrong, ensure};
 use crate::run::Image;
 use crate::world::Address;
 
 /// How many entries are written between two images.
 const ENTRIES: u64 = 3;
-
-
 
 impl Run<'_> {
     /// A scripted test of the simulator: all followers lose the ends of their logs at once, each at another

@@ -8,8 +8,6 @@ use crate::world::{Address, Micros};
 /// both have.
 const ENTRIES: u64 = 4;
 
-
-
 /// For this time the damaged node can only reach the node that has different entries.
 const ONLY_OLD_LEADER_FOR: Micros = 2_500_000;
 
@@ -56,7 +54,7 @@ impl Run<'_> {
             for at in self.started() {
                 if at != victim && at != old {
                     self.world.cut_both_ways(at, victim);
-self.world.cut_both_ways(at, old);
+                    self.world.cut_both_ways(at, old);
                 }
             }
         }
@@ -71,8 +69,9 @@ self.world.cut_both_ways(at, old);
         let is_running = |run: &Run<'_>| run.raft(victim).is_some();
         self.must_come_about(REPAIRED_WITHIN, "a damaged log is not repaired", is_running)?;
         let leader = self.leader_raft();
-        let leader_has_all =
-            leader.is_some_and(|raft| raft.base().index < last_common && raft.commit_index() > last_common);
+        let leader_has_all = leader.is_some_and(|raft| {
+            raft.base().index < last_common && raft.commit_index() > last_common
+        });
         let may_give_up = !leader_has_all || !knows_what_is_missing || anywhere;
         let what = "a log was given up, and the leader has all that it lacks";
         ensure(self.id(victim) == id || may_give_up, "repair", what)

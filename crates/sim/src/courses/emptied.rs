@@ -90,7 +90,10 @@ impl Run<'_> {
     /// be among them.
     fn exchange_cluster_reports(&mut self) {
         let nodes = self.started();
-        let reports: Vec<Stranger> = nodes.iter().filter_map(|at| self.cluster_report(*at)).collect();
+        let reports: Vec<Stranger> = nodes
+            .iter()
+            .filter_map(|at| self.cluster_report(*at))
+            .collect();
         let ended = self.ended_clusters(&nodes);
         for at in nodes {
             let Some(raft) = self.raft(at) else { continue };
@@ -113,7 +116,8 @@ impl Run<'_> {
     fn cluster_report(&self, at: Address) -> Option<Stranger> {
         let raft = self.raft(at)?;
         let cluster = raft.cluster_id()?;
-        let is_our_leader = |node: &&Raft| node.cluster_id() == Some(cluster) && node.role() == RoleName::Leader;
+        let is_our_leader =
+            |node: &&Raft| node.cluster_id() == Some(cluster) && node.role() == RoleName::Leader;
         let mut leaders = self.running_cores().filter(is_our_leader);
         let client_entry = raft.client_entry();
         Some(Stranger {
@@ -125,8 +129,12 @@ impl Run<'_> {
 
     /// Whether a majority of the voters runs, is in the term of this leader, and knows it as the leader.
     fn majority_follows(&self, leader: &Raft) -> bool {
-        let follows = |raft: &Raft| raft.term() == leader.term() && raft.leader() == Some(leader.id());
-        let is_follower = |voter| self.running_cores().any(|it| it.id() == voter && follows(it));
+        let follows =
+            |raft: &Raft| raft.term() == leader.term() && raft.leader() == Some(leader.id());
+        let is_follower = |voter| {
+            self.running_cores()
+                .any(|it| it.id() == voter && follows(it))
+        };
         leader.configuration().1.is_quorum(is_follower)
     }
 }

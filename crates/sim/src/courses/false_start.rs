@@ -5,7 +5,8 @@ use std::collections::BTreeSet;
 
 use raft_core::message::AppendEntries;
 use raft_core::{
-    ClusterId, Ended, Entry, Index, Input, MemberHint, Message, NodeId, Payload, Position, Raft, RoleName, Term,
+    ClusterId, Ended, Entry, Index, Input, MemberHint, Message, NodeId, Payload, Position, Raft,
+    RoleName, Term,
 };
 
 use super::put;
@@ -58,7 +59,7 @@ impl Run<'_> {
         self.begun.extend([FIRST, SECOND]);
         self.found(FIRST, CLUSTER);
         let cluster_id = RIVAL;
-self.start_with_input(SECOND, Input::Found { cluster_id, alone });
+        self.start_with_input(SECOND, Input::Found { cluster_id, alone });
         self.pass(FOUNDING_TIME)?;
         // Rule: founding. A founder that waits for others takes no entries yet. One that was founded to be
         // alone does.
@@ -121,7 +122,11 @@ self.start_with_input(SECOND, Input::Found { cluster_id, alone });
         self.input(sleeper, Input::Ended(reports[..1].to_vec()));
         self.pass(FOUNDING_TIME)?;
         let what = "a node goes because a single one says so (rule: when a cluster may dissolve)";
-        ensure(one_is_majority || self.id(sleeper) == old_id, "founding", what)?;
+        ensure(
+            one_is_majority || self.id(sleeper) == old_id,
+            "founding",
+            what,
+        )?;
         // The other joiner may have been down, too, with the Dissolve entry in its log. Both hear all reports
         // now.
         for at in [JOINERS[0], sleeper] {
@@ -165,7 +170,11 @@ self.start_with_input(SECOND, Input::Found { cluster_id, alone });
                 is_final && configuration.members() == ids && configuration.voters.len() == voters
             })
         };
-        self.must_come_about(FOUNDING_TIME * 10, "nobody joins a founder", all_have_joined)
+        self.must_come_about(
+            FOUNDING_TIME * 10,
+            "nobody joins a founder",
+            all_have_joined,
+        )
     }
 
     /// What these nodes have recorded about clusters that have ended.
@@ -240,7 +249,7 @@ self.start_with_input(SECOND, Input::Found { cluster_id, alone });
             self.start_with_input(SECOND, Input::GiveWay);
             let id = self.id(SECOND);
             let second_cluster = self.beside.as_ref();
-if second_cluster.is_some_and(|(members, _)| members.contains(&id)) {
+            if second_cluster.is_some_and(|(members, _)| members.contains(&id)) {
                 self.check_nothing_follows_dissolve(before)?;
             }
             self.pass(FOUNDING_TIME)?;
@@ -250,7 +259,10 @@ if second_cluster.is_some_and(|(members, _)| members.contains(&id)) {
 
     /// Checks that nothing is appended after a Dissolve entry. `before` is where the log ended, and what was
     /// committed, before the node was told to give way.
-    fn check_nothing_follows_dissolve(&mut self, before: Option<(Index, Index)>) -> Result<(), Wrong> {
+    fn check_nothing_follows_dissolve(
+        &mut self,
+        before: Option<(Index, Index)>,
+    ) -> Result<(), Wrong> {
         let (Some(before), Some((last, _))) = (before, self.last_and_committed(SECOND)) else {
             return Ok(());
         };

@@ -5,7 +5,7 @@ use raft_core::message::AppendEntries;
 use raft_core::receipts::{Receipt, Receipts};
 use raft_core::{Entry, IdRefusal, Input, Message, NodeId, Payload, Term};
 
-use super::{Run, ROUND_TIME, put};
+use super::{ROUND_TIME, Run, put};
 use crate::check::{Wrong, ensure};
 use crate::node::message::Wire;
 use crate::world::{Address, Event};
@@ -63,7 +63,7 @@ impl Run<'_> {
         let id = self.id(victim);
         let forged = Receipt {
             says: (u64::from(u32::MAX), 1), // Far more than its disk has ever held.
-            seal: 7, // Any wrong seal.
+            seal: 7,                        // Any wrong seal.
         };
         let told = Receipts {
             start: forged,

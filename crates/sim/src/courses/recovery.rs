@@ -8,7 +8,7 @@ use raft_core::recovery::{Objection, Survivor, best, may_begin};
 use raft_core::{ClusterId, Input, NodeId, Raft};
 use raft_disk::recovery::{Recovery, Stage};
 
-use super::{Run, ROUND_TIME};
+use super::{ROUND_TIME, Run};
 use crate::check::{Wrong, ensure, wrong};
 use crate::client::Client;
 use crate::faults::Chore;
@@ -97,7 +97,9 @@ impl Run<'_> {
     /// cluster must not elect a leader with their help.
     fn replace_cluster(&mut self, source: NodeId, returned: &[Address]) -> Result<(), Wrong> {
         let return_early = self.dice.per_mille(500);
-        if return_early { self.restart_lost(returned); }
+        if return_early {
+            self.restart_lost(returned);
+        }
         self.pass(CAMPAIGNS_WITHIN)?;
         let what =
             "somebody leads the old cluster beside a recovery (rule: promised to one recovery)";
@@ -122,7 +124,6 @@ impl Run<'_> {
         self.with_clients(Client::stop);
         self.settle_again("a recovery")
     }
-
 
     /// Chooses by chance which running voters the test of a recovery destroys: exactly a majority. The former
     /// leader `old_leader` is mostly left out, so that its log, which may be long and outdated, is among those of
@@ -225,7 +226,7 @@ impl Run<'_> {
             }
             self.input(at, Input::TakeWhole);
             self.pass(ROUND_TIME)?;
-            is_saved = self.with_server(at, Server::writes_state_down) == Some(true);
+            is_saved = self.with_server(at, Server::save_state_for_recovery) == Some(true);
         }
         let what = "the survivor's state is not written down";
         ensure(is_saved, "course", what)?;

@@ -4,7 +4,7 @@
 use raft_core::sessions::SESSION_WINDOW;
 use raft_core::{Index, Payload};
 
-use super::{Run, ROUND_TIME, in_session};
+use super::{ROUND_TIME, Run, in_session};
 use crate::check::Wrong;
 
 /// Of 1,000 runs this many send more requests than the session keeps outcomes for.
@@ -27,10 +27,15 @@ impl Run<'_> {
         // A request has a sequence number, and says that the client has the outcomes of all below `acked_below`.
         let request = |sequence: u64, acked_below: u64| {
             let command = format!("INCR course {sequence}");
-in_session(session, sequence, acked_below, command)
+            in_session(session, sequence, acked_below, command)
         };
         // Request 7 is committed before request 6, and both are repeated before they are answered.
-        self.propose_and_wait(vec![request(7, 1), request(6, 1), request(7, 1), request(6, 1)])?;
+        self.propose_and_wait(vec![
+            request(7, 1),
+            request(6, 1),
+            request(7, 1),
+            request(6, 1),
+        ])?;
         self.propose_and_wait(vec![request(8, 8)])?;
         // The client has acknowledged the outcome of request 6, and repeats it all the same.
         self.propose_and_wait(vec![request(6, 1)])?;

@@ -100,7 +100,9 @@ impl History {
             let term = node.term;
             let first = *self.leaders.entry(term).or_insert(actor) + 1;
             if first != name {
-                return Err(format!("election safety: nodes {first} and {name} both led term {term}"));
+                return Err(format!(
+                    "election safety: nodes {first} and {name} both led term {term}"
+                ));
             }
             for (offset, (entry, committed_in)) in self.committed.iter().enumerate() {
                 if *committed_in < term && node.log.get(offset) != Some(entry) {

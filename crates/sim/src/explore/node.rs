@@ -5,11 +5,10 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Duration;
 
-
 use raft_core::message::RequestVoteReply;
 use raft_core::{
-    Boot, ClusterId, Configuration, Effect, Entry, Event, Index, Input, MemberHint,
-    Message, NodeId, Options, Position, Proposal, Raft, RoleName, SnapshotMeta, Time,
+    Boot, ClusterId, Configuration, Effect, Entry, Event, Index, Input, MemberHint, Message,
+    NodeId, Options, Position, Proposal, Raft, RoleName, SnapshotMeta, Time,
 };
 
 use super::bounds::{Bounds, Start};
@@ -219,7 +218,8 @@ impl Outcome {
     fn step(&mut self, now: Time, input: Input) -> Result<(), String> {
         let raft = &mut self.node.raft;
         let step = catch_unwind(AssertUnwindSafe(|| raft.step(now, input)));
-        let effects = step.map_err(|panic| format!("the core panics: {}", panic_message(&*panic)))?;
+        let effects =
+            step.map_err(|panic| format!("the core panics: {}", panic_message(&*panic)))?;
         self.carry_out(effects)
     }
 
@@ -282,7 +282,6 @@ impl Outcome {
         Ok(())
     }
 }
-
 
 /// A refusal that arrives after a later acknowledgement looks as if the sender's disk had lost entries. That
 /// is allowed.

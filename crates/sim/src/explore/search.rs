@@ -9,10 +9,10 @@ use std::time::Instant;
 use raft_core::{Configuration, Entry, Message, Payload, RoleName};
 
 use super::bounds::{Bounds, MAX_IN_FLIGHT, MAX_NODES, Report, Start, Violation};
-use super::history::{EntryTable, EntryNumber, NodeFacts, History, logs_match};
+use super::history::{EntryNumber, EntryTable, History, NodeFacts, logs_match};
 use super::intern::{Folding, Interner};
 use super::node::{Node, log, number};
-use super::state::{Envelope, MAX_FRESH, NONE, ClusterState, Step, WRITE, fixed, listed, writer};
+use super::state::{ClusterState, Envelope, MAX_FRESH, NONE, Step, WRITE, fixed, listed, writer};
 use super::trace;
 
 /// The step by which a state was first reached.
@@ -206,8 +206,7 @@ impl Search {
         }
         let message = first;
         let to = self.envelopes.get(message).to;
-        let mut steps = vec![Step::deliver(message), Step::Lose { message },
-        ];
+        let mut steps = vec![Step::deliver(message), Step::Lose { message }];
         let waiting = listed(&state.delayed).count();
         if waiting < self.bounds.in_flight && listed(&state.delayed).all(|one| one != message) {
             steps.push(Step::Delay { message });
@@ -241,7 +240,7 @@ impl Search {
         self.report.transitions += 1;
         if self.states.insert(reached) {
             let number = u32::try_from(self.origins.len()).unwrap_or(u32::MAX);
-next.push((reached, number));
+            next.push((reached, number));
             self.origins.push(origin);
             self.count_events(state, &reached);
         }
@@ -292,7 +291,10 @@ next.push((reached, number));
             .iter()
             .map(|node| &self.facts[*node as usize])
             .collect();
-        let entries = EntryTable { entries: &self.entries, first_configuration: &self.first_configuration };
+        let entries = EntryTable {
+            entries: &self.entries,
+            first_configuration: &self.first_configuration,
+        };
         history.check_step(actor, &facts, &entries)?;
         // Log matching, between this node and each other one, in memory and on disk. A pair is compared only once.
         for (other, node) in after.nodes[..self.bounds.nodes].iter().enumerate() {
@@ -486,8 +488,7 @@ next.push((reached, number));
         }
         // A node has a "floor" while a read is open there.
         let mut reads = old.floors.iter().zip(&new.floors);
-        if reads.any(|(old, new)| old.is_some() && new.is_none())
-        {
+        if reads.any(|(old, new)| old.is_some() && new.is_none()) {
             count("reads answered or lost");
         }
     }
@@ -541,4 +542,3 @@ next.push((reached, number));
         (line, after)
     }
 }
-

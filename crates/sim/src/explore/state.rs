@@ -2,7 +2,7 @@
 
 use raft_core::Message;
 
-use super::bounds::{MAX_IN_FLIGHT, MAX_NODES, EventBudget};
+use super::bounds::{EventBudget, MAX_IN_FLIGHT, MAX_NODES};
 
 /// The number that stands for "no message".
 pub(super) const NONE: u32 = u32::MAX;
@@ -44,22 +44,13 @@ pub(super) struct ClusterState {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Step {
     /// A message arrives. With `again` it stays on its way, and will arrive once more.
-    Deliver {
-        message: u32,
-        again: bool,
-    },
+    Deliver { message: u32, again: bool },
     /// A message is lost.
-    Lose {
-        message: u32,
-    },
+    Lose { message: u32 },
     /// A message is delayed.
-    Delay {
-        message: u32,
-    },
+    Delay { message: u32 },
     /// The oldest waiting write reaches the disk, or all do.
-    Persist {
-        all: bool,
-    },
+    Persist { all: bool },
     /// A write is delayed.
     Hold,
     /// The election timer ends.
@@ -69,15 +60,11 @@ pub(super) enum Step {
     /// A leader has heard no answer for too long.
     Silence,
     /// The node crashes and starts again. So many parts of its waiting writes have reached the disk.
-    Crash {
-        parts: u8,
-    },
+    Crash { parts: u8 },
     /// A client writes an entry.
     Put,
     /// The leader is asked to remove the node with this number.
-    Leave {
-        leaver: u8,
-    },
+    Leave { leaver: u8 },
     /// The leader is asked to hand over.
     Transfer,
     /// A client asks for a linearizable read.

@@ -3,8 +3,8 @@
 use raft_core::message::AppendOutcome;
 use raft_core::{Entry, Message, Payload, Position};
 
-use super::node::{Node, log};
 use super::intern::Interner;
+use super::node::{Node, log};
 use super::state::{Envelope, Step};
 
 fn position(position: Position) -> String {
@@ -124,7 +124,7 @@ pub(super) fn step(actor: usize, step: Step, envelopes: &Interner<Envelope>) -> 
             )
         }
         Step::Lose { message } => format!("is lost, {}", envelope(envelopes.get(message))),
-Step::Delay { message } => format!("is delayed, {}", envelope(envelopes.get(message))),
+        Step::Delay { message } => format!("is delayed, {}", envelope(envelopes.get(message))),
         Step::Hold => format!("node {name}'s write is delayed"),
         Step::Persist { all: false } => format!("node {name}'s oldest write is durable"),
         Step::Persist { all: true } => format!("all of node {name}'s writes are durable"),

@@ -175,7 +175,7 @@ impl Run<'_> {
     /// false if the fault is not possible or not allowed at this moment, for example because the node is down.
     fn inject(&mut self, kind: Kind, at: Address) -> bool {
         let is_up = self.world.is_up(at);
-        
+
         match kind {
             Kind::Kill | Kind::PowerCut if !is_up => return false,
             Kind::Kill | Kind::PowerCut => {
@@ -267,7 +267,8 @@ impl Run<'_> {
     /// Whether a node has lost its data so recently that the leader may not know it yet.
     fn lost_node_lately(&self) -> bool {
         let now = self.world.now();
-        self.lost_at.is_some_and(|then| now < then + KNOWN_TO_BE_GONE)
+        self.lost_at
+            .is_some_and(|then| now < then + KNOWN_TO_BE_GONE)
     }
 
     /// Lets the clocks of these nodes show a date that is so many milliseconds ahead.

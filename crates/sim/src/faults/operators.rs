@@ -68,8 +68,13 @@ impl Run<'_> {
         let request = self.requests;
         if let Some(leader) = self.leader() {
             let grace = Duration::from_micros(grace);
-            let stop = Input::Stop { request, node, boot, grace };
-self.input(leader, stop);
+            let stop = Input::Stop {
+                request,
+                node,
+                boot,
+                grace,
+            };
+            self.input(leader, stop);
         }
         request
     }
@@ -167,7 +172,7 @@ self.input(leader, stop);
             let theirs = self.server(other).cluster();
             let is_ours = theirs.is_none() || theirs == ours;
             let seems_up = self.world.is_up(other) != is_mistaken;
-let joinable = is_ours && seems_up;
+            let joinable = is_ours && seems_up;
             let node = self.id(other);
             hints.push(MemberHint { node, joinable });
         }

@@ -51,7 +51,10 @@ pub(super) fn explain(key: &Bytes, operations: &[&Operation], limit: usize) -> V
 }
 
 /// The history up to the earliest moment at which it was already contradictory.
-fn shortest(operations: &[&Operation], is_contradictory: impl Fn(&[Operation]) -> bool) -> Vec<Operation> {
+fn shortest(
+    operations: &[&Operation],
+    is_contradictory: impl Fn(&[Operation]) -> bool,
+) -> Vec<Operation> {
     let mut moments: Vec<Time> = operations.iter().filter_map(|one| one.returned()).collect();
     moments.sort_unstable();
     let at = |moment: Time| until(operations, moment);
@@ -101,7 +104,9 @@ fn latest_start(
         // its answer is forgotten.
         let later = window.iter();
         let later = later.filter(|one| one.returned().is_none() || one.returned() >= first_call);
-        later.map(|one| with_answer_if(one, is_answered_later)).collect()
+        later
+            .map(|one| with_answer_if(one, is_answered_later))
+            .collect()
     };
     let mut found = None;
     let (mut low, mut high) = (0, moments.len());

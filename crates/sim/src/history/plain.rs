@@ -25,8 +25,11 @@ pub fn check(history: &[Operation]) -> Vec<String> {
         };
         report(unwritten_values(&operations, &operations));
         if let Some(found) = zones::contradiction(&operations) {
-    report(vec![format!("these cannot be reconciled:{}", listed(&found))]);
-}
+            report(vec![format!(
+                "these cannot be reconciled:{}",
+                listed(&found)
+            )]);
+        }
         tell(wrong_sums(&operations));
     }
     wrong.extend(indices_that_go_back(history).into_iter().take(REPORTED_MAX));
@@ -79,11 +82,14 @@ fn unwritten_values(operations: &[&Operation], reads: &[&Operation]) -> Vec<Stri
         else {
             return None;
         };
-        let was_written = first_written
-            .get(value)
-            .is_some_and(|time| operation.returned().is_some_and(|returned| *time <= returned));
+        let was_written = first_written.get(value).is_some_and(|time| {
+            operation
+                .returned()
+                .is_some_and(|returned| *time <= returned)
+        });
         let may_be_sum = has_increments && number(value).is_some();
-        (!was_written && !may_be_sum).then(|| format!("nobody had written what this read:\n  {operation}"))
+        (!was_written && !may_be_sum)
+            .then(|| format!("nobody had written what this read:\n  {operation}"))
     });
     errors.collect()
 }

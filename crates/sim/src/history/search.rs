@@ -235,9 +235,7 @@ impl<'a> Search<'a> {
             let mut placed = prefix.placed.clone();
             placed.insert(number);
             // Another operation still has to see the present value, and nobody could set it again.
-            if state != prefix.state
-                && !self.may_leave(&prefix.state, &placed, &prefix.used)
-            {
+            if state != prefix.state && !self.may_leave(&prefix.state, &placed, &prefix.used) {
                 continue;
             }
             found.push(Prefix {
@@ -256,7 +254,11 @@ impl<'a> Search<'a> {
             // overwrites what another has just written, the order without that other one is the same.
             let twin_comes_first = unknown.same_before.is_some_and(|same| !used.contains(same));
             let overwrites = prefix.after_unknown && unknown.action.overwrites();
-            if unknown.invoked > first_return || used.contains(number) || twin_comes_first || overwrites {
+            if unknown.invoked > first_return
+                || used.contains(number)
+                || twin_comes_first
+                || overwrites
+            {
                 continue;
             }
             let (state, _) = execute(&prefix.state, unknown.action);
@@ -356,9 +358,9 @@ impl Seen {
             after_unknown,
         } = prefix;
         let others = self.met.entry((placed.clone(), state.clone())).or_default();
-        let covered = others
-            .iter()
-            .any(|(other_used, other_after_unknown)| (!other_after_unknown || *after_unknown) && other_used.is_part_of(used));
+        let covered = others.iter().any(|(other_used, other_after_unknown)| {
+            (!other_after_unknown || *after_unknown) && other_used.is_part_of(used)
+        });
         if covered {
             return false;
         }

@@ -53,7 +53,8 @@ pub(super) fn contradiction<'a>(operations: &[&'a Operation]) -> Option<Vec<&'a 
     let within = momentary.iter().find_map(|moment| {
         let before = held.partition_point(|zone| zone.first_answer < moment.last.invoked);
         let zone = &held[before.checked_sub(1)?];
-        (moment.first_answer < zone.last.invoked).then(|| zone.members().chain(moment.members()).collect())
+        (moment.first_answer < zone.last.invoked)
+            .then(|| zone.members().chain(moment.members()).collect())
     });
     let mut found: Vec<&Operation> = seen_before_written.or(overlap).or(within)?;
     found.sort_by_key(|operation| operation.invoked);
@@ -66,8 +67,8 @@ impl<'a> Zone<'a> {
         Zone {
             setter: None,
             first: operation,
-first_answer: returned,
-last: operation,
+            first_answer: returned,
+            last: operation,
         }
     }
 
@@ -124,7 +125,7 @@ fn zones<'a>(operations: &[&'a Operation]) -> Vec<Zone<'a>> {
             let zone = zones.entry(state.clone()).or_insert_with(|| Zone {
                 setter: Some(setter),
                 last: setter,
-..Zone::at(operation, *returned)
+                ..Zone::at(operation, *returned)
             });
             if *returned < zone.first_answer {
                 (zone.first, zone.first_answer) = (operation, *returned);

@@ -16,9 +16,9 @@ use raft_node::commits::{
 use state_machine::key_value::FORMAT;
 
 use super::message::Reply;
-use super::process::{Asker, HANDED_OUT_BYTES, Process};
+use super::process::{HANDED_OUT_BYTES, Process, Writer};
 use super::serving::NOBODY;
-use super::{Note, Parts, Taken, Task, Tuning};
+use super::{Note, Parts, TakenSnapshot, Task, Tuning};
 use crate::world::Micros;
 
 /// After this time a state machine that crashed on an entry is started again.
@@ -58,7 +58,7 @@ pub(super) struct Epoch {
     pub number: u64,
     pub nonce: u64,
     /// The last entry that the state machine has acknowledged in this epoch.
-    pub at: Index,
+    pub applied: Index,
     /// The log time at which it wants to be called next, in milliseconds (rule: timers).
     pub timer_ms: Option<u64>,
 }
@@ -82,9 +82,9 @@ impl Applying {
 }
 
 /// What [`raft_node::commits`] needs to read of the log and the snapshots.
-struct Seen<'a>(&'a Raft, &'a LogReader, &'a SnapshotStore);
+struct LogView<'a>(&'a Raft, &'a LogReader, &'a SnapshotStore);
 
-impl Log for Seen<'_> {
+impl Log for LogView<'_> {
     fn range(&self) -> (Index, Index) {
         (self.1.first(), self.1.last())
     }
@@ -108,17 +108,19 @@ impl Log for Seen<'_> {
 }
 
 impl Process {
-    /// Carries out every step that [`raft_node::commits`] names, until it has to wait for an entry, an answer
-    /// or a time.
+    /// Applies committed entries to the state machine of this simulated node. `commits` is the logic that the
+    /// real daemon uses, too: it names the next step, and this loop carries the steps out until it has to wait.
+    /// If it waits for an entry that is committed already, it is told so. If it waits for a time, a timer is set,
+    /// unless one is set for that time already.
     pub fn digest_commits(&mut self, parts: &mut Parts) {
         if self.identity.cluster_id().is_none() {
             return;
         }
         let now = parts.now();
         loop {
-            let seen = Seen(&self.raft, &self.reader, &self.snapshots);
+            let log = LogView(&self.raft, &self.reader, &self.snapshots);
             let applying = &mut self.applying;
-            match applying.commits.next(now, &seen) {
+            match applying.commits.next(now, &log) {
                 Next::Wait { entry, .. } if entry <= applying.committed => {
                     applying.commits.committed(applying.committed);
                 }
@@ -134,18 +136,22 @@ impl Process {
         }
     }
 
-    /// Carries out one step: opens or closes an epoch, restores a snapshot, or sends a batch to the state
-    /// machine.
+    /// Carries out one step of applying the log, which `commits` (the logic shared with the real daemon) has
+    /// asked for, and reports the result back to it. An "epoch" is one connection between the node and its state
+    /// machine. `commits.over` says that the epoch has ended, or could not begin.
     fn carry_out_next(&mut self, parts: &mut Parts, next: Next) {
         match next {
             Next::Wait { .. } => {}
+            // Take the session table from this snapshot.
             Next::TakeUp(position) => self.take_up(parts, position),
             Next::Open(number) => self.open_epoch(parts, number),
+            // Look up the term of the last entry that the state machine has applied.
             Next::Compare(index) => {
                 let read = self.reader.read(index, index, 1).unwrap_or_default();
                 let term = read.first().map(|entry| entry.term);
                 self.applying.commits.compared(term);
             }
+            // Give this snapshot to the state machine.
             Next::Restore(position) => match self.restore(parts, position) {
                 Ok(()) => {
                     self.applying.restored = true;
@@ -153,26 +159,29 @@ impl Process {
                 }
                 Err(reason) => self.applying.commits.over(Over::Unreachable(reason)),
             },
-            Next::Fetch(at_least) => self.fetch_another(parts, at_least),
+            // Get a snapshot from another node.
+            Next::Fetch(at_least) => self.fetch_from_any_voter(parts, at_least),
+            // The connection is ready, and the state machine has applied everything up to here.
             Next::Begin(applied) => {
                 let (number, nonce) = self.applying.opening;
                 self.applying.epoch = Some(Epoch {
                     number,
                     nonce,
-                    at: applied,
+                    applied,
                     timer_ms: parts.machine.timer_ms(),
                 });
                 let restored = std::mem::take(&mut self.applying.restored);
                 parts.note(Note::Epoch { applied, restored });
-                self.tell_condition(parts);
+                self.report_machine_state(parts);
             }
+            // No batch is under way, so a snapshot is possible.
             Next::Settled(applied) => self.snapshot_if_due(parts, applied),
             Next::Execute(batch) => self.send_batch(parts, &batch),
             Next::Close(over) => {
                 parts.say(|| format!("no epoch of the state machine: {over:?}"));
                 self.applying.epoch = None;
                 self.applying.called_at = None;
-                self.tell_condition(parts);
+                self.report_machine_state(parts);
             }
         }
     }
@@ -187,6 +196,9 @@ impl Process {
         }
     }
 
+    /// Connects this simulated node to its state machine. Each connection is an "epoch" with a `number`. Tells
+    /// `commits`, the logic that applies the log, how far the state machine has applied it and what it supports,
+    /// or that it cannot be reached. The `nonce` names this start of the state machine's process.
     fn open_epoch(&mut self, parts: &mut Parts, number: u64) {
         let cluster = self.identity.cluster_id().unwrap_or(crate::run::CLUSTER);
         match parts.machine.handshake(number, cluster, parts.id) {
@@ -210,7 +222,7 @@ impl Process {
         match reader.and_then(|reader| apply_state_behind(reader.meta(), reader.sessions())) {
             Ok(apply_state) => {
                 self.applying.commits.take_up(apply_state);
-                for Asker { sender, .. } in self.waiters.passed(position.index) {
+                for Writer { sender, .. } in self.waiters.passed(position.index) {
                     parts.reply(sender, Reply::Unknown);
                 }
             }
@@ -245,31 +257,40 @@ impl Process {
 
     // ---- batches ----
 
+    /// Sends a batch of committed entries to the state machine of this simulated node: reads them from the log,
+    /// and schedules their arrival after a random delay, which is longer while the state machine hangs. If they
+    /// cannot be read, tells `commits`, the logic that applies the log.
     fn send_batch(&mut self, parts: &mut Parts, batch: &Batch) {
         let entries = self.entries(batch.from, batch.to);
         let commits = &mut self.applying.commits;
         if entries.is_empty() {
-            let seen = Seen(&self.raft, &self.reader, &self.snapshots);
-            return commits.unread(parts.now(), &seen);
+            let log = LogView(&self.raft, &self.reader, &self.snapshots);
+            return commits.unread(parts.now(), &log);
         }
+        // The session table decides which commands are run, and which are retries.
         let (sent, _) = commits.admit(entries);
         self.applying.called_at = Some(parts.now());
         let now = parts.host.world_time();
-        let silent = parts.machine_hangs_until.saturating_sub(now);
-        let wait = parts.draw(parts.tuning.execute) + silent;
-        let (epoch, floor) = (self.applying.opening.0, batch.floor);
+        let hangs_for = parts.machine_hangs_until.saturating_sub(now);
+        let wait = parts.draw(parts.tuning.execute) + hangs_for;
+        // The number of the connection, and the index up to which the state machine may forget outcomes.
+        let ((epoch, _), floor) = (self.applying.opening, batch.floor);
         let task = Task::Execute { epoch, sent, floor };
         parts.host.after(wait, task);
     }
 
-    /// A batch has reached the state machine, which runs it. The answer is sent back after a while. If the state
-    /// machine crashes at this batch, plans its next start. Also
-    /// checks that the state machine refuses batches of an old epoch, and that it still knows every outcome
-    /// that it must keep (rule: kept outcomes).
+    /// A batch of entries (`sent`) reaches the state machine of this simulated node, which runs it. Schedules the
+    /// arrival of the answer, and leaves a note of each outcome for the checkers. If the state machine crashes at
+    /// this batch, schedules its next start.
+    ///
+    /// `epoch` is the number of the connection on which the batch was sent: the state machine must refuse any but
+    /// its latest. It may forget the outcomes of entries up to `floor`, and must know all later ones (rule: kept
+    /// outcomes). Both are checked here.
     pub fn execute(&mut self, parts: &mut Parts, epoch: u64, sent: Vec<Sent>, floor: Index) {
-        self.look_at_order(parts, epoch, &sent);
+        self.check_order(parts, epoch, &sent);
+        // The nonce names the running process of the state machine. 0: none runs.
         let nonce = parts.machine.nonce().unwrap_or(0);
-        parts.told_floor = parts.told_floor.max(floor);
+        parts.outcome_floor = parts.outcome_floor.max(floor);
         let outcomes = parts.machine.execute(epoch, floor, &sent);
         if nonce != 0 && parts.machine.nonce().is_none() {
             // The state machine crashed while it ran these entries.
@@ -278,19 +299,18 @@ impl Process {
         }
         if let Ok(outcomes) = &outcomes {
             if parts.machine.epoch().is_some_and(|latest| latest != epoch) {
-                let what =
-                    format!("the state machine obeys epoch {epoch}, which is not its latest");
-                parts.note(Note::Wrong(what));
+                parts.report_bug(format!(
+                    "the state machine obeys epoch {epoch}, which is not its latest"
+                ));
             }
             for (sent, outcome) in sent.iter().zip(outcomes) {
                 let index = sent.position.index;
-                let unknown = outcome.kind == OutcomeKind::AlreadyApplied;
-                if unknown && sent.command.is_some() && index > parts.told_floor {
-                    let floor = parts.told_floor;
-                    let what = format!(
+                let is_forgotten = outcome.kind == OutcomeKind::AlreadyApplied;
+                if is_forgotten && sent.command.is_some() && index > parts.outcome_floor {
+                    let floor = parts.outcome_floor;
+                    parts.report_bug(format!(
                         "the outcome of {index} is lost, and the floor is {floor} (rule: kept outcomes)"
-                    );
-                    parts.note(Note::Wrong(what));
+                    ));
                 }
                 parts.notes.push(Note::Applied {
                     position: sent.position,
@@ -310,18 +330,19 @@ impl Process {
 
     /// Checks that within an epoch each entry is sent once, right after the one before it (rule: in order and
     /// once).
-    fn look_at_order(&mut self, parts: &mut Parts, epoch: u64, sent: &[Sent]) {
+    fn check_order(&mut self, parts: &mut Parts, epoch: u64, sent: &[Sent]) {
         for index in sent.iter().map(|sent| sent.position.index) {
             let due = std::mem::replace(&mut self.applying.due, (epoch, index + 1));
             if due.0 == epoch && due.1 != index {
-                let what = format!("entry {index} is sent where {} comes next", due.1);
-                parts.note(Note::Wrong(what));
+                parts.report_bug(format!("entry {index} is sent where {} comes next", due.1));
             }
         }
     }
 
-    /// The state machine has answered a batch: wakes the requests that wait for these entries, and then the
-    /// reads that wait for this state. Answers of an earlier epoch or instance are ignored.
+    /// The answer to a batch of entries arrives from the state machine of this simulated node. It is ignored
+    /// unless it comes on the present connection (the "epoch" with this `number`) and from the present process of
+    /// the state machine (`nonce`). Records the outcomes, answers the clients that wait for these entries, and
+    /// then serves the reads that wait for this state.
     pub fn executed(
         &mut self,
         parts: &mut Parts,
@@ -343,8 +364,8 @@ impl Process {
                 return self.applying.commits.failed(&failure);
             }
         };
-        let applied = parts.machine.applied().unwrap_or(epoch.at);
-        let mut told = Vec::new();
+        let applied = parts.machine.applied().unwrap_or(epoch.applied);
+        let mut answers = Vec::new();
         let waiters = &mut self.waiters;
         let commits = &mut self.applying.commits;
         commits.applied(applied, outcomes, |_, position, answer| {
@@ -353,28 +374,30 @@ impl Process {
             {
                 parts.note(Note::Forgotten(position));
             }
-            let tell = |who, answer| told.push((who, answer));
-            waiters.wake(position, || answer, tell);
+            let collect = |who, answer| answers.push((who, answer));
+            waiters.wake(position, || answer, collect);
         });
-        for (asker, answer) in told {
-            if let (Some(stands), Answer::Outcome(position, _)) = (asker.stands, &answer)
-                && stands != *position
+        for (requester, answer) in answers {
+            // A client without a session must get the outcome of exactly the entry that was appended for it.
+            if let (Some(expected), Answer::Outcome(position, _)) =
+                (requester.entry_position, &answer)
+                && expected != *position
             {
-                let what = format!(
-                    "who waits for {stands:?} is answered for {position:?} (rule: answered by position)"
-                );
-                parts.note(Note::Wrong(what));
+                parts.report_bug(format!(
+                    "who waits for {expected:?} is answered for {position:?} (rule: answered by position)"
+                ));
             }
-            self.answer(parts, asker.sender, answer);
+            self.answer(parts, requester.sender, answer);
         }
+        // The state machine may want an entry at a certain time, for example to expire a key. The core must know.
         let timer_ms = parts.machine.timer_ms();
         self.applying.epoch = Some(Epoch {
-            at: applied,
+            applied,
             timer_ms,
             ..epoch
         });
         if timer_ms != epoch.timer_ms {
-            self.tell_condition(parts);
+            self.report_machine_state(parts);
         }
         self.serve_ready_reads(parts);
     }
@@ -406,13 +429,14 @@ impl Process {
         }
     }
 
-    /// Begins a snapshot if enough entries were applied since the last one. Writing it takes some simulated
-    /// time.
+    /// Begins a snapshot of this simulated node as of the entry `applied`, if one is due: the log has grown
+    /// enough since the last one, or a peer needs it. The state is copied now, and written to the disk after a
+    /// delay of two syncs.
     fn snapshot_if_due(&mut self, parts: &mut Parts, applied: Index) {
         let now = parts.now();
-        let seen = Seen(&self.raft, &self.reader, &self.snapshots);
+        let log = LogView(&self.raft, &self.reader, &self.snapshots);
         let applying = &mut self.applying;
-        if !applying.taking.begin(now, applied, &seen) {
+        if !applying.taking.begin(now, applied, &log) {
             return;
         }
         match self.begin_snapshot(parts, applied) {
@@ -422,45 +446,47 @@ impl Process {
                 let task = Task::WriteSnapshot(Box::new(taken));
                 parts.host.after(wait, task);
             }
-            Err(reason) => self.not_taken(parts, &reason),
+            Err(reason) => self.snapshot_failed(parts, &reason),
         }
     }
 
-    /// Takes the state out of the state machine, together with the sessions and the configuration at the same
-    /// entry. Reports an error if the state machine is at another entry.
-    fn begin_snapshot(&self, parts: &mut Parts, applied: Index) -> Result<Taken, String> {
+    /// Collects in memory what a snapshot as of the entry `applied` holds: its position and configuration
+    /// (`meta`), the session table, and the state of the state machine. The error says why that is not possible
+    /// now. If the state machine is at another entry, that is a bug, and the run fails.
+    fn begin_snapshot(&self, parts: &mut Parts, applied: Index) -> Result<TakenSnapshot, String> {
         let apply_state = &self.applying.commits.apply_state;
         let meta = self.raft.snapshot_meta(applied, apply_state.log_time_ms);
         let meta = meta.ok_or("the entry is not in the log")?;
         let (position, chunks) = parts.machine.snapshot()?;
         if position != meta.position {
-            let due = meta.position;
-            parts.note(Note::Wrong(format!(
-                "the state machine is at {position:?}, and its snapshot was to be as of {due:?}"
-            )));
+            let expected = meta.position;
+            parts.report_bug(format!(
+                "the state machine is at {position:?}, and its snapshot was to be as of {expected:?}"
+            ));
         }
-        Ok(Taken {
+        Ok(TakenSnapshot {
             meta,
             sessions: apply_state.table.encode(),
             chunks,
         })
     }
 
-    fn not_taken(&mut self, parts: &mut Parts, reason: &str) {
+    fn snapshot_failed(&mut self, parts: &mut Parts, reason: &str) {
         parts.say(|| format!("a snapshot could not be taken: {reason}"));
         self.applying.taking.not_taken(parts.now());
     }
 
-    /// The time for writing a snapshot has passed: stores it, and tells the core, which may then shorten the
-    /// log.
-    pub fn write_snapshot(&mut self, parts: &mut Parts, taken: &Taken) {
+    /// The simulated time for writing a snapshot has passed: stores it on the node's disk, leaves a note for the
+    /// checkers, deletes older snapshots, and tells the Raft core, which may then compact its log. If the disk
+    /// refuses, the snapshot is tried again later.
+    pub fn write_snapshot(&mut self, parts: &mut Parts, taken: &TakenSnapshot) {
         self.applying.writing = false;
         match taken.write(&self.snapshots) {
             Ok(()) => {
                 self.applying.taking.taken();
-                self.applying.commits.look();
+                self.applying.commits.look(); // Another snapshot may be due already.
                 let meta = Arc::new(taken.meta.clone());
-                self.look_at_taken(parts);
+                self.check_snapshot_durable(parts);
                 parts.note(Note::Snapshot {
                     meta: meta.clone(),
                     installed: false,
@@ -468,23 +494,22 @@ impl Process {
                 let _ = self.snapshots.retain(&[]);
                 let input = Input::SnapshotTaken {
                     snapshot: meta,
+                    // Some of the log is kept for followers that lag behind.
                     keep_from: self.reader.index_within(parts.tuning.kept_bytes),
                 };
                 self.step(parts, input);
             }
-            Err(error) => self.not_taken(parts, &error.to_string()),
+            Err(error) => self.snapshot_failed(parts, &error.to_string()),
         }
     }
 
     /// Checks that a complete snapshot survives a power cut (rule: one index per snapshot).
-    fn look_at_taken(&self, parts: &mut Parts) {
+    fn check_snapshot_durable(&self, parts: &mut Parts) {
         let is_snapshot = |name: &&String| crate::faults::is_snapshot(name);
         let names = Disk::list(&parts.disk).unwrap_or_default();
         let newest = names.iter().filter(is_snapshot).max();
         if let Some(name) = newest.filter(|name| !parts.disk.is_durable(name)) {
-            parts.note(Note::Wrong(format!(
-                "{name} counts, and is not on the disk"
-            )));
+            parts.report_bug(format!("{name} counts, and is not on the disk"));
         }
     }
 

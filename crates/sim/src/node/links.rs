@@ -18,9 +18,9 @@ pub(super) struct Links {
     /// streams for them.
     newest: BTreeMap<Address, NodeId>,
     /// Which node has sent the Hello on the streams from each address.
-    speakers: BTreeMap<Address, NodeId>,
+    senders: BTreeMap<Address, NodeId>,
     /// Addresses whose bulk stream ended with a goodbye.
-    parted: BTreeSet<Address>,
+    said_goodbye: BTreeSet<Address>,
     /// The cluster of the node that was heard last.
     pub cluster_heard: Option<ClusterId>,
 }
@@ -40,14 +40,15 @@ impl Process {
             })
     }
 
-    /// Sends a message of the core on the right stream, or keeps it until that is open.
+    /// Sends a Raft message from this simulated node to a peer. There are two streams to each peer, so that small
+    /// messages never wait behind entries ("bulk"); a heartbeat on the bulk stream is a bug. If the stream is not
+    /// open yet, it is opened, and `streams` keeps the message until then.
     pub fn send(&mut self, parts: &mut Parts, to: NodeId, message: Message) {
         let lane = Lane::of(&message);
         if lane == Lane::Bulk && matches!(message, Message::Heartbeat(_)) {
-            parts.note(Note::Wrong(
-                "a heartbeat goes with the bulk (rule: heartbeats beside bulk)".to_owned(),
-            ));
+            parts.report_bug("a heartbeat goes with the bulk (rule: heartbeats beside bulk)");
         }
+        // An acknowledgement carries a receipt: a sealed statement of what this disk holds, which the peer keeps.
         let seal = |secret: Secret| secret.of_message(&message, self.held);
         let wire = Wire::Raft {
             from: parts.id,
@@ -92,15 +93,17 @@ impl Process {
     /// A stream that a peer had opened has ended.
     pub fn ended(&mut self, parts: &mut Parts, address: Address, lane: Lane) {
         if lane == Lane::Bulk
-            && !self.links.parted.remove(&address)
-            && let Some(peer) = self.links.speakers.get(&address).copied()
+            && !self.links.said_goodbye.remove(&address)
+            && let Some(peer) = self.links.senders.get(&address).copied()
         {
             self.step(parts, Input::StreamEnded { peer });
         }
     }
 
-    /// A message has arrived on a stream. Messages from another cluster or for another id are ignored, and a
-    /// node that was removed is told so.
+    /// A message has arrived at this simulated node on one of the streams (`lane`) from the peer at `address`:
+    /// the Hello that begins a stream, a Raft message, or a Goodbye. Messages from another cluster, or for an
+    /// earlier id of this node, are ignored. A peer that was removed, or whose disk has lost data, is told to
+    /// take a new id. Everything else goes to the Raft core.
     pub fn received(&mut self, parts: &mut Parts, address: Address, lane: Lane, message: Wire) {
         let (from, to, cluster) = match &message {
             Wire::Raft {
@@ -112,7 +115,8 @@ impl Process {
                 greeting,
             } => (greeting.from, *to, *cluster),
             Wire::Goodbye if lane == Lane::Bulk => {
-                self.links.parted.insert(address);
+                // The end of this stream is intended, so it is no sign of a crash.
+                self.links.said_goodbye.insert(address);
                 return;
             }
             _ => return,
@@ -125,19 +129,21 @@ impl Process {
         if to != parts.id {
             return;
         }
-        if self.has_no_standing(from) {
+        if self.is_outcast(from) {
             return self.turn_away(parts, address, from);
         }
         match message {
             Wire::Hello { greeting, .. } => {
-                self.links.speakers.insert(address, from);
+                self.links.senders.insert(address, from);
                 if lane == Lane::Bulk {
-                    self.links.parted.remove(&address);
+                    self.links.said_goodbye.remove(&address);
                 }
-                // The peer is asked back, and shown what it has told before.
+                // Show the peer what it has said about its disk before, so that it can notice a loss. (0, 0): this
+                // needs no answer.
                 self.ask_disk(parts, from, (0, 0));
                 self.hello(parts, greeting, None);
             }
+            // The entries have a newer format than this program knows.
             Wire::Raft { message, .. } if !can_read(parts, &message) => {
                 parts.end(Ending::Outdated);
             }
@@ -213,7 +219,7 @@ impl Process {
 
     /// Whether the peer has left for good (rule: removed for good), or its disk has lost promises (rule:
     /// rolled-back disk).
-    fn has_no_standing(&self, peer: NodeId) -> bool {
+    fn is_outcast(&self, peer: NodeId) -> bool {
         let (_, committed) = self.raft.committed_configuration();
         committed.has_left(peer) || self.rolled_back.contains(&peer)
     }
@@ -231,13 +237,13 @@ impl Process {
         for lane in LANES {
             parts.host.refuse(address, lane);
         }
-        self.links.speakers.remove(&address);
+        self.links.senders.remove(&address);
     }
 
     /// Tells nodes that may no longer use their ids, on the streams that they have open.
-    pub fn look_at_standings(&mut self, parts: &mut Parts) {
-        for (address, id) in self.links.speakers.clone() {
-            if self.has_no_standing(id) {
+    pub fn refuse_outcasts(&mut self, parts: &mut Parts) {
+        for (address, id) in self.links.senders.clone() {
+            if self.is_outcast(id) {
                 self.turn_away(parts, address, id);
             }
         }

@@ -111,7 +111,9 @@ impl Machine {
         Some(self.process.as_ref()?.nonce)
     }
 
-    /// Opens an epoch, and returns how far the state machine has applied the log.
+    /// Opens a connection (the "epoch" with this number) from the node with these ids to its simulated state
+    /// machine. Returns the last entry that the state machine has applied, and the `nonce` that names this start
+    /// of its process.
     ///
     /// # Errors
     /// It does not run, or it refuses.
@@ -148,8 +150,9 @@ impl Machine {
         Some(self.process.as_ref()?.engine.epoch())
     }
 
-    /// Runs a batch of entries, and returns their outcomes. If the poison command is among them, the process
-    /// crashes.
+    /// Has the key-value store of a simulated node run a batch of entries, and returns their outcomes. `epoch` is
+    /// the number of the connection, and the store may forget the outcomes of entries up to `floor`. If the
+    /// command `POISON` is in the batch, the process of the store crashes instead, unless a test has `cured` it.
     ///
     /// # Errors
     /// It does not run or refuses; nothing of the batch was applied.
@@ -209,7 +212,8 @@ impl Machine {
         Ok((index, outcome_of(outcome)))
     }
 
-    /// The whole state as bytes, and the last entry that it includes.
+    /// Exports the whole state of the key-value store as chunks of bytes, and returns them with the position of
+    /// the last entry that the state includes.
     ///
     /// # Errors
     /// It does not run, or has failed.
@@ -231,7 +235,9 @@ impl Machine {
         Ok((position, chunks.collect()))
     }
 
-    /// Replaces the state by that of a snapshot.
+    /// Replaces the state of the key-value store by `bytes`, a snapshot as of `position`. The store reads it as
+    /// numbered chunks with checksums, as it would from the daemon; an empty snapshot is one empty chunk. `epoch`
+    /// is the number of the present connection.
     ///
     /// # Errors
     /// It has failed; the old state is unchanged.
@@ -243,24 +249,19 @@ impl Machine {
             term: position.term,
         };
         let count = bytes.len().div_ceil(CHUNK_BYTES).max(1);
-        let mut number = 0;
-        let mut next = move || {
-            if number == count {
-                return Ok(None);
-            }
+        let mut chunks = (0..count).map(|number| {
             let begin = number * CHUNK_BYTES;
             let data = bytes.slice(begin..bytes.len().min(begin + CHUNK_BYTES));
-            let chunk = Chunk {
+            Chunk {
                 index: position.index,
                 term: position.term,
                 number: number as u64,
                 crc32c: crc32c::crc32c(&data),
                 data,
                 last: number + 1 == count,
-            };
-            number += 1;
-            Ok(Some(chunk))
-        };
+            }
+        });
+        let mut next = move || Ok(chunks.next());
         let restored = self.running()?.engine.restore(&call, &mut next);
         restored.map_err(|failure| format!("{failure:?}"))
     }

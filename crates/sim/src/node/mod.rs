@@ -118,7 +118,7 @@ pub enum Task {
     /// A query arrives at the state machine.
     Query(u64),
     /// A snapshot is written to disk.
-    WriteSnapshot(Box<Taken>),
+    WriteSnapshot(Box<TakenSnapshot>),
     /// The peer has not sent the next part of a snapshot in time.
     PullLate(u64),
     /// A stream is opened.
@@ -139,13 +139,13 @@ pub enum Task {
 
 /// A snapshot that was taken and will now be written.
 #[derive(Debug)]
-pub struct Taken {
+pub struct TakenSnapshot {
     meta: SnapshotMeta,
     sessions: Bytes,
     chunks: Vec<Bytes>,
 }
 
-impl Taken {
+impl TakenSnapshot {
     fn write(&self, store: &SnapshotStore) -> Result<(), SnapshotError> {
         let meta = Arc::new(self.meta.clone());
         let mut writer = store.begin(meta, FORMAT.to_owned(), self.sessions.clone())?;
@@ -326,10 +326,11 @@ pub struct Parts {
     pub clock_ahead_ms: i64,
     /// The highest index up to which the state machine was told that it need not keep outcomes (rule: kept
     /// outcomes).
-    pub told_floor: Index,
+    pub outcome_floor: Index,
     /// Its program sends, keeps and shows receipts (rule: receipts). Older ones do not.
     pub keeps_receipts: bool,
     dice: Dice,
+    /// How often it has taken a new id.
     generation: u64,
 }
 
@@ -345,6 +346,11 @@ impl Parts {
 
     fn note(&mut self, note: Note) {
         self.notes.push(note);
+    }
+
+    /// The node itself has found something that must never happen. The run fails.
+    fn report_bug(&mut self, sentence: impl Into<String>) {
+        self.note(Note::Wrong(sentence.into()));
     }
 
     /// The core is about to get an input.
@@ -420,10 +426,12 @@ pub enum StartError {
 }
 
 impl Server {
-    /// A node with an empty disk, whose process does not run yet.
+    /// A simulated node at this address, with empty disks, whose process does not run yet. `seed` decides its
+    /// random numbers. `durable` says whether its state machine keeps its state when its process ends.
     pub fn new(address: Address, seed: u64, tuning: Tuning, durable: bool) -> Server {
         let mut dice = Dice::new(seed, &format!("node {address}"));
         let mut machine = Machine::new(durable);
+        // A node with the oldest program also has the oldest version of the state machine.
         if tuning.options.format == OLDEST_FORMAT {
             machine.newest = FIRST_VERSION;
         }
@@ -449,7 +457,7 @@ impl Server {
                 garbles: false,
                 clock_ms: 0,
                 clock_ahead_ms: 0,
-                told_floor: 0,
+                outcome_floor: 0,
                 keeps_receipts: true,
                 dice,
                 generation: 0,
@@ -485,8 +493,9 @@ impl Server {
         self.process()?.identity.cluster_id()
     }
 
-    /// Starts the process with what is on the disk. If the log is damaged or missing, the process runs, but
-    /// only tries to get the lost data back.
+    /// Starts the process of this simulated node with what is on its disks, and its state machine. If the log is
+    /// damaged or lost, the process runs without taking part in the cluster: it asks the other nodes for the
+    /// damaged entries, or waits until it may take a new id.
     ///
     /// # Errors
     /// Why it could not start.
@@ -538,9 +547,8 @@ impl Server {
         }
         let nonce = self.parts.dice.roll();
         if let Err(reason) = self.parts.machine.start(nonce) {
-            self.parts.note(Note::Wrong(format!(
-                "the state machine cannot start: {reason}"
-            )));
+            self.parts
+                .report_bug(format!("the state machine cannot start: {reason}"));
         }
     }
 
@@ -554,18 +562,20 @@ impl Server {
         }
     }
 
-    /// Kills the process while its disk may be writing. With `power` the whole machine loses its power: what
-    /// was not synced is lost, or only partly there.
+    /// Ends the process of this simulated node at once, while it may be writing. If only the process is killed,
+    /// its state machine runs on, and the disks keep what was written. If the power fails, the state machine
+    /// ends, too, and what was not synced is lost or only partly there, as `dice` decides.
     pub fn crash(&mut self, crash: Crash, dice: &mut Dice) {
         if let Daemon::Serving(mut process) = std::mem::take(&mut self.daemon) {
             process.die(&mut self.parts, dice);
         }
         let (parts, seed) = (&mut self.parts, dice.roll());
+        // The three folders of a node: that of its log, that of its gossip, and the one around both.
         for disk in [&parts.disk, &parts.member, &parts.data] {
             match crash {
-Crash::Power => disk.crash(seed),
-Crash::Process => disk.kill(),
-}
+                Crash::Power => disk.crash(seed),
+                Crash::Process => disk.kill(),
+            }
         }
         if crash == Crash::Power {
             parts.machine.crash();
@@ -583,7 +593,7 @@ Crash::Process => disk.kill(),
         parts.machine.wipe();
         parts.known.clear();
         parts.repaired = false;
-        parts.told_floor = 0;
+        parts.outcome_floor = 0;
         parts.ending = None;
         // The checkers need no reports of the old id any more.
         parts.notes.clear();
@@ -617,27 +627,29 @@ Crash::Process => disk.kill(),
         process.map_or(NEVER, |process| process.deadline(&self.parts))
     }
 
-    /// Handles an event, by the part of the node that runs now: the repair of a log, the wait for lost data,
-    /// or the normal process (see [`crate::world::Node::happen`]).
+    /// Handles an event of the simulated world for this node. The state machine is a process of its own, so its
+    /// start and its regular sync are handled in any case. All other events go to the node's process, which
+    /// serves normally, or repairs its damaged log, or waits because its log is lost. When a repair is complete,
+    /// the process starts again normally.
     pub fn happen(&mut self, event: Event<Wire, Task>) {
         let parts = &mut self.parts;
         match event {
             Event::Task(Task::MachineStart) => return self.start_machine(),
             Event::Task(Task::MachineSync) => {
                 if let Err(failure) = parts.machine.sync() {
-                    parts.note(Note::Wrong(format!("the state machine's disk: {failure}")));
+                    parts.report_bug(format!("the state machine's disk: {failure}"));
                 }
                 return parts.host.after(2_000_000, Task::MachineSync);
             }
             _ => {}
         }
-        let is_mended = match &mut self.daemon {
+        let is_repaired = match &mut self.daemon {
             Daemon::Serving(process) => return process.happen(parts, event),
             Daemon::Waiting(waiting) => return waiting.happen(parts, event),
             Daemon::Repairing(repairing) => repairing.happen(parts, event),
             Daemon::None => false,
         };
-        if is_mended {
+        if is_repaired {
             match self.start() {
                 Ok(()) => self.parts.repaired = self.process().is_some(),
                 // The process is started again, and then it reports this again.

@@ -50,13 +50,15 @@ impl Process {
     }
 
     /// Asks one voter after the other for a snapshot that includes this entry.
-    pub fn fetch_another(&mut self, parts: &mut Parts, at_least: Index) {
+    pub fn fetch_from_any_voter(&mut self, parts: &mut Parts, at_least: Index) {
         let mut voters = self.raft.configuration().1.all_voters();
         voters.remove(&parts.id);
         self.fetch(parts, Fetch::from_any(voters, at_least));
     }
 
-    /// Asks the next peer which snapshot it has, unless one is being fetched. If no peer is left, the attempt is over.
+    /// Begins to fetch a snapshot for this simulated node, unless a transfer is under way: takes the next of the
+    /// peers that `fetch` lists, and asks it which snapshot it has. If an earlier transfer was broken off, the
+    /// same snapshot is preferred, so that it can be continued. If no peer is left, nothing happens.
     fn fetch(&mut self, parts: &mut Parts, mut fetch: Fetch) {
         if self.pulling.now.is_some() {
             return;
@@ -64,11 +66,11 @@ impl Process {
         let Some(from) = fetch.next_peer() else {
             return;
         };
-        let begun = self.snapshots.begun().ok().flatten();
-        let begun = begun.map(|(offer, _)| offer.position);
+        let unfinished = self.snapshots.begun().ok().flatten();
+        let unfinished = unfinished.map(|(offer, _)| offer.position);
         let question = Wire::AskOffer {
             to: from,
-            position: fetch.request(begun, self.raft.commit_index()),
+            position: fetch.request(unfinished, self.raft.commit_index()),
             at_least: fetch.at_least(),
         };
         self.pulling.now = Some(Pull {
@@ -111,12 +113,14 @@ impl Process {
         }
         let begun = offer.ok_or_else(|| "there is none".to_owned());
         match begun.and_then(|offer| self.receive(parts, &pull.fetch, offer)) {
-            Ok(receiver) => self.go_on(parts, receiver),
+            Ok(receiver) => self.continue_pull(parts, receiver),
             Err(reason) => self.give_up_pull(parts, &reason),
         }
     }
 
-    /// Begins to receive this snapshot, or continues. The error says why it is of no use.
+    /// A peer has offered a snapshot to this simulated node. If it is of use, opens the file in which its parts
+    /// are collected, or continues an earlier transfer of it. The error says why it is of no use, or why it
+    /// cannot be received.
     fn receive(
         &self,
         parts: &mut Parts,
@@ -125,10 +129,11 @@ impl Process {
     ) -> Result<SnapshotReceiver, String> {
         let committed = self.raft.commit_index();
         fetch.check_offer(offer.position, committed, self.raft.term())?;
+        // Unless the state machine needs it (`at_least`), a snapshot of what is committed here should have been refused.
         if fetch.at_least() == 0 && offer.position.index <= committed {
-            let what = "a snapshot is fetched that the core has no use for".to_owned();
-            parts.note(Note::Wrong(what));
+            parts.report_bug("a snapshot is fetched that the core has no use for");
         }
+        // A new node knows its cluster only from the messages that it has heard.
         let cluster = self.raft.cluster_id().or(self.links.cluster_heard);
         let cluster = cluster.ok_or("this node has heard no cluster")?;
         let receiver = self.snapshots.receive(offer, cluster, MAX_BYTES);
@@ -136,7 +141,7 @@ impl Process {
     }
 
     /// Asks for the next part, or completes the snapshot.
-    fn go_on(&mut self, parts: &mut Parts, receiver: SnapshotReceiver) {
+    fn continue_pull(&mut self, parts: &mut Parts, receiver: SnapshotReceiver) {
         let (offer, offset) = (*receiver.offer(), receiver.offset());
         if offset >= offer.file_bytes {
             self.pulling.now = None;
@@ -149,9 +154,11 @@ impl Process {
         }
     }
 
-    /// A part of the snapshot has arrived. Stores it and goes on. If the part cannot be used, begins again with the next
-    /// peer.
-    pub fn part(
+    /// The peer at `from` has sent this simulated node the `bytes` at `offset` of the snapshot file `offer`. They
+    /// are ignored unless they are the part that the present transfer waits for. Otherwise they are stored, and
+    /// the next part is asked for. If the peer no longer has the file (it sends no bytes), or storing fails, the
+    /// next peer is tried.
+    pub fn receive_part(
         &mut self,
         parts: &mut Parts,
         from: Address,
@@ -168,7 +175,7 @@ impl Process {
             return self.give_up_pull(parts, "it is gone");
         }
         match receiver.append(bytes) {
-            Ok(()) => self.go_on(parts, receiver),
+            Ok(()) => self.continue_pull(parts, receiver),
             Err(error) => self.give_up_pull(parts, &error.to_string()),
         }
     }
@@ -179,7 +186,7 @@ impl Process {
         match receiver.finish(|meta, sessions| check_fetched(meta, sessions, term)) {
             Ok(info) if !parts.reads(&info.meta.configuration) => parts.end(Ending::Outdated),
             Ok(info) => {
-                self.look_at_received(parts, info.meta.position);
+                self.check_received(parts, info.meta.position);
                 let _ = self.snapshots.retain(&[]);
                 let snapshot = info.meta;
                 self.step(parts, Input::SnapshotReceived { snapshot });
@@ -197,7 +204,7 @@ impl Process {
 
     /// Reads a part of a snapshot for a peer. Returns no bytes if this node no longer has the snapshot, if its
     /// file is not the one that was offered, or if the disk cannot read it. If [`Parts::garbles`] is set, changes
-    /// one bit on purpose, once. (`parts` is what belongs to the node, not a part of the snapshot.)
+    /// one bit on purpose, once.
     pub fn read_part(&self, parts: &mut Parts, offer: SnapshotOffer, offset: u64) -> Bytes {
         let reader = self.snapshots.reader(offer.position).ok();
         let reader = reader.filter(|reader| reader.info().offer() == offer);
@@ -208,18 +215,17 @@ impl Process {
         }
         parts.garbles = false;
         let mut garbled = read.to_vec();
-        let at = parts.draw((0, garbled.len() as u64 - 1));
-        garbled[usize::try_from(at).unwrap_or(0)] ^= 1;
+        let position = parts.draw((0, garbled.len() as u64 - 1));
+        garbled[usize::try_from(position).unwrap_or(0)] ^= 1;
         garbled.into()
     }
 
     /// Checks that a snapshot that was received can be read to its end (rule: one index per snapshot).
-    fn look_at_received(&self, parts: &mut Parts, position: Position) {
+    fn check_received(&self, parts: &mut Parts, position: Position) {
         let reader = self.snapshots.reader(position);
         let read = reader.and_then(|reader| reader.chunks().try_for_each(|chunk| chunk.map(drop)));
         if let Err(error) = read {
-            let what = format!("a snapshot that was received: {error}");
-            parts.note(Note::Wrong(what));
+            parts.report_bug(format!("a snapshot that was received: {error}"));
         }
     }
 }

@@ -11,7 +11,7 @@ use raft_disk::restore::{RESTORE_FILE, Restore, RestoreError};
 use raft_disk::{Disk, Identity, SnapshotStore};
 
 use super::process::Process;
-use super::{Daemon, Parts, Server, StartError, Taken, snapshot_options};
+use super::{Daemon, Parts, Server, StartError, TakenSnapshot, snapshot_options};
 
 impl Parts {
     /// The recovery to which this node has promised itself, if it belongs to this cluster.
@@ -20,8 +20,10 @@ impl Parts {
         written.filter(|recovery| recovery.binds(self.id, cluster))
     }
 
-    /// Looks for a state that waits to be restored. If there is one, the empty node begins the new cluster
-    /// with it.
+    /// Called when a simulated node starts. A recovery (the start of a new cluster after a majority was lost)
+    /// leaves a saved state in the data directory. If there is one, makes it the first snapshot of the new
+    /// cluster in `folder`, the empty folder of the log, and returns it, so that the caller can remove it when
+    /// the start has succeeded.
     pub(super) fn restore(
         &self,
         identity: &Identity,
@@ -33,13 +35,8 @@ impl Parts {
             return Ok(None);
         };
         if let Ok(Some(recovery)) = Recovery::read(&self.data) {
-            let begun = restore.begin_anew(
-                identity,
-                folder,
-                snapshot_options(),
-                recovery.successor,
-                true,
-            );
+            let (options, cluster, is_recovery) = (snapshot_options(), recovery.successor, true);
+            let begun = restore.begin_anew(identity, folder, options, cluster, is_recovery);
             begun.map_err(damaged)?;
         }
         Ok(Some(restore))
@@ -77,27 +74,28 @@ impl Server {
 
     /// Writes the state for the new cluster, if the state machine has applied the whole log. Returns whether
     /// it did.
-    pub fn writes_state_down(&mut self) -> bool {
+    pub fn save_state_for_recovery(&mut self) -> bool {
         let Daemon::Serving(process) = &self.daemon else {
             return false;
         };
-        process.write_state_down(&mut self.parts).is_some()
+        process.save_state(&mut self.parts).is_some()
     }
 }
 
 impl Process {
-    /// Writes the state as a snapshot into the data directory. `None` if the state machine has not applied
-    /// the whole log yet, or if writing fails.
-    fn write_state_down(&self, parts: &mut Parts) -> Option<()> {
+    /// For a recovery, in which a new cluster begins with the log of this node: saves the state of its state
+    /// machine and its sessions as a snapshot in the data directory, under the name at which the next start
+    /// looks. `None` if the whole log is not applied yet, or if writing fails.
+    fn save_state(&self, parts: &mut Parts) -> Option<()> {
         let apply_state = &self.applying.commits.apply_state;
         let last = self.raft.last();
-        let epoch = self.applying.epoch?;
-        if !apply_state.is_settled() || apply_state.recorded != last.index || epoch.at != last.index
-        {
+        let epoch = self.applying.epoch?; // The connection to the state machine.
+        let has_all_outcomes = apply_state.is_settled() && apply_state.recorded == last.index;
+        if !has_all_outcomes || epoch.applied != last.index {
             return None;
         }
         let (position, chunks) = parts.machine.snapshot().ok()?;
-        let taken = Taken {
+        let taken = TakenSnapshot {
             meta: self.raft.meta_of_state(position)?,
             sessions: apply_state.table.encode(),
             chunks,

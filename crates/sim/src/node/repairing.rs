@@ -54,8 +54,9 @@ impl Repairing {
         }
     }
 
-    /// Handles an event during the repair: an answer of a peer, or a timer for the next question. All other
-    /// messages are ignored. Returns whether the log can be opened again.
+    /// Handles an event for a simulated node that asks its peers, one after the other, for the damaged entries of
+    /// its log. Questions are numbered, and only the latest counts. It ends with an answer, a refused connection,
+    /// or a timeout (`Task::Repair`); all other events are ignored. Returns whether the log is repaired.
     pub fn happen(&mut self, parts: &mut Parts, event: Event<Wire, Task>) -> bool {
         let (number, answer) = match event {
             Event::Task(Task::Repair(number)) => (number, None),
@@ -72,12 +73,12 @@ impl Repairing {
         if number != self.number {
             return false;
         }
-        let is_mended = answer.is_some_and(|answer| self.take(parts, answer));
-        // Without a question under way, the next peer is asked.
-        if !is_mended && self.number == number {
+        let is_repaired = answer.is_some_and(|answer| self.use_answer(parts, answer));
+        // Unless that has sent a further question to the same peer, the next peer is asked.
+        if !is_repaired && self.number == number {
             self.ask_next(parts);
         }
-        is_mended
+        is_repaired
     }
 
     fn ask_next(&mut self, parts: &mut Parts) {
@@ -110,9 +111,10 @@ impl Repairing {
         parts.host.after(PATIENCE, Task::Repair(self.number));
     }
 
-    /// Uses the answer of a peer: asks it the next question, or repairs the log if everything is known. Returns whether the
-    /// log is repaired.
-    fn take(&mut self, parts: &mut Parts, answer: Answer) -> bool {
+    /// Uses the answer of the peer that this node asks for the damaged entries of its log. If more is needed,
+    /// asks the same peer the next question. Otherwise tries to repair the log on the disk with what the peer has
+    /// sent; if the disk fails, the process ends. Returns whether the log is repaired.
+    fn use_answer(&mut self, parts: &mut Parts, answer: Answer) -> bool {
         let Some((peer, repair)) = &mut self.asked else {
             return false;
         };
@@ -123,6 +125,7 @@ impl Repairing {
             return false;
         }
         let disk = Arc::new(Power::on(&parts.disk));
+        // The disk of `member` has the record of how far this node has voted and acknowledged.
         let repaired = self.damaged_log.repair(disk, &parts.member, step);
         match &repaired {
             Ok(what) => {
@@ -138,12 +141,12 @@ impl Repairing {
 
 impl Process {
     /// The log of a peer is damaged, and it asks for entries. Reads them from this node's disk.
-    pub fn read_log(&mut self, parts: &mut Parts, asker: Sender, question: Question) {
+    pub fn read_log(&mut self, parts: &mut Parts, requester: Sender, question: Question) {
         let first = question.previous.index.saturating_add(1);
         let read = self.reader.read(first, question.anchor.index, ANSWER_BYTES);
         let wait = parts.draw(parts.tuning.sync);
         let entries = read.unwrap_or_default();
-        let task = Task::AnswerLog(asker, question, entries);
+        let task = Task::AnswerLog(requester, question, entries);
         parts.host.after(wait, task);
     }
 

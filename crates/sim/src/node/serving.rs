@@ -3,12 +3,13 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use raft_core::receipts::Receipts;
 use raft_core::waiters::Answer;
 use raft_core::{Index, Input, Payload, Refusal, RequestId, Time};
 use raft_disk::witness::Answer as LedAnswer;
 
-use super::message::{Ask, Reply, Wire, probed};
-use super::process::{Asker, Process, Sender};
+use super::message::{Ask, Greeting, Reply, Wire, probed};
+use super::process::{Process, Sender, Writer};
 use super::{Ending, Note, Parts, Task, address_of};
 use crate::world::{Address, Micros};
 
@@ -56,50 +57,47 @@ impl Parts {
 }
 
 impl Process {
-    /// Handles a single message that does not belong to a stream: a request of a client, a question of a
-    /// peer, or an answer to one of this node's questions.
-    pub fn called(&mut self, parts: &mut Parts, from: Address, message: Wire) {
+    /// Handles a single message to this simulated node that does not belong to a stream: a request of a client, a
+    /// question of a peer, or an answer to one of this node's questions. A question names the id (`to`) for which
+    /// it is meant; one for an earlier id of this node is not carried out.
+    pub fn on_call(&mut self, parts: &mut Parts, from: Address, message: Wire) {
         match message {
             Wire::Request {
                 number,
                 ask,
                 patience,
                 forwarded,
-            } => self.request(parts, (from, number), ask, patience, forwarded),
+            } => self.on_request(parts, (from, number), ask, patience, forwarded),
+            // The leader answers a request that this node has forwarded.
             Wire::Reply { number, reply } => self.pass_back(parts, number, reply),
+            // A follower asks whether this start of this node still leads that term.
             Wire::Probe(leadership) => {
                 let leads =
                     self.leads() && leadership == (parts.id, self.raft.boot(), self.raft.term());
                 parts.host.call(from, Wire::Probed(leadership, leads));
             }
             Wire::Probed(leadership, leads) => self.step(parts, probed(leadership, leads)),
+            // A peer asks what this node's disk holds, and the answer of a peer to the same question.
             Wire::Challenge { to, question, told } if to == parts.id => {
                 let greeting = self.greeting(parts);
                 parts.host.call(from, Wire::Challenged(question, greeting));
-                let is_free = parts.promised(self.identity.cluster_id()).is_none();
-                if parts.keeps_receipts
-                    && is_free
-                    && let Some(lost) = self.secret.lost(&told, greeting.boot, greeting.held)
-                {
-                    parts.note(Note::HasLost(lost));
-                    self.witness.remember(lost);
-                    // If this fails, the others show it again after the next start.
-                    let _ = self.witness.renew();
-                    parts.end(Ending::Again);
-                }
+                self.check_receipts(parts, &told, &greeting);
             }
-            Wire::Challenged((number, asker), greeting) if asker == self.raft.boot() => {
+            Wire::Challenged((number, requester), greeting) if requester == self.raft.boot() => {
                 self.hello(parts, greeting, Some(number));
             }
-            // The core decides whether one node is to be believed. An older program obeys at once.
+            // A peer orders this node to take a new id. The core decides whether to believe it.
+            // An older program obeys at once.
             Wire::TakeNewId { id, by, verdict } if id == parts.id => match parts.keeps_receipts {
                 true => self.step(parts, Input::Refused { by, verdict }),
                 false => parts.end(Ending::Retired),
             },
+            // A node that has lost its log asks whether a majority follows a leader. A read finds that out.
             Wire::IsLed { to, number } if to == parts.id => {
                 let deadline = Time(parts.host.now() + IS_LED_DEADLINE);
                 self.read(parts, deadline, Reader::Node((from, number)));
             }
+            // A node with a damaged log asks for entries.
             Wire::ReadLog {
                 to,
                 number,
@@ -111,6 +109,7 @@ impl Process {
                     parts.host.call(from, Wire::LogRead { number, answer });
                 }
             },
+            // The transfer of a snapshot: which one there is (the "offer"), and then part by part.
             Wire::AskOffer {
                 to,
                 position,
@@ -133,8 +132,24 @@ impl Process {
                 offer,
                 offset,
                 bytes,
-            } => self.part(parts, from, (offer, offset), &bytes),
+            } => self.receive_part(parts, from, (offer, offset), &bytes),
             _ => {}
+        }
+    }
+
+    /// A peer shows the receipts that this node once gave it. If they prove that the disk held more than it does now, the
+    /// process writes that down and ends. A node that has promised its log to a recovery goes on.
+    fn check_receipts(&mut self, parts: &mut Parts, shown: &Receipts, now: &Greeting) {
+        let is_free = parts.promised(self.identity.cluster_id()).is_none();
+        if parts.keeps_receipts
+            && is_free
+            && let Some(lost) = self.secret.lost(shown, now.boot, now.held)
+        {
+            parts.note(Note::HasLost(lost));
+            self.witness.remember(lost);
+            // If this fails, the others show it again after the next start.
+            let _ = self.witness.renew();
+            parts.end(Ending::Again);
         }
     }
 
@@ -157,9 +172,11 @@ impl Process {
         }
     }
 
-    /// Handles a request of a client. A leader puts the entry into its next batch. A follower forwards it to
-    /// the leader once. Queries are answered here.
-    fn request(
+    /// Handles a request of a client at this simulated node. Queries are answered here. A leader puts a write
+    /// into its next batch. A follower forwards it to the leader, unless it was `forwarded` already. If that is
+    /// not possible, or too much waits, the client is told that nothing was done. `sender` is where the answer
+    /// goes, and `patience` how long the client waits for it.
+    fn on_request(
         &mut self,
         parts: &mut Parts,
         sender: Sender,
@@ -171,25 +188,25 @@ impl Process {
         let deadline = Time(now.0 + patience);
         let payload = match ask {
             Ask::Query { query, stale } => {
-                return self.take_query(parts, sender, query, stale, deadline);
+                return self.on_query(parts, sender, query, stale, deadline);
             }
             Ask::Put(payload) => payload,
         };
-        let full = self.raft.waiting() + self.waiters.len() >= MAX_WAITING;
-        if self.leads() && !full {
+        let is_full = self.raft.waiting() + self.waiters.len() >= MAX_WAITING;
+        if self.leads() && !is_full {
             return self.put(payload, sender, deadline);
         }
         let serving = &mut self.serving;
         serving.forwarded.retain(|_, (_, until)| *until > now);
-        let leader = self.raft.leader().filter(|_| !forwarded && !full);
+        let leader = self.raft.leader().filter(|_| !forwarded && !is_full);
         let Some(leader) = leader.filter(|_| serving.forwarded.len() < MAX_WAITING) else {
             return parts.reply(sender, Reply::NotDone);
         };
         serving.next += 1;
         // After a restart this node must not use the same numbers again, or a late answer would go to the wrong client.
         // A node that lost its disk counts its starts from 1 again, so its id is a part of the number, too.
-        let life = parts.id.0 as u64 & 0xffff;
-        let number = (life << 48) | (self.raft.boot() << 32) | serving.next;
+        let id_bits = parts.id.0 as u64 & 0xffff;
+        let number = (id_bits << 48) | (self.raft.boot() << 32) | serving.next;
         serving.forwarded.insert(number, (sender, deadline));
         let request = Wire::Request {
             number,
@@ -202,12 +219,12 @@ impl Process {
 
     /// Adds the entry to the next batch.
     pub fn put(&mut self, payload: Payload, sender: Sender, deadline: Time) {
-        let asker = Asker {
+        let requester = Writer {
             sender,
             deadline,
-            stands: None,
+            entry_position: None,
         };
-        self.raft.put(payload, asker);
+        self.raft.put(payload, requester);
     }
 
     /// Sends the client the answer to its entry.
@@ -226,9 +243,11 @@ impl Process {
 
     // ---- queries ----
 
-    /// A query has arrived. Unless an old state is enough, the core must first find out which entries the
-    /// answer has to include.
-    fn take_query(
+    /// A query of a client has arrived at this simulated node. If an old state is enough (`stale`), the state
+    /// machine is asked as soon as it is connected. Otherwise the Raft core must first find the index that the
+    /// answer has to include (ReadIndex). Queries past their deadline are dropped, and if too many wait, this one
+    /// is refused.
+    fn on_query(
         &mut self,
         parts: &mut Parts,
         sender: Sender,
@@ -245,7 +264,7 @@ impl Process {
             sender,
             query,
             deadline,
-            index: 0,
+            index: 0, // Any state will do, until the core names an index.
             asked_in: None,
         };
         if stale {
@@ -257,8 +276,10 @@ impl Process {
         }
     }
 
-    /// The core has confirmed which entries the answer to this read must include, or the read has failed. The state machine
-    /// is asked when it has applied them.
+    /// The Raft core has finished a ReadIndex: `index` is the entry that a linearizable answer must include, or
+    /// `None` if no leader could confirm one. A query of a client then waits until the state machine has applied
+    /// that entry, or fails. A node that has lost its log only wanted to know whether a majority follows a
+    /// leader, and is told so.
     pub fn read_decided(
         &mut self,
         parts: &mut Parts,
@@ -291,7 +312,7 @@ impl Process {
             return;
         };
         for (request, reading) in &mut self.reads {
-            if reading.index <= epoch.at && reading.asked_in != Some(epoch.number) {
+            if reading.index <= epoch.applied && reading.asked_in != Some(epoch.number) {
                 reading.asked_in = Some(epoch.number);
                 let wait = parts.draw(parts.tuning.execute);
                 parts.host.after(wait, Task::Query(*request));
@@ -299,8 +320,9 @@ impl Process {
         }
     }
 
-    /// A query has reached the state machine. If the epoch has changed since it was sent, the answer does not
-    /// count, and the query is repeated.
+    /// The query with this id reaches the state machine of a simulated node, after its delay. Runs it and answers
+    /// the client. If the connection ("epoch") or the process of the state machine (`nonce`) is another one than
+    /// when the query was sent, nothing happens here: it is sent again on the next connection.
     pub fn query(&mut self, parts: &mut Parts, request: RequestId) {
         let (Some(reading), Some(epoch)) = (self.reads.get(&request), self.applying.epoch) else {
             return;

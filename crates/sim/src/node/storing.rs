@@ -40,30 +40,34 @@ impl Process {
         }
     }
 
-    fn begin_group(&mut self, parts: &mut Parts, more: Micros) {
+    /// Begins the next group commit on the simulated disk: takes all writes that wait, or only one after the disk
+    /// was full, and schedules the moment at which they are stored. That takes a random time, which is longer
+    /// while a fault makes the disk slow or lets it hang, plus `extra_delay`.
+    fn begin_group(&mut self, parts: &mut Parts, extra_delay: Micros) {
         let storing = &mut self.storing;
-        let most = if storing.one_by_one { 1 } else { usize::MAX };
-        let count = storing.queue.len().min(most);
+        let max_writes = if storing.one_by_one { 1 } else { usize::MAX };
+        let count = storing.queue.len().min(max_writes);
         storing.group.extend(storing.queue.drain(..count));
         if !storing.group.is_empty() {
             let now = parts.host.world_time();
-            let stalled = parts.stalled_until.saturating_sub(now);
+            let hangs_for = parts.stalled_until.saturating_sub(now);
             let sync = match now < parts.slow_until {
                 true => SLOW_SYNC,
                 false => parts.tuning.sync,
             };
-            let wait = parts.draw(sync) + more;
-            parts.host.after(wait + stalled, Task::Stored);
+            let wait = parts.draw(sync) + extra_delay;
+            parts.host.after(wait + hangs_for, Task::Stored);
         }
     }
 
-    /// The time for writing the group has passed: writes it to the log, tells the core, and begins the next
-    /// group. While the disk hangs, this is delayed. If the disk is full, tries again later, write by write. If the
-    /// write fails, the process ends.
+    /// The simulated time for a group commit has passed: writes the group to the log, begins the next group, and
+    /// tells the Raft core what is on the disk now. While a fault lets the disk hang, this is put off. If the
+    /// disk is full, the writes are tried again later, one by one. If the disk fails, the process ends.
+    /// `Note::Doubtful` tells the checkers that the writes may be on the disk or not.
     pub(super) fn stored(&mut self, parts: &mut Parts) {
-        let stalled = parts.stalled_until.saturating_sub(parts.host.world_time());
-        if stalled > 0 {
-            return parts.host.after(stalled, Task::Stored);
+        let hangs_for = parts.stalled_until.saturating_sub(parts.host.world_time());
+        if hangs_for > 0 {
+            return parts.host.after(hangs_for, Task::Stored);
         }
         let group = std::mem::take(&mut self.storing.group);
         match self.store.write(&group) {
@@ -71,10 +75,12 @@ impl Process {
                 self.storing.written += 1;
                 self.storing.one_by_one = false;
                 parts.note(Note::Stored(group));
+                // The witness is a file on another disk by which a later start notices that this log is gone.
                 if let Err(failure) = self.witness.begin() {
                     return parts.end(Ending::Failed(failure.to_string()));
                 }
                 if self.storing.queue.is_empty() {
+                    // If nothing follows for a while, the log notes that this group was written completely.
                     let written = self.storing.written;
                     parts.host.after(IDLE_MARK, Task::Mark(written));
                 }
@@ -94,7 +100,7 @@ impl Process {
                 parts.note(Note::Doubtful);
                 parts.end(Ending::Failed(error.to_string()));
             }
-            Err(error) => parts.note(Note::Wrong(error.to_string())),
+            Err(error) => parts.report_bug(error.to_string()),
         }
     }
 

@@ -13,7 +13,7 @@ pub enum Told {
     Leader {
         /// Up to this entry the leader has shown that both logs are equal. `None`: the message does not show
         /// that.
-        shows: Option<Index>,
+        matches_up_to: Option<Index>,
         /// The term of the leader.
         term: Term,
     },
@@ -36,7 +36,7 @@ pub enum Told {
         /// The node.
         from: NodeId,
         /// What it says of itself, if it does, and the newest format that its program can read.
-        says: Option<(Health, Format)>,
+        report: Option<(Health, Format)>,
     },
 }
 
@@ -44,7 +44,7 @@ impl Told {
     /// Reduces an input for the core to what the checkers need.
     pub fn of(raft: &Raft, input: &Input) -> Told {
         match input {
-            Input::Message { from, message } => word(raft, *from, message),
+            Input::Message { from, message } => of_message(raft, *from, message),
             Input::SnapshotReceived { snapshot } => Told::Snapshot {
                 index: snapshot.position.index,
                 term: raft.term(),
@@ -55,10 +55,11 @@ impl Told {
     }
 }
 
-/// Reduces a message to what the checkers need. It counts as a message of the leader only if its term is not
-/// over, and if this node does not lead or follow another node in the same term.
-fn word(raft: &Raft, from: NodeId, message: &Message) -> Told {
-    let shows = match message {
+/// Reduces a message that the Raft core `raft` is about to get to what the checkers need to know: it asks for a
+/// vote, it answers this leader, it comes from a leader that this node must accept, or none of these. A message
+/// of a leader may also prove that both logs are equal up to an index (`matches_up_to`).
+fn of_message(raft: &Raft, from: NodeId, message: &Message) -> Told {
+    let matches_up_to = match message {
         Message::RequestVote(request) => {
             let leads = raft.role() == RoleName::Leader;
             return Told::AsksVote {
@@ -68,34 +69,38 @@ fn word(raft: &Raft, from: NodeId, message: &Message) -> Told {
         }
         Message::AppendEntries(append) => {
             let previous = append.previous;
-            let joins = previous.index <= raft.base().index
+            let previous_matches = previous.index <= raft.base().index
                 || raft.term_at(previous.index) == Some(previous.term);
             // What a snapshot covers is committed, so the leader's log has the same entries.
             let end = previous.index + append.entries.len() as Index;
-            joins.then_some(end.max(raft.base().index))
+            previous_matches.then_some(end.max(raft.base().index))
         }
         Message::InstallSnapshot { position, .. } => Some(position.index),
         Message::Heartbeat(_) | Message::CommitNotice { .. } => None,
-        Message::AppendEntriesReply(_) => return answer(raft, from, message.term(), None),
+        Message::AppendEntriesReply(_) => return of_answer(raft, from, message.term(), None),
         Message::HeartbeatReply(reply) => {
-            return answer(raft, from, reply.term, Some((reply.health, reply.format)));
+            return of_answer(raft, from, reply.term, Some((reply.health, reply.format)));
         }
         _ => return Told::Other,
     };
-    let (term, mine) = (message.term(), raft.term());
+    let (term, own_term) = (message.term(), raft.term());
     // There is only one leader in a term (§5.2). A node that leads this term, or follows another leader in
     // it, need not accept the message.
-    let follows = raft.role() != RoleName::Leader && raft.leader().is_none_or(|l| l == from);
-    if term > mine || (term == mine && follows) {
-        Told::Leader { shows, term }
+    let may_follow_sender =
+        raft.role() != RoleName::Leader && raft.leader().is_none_or(|leader| leader == from);
+    if term > own_term || (term == own_term && may_follow_sender) {
+        Told::Leader {
+            matches_up_to,
+            term,
+        }
     } else {
         Told::Other
     }
 }
 
-fn answer(raft: &Raft, from: NodeId, term: Term, says: Option<(Health, Format)>) -> Told {
+fn of_answer(raft: &Raft, from: NodeId, term: Term, report: Option<(Health, Format)>) -> Told {
     match raft.role() {
-        RoleName::Leader if raft.term() == term => Told::Answer { from, says },
+        RoleName::Leader if raft.term() == term => Told::Answer { from, report },
         _ => Told::Other,
     }
 }

@@ -48,21 +48,26 @@ impl Waiting {
         }
     }
 
-    /// Asks all peers whether they have a leader. If the last answers allow it and the node has waited long
-    /// enough, it ends, and starts again with a new id.
+    /// One round of a simulated node that has lost its log, and with it its votes and acknowledgements. It may
+    /// start again with a new id only when the cluster works without the old one. If the answers of the last
+    /// round show that, and the node has waited as long as a leader waits for a dead voter, the process ends for
+    /// that purpose. Otherwise it asks all peers again whether a majority follows a leader, and schedules the
+    /// next round.
     fn ask(&mut self, parts: &mut Parts) {
         let now = parts.host.now();
-        let patience = parts.tuning.options.dead_server_timeout.as_micros();
-        let is_patient = u128::from(now.saturating_sub(self.since)) < patience;
+        let min_wait = parts.tuning.options.dead_server_timeout.as_micros();
+        let is_too_early = u128::from(now.saturating_sub(self.since)) < min_wait;
         let answers = std::mem::take(&mut self.answers).into_values();
+        // Only nodes of its own cluster count, and more than half of those that have answered must agree.
         let answers: Vec<_> = answers.filter(|it| self.lost.concerns(it)).collect();
-        let is_led = most(&answers, |it| self.lost.may_begin_anew(Some(it)));
-        if (is_led || self.lost.may_begin_anew(None)) && !is_patient {
+        let cluster_works = most(&answers, |it| self.lost.may_begin_anew(Some(it)));
+        let needs_no_answer = self.lost.may_begin_anew(None);
+        if (cluster_works || needs_no_answer) && !is_too_early {
             return parts.end(Ending::Retired);
         }
         self.asked = now;
         for to in self.peers.iter().copied() {
-            let number = now;
+            let number = now; // The time tells the answers of this round from older ones.
             parts.host.call(address_of(to), Wire::IsLed { to, number });
         }
         parts.host.after(PAUSE, Task::AskLed);

@@ -13,9 +13,9 @@ impl Run<'_> {
     fn configurations(&self) -> Vec<Arc<Configuration>> {
         let mut all: Vec<Arc<Configuration>> = self.last_configurations.values().cloned().collect();
         for raft in self.running_cores() {
-    all.push(raft.configuration().1);
-    all.push(raft.committed_configuration().1);
-}
+            all.push(raft.configuration().1);
+            all.push(raft.committed_configuration().1);
+        }
         let committed = self.checker.ledger.configuration_at(u64::MAX);
         all.extend(committed.map(|(_, configuration)| configuration));
         all.retain(|configuration| !configuration.voters.is_empty());
@@ -38,7 +38,8 @@ impl Run<'_> {
             return false;
         }
         let existing: BTreeSet<NodeId> = self.begun.iter().map(|at| self.id(*at)).collect();
-        let keeps_data = |id: NodeId| id != lost && existing.contains(&id) && !self.doomed.contains(&id);
+        let keeps_data =
+            |id: NodeId| id != lost && existing.contains(&id) && !self.doomed.contains(&id);
         self.configurations().iter().all(|configuration| {
             // The leader may put a lost learner in the place of any voter before it notices the loss. So there must
             // be a majority without each of them.

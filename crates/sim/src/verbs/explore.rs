@@ -17,8 +17,9 @@ pub struct Arguments {
     names: Vec<String>,
 }
 
-/// Explores the chosen bounds one after the other, and prints a report for each. It is an error if a property
-/// is broken.
+/// The command `sim explore`: tries every order of events in a small cluster, once for each named set of limits
+/// ("bounds"), or for all sets if none is named. `--set` changes single limits. Prints a report for each, and
+/// fails if a safety property is broken in any.
 pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
     let all = Bounds::all();
     let known: Vec<_> = all.iter().map(|bounds| bounds.name).collect();

@@ -1,8 +1,8 @@
 //! `sim pool --seeds N`: runs many seeds, and counts what happened in them.
 
 use std::collections::BTreeMap;
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Mutex, PoisonError};
 use std::time::Instant;
 
 use anyhow::bail;
@@ -91,12 +91,14 @@ struct Table {
     steps: u64,
     operations: u64,
     answered: u64,
+    /// The fewest simulated seconds, operations and faults of any seed.
     fewest: Option<(u64, u64, u64)>,
     failures: Vec<Failure>,
 }
 
 impl Table {
-    /// Adds the counts of one run.
+    /// Adds the statistics of one simulated run to this table of many: the sums, the smallest values of any run,
+    /// and for each kind of fault or event in how many runs it happened and how often.
     fn add(&mut self, coverage: &Coverage) {
         self.seeds += 1;
         self.simulated += coverage.simulated;
@@ -104,9 +106,12 @@ impl Table {
         self.operations += coverage.operations;
         self.answered += coverage.answered;
         let seconds = coverage.simulated / 1_000_000;
-        let (s, o, f) = self.fewest.unwrap_or((u64::MAX, u64::MAX, u64::MAX));
-        let faults = coverage.fault_count();
-        self.fewest = Some((s.min(seconds), o.min(coverage.operations), f.min(faults)));
+        let (operations, faults) = (coverage.operations, coverage.fault_count());
+        let (min_seconds, min_operations, min_faults) =
+            self.fewest.get_or_insert((seconds, operations, faults));
+        *min_seconds = seconds.min(*min_seconds);
+        *min_operations = operations.min(*min_operations);
+        *min_faults = faults.min(*min_faults);
         for (kind, count) in coverage.faults.iter().chain(&coverage.events) {
             let (seeds, times) = self.kinds.entry(*kind).or_default();
             *seeds += 1;
@@ -115,7 +120,9 @@ impl Table {
     }
 }
 
-/// Runs the seeds in several threads, and prints what happened and which seeds failed.
+/// The command `sim pool`: simulates one cluster for each seed of a range, in several threads, and prints what
+/// happened and which seeds failed. With enough seeds, it also demands that every kind of fault and every rare
+/// event has happened at least once.
 ///
 /// # Errors
 /// A seed fails, or something that must happen never did.
@@ -124,6 +131,7 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
     let end = arguments.from + arguments.seeds;
     let table = Mutex::new(Table::default());
     let began = Instant::now();
+    // A run catches its own panic and reports it as a failure, so nothing is printed here.
     std::panic::set_hook(Box::new(|_| {}));
     std::thread::scope(|scope| {
         for _ in 0..arguments.threads.max(1) {
@@ -131,9 +139,7 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
         }
     });
     let _ = std::panic::take_hook();
-    let table = table
-        .into_inner()
-        .unwrap_or_else(|poisoned| poisoned.into_inner());
+    let table = table.into_inner().unwrap_or_else(PoisonError::into_inner);
     print(&table, began.elapsed().as_secs_f64(), arguments.threads);
     for failure in &table.failures {
         println!("{failure}\n");
@@ -152,33 +158,34 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// One thread: takes the next seed, runs it, and adds the result to the table, until all seeds are done or
-/// too many have failed.
-fn work(next: &AtomicU64, end: u64, table: &Mutex<Table>, failures: usize) {
+/// One thread of `sim pool`: takes the next seed from the shared counter, simulates it, and adds the result to
+/// the table, until the counter reaches `end`. After too many failures it sets the counter to `end`, which stops
+/// all threads.
+fn work(next_seed: &AtomicU64, end: u64, table: &Mutex<Table>, max_failures: usize) {
     let settings = Settings::default();
     loop {
-        let seed = next.fetch_add(1, Ordering::Relaxed);
+        let seed = next_seed.fetch_add(1, Ordering::Relaxed);
         if seed >= end {
             return;
         }
-        let ran = sim::run(seed, &settings);
-        let mut table = table
-            .lock()
-            .unwrap_or_else(|poisoned| poisoned.into_inner());
-        match ran {
+        let result = sim::run(seed, &settings);
+        let mut table = table.lock().unwrap_or_else(PoisonError::into_inner);
+        match result {
             Ok(coverage) => table.add(&coverage),
             Err(failure) => {
                 table.add(&failure.coverage);
                 table.failures.push(*failure);
-                if table.failures.len() >= failures {
-                    next.store(end, Ordering::Relaxed);
+                if table.failures.len() >= max_failures {
+                    next_seed.store(end, Ordering::Relaxed);
                 }
             }
         }
     }
 }
 
-/// Prints the table of all faults and events, and the speed of the simulation.
+/// Prints the statistics of many simulated runs, which took `seconds` of real time: for each kind of fault or
+/// event in how many seeds it happened and how often, then the speed of the simulation, and the least that any
+/// seed had.
 fn print(table: &Table, seconds: f64, threads: usize) {
     println!("{:>28} {:>8} {:>10}", "", "seeds", "times");
     for (kind, (seeds, times)) in &table.kinds {

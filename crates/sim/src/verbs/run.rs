@@ -20,7 +20,8 @@ pub struct Arguments {
     seconds: u64,
 }
 
-/// Runs the seed. If it fails, prints the last lines of the trace.
+/// The command `sim run`: simulates the cluster of one seed, and prints its statistics. If a checker fails,
+/// prints the last lines of the trace, or with `--trace` all of them.
 ///
 /// # Errors
 /// The run fails.

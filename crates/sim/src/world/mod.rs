@@ -123,12 +123,12 @@ pub enum Event<M, T> {
 pub struct Host<M, T> {
     world_time: Micros,
     now: Micros,
-    wishes: Vec<Wish<M, T>>,
+    outputs: Vec<Output<M, T>>,
 }
 
-enum Wish<M, T> {
+enum Output<M, T> {
     Open(Address, Lane),
-    Close(Address, Lane),
+
     Refuse(Address, Lane),
     Send(Address, Lane, M),
     Call(Address, M),
@@ -140,7 +140,7 @@ impl<M, T> Default for Host<M, T> {
         Host {
             world_time: 0,
             now: 0,
-            wishes: Vec::new(),
+            outputs: Vec::new(),
         }
     }
 }
@@ -158,37 +158,32 @@ impl<M, T> Host<M, T> {
 
     /// Opens a stream. [`Event::Opened`] or [`Event::Closed`] follows.
     pub fn open(&mut self, peer: Address, lane: Lane) {
-        self.wishes.push(Wish::Open(peer, lane));
-    }
-
-    /// Closes a stream. No event follows.
-    pub fn close(&mut self, peer: Address, lane: Lane) {
-        self.wishes.push(Wish::Close(peer, lane));
+        self.outputs.push(Output::Open(peer, lane));
     }
 
     /// Ends a stream that `peer` has opened. `peer` gets an event.
     pub fn refuse(&mut self, peer: Address, lane: Lane) {
-        self.wishes.push(Wish::Refuse(peer, lane));
+        self.outputs.push(Output::Refuse(peer, lane));
     }
 
     /// Sends a message on a stream. If the stream is not open, the message is lost.
     pub fn send(&mut self, peer: Address, lane: Lane, message: M) {
-        self.wishes.push(Wish::Send(peer, lane, message));
+        self.outputs.push(Output::Send(peer, lane, message));
     }
 
     /// Sends one message on a connection of its own.
     pub fn call(&mut self, to: Address, message: M) {
-        self.wishes.push(Wish::Call(to, message));
+        self.outputs.push(Output::Call(to, message));
     }
 
     /// Plans an [`Event::Task`] for later. It is cancelled when the process ends.
     pub fn after(&mut self, wait: Micros, task: T) {
-        self.wishes.push(Wish::After(wait, task));
+        self.outputs.push(Output::After(wait, task));
     }
 }
 
 /// What waits in the queue of events.
-enum Waiting<N: Node> {
+enum Scheduled<N: Node> {
     /// Something happens to this process, if it still runs.
     Event(Process, Event<N::Message, N::Task>),
     /// The pause of this process ends.
@@ -198,9 +193,9 @@ enum Waiting<N: Node> {
     /// The node that opens the stream learns that it is open.
     Opened(StreamId),
     /// The first message that is under way on the stream arrives.
-    Pump(StreamId),
+    NextMessage(StreamId),
     /// This message arrives on a stream without order.
-    Raw(StreamId, N::Message),
+    Unordered(StreamId, N::Message),
     /// A call arrives.
     Call(Process, Address, N::Message),
 }
@@ -236,7 +231,7 @@ pub struct World<N: Node> {
     dice: Dice,
     queue: BinaryHeap<Reverse<(Micros, u64, usize)>>,
     /// The events of the queue, by their places.
-    waiting: Vec<Option<Waiting<N>>>,
+    waiting: Vec<Option<Scheduled<N>>>,
     free: Vec<usize>,
     next: u64,
     serials: u64,
@@ -245,7 +240,8 @@ pub struct World<N: Node> {
 }
 
 impl<N: Node> World<N> {
-    /// A world without nodes. The seed decides what the network does.
+    /// An empty simulated world at time 0: no nodes, no connections and no events. `network` says how slow and
+    /// unreliable the network is, and `seed` decides what happens to each message.
     pub fn new(seed: u64, network: Network) -> World<N> {
         World {
             now: 0,
@@ -315,19 +311,19 @@ impl<N: Node> World<N> {
         (host.world_time, host.now) = (self.now, slot.clock.local(self.now));
         let done = work(&mut slot.node);
         slot.deadline = slot.clock.world(slot.node.deadline()).max(self.now);
-        let mut wishes = std::mem::take(&mut slot.node.host().wishes);
-        for wish in wishes.drain(..) {
-            self.carry_out(at, wish);
+        let mut outputs = std::mem::take(&mut slot.node.host().outputs);
+        for output in outputs.drain(..) {
+            self.carry_out(at, output);
         }
         // The next event needs no new memory.
-        self.slots[at].node.host().wishes = wishes;
+        self.slots[at].node.host().outputs = outputs;
         done
     }
 
     // ---- faults ----
 
-    /// Ends the process of a node. Its connections are reset, and the other ends notice it when a message can
-    /// reach them.
+    /// Ends the process of a simulated node. Events that were scheduled for it are dropped, because they name an
+    /// earlier `life`. All its streams are reset, and the other ends notice it when a message can reach them.
     pub fn kill(&mut self, at: Address) {
         let slot = &mut self.slots[at];
         slot.up = false;
@@ -335,13 +331,13 @@ impl<N: Node> World<N> {
         slot.deadline = NEVER;
         slot.paused_until = None;
         slot.held.clear();
-        let of_it: Vec<StreamName> = self
+        let its_streams: Vec<StreamName> = self
             .streams
             .keys()
             .filter(|(from, to, _)| *from == at || *to == at)
             .copied()
             .collect();
-        for stream in of_it {
+        for stream in its_streams {
             self.break_stream(stream);
         }
     }
@@ -360,7 +356,7 @@ impl<N: Node> World<N> {
         if slot.up && slot.paused_until.is_none() {
             slot.paused_until = Some(until);
             let process = (at, slot.life);
-            self.schedule(until, Waiting::Resume(process));
+            self.schedule(until, Scheduled::Resume(process));
         }
     }
 
@@ -368,14 +364,14 @@ impl<N: Node> World<N> {
     pub fn jump_clock(&mut self, at: Address, by: Micros) {
         let now = self.now;
         self.slots[at].clock.jump(now, by);
-        self.look_at_deadline(at);
+        self.update_deadline(at);
     }
 
     /// Sets the speed of a node's clock, in millionths of the right speed. 0: it stands still.
     pub fn drift_clock(&mut self, at: Address, rate: u64) {
         let now = self.now;
         self.slots[at].clock.drift(now, rate);
-        self.look_at_deadline(at);
+        self.update_deadline(at);
     }
 
     /// Whether the clock of this node stands still.
@@ -383,7 +379,7 @@ impl<N: Node> World<N> {
         self.slots[at].clock.stands()
     }
 
-    fn look_at_deadline(&mut self, at: Address) {
+    fn update_deadline(&mut self, at: Address) {
         let slot = &mut self.slots[at];
         if slot.up {
             slot.deadline = slot.clock.world(slot.node.deadline()).max(self.now);
@@ -439,7 +435,7 @@ impl<N: Node> World<N> {
 
     /// When the next event is due.
     pub fn next_at(&self) -> Micros {
-        let queued = self.queue.peek().map_or(NEVER, |Reverse((at, _, _))| *at);
+        let queued = self.queue.peek().map_or(NEVER, |Reverse((time, ..))| *time);
         queued.min(self.next_timer().0)
     }
 
@@ -463,48 +459,45 @@ impl<N: Node> World<N> {
         self.now = self.now.max(then.min(self.next_at()));
     }
 
-    /// Lets the next event happen. Returns the node that it happened to, if any.
+    /// Moves the simulated time to the next event, and lets it happen: the earliest timer of a node, or the first
+    /// event in the queue, which wins a tie. Returns the node that has handled an event, if any. The queue holds
+    /// only positions in `self.waiting`, which are used again.
     pub fn step(&mut self) -> Option<Address> {
-        let (timer, at) = self.next_timer();
-        let queued = self.queue.peek().map_or(NEVER, |Reverse((at, _, _))| *at);
-        if timer == NEVER && queued == NEVER {
+        let (timer_time, at) = self.next_timer();
+        let queued_time = self.queue.peek().map_or(NEVER, |Reverse((time, ..))| *time);
+        if timer_time == NEVER && queued_time == NEVER {
             return None;
         }
-        if timer < queued {
-            self.now = self.now.max(timer);
-            self.tell(at, Event::Timer);
+        if timer_time < queued_time {
+            self.now = self.now.max(timer_time);
+            self.deliver_event(at, Event::Timer);
             return Some(at);
         }
-        let Reverse((then, _, place)) = self.queue.pop()?;
+        let Reverse((then, _, position)) = self.queue.pop()?;
         self.now = self.now.max(then);
-        let waiting = self.waiting[place].take();
-        self.free.push(place);
-        waiting.and_then(|waiting| self.come(waiting))
+        let waiting = self.waiting[position].take();
+        self.free.push(position);
+        waiting.and_then(|waiting| self.run_scheduled(waiting))
     }
 
-    fn schedule(&mut self, then: Micros, waiting: Waiting<N>) {
-        let place = match self.free.pop() {
-            Some(place) => {
-                self.waiting[place] = Some(waiting);
-                place
-            }
-            None => {
-                self.waiting.push(Some(waiting));
-                self.waiting.len() - 1
-            }
-        };
+    fn schedule(&mut self, then: Micros, waiting: Scheduled<N>) {
+        let position = self.free.pop().unwrap_or_else(|| {
+            self.waiting.push(None);
+            self.waiting.len() - 1
+        });
+        self.waiting[position] = Some(waiting);
         self.next += 1;
-        self.queue.push(Reverse((then, self.next, place)));
+        self.queue.push(Reverse((then, self.next, position)));
     }
 
     /// At that time, this will happen to the process that runs on the node now.
-    fn tell_at(&mut self, then: Micros, at: Address, event: Event<N::Message, N::Task>) {
+    fn schedule_event(&mut self, then: Micros, at: Address, event: Event<N::Message, N::Task>) {
         let process = (at, self.slots[at].life);
-        self.schedule(then, Waiting::Event(process, event));
+        self.schedule(then, Scheduled::Event(process, event));
     }
 
     /// Gives an event to a node. If the process is paused, the event waits.
-    fn tell(&mut self, at: Address, event: Event<N::Message, N::Task>) -> Option<Address> {
+    fn deliver_event(&mut self, at: Address, event: Event<N::Message, N::Task>) -> Option<Address> {
         let slot = &mut self.slots[at];
         if !slot.up {
             return None;
@@ -517,33 +510,39 @@ impl<N: Node> World<N> {
         Some(at)
     }
 
-    fn lives(&self, (at, life): Process) -> bool {
+    fn is_alive(&self, (at, life): Process) -> bool {
         self.slots[at].up && self.slots[at].life == life
     }
 
-    /// The time of a waiting event has come. Carries it out, and returns the node that it happened to, if any.
-    fn come(&mut self, waiting: Waiting<N>) -> Option<Address> {
+    /// Carries out an item of the world's queue whose time has come: an event for a node, the end of a pause, or
+    /// the next stage of a connection or a message. Returns the node that has handled an event, if any. A
+    /// `process` is an address and which start of that node is meant; what was meant for an earlier start, or for
+    /// a stream that has ended, is dropped.
+    fn run_scheduled(&mut self, waiting: Scheduled<N>) -> Option<Address> {
         match waiting {
-            Waiting::Event(process, event) if self.lives(process) => self.tell(process.0, event),
-            Waiting::Resume(process) if self.lives(process) => {
+            Scheduled::Event(process, event) if self.is_alive(process) => {
+                self.deliver_event(process.0, event)
+            }
+            Scheduled::Resume(process) if self.is_alive(process) => {
                 let (at, now) = (process.0, self.now);
                 self.slots[at].paused_until = None;
+                // What has arrived during the pause is delivered now.
                 for event in std::mem::take(&mut self.slots[at].held) {
-                    self.tell_at(now, at, event);
+                    self.schedule_event(now, at, event);
                 }
-                self.look_at_deadline(at);
+                self.update_deadline(at);
                 None
             }
-            Waiting::Event(..) | Waiting::Resume(_) => None,
-            Waiting::Connect(stream, began) => self.connect(stream, began),
-            Waiting::Opened(stream) => {
+            Scheduled::Event(..) | Scheduled::Resume(_) => None,
+            Scheduled::Connect(stream, began) => self.connect(stream, began),
+            Scheduled::Opened(stream) => {
                 self.stream(stream)?;
                 let (from, peer, lane) = stream.0;
-                self.tell(from, Event::Opened { peer, lane })
+                self.deliver_event(from, Event::Opened { peer, lane })
             }
-            Waiting::Pump(stream) => self.pump(stream),
-            Waiting::Raw(stream, message) => self.arrive(stream, message),
-            Waiting::Call(from, to, message) => self.arrive_call(from, to, message),
+            Scheduled::NextMessage(stream) => self.deliver_next(stream),
+            Scheduled::Unordered(stream, message) => self.arrive(stream, message),
+            Scheduled::Call(from, to, message) => self.arrive_call(from, to, message),
         }
     }
 }

@@ -3,8 +3,8 @@
 use std::collections::VecDeque;
 
 use super::{
-    Address, CONNECT_DEADLINE, Event, Micros, NEVER, Node, Process, RETRANSMISSION, StreamId,
-    StreamName, UNACKNOWLEDGED, Waiting, Wish, World,
+    Address, CONNECT_DEADLINE, Event, Micros, NEVER, Node, Output, Process, RETRANSMISSION,
+    Scheduled, StreamId, StreamName, UNACKNOWLEDGED, World,
 };
 
 /// The quality of the whole network.
@@ -48,26 +48,28 @@ pub(super) struct Stream<M> {
     under_way: VecDeque<(Micros, M)>,
     /// When the last message arrives. No later message may arrive before it.
     last: Micros,
-    pumping: bool,
+    is_delivery_scheduled: bool,
     /// Since when no message gets through.
     stuck_since: Option<Micros>,
 }
 
 impl<N: Node> World<N> {
-    /// Carries out what a node wants: plans a task, opens or closes a stream, or sends a message.
-    pub(super) fn carry_out(&mut self, from: Address, wish: Wish<N::Message, N::Task>) {
-        match wish {
-            Wish::After(wait, task) => self.tell_at(self.now + wait, from, Event::Task(task)),
-            Wish::Open(to, lane) => self.open_stream((from, to, lane)),
-            Wish::Close(to, lane) => self.close_stream((from, to, lane)),
-            Wish::Refuse(peer, lane) => {
+    /// Carries out what a node wants: plans a task, opens or refuses a stream, or sends a message.
+    pub(super) fn carry_out(&mut self, from: Address, output: Output<N::Message, N::Task>) {
+        match output {
+            Output::After(wait, task) => {
+                self.schedule_event(self.now + wait, from, Event::Task(task))
+            }
+            Output::Open(to, lane) => self.open_stream((from, to, lane)),
+
+            Output::Refuse(peer, lane) => {
                 if self.streams.remove(&(peer, from, lane)).is_some() {
                     let then = self.now + self.delay(from, peer);
-                    self.tell_at(then, peer, Event::Closed { peer: from, lane });
+                    self.schedule_event(then, peer, Event::Closed { peer: from, lane });
                 }
             }
-            Wish::Send(to, lane, message) => self.send((from, to, lane), message),
-            Wish::Call(to, message) => self.send_call(from, to, message),
+            Output::Send(to, lane, message) => self.send((from, to, lane), message),
+            Output::Call(to, message) => self.send_call(from, to, message),
         }
     }
 
@@ -91,8 +93,9 @@ impl<N: Node> World<N> {
         stream.filter(|stream| stream.serial == serial)
     }
 
-    /// Begins to open a stream. Its first packet arrives after the usual delay. An earlier stream with the
-    /// same name ends.
+    /// Begins to open a simulated stream, whose `name` is (sender, receiver, lane). Its first packet arrives
+    /// after the usual delay of the network. An earlier stream with the same name ends, and its receiver is told;
+    /// the new serial number tells the two apart.
     fn open_stream(&mut self, name: StreamName) {
         self.serials += 1;
         let begun = Stream {
@@ -100,50 +103,43 @@ impl<N: Node> World<N> {
             open: false,
             under_way: VecDeque::new(),
             last: 0,
-            pumping: false,
+            is_delivery_scheduled: false,
             stuck_since: None,
         };
         if self.streams.insert(name, begun).is_some() {
             self.end_incoming(name);
         }
-        let then = self.now + self.delay(name.0, name.1);
-        self.schedule(then, Waiting::Connect((name, self.serials), self.now));
+        let (from, to, _) = name;
+        let then = self.now + self.delay(from, to);
+        self.schedule(then, Scheduled::Connect((name, self.serials), self.now));
     }
 
-    /// The first packet of a stream arrives, and the stream is open if a process runs there. If the packet is
-    /// lost, it is sent again for a while. Then opening the stream has failed. Returns `None`, because no node notices
-    /// anything at this moment.
+    /// The first packet of a simulated stream arrives, which the sender `began` to open at that time. If a
+    /// process runs at the receiver, the stream is open, and the sender learns it when the answer is back. If
+    /// none runs, the sender learns that the stream is closed. A packet that is lost is sent again until a
+    /// deadline, at which the sender gives up. Always returns `None`, because no node handles an event at this
+    /// moment.
     pub(super) fn connect(&mut self, id: StreamId, began: Micros) -> Option<Address> {
         self.stream(id)?;
         let (from, to, lane) = id.0;
         let is_lost = self.is_cut(from, to)
             || self.is_cut(to, from)
             || self.dice.per_mille(self.network.loss);
-        let again = self.now + RETRANSMISSION;
-        if is_lost && again < began + CONNECT_DEADLINE {
-            self.schedule(again, Waiting::Connect(id, began));
+        let (retry_time, deadline) = (self.now + RETRANSMISSION, began + CONNECT_DEADLINE);
+        if is_lost && retry_time < deadline {
+            self.schedule(retry_time, Scheduled::Connect(id, began));
             return None;
         }
-        let back = self.now + self.delay(to, from);
+        let answer_time = self.now + self.delay(to, from);
         if self.slots[to].up && !is_lost {
             self.stream(id)?.open = true;
-            self.schedule(back, Waiting::Opened(id));
+            self.schedule(answer_time, Scheduled::Opened(id));
         } else {
             self.streams.remove(&id.0);
-            let then = if is_lost {
-                began + CONNECT_DEADLINE
-            } else {
-                back
-            };
-            self.tell_at(then, from, Event::Closed { peer: to, lane });
+            let then = if is_lost { deadline } else { answer_time };
+            self.schedule_event(then, from, Event::Closed { peer: to, lane });
         }
         None
-    }
-
-    fn close_stream(&mut self, name: StreamName) {
-        if self.streams.remove(&name).is_some_and(|s| s.open) {
-            self.end_incoming(name);
-        }
     }
 
     /// When `to` learns that a stream from or to `from` has ended: when a message can reach it, or when it has waited too
@@ -158,7 +154,7 @@ impl<N: Node> World<N> {
     /// The receiver of a stream is told that it has ended.
     fn end_incoming(&mut self, (peer, to, lane): StreamName) {
         let then = self.noticed(peer, to);
-        self.tell_at(then, to, Event::Ended { peer, lane });
+        self.schedule_event(then, to, Event::Ended { peer, lane });
     }
 
     /// Resets a stream. Both ends are told.
@@ -168,43 +164,45 @@ impl<N: Node> World<N> {
         };
         let (from, peer, lane) = name;
         let then = self.noticed(peer, from);
-        self.tell_at(then, from, Event::Closed { peer, lane });
+        self.schedule_event(then, from, Event::Closed { peer, lane });
         if broken.open {
             self.end_incoming(name);
         }
     }
 
-    /// Sends a message on a stream. It arrives after all earlier ones. A lost message is sent again and comes
-    /// late. On a raw network there is no order, and messages may be lost or arrive twice.
+    /// Sends a message on the simulated stream (sender, receiver, lane); it is dropped if that is not open.
+    /// Normally the stream acts like TCP: the message arrives after all earlier ones, and a lost one is sent
+    /// again and comes late. On a "raw" network there is no order, and a message may be lost or arrive twice.
     fn send(&mut self, name: StreamName, message: N::Message) {
         let (from, to, _) = name;
-        let raw = self.network.is_raw;
+        let is_raw = self.network.is_raw;
         let mut arrives = self.now + self.delay(from, to);
         if self.network.loss > 0 && self.dice.per_mille(self.network.loss) {
             self.counts.lost += 1;
-            if raw {
+            if is_raw {
                 return;
             }
             arrives += RETRANSMISSION;
         }
-        let doubled = raw && self.dice.per_mille(self.network.duplication);
-        let later = self.now + self.delay(from, to);
-        let Some(open) = self.streams.get_mut(&name).filter(|s| s.open) else {
+        let doubled = is_raw && self.dice.per_mille(self.network.duplication);
+        let copy_arrives = self.now + self.delay(from, to);
+        let Some(stream) = self.streams.get_mut(&name).filter(|s| s.open) else {
             return;
         };
-        let id = (name, open.serial);
-        if raw {
+        let id = (name, stream.serial);
+        if is_raw {
             if doubled {
                 self.counts.doubled += 1;
-                self.schedule(later, Waiting::Raw(id, message.clone()));
+                self.schedule(copy_arrives, Scheduled::Unordered(id, message.clone()));
             }
-            return self.schedule(arrives, Waiting::Raw(id, message));
+            return self.schedule(arrives, Scheduled::Unordered(id, message));
         }
-        arrives = arrives.max(open.last);
-        open.last = arrives;
-        open.under_way.push_back((arrives, message));
-        if !std::mem::replace(&mut open.pumping, true) {
-            self.schedule(arrives, Waiting::Pump(id));
+        arrives = arrives.max(stream.last);
+        stream.last = arrives;
+        stream.under_way.push_back((arrives, message));
+        // Only the delivery of the first message is scheduled. Each delivery schedules the next.
+        if !std::mem::replace(&mut stream.is_delivery_scheduled, true) {
+            self.schedule(arrives, Scheduled::NextMessage(id));
         }
     }
 
@@ -222,30 +220,32 @@ impl<N: Node> World<N> {
             lane,
             message,
         };
-        self.tell(to, event)
+        self.deliver_event(to, event)
     }
 
-    /// Delivers the first message of a stream. If the way is cut, it is tried again later, and after a while
-    /// the stream ends. Returns the node that got the message.
-    pub(super) fn pump(&mut self, id: StreamId) -> Option<Address> {
-        let (now, cut) = (self.now, self.is_cut(id.0.0, id.0.1));
+    /// The oldest message that is under way on an ordered simulated stream is due: delivers it, and schedules the
+    /// delivery of the next. If the network is cut, it is tried again later, and after a while the stream breaks,
+    /// as with TCP. Returns the node that has handled the message, if any.
+    pub(super) fn deliver_next(&mut self, id: StreamId) -> Option<Address> {
+        let (name @ (from, to, _), _) = id;
+        let (now, cut) = (self.now, self.is_cut(from, to));
         let stream = self.stream(id)?;
         if cut {
             let since = *stream.stuck_since.get_or_insert(now);
             match now.saturating_sub(since) >= UNACKNOWLEDGED {
-                true => self.break_stream(id.0),
-                false => self.schedule(now + RETRANSMISSION, Waiting::Pump(id)),
+                true => self.break_stream(name),
+                false => self.schedule(now + RETRANSMISSION, Scheduled::NextMessage(id)),
             }
             return None;
         }
         stream.stuck_since = None;
         let (_, message) = stream.under_way.pop_front()?;
-        let next = stream.under_way.front().map_or(NEVER, |(at, _)| *at);
-        stream.pumping = next != NEVER;
+        let next = stream.under_way.front().map_or(NEVER, |(time, _)| *time);
+        stream.is_delivery_scheduled = next != NEVER;
         if next != NEVER {
-            self.schedule(next.max(now), Waiting::Pump(id));
+            self.schedule(next.max(now), Scheduled::NextMessage(id));
         }
-        self.deliver(id.0, message)
+        self.deliver(name, message)
     }
 
     /// Sends a single message on a connection of its own. If it is lost, it is sent again.
@@ -256,10 +256,12 @@ impl<N: Node> World<N> {
             then += RETRANSMISSION;
         }
         let sender = (from, self.slots[from].life);
-        self.schedule(then, Waiting::Call(sender, to, message));
+        self.schedule(then, Scheduled::Call(sender, to, message));
     }
 
-    /// A single message has arrived. If no process listens there, the sender is told.
+    /// A single message outside of any stream (a "call") arrives at the address `to`. It is lost if the network
+    /// is cut in either direction. If no process runs there, the `sender` gets it back as refused after the delay
+    /// of the network. Returns the node that has handled the message, if any.
     pub(super) fn arrive_call(
         &mut self,
         sender: Process,
@@ -271,10 +273,13 @@ impl<N: Node> World<N> {
             return None;
         }
         if self.slots[to].up {
-            return self.tell(to, Event::Called { from, message });
+            return self.deliver_event(to, Event::Called { from, message });
         }
         let then = self.now + self.delay(to, from);
-        self.schedule(then, Waiting::Event(sender, Event::Refused { to, message }));
+        self.schedule(
+            then,
+            Scheduled::Event(sender, Event::Refused { to, message }),
+        );
         None
     }
 }

@@ -4,7 +4,7 @@
 use raft_core::mutants::Mutant;
 
 /// Why the simulator misses this mutant, if that is known.
-pub fn why(mutant: Mutant) -> Option<&'static str> {
+pub fn why_it_survives(mutant: Mutant) -> Option<&'static str> {
     KNOWN
         .iter()
         .find(|(known, _)| *known == mutant)

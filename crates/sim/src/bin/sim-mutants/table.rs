@@ -9,8 +9,8 @@ use std::time::Instant;
 use anyhow::{Context, bail};
 use raft_core::mutants::Mutant;
 
-use crate::survivors::why;
-use crate::trial::{HEALTHY, Verdict};
+use crate::survivors::why_it_survives;
+use crate::trial::{HEALTHY, TrialResult};
 
 /// Which mutants are tried, and how long.
 #[derive(clap::Args)]
@@ -34,20 +34,22 @@ pub struct Arguments {
 
 struct Row {
     mutant: Option<Mutant>,
-    verdict: Verdict,
+    result: TrialResult,
     seconds: f32,
 }
 
 /// What is printed below the table.
 #[derive(Default)]
-struct Sum {
+struct Summary {
     /// How many mutants each checker caught.
     tally: BTreeMap<String, usize>,
     /// Why the program ends with an error.
     defects: Vec<String>,
 }
 
-/// Tries the mutants in several threads, and prints one row for each in the order of the list.
+/// Tests the simulator itself: tries each mutant (the program with one safety rule taken out), and once the
+/// program with all rules, in several threads. Prints one row for each in the order of the list, and then how
+/// many mutants each checker caught.
 ///
 /// # Errors
 /// The simulator missed a mutant that is not on the list of survivors, or raised an alarm although no rule
@@ -56,90 +58,96 @@ pub fn print(arguments: &Arguments) -> anyhow::Result<()> {
     let begun = Instant::now();
     println!("{:<8} {:<28} {:>6}  checker", "rule", "mutant", "seeds");
     let trials = trials(arguments);
-    let mut sum = Sum::default();
+    let mut summary = Summary::default();
     let threads = match arguments.threads {
         Some(threads) => threads.max(1),
         None => std::thread::available_parallelism()?.get(),
     };
     let next = AtomicUsize::new(0);
-    let (tell, told) = channel();
+    let (sender, receiver) = channel();
     std::thread::scope(|scope| -> anyhow::Result<()> {
         for _ in 0..threads {
-            let (tell, next, trials) = (tell.clone(), &next, &trials);
+            let (sender, next, trials) = (sender.clone(), &next, &trials);
             scope.spawn(move || {
                 loop {
-                    let at = next.fetch_add(1, Ordering::Relaxed);
-                    let Some(mutant) = trials.get(at) else {
+                    let position = next.fetch_add(1, Ordering::Relaxed);
+                    let Some(mutant) = trials.get(position) else {
                         return;
                     };
-                    if tell.send((at, row(*mutant, arguments))).is_err() {
+                    if sender.send((position, row(*mutant, arguments))).is_err() {
                         return;
                     }
                 }
             });
         }
-        drop(tell);
+        drop(sender);
         // A thread may finish a later row first: `early` keeps such rows until their turn comes.
         let mut early = BTreeMap::new();
-        let mut due = 0;
-        for (at, row) in told {
-            early.insert(at, row);
-            while let Some(row) = early.remove(&due) {
-                sum.add(&row?, arguments);
-                due += 1;
+        let mut next_to_print = 0;
+        for (position, row) in receiver {
+            early.insert(position, row);
+            while let Some(row) = early.remove(&next_to_print) {
+                summary.add(&row?, arguments);
+                next_to_print += 1;
             }
         }
         Ok(())
     })?;
     println!("\nwho noticed:");
-    for (checker, times) in &sum.tally {
+    for (checker, times) in &summary.tally {
         println!("{times:>5}  {checker}");
     }
-    let caught: usize = sum.tally.values().sum();
-    let tried = trials.len() - 1;
+    let caught: usize = summary.tally.values().summary();
+    let tried = trials.len() - 1; // The first trial has no mutant.
     println!(
         "{caught} of {tried} mutants caught, {} more are known to survive, in {:.0} s",
-        Mutant::ALL.iter().filter(|m| why(**m).is_some()).count(),
+        Mutant::ALL
+            .iter()
+            .filter(|m| why_it_survives(**m).is_some())
+            .count(),
         begun.elapsed().as_secs_f32()
     );
-    if !sum.defects.is_empty() {
-        bail!("{}", sum.defects.join("; "));
+    if !summary.defects.is_empty() {
+        bail!("{}", summary.defects.join("; "));
     }
     Ok(())
 }
 
-impl Sum {
-    /// Prints a row, counts it, and notes a defect if the verdict is not the expected one.
+impl Summary {
+    /// Prints the row for one trial of the simulator, with a mutant (a rule taken out) or without. Counts which
+    /// checker caught it, and notes a defect if the result is not the expected one: an alarm without a mutant, a
+    /// mutant that survives and is not on the list of known survivors, or one on that list that is caught.
     fn add(&mut self, row: &Row, arguments: &Arguments) {
         let (rule, name) = names(row.mutant);
-        let known = row.mutant.and_then(why);
-        let (seeds, said) = match (&row.verdict, row.mutant) {
-            (Verdict::Caught(seed, _, sentence), None) => {
+        let known_survivor = row.mutant.and_then(why_it_survives);
+        // How many seeds were tried, and the text of the row.
+        let (seeds, text) = match (&row.result, row.mutant) {
+            (TrialResult::Caught(seed, _, sentence), None) => {
                 self.defects
                     .push(format!("a false alarm at seed {seed}: {sentence}"));
-                let said = format!("FALSE ALARM: {sentence}");
-                (seed - arguments.from + 1, said)
+                let text = format!("FALSE ALARM: {sentence}");
+                (seed - arguments.from + 1, text)
             }
-            (Verdict::Caught(seed, checker, sentence), Some(_)) => {
+            (TrialResult::Caught(seed, checker, sentence), Some(_)) => {
                 *self.tally.entry(checker.clone()).or_default() += 1;
-                if known.is_some() {
+                if known_survivor.is_some() {
                     self.defects
                         .push(format!("{name} is caught: take it off the list"));
                 }
                 (seed - arguments.from + 1, format!("{checker}: {sentence}"))
             }
-            (Verdict::Survived(seeds), None) => (*seeds, "healthy, no alarm".to_owned()),
-            (Verdict::Survived(seeds), Some(_)) => match known {
-                Some(why) => (*seeds, format!("SURVIVES, as is known: {why}")),
+            (TrialResult::Survived(seeds), None) => (*seeds, "healthy, no alarm".to_owned()),
+            (TrialResult::Survived(seeds), Some(_)) => match known_survivor {
+                Some(reason) => (*seeds, format!("SURVIVES, as is known: {reason}")),
                 None => {
                     self.defects.push(format!("{name} survives"));
-                    let said = "SURVIVES: an open defect of the simulator";
-                    (*seeds, said.to_owned())
+                    let text = "SURVIVES: an open defect of the simulator";
+                    (*seeds, text.to_owned())
                 }
             },
         };
         let seconds = row.seconds;
-        println!("{rule:<8} {name:<28} {seeds:>6}  {said} ({seconds:.1} s)");
+        println!("{rule:<8} {name:<28} {seeds:>6}  {text} ({seconds:.1} s)");
     }
 }
 
@@ -153,13 +161,14 @@ fn trials(arguments: &Arguments) -> Vec<Option<Mutant>> {
     let wanted = |mutant: &Mutant| {
         let only = arguments.only.as_str();
         let named = mutant.name().starts_with(only) || mutant.rule().starts_with(only);
-        named && (arguments.all || why(*mutant).is_none())
+        named && (arguments.all || why_it_survives(*mutant).is_none())
     };
     let mutants = Mutant::ALL.iter().copied().filter(wanted).map(Some);
     std::iter::once(None).chain(mutants).collect()
 }
 
-/// Tries one mutant in a process of its own, and reads the verdict from the last line that the process
+/// Tries whether the simulator catches one mutant (the program with a rule taken out; `None`: with all rules).
+/// Starts this same program with the command `try` for it, and reads the result from the last line that it
 /// prints.
 fn row(mutant: Option<Mutant>, arguments: &Arguments) -> anyhow::Result<Row> {
     let begun = Instant::now();
@@ -171,14 +180,14 @@ fn row(mutant: Option<Mutant>, arguments: &Arguments) -> anyhow::Result<Row> {
         .stderr(Stdio::null())
         .output()
         .with_context(|| format!("{name} could not be tried"))?;
-    let said = String::from_utf8_lossy(&output.stdout);
+    let printed = String::from_utf8_lossy(&output.stdout);
     // A mutant may break a rule so badly that the process runs out of memory or stack. That counts as caught.
     let sentence = format!("it died: {}", output.status);
-    let died = || Verdict::Caught(arguments.from, "process".to_owned(), sentence);
-    let verdict = said.lines().last().and_then(Verdict::parse);
+    let died = || TrialResult::Caught(arguments.from, "process".to_owned(), sentence);
+    let result = printed.lines().last().and_then(TrialResult::parse);
     Ok(Row {
         mutant,
-        verdict: verdict.unwrap_or_else(died),
+        result: result.unwrap_or_else(died),
         seconds: begun.elapsed().as_secs_f32(),
     })
 }

@@ -33,35 +33,35 @@ pub struct Arguments {
 
 /// The result of a trial. It is printed as one line, which the process that prints the table reads.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Verdict {
+pub enum TrialResult {
     /// A checker noticed: the seed, the checker, and what it said.
     Caught(u64, String, String),
     /// No checker noticed within this number of seeds.
     Survived(u64),
 }
 
-impl fmt::Display for Verdict {
+impl fmt::Display for TrialResult {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Verdict::Caught(seed, checker, sentence) => {
+            TrialResult::Caught(seed, checker, sentence) => {
                 let sentence = sentence.replace(['\n', '\t'], " ");
                 write!(f, "caught\t{seed}\t{checker}\t{sentence}")
             }
-            Verdict::Survived(seeds) => write!(f, "survived\t{seeds}"),
+            TrialResult::Survived(seeds) => write!(f, "survived\t{seeds}"),
         }
     }
 }
 
-impl Verdict {
-    /// Reads the line that [`Verdict`] was written as.
-    pub fn parse(line: &str) -> Option<Verdict> {
+impl TrialResult {
+    /// Reads the line that [`TrialResult`] was written as.
+    pub fn parse(line: &str) -> Option<TrialResult> {
         let fields: Vec<&str> = line.trim_end().split('\t').collect();
         Some(match fields[..] {
             ["caught", seed, checker, sentence] => {
                 let (checker, sentence) = (checker.to_owned(), sentence.to_owned());
-                Verdict::Caught(seed.parse().ok()?, checker, sentence)
+                TrialResult::Caught(seed.parse().ok()?, checker, sentence)
             }
-            ["survived", seeds] => Verdict::Survived(seeds.parse().ok()?),
+            ["survived", seeds] => TrialResult::Survived(seeds.parse().ok()?),
             _ => return None,
         })
     }
@@ -80,41 +80,42 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
     };
     setrlimit(Resource::As, limit)?;
     let seeds = arguments.from..arguments.from + arguments.seeds;
-    println!("{}", verdict(seeds)?);
+    println!("{}", try_seeds(seeds)?);
     Ok(())
 }
 
-/// Runs the seeds until one fails, in a thread of its own, so that a seed that hangs can be noticed. Such a thread is
-/// left behind, and ends with the process.
-fn verdict(seeds: std::ops::Range<u64>) -> anyhow::Result<Verdict> {
-    let (tell, told) = channel();
+/// Simulates these seeds in order, with the mutant that was chosen for this process, until one fails. The seeds
+/// run in a thread of their own, so that one that hangs can be noticed; that counts as caught, too. Such a thread
+/// is left behind, and ends with the process.
+fn try_seeds(seeds: std::ops::Range<u64>) -> anyhow::Result<TrialResult> {
+    let (sender, receiver) = channel();
     let count = seeds.end - seeds.start;
     let first = seeds.start;
     let worker = std::thread::Builder::new().name("seeds".to_owned());
     worker.spawn(move || {
         for seed in seeds {
-            if tell.send(sim::run(seed, &Settings::default())).is_err() {
+            if sender.send(sim::run(seed, &Settings::default())).is_err() {
                 return;
             }
         }
     })?;
     for seed in first..first + count {
-        match told.recv_timeout(SEED_PATIENCE) {
+        match receiver.recv_timeout(SEED_PATIENCE) {
             Ok(Ok(_)) => {}
             Ok(Err(failure)) => {
                 let checker = failure.checker.to_owned();
-                return Ok(Verdict::Caught(seed, checker, failure.sentence));
+                return Ok(TrialResult::Caught(seed, checker, failure.sentence));
             }
             Err(RecvTimeoutError::Timeout) => {
                 let sentence = format!("no end after {} s", SEED_PATIENCE.as_secs());
-                return Ok(Verdict::Caught(seed, "hang".to_owned(), sentence));
+                return Ok(TrialResult::Caught(seed, "hang".to_owned(), sentence));
             }
             Err(RecvTimeoutError::Disconnected) => {
                 return Err(anyhow!("the thread that ran seed {seed} died"));
             }
         }
     }
-    Ok(Verdict::Survived(count))
+    Ok(TrialResult::Survived(count))
 }
 
 #[cfg(test)]
@@ -124,11 +125,11 @@ mod tests {
     #[test]
     fn a_verdict_survives_its_line() {
         let (checker, sentence) = ("one leader".to_owned(), "two leaders in term 3".to_owned());
-        let caught = Verdict::Caught(7, checker, sentence);
-        for verdict in [caught, Verdict::Survived(9)] {
-            assert_eq!(Verdict::parse(&verdict.to_string()), Some(verdict));
+        let caught = TrialResult::Caught(7, checker, sentence);
+        for result in [caught, TrialResult::Survived(9)] {
+            assert_eq!(TrialResult::parse(&result.to_string()), Some(result));
         }
-        assert_eq!(Verdict::parse("caught\t7"), None);
-        assert_eq!(Verdict::parse(""), None);
+        assert_eq!(TrialResult::parse("caught\t7"), None);
+        assert_eq!(TrialResult::parse(""), None);
     }
 }
