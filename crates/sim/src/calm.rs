@@ -20,7 +20,7 @@ mod tests;
 use raft_core::message::RequestVoteReply;
 use raft_core::{Input, Message, NodeId, Term, Time};
 
-use crate::check::{PROBE_PATIENCE, Wrong, ensure, wrong};
+use crate::check::{CheckError, PROBE_PATIENCE, ensure, fail};
 use crate::courses::{ELECTION_WITHIN, put};
 use crate::node::message::{Ask, Wire};
 use crate::run::Run;
@@ -49,14 +49,14 @@ const POLL_STEP: Micros = 10_000;
 const FIRST_REQUEST_ID: u64 = 1 << 60;
 
 /// One scripted test.
-type Course<'a> = fn(&mut Run<'a>) -> Result<(), Wrong>;
+type Course<'a> = fn(&mut Run<'a>) -> Result<(), CheckError>;
 
 impl<'a> Run<'a> {
     /// Runs the scripted tests ("courses") of this module, one after the other, on a simulated cluster in which
     /// all nodes have the same state and no random faults happen. Each course disturbs the cluster in one way and
     /// checks the reaction, for example that no leader is replaced without need. After each course all nodes must
     /// reach the same state again. The names appear in the trace and in error messages.
-    pub(crate) fn prove_calm(&mut self) -> Result<(), Wrong> {
+    pub(crate) fn prove_calm(&mut self) -> Result<(), CheckError> {
         let courses: [(&str, Course<'a>); 16] = [
             ("all faults", Run::check_disks_healthy),
             ("words that were said again", Run::repeat_snapshot_message),
@@ -79,28 +79,34 @@ impl<'a> Run<'a> {
             ("a start of all", Run::cold_start),
         ];
         for (name, course) in courses {
-            self.say(0, || format!("CALM {name}"));
+            self.trace(0, || format!("CALM {name}"));
             course(self)?;
-            self.settle_again(name)?;
+            self.converge_after(name)?;
         }
         Ok(())
     }
 
     /// Rule: sick disk. When a slow disk is fast again, its node must count as healthy again.
-    fn check_disks_healthy(&mut self) -> Result<(), Wrong> {
-        for at in self.started() {
-            let is_sick = self.raft(at).is_some_and(|raft| raft.health().disk_sick);
-            ensure(!is_sick, "calm", format!("node {at} calls its disk sick"))?;
+    fn check_disks_healthy(&mut self) -> Result<(), CheckError> {
+        for address in self.started() {
+            let is_sick = self
+                .raft(address)
+                .is_some_and(|raft| raft.health().disk_sick);
+            ensure(
+                !is_sick,
+                "calm",
+                format!("node {address} calls its disk sick"),
+            )?;
         }
         Ok(())
     }
 
     /// Rule: installed snapshot. The message that a snapshot is complete may arrive twice, and late. It must
     /// do no harm.
-    fn repeat_snapshot_message(&mut self) -> Result<(), Wrong> {
-        for at in self.started() {
-            if let Some(snapshot) = self.raft(at).and_then(|raft| raft.snapshot().cloned()) {
-                self.input_and_check(at, |_| Input::SnapshotReceived { snapshot })?;
+    fn repeat_snapshot_message(&mut self) -> Result<(), CheckError> {
+        for address in self.started() {
+            if let Some(snapshot) = self.raft(address).and_then(|raft| raft.snapshot().cloned()) {
+                self.input_and_check(address, |_| Input::SnapshotReceived { snapshot })?;
             }
         }
         Ok(())
@@ -109,8 +115,8 @@ impl<'a> Run<'a> {
     /// A scripted test of the simulator: a node that is not in the configuration sends the leader three kinds of
     /// messages with a higher term. The leader must ignore that term and go on leading (rule: leader still
     /// heard).
-    fn messages_from_outside(&mut self) -> Result<(), Wrong> {
-        let (leader, term) = self.leads()?;
+    fn messages_from_outside(&mut self) -> Result<(), CheckError> {
+        let (leader, term) = self.require_leader()?;
         let from = self.unknown_node_id();
         let higher_term = term + 3;
         let refusal = RequestVoteReply {
@@ -137,7 +143,7 @@ impl<'a> Run<'a> {
     /// A scripted test of the simulator: all connections between the leader and the other voters are reset
     /// several times, while its process keeps running. A follower whose connection ends asks the leader whether
     /// it still leads (a "probe"). The leader answers, so no follower may replace it (rule: lost leader).
-    fn reset_leader_streams(&mut self) -> Result<(), Wrong> {
+    fn reset_leader_streams(&mut self) -> Result<(), CheckError> {
         // If a round trip can take longer than a follower waits for its probe, the followers are right to replace
         // the leader.
         let (_, max_delay) = self.plan.network.delay;
@@ -145,44 +151,47 @@ impl<'a> Run<'a> {
             return Ok(());
         }
         // Followers only give up early on a leader that they have followed for some time.
-        self.pass(LONG_LEADERSHIP)?;
-        let (leader, term) = self.leads()?;
+        self.run_for(LONG_LEADERSHIP)?;
+        let (leader, term) = self.require_leader()?;
         for _ in 0..RESETS {
-            for at in self.other_voters(leader) {
-                self.world.reset(leader, at);
-                self.world.reset(at, leader);
+            for address in self.other_voters(leader) {
+                self.world.reset(leader, address);
+                self.world.reset(address, leader);
             }
-            self.pass(BETWEEN_RESETS)?;
+            self.run_for(BETWEEN_RESETS)?;
         }
         self.check_still_leads(leader, term, "all its streams were reset")
     }
 
     /// Rule: leader still heard. One voter no longer hears the leader and campaigns. The others still hear
     /// the leader, so they must refuse (§9.6).
-    fn deaf_voter(&mut self) -> Result<(), Wrong> {
-        let (leader, term) = self.leads()?;
+    fn deaf_voter(&mut self) -> Result<(), CheckError> {
+        let (leader, term) = self.require_leader()?;
         let others = self.other_voters(leader);
-        let Some(deaf) = others.into_iter().find(|at| self.can_spare(*at)) else {
+        let Some(deaf) = others
+            .into_iter()
+            .find(|address| self.has_majority_without(*address))
+        else {
             return Ok(());
         };
         self.coverage.event("deaf voter");
         self.world.cut(leader, deaf);
-        self.pass(CUT_TIME)?;
+        self.run_for(CUT_TIME)?;
         self.world.heal();
-        self.pass(GRACE_TIME)?;
+        self.run_for(GRACE_TIME)?;
         self.check_still_leads(leader, term, "one voter did not hear it for a while")
     }
 
     // ---- helpers of the courses ----
 
     /// The address and the term of the leader. It is an error if no node leads.
-    pub(crate) fn leads(&self) -> Result<(Address, Term), Wrong> {
-        let nobody = || wrong("calm", "nobody leads");
-        self.leading().map_or_else(nobody, Ok)
+    pub(crate) fn require_leader(&self) -> Result<(Address, Term), CheckError> {
+        let nobody = || fail("calm", "nobody leads");
+        self.leader_and_term().map_or_else(nobody, Ok)
     }
 
     /// The address and the term of the leader, if a node leads.
-    pub(crate) fn leading(&self) -> Option<(Address, Term)> {
+    pub(crate) fn leader_and_term(&self) -> Option<(Address, Term)> {
         let leader = self.leader()?;
         let term = self.raft(leader)?.term();
         Some((leader, term))
@@ -194,25 +203,37 @@ impl<'a> Run<'a> {
             return Vec::new();
         };
         let voters = raft.configuration().1.all_voters();
-        let is_voter = |at: &Address| voters.contains(&self.id(*at));
-        let others = self.started().into_iter().filter(|at| *at != leader);
+        let is_voter = |address: &Address| voters.contains(&self.id(*address));
+        let others = self
+            .started()
+            .into_iter()
+            .filter(|address| *address != leader);
         others.filter(is_voter).collect()
     }
 
     /// Checks that this node still leads this term. `after` says in the error message what happened to it.
-    fn check_still_leads(&self, leader: Address, term: Term, after: &str) -> Result<(), Wrong> {
-        let now = self.leading();
-        let what =
+    fn check_still_leads(
+        &self,
+        leader: Address,
+        term: Term,
+        after: &str,
+    ) -> Result<(), CheckError> {
+        let now = self.leader_and_term();
+        let error =
             format!("node {leader} led term {term}, {after}, and now (node, term) lead: {now:?}");
-        ensure(now == Some((leader, term)), "calm", what)
+        ensure(now == Some((leader, term)), "calm", error)
     }
 
     /// Waits until a node leads a later term than `term`, and returns it. It is an error if that takes more
     /// than a few failed elections. `after` says in the error message what happened to the old leader.
-    fn wait_for_new_leader(&mut self, term: Term, after: &str) -> Result<(Address, Term), Wrong> {
-        let new_leader = |run: &Run<'_>| run.leading().filter(|(_, now)| *now > term);
+    fn wait_for_new_leader(
+        &mut self,
+        term: Term,
+        after: &str,
+    ) -> Result<(Address, Term), CheckError> {
+        let new_leader = |run: &Run<'_>| run.leader_and_term().filter(|(_, now)| *now > term);
         self.wait_for(ELECTION_WITHIN, POLL_STEP, |run| new_leader(run).is_some())?;
-        let nobody = || wrong("calm", format!("nobody succeeds in term {term}: {after}"));
+        let nobody = || fail("calm", format!("nobody succeeds in term {term}: {after}"));
         new_leader(self).map_or_else(nobody, Ok)
     }
 
@@ -223,39 +244,39 @@ impl<'a> Run<'a> {
         timeout: Micros,
         step: Micros,
         holds: impl Fn(&Run<'_>) -> bool,
-    ) -> Result<bool, Wrong> {
+    ) -> Result<bool, CheckError> {
         let until = self.world.now() + timeout;
         while !holds(self) && self.world.now() < until {
-            self.pass(step)?;
+            self.run_for(step)?;
         }
         Ok(holds(self))
     }
 
     /// Cuts the network so that no message from other nodes reaches this node.
-    fn cut_incoming(&mut self, at: Address) {
-        for other in self.started().into_iter().filter(|other| *other != at) {
-            self.world.cut(other, at);
+    fn cut_incoming(&mut self, address: Address) {
+        for other in self.started().into_iter().filter(|other| *other != address) {
+            self.world.cut(other, address);
         }
     }
 
     /// Cuts the network between this node and all others, in both directions.
-    pub(crate) fn isolate(&mut self, at: Address) {
-        for other in self.started().into_iter().filter(|other| *other != at) {
-            self.world.cut_both_ways(other, at);
+    pub(crate) fn isolate(&mut self, address: Address) {
+        for other in self.started().into_iter().filter(|other| *other != address) {
+            self.world.cut_both_ways(other, address);
         }
     }
 
     /// Gives the core of a node an input, and lets the checkers look at the result.
     fn input_and_check(
         &mut self,
-        at: Address,
+        address: Address,
         input: impl FnOnce(Time) -> Input,
-    ) -> Result<(), Wrong> {
-        self.with_server(at, |server| {
-            let now = Time(server.parts.host.now());
+    ) -> Result<(), CheckError> {
+        self.with_server(address, |server| {
+            let now = Time(server.env.host.now());
             server.input(input(now));
         });
-        self.look_at(at)
+        self.check_step(address)
     }
 
     fn next_request_id(&mut self) -> u64 {
@@ -264,23 +285,23 @@ impl<'a> Run<'a> {
     }
 
     /// Asks a node to append `count` entries, like a client without a session that never retries.
-    fn request_appends(&mut self, at: Address, count: u64) -> Result<(), Wrong> {
+    fn request_appends(&mut self, address: Address, count: u64) -> Result<(), CheckError> {
         let Some(from) = self.clients.first().copied() else {
             return Ok(());
         };
         for _ in 0..count {
             let message = self.request_to_append();
             let event = Event::Called { from, message };
-            self.world.with(at, |party| party.happen(event));
-            self.look_at(at)?;
+            self.world.with(address, |party| party.handle_event(event));
+            self.check_step(address)?;
         }
         Ok(())
     }
 
     /// Asks the core of a node for the index of a linearizable read. Only the checkers look at the answer.
-    fn request_read(&mut self, at: Address) -> Result<(), Wrong> {
+    fn request_read(&mut self, address: Address) -> Result<(), CheckError> {
         let request = self.next_request_id();
-        self.input_and_check(at, |now| {
+        self.input_and_check(address, |now| {
             let deadline = Time(now.0 + CUT_TIME);
             Input::ReadIndex { request, deadline }
         })

@@ -8,11 +8,11 @@ use bytes::Bytes;
 use raft_core::sessions::{Outcome as AppliedOutcome, OutcomeKind};
 use raft_core::{Command, Index, Payload, Position};
 
-use crate::dice::Dice;
 use crate::history::{Action, Answer, Operation, Outcome};
 use crate::node::Task;
 use crate::node::message::{Ask, Reply, Wire};
 use crate::party::Host;
+use crate::rng::Rng;
 use crate::world::{Address, Event, Micros};
 
 /// How often a client sends one request before it gives up.
@@ -23,7 +23,7 @@ const PAUSE: Micros = 60_000;
 
 /// How a client behaves.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Habits {
+pub struct ClientSettings {
     /// The client opens a session, and repeats a request under the same sequence number until it is answered.
     pub in_session: bool,
     /// Longest time between an answer and the next request.
@@ -56,8 +56,8 @@ pub struct Client {
     pub host: Host,
     number: u64,
     servers: Vec<Address>,
-    habits: Habits,
-    dice: Dice,
+    settings: ClientSettings,
+    rng: Rng,
     session: Option<Session>,
     open: Option<OpenRequest>,
     last_message: u64,
@@ -117,12 +117,12 @@ enum RequestKind {
 
 impl Client {
     /// A client that has not asked anything yet.
-    pub fn new(number: u64, seed: u64, servers: usize, habits: Habits) -> Client {
+    pub fn new(number: u64, seed: u64, servers: usize, settings: ClientSettings) -> Client {
         Client {
             number,
             servers: (0..servers).collect(),
-            habits,
-            dice: Dice::new(seed, &format!("client {number}")),
+            settings,
+            rng: Rng::new(seed, &format!("client {number}")),
             token: "1".to_owned(),
             ..Client::default()
         }
@@ -164,7 +164,7 @@ impl Client {
 
     /// Handles one event of the simulated world for this client: the end of a pause, a timeout, an answer, or a
     /// refused connection. A refused request was certainly not carried out.
-    pub fn happen(&mut self, event: Event<Wire, Task>) {
+    pub fn handle_event(&mut self, event: Event<Wire, Task>) {
         match event {
             // Only the latest pause counts. After it, the open request is repeated, or a new one begins.
             Event::Task(Task::Think(number)) if number == self.last_pause => match self.open {
@@ -191,7 +191,7 @@ impl Client {
         if self.stopped {
             return;
         }
-        let kind = if self.habits.in_session && self.session.is_none() {
+        let kind = if self.settings.in_session && self.session.is_none() {
             RequestKind::Register
         } else {
             self.choose_request(self.host.world_time())
@@ -218,7 +218,7 @@ impl Client {
     }
 
     fn any_server(&mut self) -> Address {
-        self.dice.pick(&self.servers).copied().unwrap_or(0)
+        self.rng.pick(&self.servers).copied().unwrap_or(0)
     }
 
     /// Draws the next request of this simulated client by chance. Most are reads and writes of a few keys, and
@@ -227,27 +227,27 @@ impl Client {
     /// others get values that are written only once in a run.
     fn choose_request(&mut self, now: Micros) -> RequestKind {
         self.requests_made += 1;
-        if self.dice.per_mille(150) {
+        if self.rng.per_mille(150) {
             return self.choose_expiring();
         }
-        let dice = &mut self.dice;
-        let is_counter = dice.per_mille(250);
+        let rng = &mut self.rng;
+        let is_counter = rng.per_mille(250);
         let key = if is_counter {
-            Bytes::from(format!("n{}", dice.below(2)))
+            Bytes::from(format!("n{}", rng.below(2)))
         } else {
-            Bytes::from(format!("k{}", dice.below(self.habits.keys)))
+            Bytes::from(format!("k{}", rng.below(self.settings.keys)))
         };
         let value = Bytes::from(format!("c{}-{}", self.number, self.requests_made));
-        let action = if dice.per_mille(self.habits.reads) {
-            if dice.per_mille(300) {
+        let action = if rng.per_mille(self.settings.reads) {
+            if rng.per_mille(300) {
                 return RequestKind::Stale(key);
             }
             Action::Get
         } else if is_counter {
-            let by = i64::try_from(dice.between(1, 9)).unwrap_or(1);
+            let by = i64::try_from(rng.between(1, 9)).unwrap_or(1);
             Action::Increment(by)
         } else {
-            match (dice.below(10), self.last_values.get(&key)) {
+            match (rng.below(10), self.last_values.get(&key)) {
                 (0..=2, Some(old)) => Action::CompareAndSwap {
                     old: old.clone(),
                     new: value,
@@ -268,11 +268,11 @@ impl Client {
 
     /// Draws a command or a stale read that has to do with a key that ends, or with a lock.
     fn choose_expiring(&mut self) -> RequestKind {
-        let dice = &mut self.dice;
-        let (key, lock) = (format!("t{}", dice.below(2)), "lock");
-        let time = format!("{}ms", dice.between(1, 3_000));
+        let rng = &mut self.rng;
+        let (key, lock) = (format!("t{}", rng.below(2)), "lock");
+        let time = format!("{}ms", rng.between(1, 3_000));
         let (number, token) = (self.number, &self.token);
-        let command = match dice.below(6) {
+        let command = match rng.below(6) {
             0 => format!("SETEX {key} {time} c{number}-{}", self.requests_made),
             1 => format!("TTL {key}"),
             2 => format!("LOCK {lock} {time} c{number}"),
@@ -328,7 +328,7 @@ impl Client {
             let line = format!("asks {server}, number {number}, sequence {sequence}: {ask:?}");
             self.lines.push(line);
         }
-        let patience = self.habits.patience;
+        let patience = self.settings.patience;
         let request = Wire::Request {
             number,
             ask,
@@ -396,7 +396,7 @@ impl Client {
 
     fn pause(&mut self) {
         if !self.stopped {
-            let wait = self.dice.below(self.habits.think);
+            let wait = self.rng.below(self.settings.think);
             self.wake_after(wait);
         }
     }

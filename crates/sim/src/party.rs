@@ -22,15 +22,15 @@ impl Node for Party {
 
     fn host(&mut self) -> &mut Host {
         match self {
-            Party::Server(server) => &mut server.parts.host,
+            Party::Server(server) => &mut server.env.host,
             Party::Client(client) => &mut client.host,
         }
     }
 
-    fn happen(&mut self, event: Event<Wire, Task>) {
+    fn handle_event(&mut self, event: Event<Wire, Task>) {
         match self {
-            Party::Server(server) => server.happen(event),
-            Party::Client(client) => client.happen(event),
+            Party::Server(server) => server.handle_event(event),
+            Party::Client(client) => client.handle_event(event),
         }
     }
 

@@ -13,13 +13,13 @@ use raft_core::dates::DATE_TOLERANCE_MS;
 use raft_core::{ClusterId, Configuration, Index, Input, NodeId, Raft, RoleName, Term};
 use raft_disk::SimDisk;
 
-use crate::check::{self, Checker, Wrong};
+use crate::check::{self, CheckError, Checker};
 use crate::client::Client;
 use crate::coverage::Coverage;
-use crate::dice::Dice;
 use crate::faults::Chore;
-use crate::node::{Parts, Server, Task, date_at};
+use crate::node::{NodeEnv, Server, Task, date_at};
 use crate::party::Party;
+use crate::rng::Rng;
 use crate::settings::{Plan, Settings};
 use crate::world::{Address, MAX_WAITING_EVENTS, Micros, NEVER, NORMAL_RATE, World};
 
@@ -46,7 +46,7 @@ const CONVERGED_WITHIN: Micros = 120_000_000;
 
 /// A run in which a checker found an error.
 #[derive(Clone, Debug)]
-pub struct Failure {
+pub struct FailedRun {
     /// The seed, which repeats the run.
     pub seed: u64,
     /// The checker that found the error.
@@ -63,7 +63,7 @@ pub struct Failure {
     pub lost: usize,
 }
 
-impl std::fmt::Display for Failure {
+impl std::fmt::Display for FailedRun {
     /// Prints a failed run for people: the seed, the checker, the simulated time in seconds, what was wrong, and
     /// the command that repeats the run.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -93,7 +93,7 @@ impl std::fmt::Display for Failure {
 ///
 /// # Errors
 /// A checker has found an error, or the code under test has panicked.
-pub fn run(seed: u64, settings: &Settings) -> Result<Coverage, Box<Failure>> {
+pub fn run(seed: u64, settings: &Settings) -> Result<Coverage, Box<FailedRun>> {
     run_traced(seed, settings).map(|(coverage, _)| coverage)
 }
 
@@ -103,19 +103,22 @@ pub fn run(seed: u64, settings: &Settings) -> Result<Coverage, Box<Failure>> {
 ///
 /// # Errors
 /// A checker has found an error, or the code under test has panicked.
-pub fn run_traced(seed: u64, settings: &Settings) -> Result<(Coverage, Vec<String>), Box<Failure>> {
+pub fn run_traced(
+    seed: u64,
+    settings: &Settings,
+) -> Result<(Coverage, Vec<String>), Box<FailedRun>> {
     let mut run = Run::new(seed, settings);
     let ended = catch_unwind(AssertUnwindSafe(|| run.run_all_phases()));
     run.finish_coverage();
     let error = match ended {
         Ok(Ok(())) => return Ok((run.coverage, run.trace)),
         Ok(Err(error)) => error,
-        Err(panic) => Wrong {
+        Err(panic) => CheckError {
             checker: "panic",
             sentence: panic_message(&*panic),
         },
     };
-    Err(Box::new(Failure {
+    Err(Box::new(FailedRun {
         seed,
         checker: error.checker,
         time: run.world.now(),
@@ -150,7 +153,7 @@ pub(crate) struct Run<'a> {
     pub checker: Checker,
     pub coverage: Coverage,
     /// Random numbers for faults, planned actions and operators.
-    pub dice: Dice,
+    pub rng: Rng,
     agenda: BTreeMap<(Micros, u64), Chore>,
     chores: u64,
     trace: Vec<String>,
@@ -160,7 +163,7 @@ pub(crate) struct Run<'a> {
     /// Nodes that have ever started.
     pub begun: BTreeSet<Address>,
     /// Whether faults are made.
-    pub faulty: bool,
+    pub faults_enabled: bool,
     pub images: BTreeMap<Address, Image>,
     /// The latest configurations of processes that do not run.
     pub last_configurations: BTreeMap<Address, Arc<Configuration>>,
@@ -170,11 +173,11 @@ pub(crate) struct Run<'a> {
     pub lost_at: Option<Micros>,
     /// Ids whose disks are damaged or were put back to an older state. Their nodes may lose their data at any
     /// moment.
-    pub doomed: BTreeSet<NodeId>,
+    pub at_risk: BTreeSet<NodeId>,
     /// Those of the doomed ids that may be repaired, because only their log is damaged.
     pub damaged_logs: BTreeSet<NodeId>,
     /// A second cluster that will give way, or that a recovery has replaced: its nodes, and its own checkers.
-    pub beside: Option<(BTreeSet<NodeId>, Checker)>,
+    pub other_cluster: Option<(BTreeSet<NodeId>, Checker)>,
     /// Indexes of the log that a recovery has lost.
     pub lost: Range<Index>,
     /// Nodes that say goodbye before they end.
@@ -195,18 +198,18 @@ impl<'a> Run<'a> {
         let plan = Plan::draw(seed, settings);
         let mut world = World::new(seed, plan.network.clone());
         let servers = plan.nodes + plan.spares;
-        let mut clocks = Dice::new(seed, "clocks");
-        for at in 0..servers {
-            let mut server = Server::new(at, seed, plan.tuning.clone(), plan.durable_machines);
-            server.parts.tracing = settings.trace;
+        let mut clocks = Rng::new(seed, "clocks");
+        for address in 0..servers {
+            let mut server = Server::new(address, seed, plan.tuning.clone(), plan.durable_machines);
+            server.env.tracing = settings.trace;
             // The clock of each node begins at another time.
             let clock = clocks.between(1_000_000, 1_000_000_000);
             world.add(Party::Server(Box::new(server)), clock);
-            world.kill(at); // A node is added as running.
+            world.kill(address); // A node is added as running.
         }
         let mut clients = Vec::new();
-        for (number, habits) in plan.clients.iter().enumerate() {
-            let mut client = Client::new(number as u64, seed, plan.nodes, *habits);
+        for (number, client_settings) in plan.clients.iter().enumerate() {
+            let mut client = Client::new(number as u64, seed, plan.nodes, *client_settings);
             client.tracing = settings.trace;
             clients.push(world.add(Party::Client(Box::new(client)), 0));
         }
@@ -223,21 +226,21 @@ impl<'a> Run<'a> {
             world,
             checker: Checker::default(),
             coverage,
-            dice: Dice::new(seed, "faults"),
+            rng: Rng::new(seed, "faults"),
             agenda: BTreeMap::new(),
             chores: 0,
             trace: Vec::new(),
             servers,
             clients,
             begun: BTreeSet::new(),
-            faulty: false,
+            faults_enabled: false,
             images: BTreeMap::new(),
             last_configurations: BTreeMap::new(),
             former: BTreeSet::new(),
             lost_at: None,
-            doomed: BTreeSet::new(),
+            at_risk: BTreeSet::new(),
             damaged_logs: BTreeSet::new(),
-            beside: None,
+            other_cluster: None,
             lost: 0..0,
             goodbyes: BTreeSet::new(),
             stops_until: 0,
@@ -258,8 +261,8 @@ impl<'a> Run<'a> {
         ];
         let coverage = &mut self.coverage;
         coverage.simulated = self.world.now();
-        for at in &self.clients {
-            let client = self.world.node(*at).client();
+        for address in &self.clients {
+            let client = self.world.node(*address).client();
             coverage.operations += client.history.len() as u64;
             let answered = client.history.iter().filter(|o| o.answer().is_some());
             coverage.answered += answered.count() as u64;
@@ -281,17 +284,17 @@ impl<'a> Run<'a> {
     /// All phases of one run of the simulator: the cluster forms, clients work while random faults happen, the
     /// faults end, all nodes must reach the same state, scripted tests run, and the last checks look at the
     /// history of the whole run.
-    fn run_all_phases(&mut self) -> Result<(), Wrong> {
+    fn run_all_phases(&mut self) -> Result<(), CheckError> {
         self.form()?;
         // Each of these three goes on by scheduling itself again: requests, images of disks, and faults.
         self.with_clients(|client| client.host.after(1_000, Task::Think(0)));
-        self.faulty = true;
-        self.later(1_000_000, Chore::Image);
-        self.later(1_500_000, Chore::Fault);
+        self.faults_enabled = true;
+        self.schedule(1_000_000, Chore::Image);
+        self.schedule(1_500_000, Chore::Fault);
         let began = self.world.now();
-        self.pass(self.settings.seconds * 1_000_000)?;
+        self.run_for(self.settings.seconds * 1_000_000)?;
         // Go on until there were enough faults and requests.
-        self.go_on(began + MAX_FAULT_TIME, |run| {
+        self.run_until(began + MAX_FAULT_TIME, |run| {
             run.coverage.fault_count() >= run.settings.faults
                 && run.operations_so_far() >= run.settings.operations
         })?;
@@ -299,7 +302,9 @@ impl<'a> Run<'a> {
         // If a scripted recovery has lost entries, the clients forget what they saw of them.
         let lost = self.lost.clone();
         self.with_clients(|client| client.lose(&lost));
-        let nodes: Vec<&Server> = (0..self.servers).map(|at| self.server(at)).collect();
+        let nodes: Vec<&Server> = (0..self.servers)
+            .map(|address| self.server(address))
+            .collect();
         let clients: Vec<&Client> = self.all_clients().collect();
         check::at_end(&self.checker, &nodes, &clients)
     }
@@ -307,16 +312,16 @@ impl<'a> Run<'a> {
     /// The first phase of a run: forms the simulated cluster. Starts the nodes, and lets gossip tell each of the
     /// others. Node 0 founds the cluster, unless the scripted false start of some runs has done that, and the
     /// others join. Waits until the committed configuration has the expected number of voters.
-    pub(crate) fn form(&mut self) -> Result<(), Wrong> {
+    pub(crate) fn form(&mut self) -> Result<(), CheckError> {
         self.start_falsely()?;
-        for at in 0..self.plan.nodes {
-            self.begun.insert(at);
-            self.start(at);
-            self.later(10_000, Chore::Hints(at));
+        for address in 0..self.plan.nodes {
+            self.begun.insert(address);
+            self.start(address);
+            self.schedule(10_000, Chore::Hints(address));
         }
         // Spare nodes do not start yet. They may join later.
-        for at in self.plan.nodes..self.servers {
-            self.later(10_000, Chore::Hints(at));
+        for address in self.plan.nodes..self.servers {
+            self.schedule(10_000, Chore::Hints(address));
         }
         let found = Input::Found {
             cluster_id: CLUSTER,
@@ -328,7 +333,7 @@ impl<'a> Run<'a> {
         // The number of voters is always odd: with an even number of nodes, one does not vote.
         let voters = self.plan.nodes - 1 + self.plan.nodes % 2;
         let voters = voters.min(self.plan.tuning.options.voters);
-        let formed = self.go_on(FORMED_WITHIN, |run| {
+        let formed = self.run_until(FORMED_WITHIN, |run| {
             run.leader_raft().is_some_and(|raft| {
                 let (_, configuration) = raft.committed_configuration();
                 configuration.voters.len() == voters && !configuration.is_joint()
@@ -340,28 +345,28 @@ impl<'a> Run<'a> {
     /// Ends the time of random faults in a run: repairs the network, the clocks and the disks, gives all nodes
     /// the newest program, and makes sure that every node that is down, or has to restart, is started soon.
     pub fn end_faults(&mut self) {
-        self.faulty = false;
+        self.faults_enabled = false;
         self.world.heal();
         self.set_clocks(&self.started(), 0);
         let network = self.world.network();
         network.loss = 0;
         network.straggling = 0;
         network.duplication = 0;
-        for at in self.started() {
-            self.world.drift_clock(at, NORMAL_RATE);
-            let parts = self.parts(at);
-            parts.disk.set_capacity(None);
-            parts.disk.clear_faults();
-            parts.stalled_until = 0;
+        for address in self.started() {
+            self.world.drift_clock(address, NORMAL_RATE);
+            let env = self.env(address);
+            env.disk.set_capacity(None);
+            env.disk.clear_faults();
+            env.stalled_until = 0;
             // A node finds damage only when it starts.
-            if self.doomed.contains(&self.id(at)) {
-                self.cut_power(at);
+            if self.at_risk.contains(&self.id(address)) {
+                self.cut_power(address);
             }
-            if self.upgrade(at) {
-                self.kill(at);
+            if self.upgrade(address) {
+                self.kill(address);
             }
-            if !self.world.is_up(at) {
-                self.later(100_000, Chore::Start(at));
+            if !self.world.is_up(address) {
+                self.schedule(100_000, Chore::Start(address));
             }
         }
         // Scheduled faults, and the rest of graceful stops that have begun, are cancelled.
@@ -376,57 +381,57 @@ impl<'a> Run<'a> {
             )
         });
         // Nodes that were in the middle of such a stop restart now.
-        for at in self.started() {
-            if self.goodbyes.contains(&at) {
-                self.kill(at);
-                self.later(100_000, Chore::Start(at));
+        for address in self.started() {
+            if self.goodbyes.contains(&address) {
+                self.kill(address);
+                self.schedule(100_000, Chore::Start(address));
             }
         }
     }
 
     /// The last phase of a run: ends the random faults, and checks that all nodes reach the same state in time. Then
     /// runs the scripted tests: all those that need a calm cluster, and one scripted fault that is chosen by chance.
-    fn end_run(&mut self) -> Result<(), Wrong> {
+    fn end_run(&mut self) -> Result<(), CheckError> {
         self.end_faults();
         // A node may need a new entry or the next snapshot to catch up, so the clients go on for a while.
-        self.pass(CLIENTS_GO_ON)?;
+        self.run_for(CLIENTS_GO_ON)?;
         self.with_clients(Client::stop);
         let until = self.world.now() + CONVERGED_WITHIN;
-        if !self.go_on(until, |run| run.why_not_converged().is_none())? {
+        if !self.run_until(until, |run| run.why_not_converged().is_none())? {
             self.trace_all_nodes();
-            return check::wrong("liveness", self.why_not_converged().unwrap_or_default());
+            return check::fail("liveness", self.why_not_converged().unwrap_or_default());
         }
         self.prove_calm()?;
         self.take_course()?;
-        self.settle_again("the last course")
+        self.converge_after("the last course")
     }
 
     /// Writes the state of each running core to the trace.
     fn trace_all_nodes(&mut self) {
-        for at in self.started() {
-            if let Some(raft) = self.raft(at) {
+        for address in self.started() {
+            if let Some(raft) = self.raft(address) {
                 let (id, role, term, last) = (raft.id(), raft.role(), raft.term(), raft.last());
                 let (commit, (index, members)) = (raft.commit_index(), raft.configuration());
                 let state = format!("{id:?} {role:?} of term {term}, {last:?}, commit {commit}");
-                self.say(at, || format!("{state}, {index}: {members:?}"));
+                self.trace(address, || format!("{state}, {index}: {members:?}"));
             }
         }
     }
 
     /// Waits until all nodes have the same state again. `tried` says in the error message what happened
     /// before.
-    pub fn settle_again(&mut self, tried: &str) -> Result<(), Wrong> {
+    pub fn converge_after(&mut self, tried: &str) -> Result<(), CheckError> {
         let until = self.world.now() + CONVERGED_WITHIN;
-        let settled = self.go_on(until, |run| run.why_not_converged().is_none())?;
-        let what = self.why_not_converged().unwrap_or_default();
-        let sentence = format!("after {tried}: {what}");
+        let settled = self.run_until(until, |run| run.why_not_converged().is_none())?;
+        let reason = self.why_not_converged().unwrap_or_default();
+        let sentence = format!("after {tried}: {reason}");
         check::ensure(settled, "liveness", sentence)
     }
 
     /// Lets this much simulated time pass, with everything that happens in it.
-    pub fn pass(&mut self, time: Micros) -> Result<(), Wrong> {
+    pub fn run_for(&mut self, time: Micros) -> Result<(), CheckError> {
         let until = self.world.now() + time;
-        self.go_on(until, |_| false).map(|_| ())
+        self.run_until(until, |_| false).map(|_| ())
     }
 
     /// Says in a sentence why the simulated cluster has not come to rest yet. `None` if it has: there is a
@@ -455,21 +460,23 @@ impl<'a> Run<'a> {
                 "the date is {by_clocks_ms}, and the clocks show {right_ms}"
             ));
         }
-        for at in self.started() {
-            let server = self.server(at);
+        for address in self.started() {
+            let server = self.server(address);
             let Some(raft) = server.raft() else {
-                return Some(format!("node {at} does not run"));
+                return Some(format!("node {address} does not run"));
             };
             // A timer, for example for a key that expires, will cause another entry.
-            if server.parts.machine.timer_ms().is_some() {
-                return Some(format!("the state machine of node {at} waits for a timer"));
+            if server.env.machine.timer_ms().is_some() {
+                return Some(format!(
+                    "the state machine of node {address} waits for a timer"
+                ));
             }
-            if !configuration.contains(server.parts.id) {
-                return Some(format!("node {at} is not in the configuration"));
+            if !configuration.contains(server.env.id) {
+                return Some(format!("node {address} is not in the configuration"));
             }
             if raft.commit_index() != commit_index || server.recorded() != Some(commit_index) {
                 return Some(format!(
-                    "node {at} has committed {} and applied {:?} of {commit_index}",
+                    "node {address} has committed {} and applied {:?} of {commit_index}",
                     raft.commit_index(),
                     server.recorded()
                 ));
@@ -482,7 +489,7 @@ impl<'a> Run<'a> {
     // ---- time ----
 
     /// Plans something for later.
-    pub fn later(&mut self, wait: Micros, chore: Chore) {
+    pub fn schedule(&mut self, wait: Micros, chore: Chore) {
         self.chores += 1;
         let then = self.world.now() + wait;
         self.agenda.insert((then, self.chores), chore);
@@ -490,15 +497,19 @@ impl<'a> Run<'a> {
 
     /// Plans something for a random time, from `low_ms` to `high_ms` milliseconds from now.
     pub fn schedule_ms(&mut self, low_ms: u64, high_ms: u64, chore: Chore) {
-        let wait = self.dice.millis(low_ms, high_ms);
-        self.later(wait, chore);
+        let wait = self.rng.millis(low_ms, high_ms);
+        self.schedule(wait, chore);
     }
 
     /// The main loop of the simulator: lets simulated time pass until `until`, or until `done` holds. Each step
     /// is the earliest of two things: an action that the run has scheduled (a "chore", such as a fault or a
     /// restart), or an event of the world (a message or a timer). The checkers run after every step. Returns
     /// whether `done` holds.
-    pub fn go_on(&mut self, until: Micros, done: impl Fn(&Run<'_>) -> bool) -> Result<bool, Wrong> {
+    pub fn run_until(
+        &mut self,
+        until: Micros,
+        done: impl Fn(&Run<'_>) -> bool,
+    ) -> Result<bool, CheckError> {
         let mut steps = 0;
         loop {
             let first_chore = self.agenda.first_key_value();
@@ -512,10 +523,10 @@ impl<'a> Run<'a> {
                 self.world.wait_until(chore_time);
                 if let Some((_, chore)) = self.agenda.pop_first() {
                     self.run_chore(chore);
-                    self.look_at_all()?;
+                    self.check_all_nodes()?;
                 }
-            } else if let Some(at) = self.world.step() {
-                self.look_at(at)?;
+            } else if let Some(address) = self.world.step() {
+                self.check_step(address)?;
             }
             self.coverage.steps += 1;
             steps += 1;
@@ -524,17 +535,17 @@ impl<'a> Run<'a> {
                 return Ok(true);
             }
             if self.world.waiting_events() > MAX_WAITING_EVENTS {
-                return check::wrong("limits", "the world drowns in events");
+                return check::fail("limits", "the world drowns in events");
             }
         }
     }
 
-    fn look_at_all(&mut self) -> Result<(), Wrong> {
-        for at in 0..self.servers {
-            self.look_at(at)?;
+    fn check_all_nodes(&mut self) -> Result<(), CheckError> {
+        for address in 0..self.servers {
+            self.check_step(address)?;
         }
         match self.failed.take() {
-            Some((checker, what)) => check::wrong(checker, what),
+            Some((checker, what)) => check::fail(checker, what),
             None => Ok(()),
         }
     }
@@ -542,101 +553,101 @@ impl<'a> Run<'a> {
     /// Called after each step of the simulated node or client at this address. Adds the step to the hash of the
     /// run, by which two runs of a seed are compared. For a node, it also runs the checkers on what the node has
     /// reported, and schedules a restart if its process has decided to end.
-    pub fn look_at(&mut self, at: Address) -> Result<(), Wrong> {
+    pub fn check_step(&mut self, address: Address) -> Result<(), CheckError> {
         let now = self.world.now();
         let tracing = self.settings.trace;
         let (trace, checker, coverage) = (&mut self.trace, &mut self.checker, &mut self.coverage);
-        let server = match self.world.node_mut(at) {
+        let server = match self.world.node_mut(address) {
             Party::Server(server) => server,
             Party::Client(client) => {
-                trace.extend(client.lines.drain(..).map(|what| line(now, at, &what)));
-                coverage.hash = mix(coverage.hash, now, at as u64);
+                trace.extend(client.lines.drain(..).map(|what| line(now, address, &what)));
+                coverage.hash = mix(coverage.hash, now, address as u64);
                 return Ok(());
             }
         };
         let mut write_trace = |what: String| {
             if tracing && trace.len() < TRACE_LINES {
-                trace.push(line(now, at, &what));
+                trace.push(line(now, address, &what));
             }
         };
         let state = server.raft().map_or(0, |raft| {
             raft.commit_index() ^ (raft.term() << 32) ^ raft.last().index
         });
-        coverage.hash = mix(mix(coverage.hash, now, at as u64), state, 7);
+        coverage.hash = mix(mix(coverage.hash, now, address as u64), state, 7);
         // While two clusters exist, each has its own checkers.
-        let checker = match &mut self.beside {
-            Some((ids, their_checker)) if ids.contains(&server.parts.id) => their_checker,
+        let checker = match &mut self.other_cluster {
+            Some((ids, their_checker)) if ids.contains(&server.env.id) => their_checker,
             _ => checker,
         };
         checker.after_step(server, coverage, &mut write_trace)?;
-        let repaired = std::mem::take(&mut server.parts.repaired);
-        if server.parts.ending.is_some() {
-            self.restart_if_ended(at);
+        let repaired = std::mem::take(&mut server.env.repaired);
+        if server.env.ending.is_some() {
+            self.restart_if_ended(address);
         } else if self.plan.network.is_raw {
-            self.repeat_old_messages(at); // On a network that duplicates and reorders, old messages come again.
+            self.repeat_old_messages(address); // On a network that duplicates and reorders, old messages come again.
         }
         if repaired {
-            self.mark_log_intact(at);
+            self.mark_log_intact(address);
         }
         Ok(())
     }
 
     /// Writes a line to the trace.
-    pub fn say(&mut self, at: Address, what: impl FnOnce() -> String) {
+    pub fn trace(&mut self, address: Address, what: impl FnOnce() -> String) {
         if self.settings.trace && self.trace.len() < TRACE_LINES {
-            self.trace.push(line(self.world.now(), at, &what()));
+            self.trace.push(line(self.world.now(), address, &what()));
         }
     }
 
     // ---- the nodes ----
 
     /// The node at this address.
-    pub fn server(&self, at: Address) -> &Server {
-        self.world.node(at).server()
+    pub fn server(&self, address: Address) -> &Server {
+        self.world.node(address).server()
     }
 
     /// What outlives the process of this node.
-    pub fn parts(&mut self, at: Address) -> &mut Parts {
-        &mut self.world.node_mut(at).server_mut().parts
+    pub fn env(&mut self, address: Address) -> &mut NodeEnv {
+        &mut self.world.node_mut(address).server_mut().env
     }
 
     /// Lets a node do something. `None`: its process does not run.
     pub fn with_server<T>(
         &mut self,
-        at: Address,
+        address: Address,
         work: impl FnOnce(&mut Server) -> T,
     ) -> Option<T> {
-        let runs = self.world.is_up(at) && !self.world.is_paused(at);
-        runs.then(|| self.world.with(at, |party| work(party.server_mut())))
+        let runs = self.world.is_up(address) && !self.world.is_paused(address);
+        runs.then(|| self.world.with(address, |party| work(party.server_mut())))
     }
 
     /// Lets each client do something.
     pub fn with_clients(&mut self, work: impl Fn(&mut Client)) {
-        for at in &self.clients {
-            self.world.with(*at, |party| work(party.client_mut()));
+        for address in &self.clients {
+            self.world.with(*address, |party| work(party.client_mut()));
         }
     }
 
     /// The clients.
     fn all_clients(&self) -> impl Iterator<Item = &Client> {
         let clients = self.clients.iter();
-        clients.map(|at| self.world.node(*at).client())
+        clients.map(|address| self.world.node(*address).client())
     }
 
     /// Gives the core of a node an input, if its process runs.
-    pub fn input(&mut self, at: Address, input: Input) -> bool {
-        let given = self.with_server(at, |server| server.input(input));
+    pub fn input(&mut self, address: Address, input: Input) -> bool {
+        let given = self.with_server(address, |server| server.input(input));
         given.is_some()
     }
 
     /// The core of this node, if its process runs.
-    pub fn raft(&self, at: Address) -> Option<&Raft> {
-        self.server(at).raft()
+    pub fn raft(&self, address: Address) -> Option<&Raft> {
+        self.server(address).raft()
     }
 
     /// The cores of all nodes whose processes run.
     pub fn running_cores(&self) -> impl Iterator<Item = &Raft> {
-        self.begun.iter().filter_map(|at| self.raft(*at))
+        self.begun.iter().filter_map(|address| self.raft(*address))
     }
 
     /// Nodes that have ever started.
@@ -645,8 +656,8 @@ impl<'a> Run<'a> {
     }
 
     /// The id of the node at this address.
-    pub fn id(&self, at: Address) -> NodeId {
-        self.server(at).parts.id
+    pub fn id(&self, address: Address) -> NodeId {
+        self.server(address).env.id
     }
 
     /// Whether this id was ever in a committed configuration.
@@ -657,12 +668,16 @@ impl<'a> Run<'a> {
 
     /// The node that leads the highest term.
     pub fn leader(&self) -> Option<Address> {
-        let leads = |at: &Address| -> Option<(u64, Address)> {
-            let raft = self.raft(*at)?;
-            (raft.role() == RoleName::Leader && !self.world.is_paused(*at))
-                .then_some((raft.term(), *at))
+        let leads = |address: &Address| -> Option<(u64, Address)> {
+            let raft = self.raft(*address)?;
+            (raft.role() == RoleName::Leader && !self.world.is_paused(*address))
+                .then_some((raft.term(), *address))
         };
-        self.begun.iter().filter_map(leads).max().map(|(_, at)| at)
+        self.begun
+            .iter()
+            .filter_map(leads)
+            .max()
+            .map(|(_, address)| address)
     }
 
     /// The core of the node that leads the highest term.
@@ -676,9 +691,9 @@ impl<'a> Run<'a> {
     }
 }
 
-fn line(now: Micros, at: Address, what: &str) -> String {
+fn line(now: Micros, address: Address, what: &str) -> String {
     format!(
-        "{:>5}.{:06} [{at}] {what}",
+        "{:>5}.{:06} [{address}] {what}",
         now / 1_000_000,
         now % 1_000_000
     )

@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use raft_core::{FORMAT, OLDEST_FORMAT, Options};
 
-use crate::client::Habits;
-use crate::dice::Dice;
-use crate::faults::Kind;
+use crate::client::ClientSettings;
+use crate::faults::FaultKind;
 use crate::node::Tuning;
+use crate::rng::Rng;
 use crate::world::{Micros, Network};
 
 /// What the caller may choose. By default the seed decides everything.
@@ -22,7 +22,7 @@ pub struct Settings {
     /// How many nodes the cluster has. `None`: the seed decides.
     pub nodes: Option<usize>,
     /// Which kinds of faults happen. `None`: the seed decides.
-    pub kinds: Option<Vec<(Kind, &'static str)>>,
+    pub kinds: Option<Vec<(FaultKind, &'static str)>>,
     /// Whether to keep a trace that a person can read.
     pub trace: bool,
 }
@@ -55,9 +55,9 @@ pub struct Plan {
     /// Whether the state machines keep their state when their processes end.
     pub durable_machines: bool,
     /// The clients.
-    pub clients: Vec<Habits>,
+    pub clients: Vec<ClientSettings>,
     /// The kinds of faults.
-    pub kinds: Vec<(Kind, &'static str)>,
+    pub kinds: Vec<(FaultKind, &'static str)>,
     /// The longest time between two faults.
     pub fault_gap: Micros,
     /// The longest time between two looks at the member map.
@@ -71,32 +71,32 @@ impl Plan {
     /// the network is, and which kinds of faults happen (about half of all). `settings` may fix some of these.
     /// Times are in microseconds, and chances are given in 1,000: `either(300, a, b)` is `a` in 30% of the runs.
     pub fn draw(seed: u64, settings: &Settings) -> Plan {
-        let mut dice = Dice::new(seed, "plan");
+        let mut rng = Rng::new(seed, "plan");
         let cluster_sizes = [3, 4, 5, 5, 5, 5, 5, 6, 7];
-        let nodes = dice.pick(&cluster_sizes).copied().unwrap_or(5);
-        let is_raw = dice.per_mille(350);
-        let (loss, straggling) = (dice.below(60), dice.below(10));
+        let nodes = rng.pick(&cluster_sizes).copied().unwrap_or(5);
+        let is_raw = rng.per_mille(350);
+        let (loss, straggling) = (rng.below(60), rng.below(10));
         let network = Network {
-            delay: dice.either(300, (1_000, 30_000), (50, 1_000)),
-            loss: dice.either(500, 0, loss),
-            duplication: dice.below(60),
-            straggling: dice.either(600, 0, straggling),
+            delay: rng.either(300, (1_000, 30_000), (50, 1_000)),
+            loss: rng.either(500, 0, loss),
+            duplication: rng.below(60),
+            straggling: rng.either(600, 0, straggling),
             is_raw,
         };
-        let mut kinds = Kind::ALL.to_vec();
-        kinds.retain(|_| dice.per_mille(500));
+        let mut kinds = FaultKind::ALL.to_vec();
+        kinds.retain(|_| rng.per_mille(500));
         if kinds.is_empty() {
-            kinds = Kind::ALL.to_vec();
+            kinds = FaultKind::ALL.to_vec();
         }
-        let client_count = dice.between(4, 7);
-        let keys = dice.between(2, 6);
-        let reads = dice.between(200, 600);
-        let think = dice.between(300_000, 900_000);
+        let client_count = rng.between(4, 7);
+        let keys = rng.between(2, 6);
+        let reads = rng.between(200, 600);
+        let think = rng.between(300_000, 900_000);
         let clients = (0..client_count)
-            .map(|_| Habits {
-                in_session: dice.per_mille(650),
+            .map(|_| ClientSettings {
+                in_session: rng.per_mille(650),
                 think,
-                patience: dice.between(700_000, 2_500_000),
+                patience: rng.between(700_000, 2_500_000),
                 keys,
                 reads,
             })
@@ -105,13 +105,13 @@ impl Plan {
             nodes: settings.nodes.unwrap_or(nodes),
             spares: 2,
             network,
-            tuning: tuning(&mut dice),
-            durable_machines: dice.per_mille(500),
+            tuning: tuning(&mut rng),
+            durable_machines: rng.per_mille(500),
             clients,
             kinds: settings.kinds.clone().unwrap_or(kinds),
-            fault_gap: dice.between(1_500_000, 6_000_000),
-            hint_gap: dice.between(100_000, 2_000_000),
-            wrong_hints: dice.below(100),
+            fault_gap: rng.between(1_500_000, 6_000_000),
+            hint_gap: rng.between(100_000, 2_000_000),
+            wrong_hints: rng.below(100),
         }
     }
 }
@@ -119,37 +119,37 @@ impl Plan {
 /// Draws the settings that all nodes of one simulated run have. Small limits are frequent, so that they are
 /// reached. `either(400, a, b)` is `a` in 400 of 1,000 runs, and otherwise `b`. `sync` and `execute` are the
 /// shortest and the longest time, in microseconds, of a write to the disk and of a call of the state machine.
-fn tuning(dice: &mut Dice) -> Tuning {
-    let small = dice.per_mille(500);
+fn tuning(rng: &mut Rng) -> Tuning {
+    let small = rng.per_mille(500);
     let options = Options {
         max_batch_entries: if small { 4 } else { 64 },
         max_inflight_batches: if small { 2 } else { 16 },
-        log_cache_bytes: dice.either(400, 1_500, 1 << 20),
-        snapshot_trailing_entries: dice.below(60),
-        voters: dice.either(200, 3, 5),
-        dead_server_timeout: Duration::from_secs(dice.between(4, 10)),
-        remove_server_timeout: Duration::from_secs(dice.either(300, 25, 259_200)),
+        log_cache_bytes: rng.either(400, 1_500, 1 << 20),
+        snapshot_trailing_entries: rng.below(60),
+        voters: rng.either(200, 3, 5),
+        dead_server_timeout: Duration::from_secs(rng.between(4, 10)),
+        remove_server_timeout: Duration::from_secs(rng.either(300, 25, 259_200)),
         // Tests of the core cover the limit of changes per hour. In the simulator it would only make the end
         // of a run very long.
         automatic_changes_per_hour: 1_000_000,
-        max_uncommitted_entries: dice.either(200, 8, 1_024),
-        format: dice.either(300, OLDEST_FORMAT, FORMAT),
+        max_uncommitted_entries: rng.either(200, 8, 1_024),
+        format: rng.either(300, OLDEST_FORMAT, FORMAT),
         ..Options::default()
     };
     Tuning {
         options,
-        segment_bytes: dice.between(2, 16) * 1024,
-        sync: dice.either(250, (2_000, 60_000), (100, 3_000)),
-        execute: (20, dice.between(100, 5_000)),
+        segment_bytes: rng.between(2, 16) * 1024,
+        sync: rng.either(250, (2_000, 60_000), (100, 3_000)),
+        execute: (20, rng.between(100, 5_000)),
         // At least 25, so that a cluster that was founded by mistake has no snapshot yet: with one it could not dissolve.
-        snapshot_entries: dice.between(25, 150),
-        kept_bytes: dice.between(0, 8) * 1024,
+        snapshot_entries: rng.between(25, 150),
+        kept_bytes: rng.between(0, 8) * 1024,
         part_bytes: 1024,
-        session_timeout: Duration::from_millis(if dice.per_mille(200) {
+        session_timeout: Duration::from_millis(if rng.per_mille(200) {
             // Many clients pause for longer than this, so their sessions expire.
-            dice.between(500, 2_500)
+            rng.between(500, 2_500)
         } else {
-            dice.between(8, 40) * 1_000
+            rng.between(8, 40) * 1_000
         }),
         batch_entries: if small { 3 } else { 64 },
     }

@@ -32,8 +32,8 @@ impl Run<'_> {
     /// never be committed. It must step down (rule: leader still heard). When the network is back, its log must
     /// be replaced by that of the new leader (§5.3), even if it is longer (§5.4.1) and holds a newer
     /// configuration (§6). The checkers that run after every step compare the logs.
-    pub(super) fn isolated_leader(&mut self) -> Result<(), Wrong> {
-        let (leader, _) = self.leads()?;
+    pub(super) fn isolated_leader(&mut self) -> Result<(), CheckError> {
+        let (leader, _) = self.require_leader()?;
         if self.other_voters(leader).len() < 2 {
             return Ok(());
         }
@@ -45,30 +45,30 @@ impl Run<'_> {
         let (old_entries, new_entries) = if compacts { MANY } else { FEW };
         self.isolate(leader);
         self.request_appends(leader, old_entries)?;
-        self.pass(BETWEEN_READS)?;
+        self.run_for(BETWEEN_READS)?;
         // The cut-off leader hears of a new member, so that it also appends a configuration.
         let node = self.unknown_node_id();
         let joinable = true;
         self.input_and_check(leader, |_| {
             Input::Members(vec![MemberHint { node, joinable }])
         })?;
-        self.pass(MAY_STILL_LEAD)?;
+        self.run_for(MAY_STILL_LEAD)?;
         // By now another node may lead. The checkers notice if the old leader answers a read with an old state.
         for _ in (0..CUT_TIME - MAY_STILL_LEAD).step_by(BETWEEN_READS as usize) {
             self.request_read(leader)?;
-            self.pass(BETWEEN_READS)?;
+            self.run_for(BETWEEN_READS)?;
         }
         let role = self.raft(leader).map(Raft::role);
-        let what = format!("node {leader} leads on, all alone");
-        ensure(role != Some(RoleName::Leader), "calm", what)?;
-        if let Some((new_leader, term)) = self.leading() {
+        let error = format!("node {leader} leads on, all alone");
+        ensure(role != Some(RoleName::Leader), "calm", error)?;
+        if let Some((new_leader, term)) = self.leader_and_term() {
             // The new leader commits other entries at the same indexes, in groups.
             for _ in 0..new_entries.div_ceil(GROUP) {
                 self.request_appends(new_leader, new_entries.min(GROUP))?;
-                self.pass(2 * POLL_STEP)?;
+                self.run_for(2 * POLL_STEP)?;
             }
-            self.pass(BETWEEN_READS)?;
-            if !compacts && self.dice.per_mille(500) {
+            self.run_for(BETWEEN_READS)?;
+            if !compacts && self.rng.per_mille(500) {
                 // Now the node with the longer log is back, and the leader that made the newer log is down.
                 self.kill(new_leader);
                 self.world.heal();
@@ -77,7 +77,7 @@ impl Run<'_> {
             }
         }
         self.world.heal();
-        match self.leading() {
+        match self.leader_and_term() {
             Some((_, term)) if compacts => self.crash_during_install(leader, term),
             _ => Ok(()),
         }
@@ -87,77 +87,77 @@ impl Run<'_> {
     /// `term`. Cuts its power at the moment when the snapshot is on its disk and the old log has not been replaced yet,
     /// and starts it again. The checkers see whether it starts correctly (rule: installed snapshot). If that moment
     /// does not come, nothing is tested.
-    fn crash_during_install(&mut self, at: Address, term: Term) -> Result<(), Wrong> {
+    fn crash_during_install(&mut self, address: Address, term: Term) -> Result<(), CheckError> {
         let has_stored_term = |run: &Run<'_>| {
-            let on_disk = run.raft(at).and_then(Raft::durable_claim);
+            let on_disk = run.raft(address).and_then(Raft::durable_claim);
             on_disk.is_some_and(|(stored_term, _)| stored_term >= term)
         };
         if !self.wait_for(SHORT_WAIT, FINE_STEP, has_stored_term)? {
             return Ok(());
         }
         // From now on writes of the log hang, so that the short moment lasts.
-        self.stall(at, CUT_TIME);
+        self.stall(address, CUT_TIME);
         // In memory the log begins after the snapshot, while the log on the disk still ends before that.
         let is_installing = |raft: &Raft| raft.durable_index() < raft.base().index;
-        let installs = |run: &Run<'_>| run.raft(at).is_some_and(is_installing);
+        let installs = |run: &Run<'_>| run.raft(address).is_some_and(is_installing);
         if self.wait_for(SHORT_WAIT, FINE_STEP, installs)? {
             self.coverage.event("crash within an install");
-            self.cut_power_before_write(at);
-            self.start(at);
+            self.cut_power_before_write(address);
+            self.start(address);
         }
-        self.stall(at, 0); // Writes no longer hang.
+        self.stall(address, 0); // Writes no longer hang.
         Ok(())
     }
 
     /// Cuts the power of a node at a moment when its disk has not begun the next write.
-    fn cut_power_before_write(&mut self, at: Address) {
+    fn cut_power_before_write(&mut self, address: Address) {
         for operation in [Operation::Write, Operation::Create] {
-            self.parts(at).disk.inject(Fault {
+            self.env(address).disk.inject(Fault {
                 operation,
                 after: 0,
                 error: std::io::ErrorKind::Other,
                 written: 0,
             });
         }
-        self.cut_power(at);
-        self.parts(at).disk.clear_faults();
+        self.cut_power(address);
+        self.env(address).disk.clear_faults();
     }
 
     /// A scripted test of the simulator: the leader hands over (§3.10) to a follower whose messages reach nobody.
     /// The follower campaigns, and is left with a higher term than the others. The leader must go on leading
     /// meanwhile (rule: leader still heard). When the network is back, that follower and the other voters must
     /// end up in the term of one leader again.
-    pub(super) fn unheard_successor(&mut self) -> Result<(), Wrong> {
-        let (leader, term) = self.leads()?;
+    pub(super) fn unheard_successor(&mut self) -> Result<(), CheckError> {
+        let (leader, term) = self.require_leader()?;
         let mut others = self.other_voters(leader);
-        others.retain(|at| self.can_spare(*at));
+        others.retain(|address| self.has_majority_without(*address));
         let Some(successor) = others.last().copied() else {
             return Ok(());
         };
         let to = self.id(successor);
         self.coverage.event("unheard heir");
         let all = self.started();
-        for at in all.iter().filter(|at| **at != successor) {
-            self.world.cut(successor, *at);
+        for address in all.iter().filter(|address| **address != successor) {
+            self.world.cut(successor, *address);
         }
         self.input_and_check(leader, |_| Input::Transfer { to: Some(to) })?;
-        self.pass(LONG_LEADERSHIP)?;
+        self.run_for(LONG_LEADERSHIP)?;
         self.check_still_leads(leader, term, "its heir was not heard")?;
         // Messages that were still on their way from the successor are dropped.
-        for at in all {
-            self.world.reset(successor, at);
+        for address in all {
+            self.world.reset(successor, address);
         }
         self.world.heal();
         let have_same_term = |run: &Run<'_>| {
-            let leader_term = run.leading().map(|(_, term)| term);
-            let term_of = |at: &Address| run.raft(*at).map(Raft::term);
-            leader_term.is_some() && others.iter().all(|at| term_of(at) == leader_term)
+            let leader_term = run.leader_and_term().map(|(_, term)| term);
+            let term_of = |address: &Address| run.raft(*address).map(Raft::term);
+            leader_term.is_some() && others.iter().all(|address| term_of(address) == leader_term)
         };
-        let what = format!("node {successor} is left behind in a term of its own");
+        let error = format!("node {successor} is left behind in a term of its own");
         ensure(
             self.wait_for(ELECTION_WITHIN, POLL_STEP, have_same_term)?,
             "calm",
-            what,
+            error,
         )
     }
 }

@@ -36,95 +36,97 @@ impl Run<'_> {
     ///
     /// They get the time for three messages (the entry, its acknowledgement, and the notice of the commit), and
     /// for two writes of a disk, which may be busy with an earlier write.
-    pub(super) fn commit_of_last_entry(&mut self) -> Result<(), Wrong> {
-        let (leader, _) = self.leads()?;
+    pub(super) fn commit_of_last_entry(&mut self) -> Result<(), CheckError> {
+        let (leader, _) = self.require_leader()?;
         let others = self.other_voters(leader);
         let last_index = |run: &Run<'_>| run.raft(leader).map_or(0, |raft| raft.last().index);
         self.request_appends(leader, 1)?;
         let last = last_index(self);
         let ((_, max_delay), (_, max_write)) = (self.plan.network.delay, self.plan.tuning.sync);
-        self.pass(3 * max_delay + 2 * max_write + MARGIN)?;
+        self.run_for(3 * max_delay + 2 * max_write + MARGIN)?;
         if last_index(self) != last {
             // Another entry has followed, for example because the leader ends idle sessions. If it left before the
             // commit, the followers hear of the commit only after they have acknowledged that entry, too. So this run
             // cannot show the case.
             return Ok(());
         }
-        let knows_commit =
-            |at: Address| self.raft(at).is_none_or(|raft| raft.commit_index() >= last);
+        let knows_commit = |address: Address| {
+            self.raft(address)
+                .is_none_or(|raft| raft.commit_index() >= last)
+        };
         let all_know = !knows_commit(leader) || others.into_iter().all(knows_commit);
-        let what = format!("a node was not told that entry {last} is committed");
-        ensure(all_know, "calm", what)
+        let error = format!("a node was not told that entry {last} is committed");
+        ensure(all_know, "calm", error)
     }
 
     /// A scripted test of the simulator: asks the leader and one follower for linearizable reads (ReadIndex),
     /// with a write after every few reads. The reads come faster than a message travels, so the leader is still
     /// confirming its leadership for one read when the next arrives. This function checks nothing itself: the
     /// checkers that run after every step notice a read that misses a committed entry (rule: confirmed reads).
-    pub(super) fn reads_beside_writes(&mut self) -> Result<(), Wrong> {
-        let (leader, _) = self.leads()?;
+    pub(super) fn reads_beside_writes(&mut self) -> Result<(), CheckError> {
+        let (leader, _) = self.require_leader()?;
         let follower = self.other_voters(leader).first().copied();
         let (_, max_delay) = self.plan.network.delay;
         for read in 0..READS {
             if read % READS_PER_WRITE == 0 {
                 self.request_appends(leader, 1)?;
             }
-            for at in [Some(leader), follower].into_iter().flatten() {
-                self.request_read(at)?;
+            for address in [Some(leader), follower].into_iter().flatten() {
+                self.request_read(address)?;
             }
-            self.pass(max_delay / 4)?;
+            self.run_for(max_delay / 4)?;
         }
         Ok(())
     }
 
     /// The leader hands over (§3.10) while clients go on writing, so that its successor first has to catch
     /// up. A node that is leaving must not be chosen.
-    pub(super) fn hand_over_beside_writes(&mut self) -> Result<(), Wrong> {
-        let (leader, _) = self.leads()?;
+    pub(super) fn hand_over_beside_writes(&mut self) -> Result<(), CheckError> {
+        let (leader, _) = self.require_leader()?;
         let others = self.other_voters(leader);
         let heir = others.last().copied();
-        for at in others {
-            if Some(at) != heir {
-                self.request_leave(leader, at)?;
+        for address in others {
+            if Some(address) != heir {
+                self.request_leave(leader, address)?;
             }
         }
         self.request_appends(leader, 2)?;
         self.input_and_check(leader, |_| Input::Transfer { to: None })?;
         self.request_appends(leader, 2)?;
-        self.pass(GRACE_TIME)
+        self.run_for(GRACE_TIME)
     }
 
     /// A scripted test of the simulator: a follower whose disk hangs (it is "sick") no longer hears its leader.
     /// It must wait longer than a healthy node before it campaigns, but not for ever. When the disk works again,
     /// the node must count as healthy again (rule: sick disk). The checkers that run after every step judge when
     /// it campaigns. The test ends with the same cut for a follower that is about to stop.
-    pub(super) fn sick_follower(&mut self) -> Result<(), Wrong> {
-        let (leader, _) = self.leads()?;
+    pub(super) fn sick_follower(&mut self) -> Result<(), CheckError> {
+        let (leader, _) = self.require_leader()?;
         let Some(sick) = self.other_voters(leader).first().copied() else {
             return Ok(());
         };
         self.stall(sick, SICK_AFTER + SICK_CAMPAIGNS_WITHIN);
         self.request_appends(leader, 1)?; // The follower notices the hanging disk when it writes.
-        self.pass(SICK_AFTER)?;
+        self.run_for(SICK_AFTER)?;
         self.cut_incoming(sick);
-        self.pass(SICK_CAMPAIGNS_WITHIN)?;
+        self.run_for(SICK_CAMPAIGNS_WITHIN)?;
         self.world.heal();
-        self.settle_again("a disk hung")?;
-        let (leader, _) = self.leads()?;
+        self.converge_after("a disk hung")?;
+        let (leader, _) = self.require_leader()?;
         self.request_appends(leader, 1)?; // A fast write shows that the disk works again.
-        self.settle_again("a disk hung")?;
+        self.converge_after("a disk hung")?;
         self.check_disks_healthy()?;
         self.stopping_follower(leader)
     }
 
     /// A follower that is about to stop no longer hears its leader. It must not campaign at all.
-    fn stopping_follower(&mut self, leader: Address) -> Result<(), Wrong> {
+    fn stopping_follower(&mut self, leader: Address) -> Result<(), CheckError> {
         let Some(stopping) = self.other_voters(leader).last().copied() else {
             return Ok(());
         };
         self.input_and_check(stopping, |_| Input::Stopping)?;
         self.cut_incoming(stopping);
-        self.pass(CAMPAIGNS_WITHIN)?;
+        self.run_for(CAMPAIGNS_WITHIN)?;
         self.world.heal();
         self.kill(stopping);
         self.start(stopping);
@@ -135,27 +137,27 @@ impl Run<'_> {
     /// one after the other. With five or more voters, half of the others are sometimes killed first, and only the
     /// rest asks. This function checks nothing itself: the checkers that run after every step judge each change
     /// of the configuration that the leader makes (rules: graceful leave; dead voter).
-    pub(super) fn all_followers_leave(&mut self) -> Result<(), Wrong> {
-        let (leader, _) = self.leads()?;
+    pub(super) fn all_followers_leave(&mut self) -> Result<(), CheckError> {
+        let (leader, _) = self.require_leader()?;
         let mut leavers = self.other_voters(leader);
-        let dead = if leavers.len() >= 4 && self.dice.per_mille(500) {
+        let dead = if leavers.len() >= 4 && self.rng.per_mille(500) {
             leavers.split_off(leavers.len() / 2)
         } else {
             Vec::new()
         };
-        for at in &dead {
-            self.kill(*at);
+        for address in &dead {
+            self.kill(*address);
         }
         if !dead.is_empty() {
-            self.pass(CAMPAIGNS_WITHIN)?; // The leader notices that they are silent.
+            self.run_for(CAMPAIGNS_WITHIN)?; // The leader notices that they are silent.
         }
-        for at in leavers {
-            self.request_leave(leader, at)?;
-            self.pass(BETWEEN_LEAVES)?;
+        for address in leavers {
+            self.request_leave(leader, address)?;
+            self.run_for(BETWEEN_LEAVES)?;
         }
-        self.pass(LEAVES_GATHERED)?;
-        for at in dead {
-            self.start(at);
+        self.run_for(LEAVES_GATHERED)?;
+        for address in dead {
+            self.start(address);
         }
         Ok(())
     }
@@ -164,34 +166,37 @@ impl Run<'_> {
     /// Each announces its stop to the leader, and its process ends when the leader has answered. The leader must
     /// answer all in time, become the only voter, and go on leading (rule: stops that shrink the voters). At the
     /// end the others start again with their old ids.
-    pub(super) fn all_followers_stop(&mut self) -> Result<(), Wrong> {
-        let (leader, term) = self.leads()?;
-        let others = self.started().into_iter().filter(|at| *at != leader);
+    pub(super) fn all_followers_stop(&mut self) -> Result<(), CheckError> {
+        let (leader, term) = self.require_leader()?;
+        let others = self
+            .started()
+            .into_iter()
+            .filter(|address| *address != leader);
         let others: Vec<Address> = others.collect();
-        let gap = self.dice.between(0, BETWEEN_STOPS);
+        let gap = self.rng.between(0, BETWEEN_STOPS);
         // The nodes that wait for the answer of the leader, each with the id of its request.
         let mut waiting = Vec::new();
-        for at in &others {
-            if let Some((node, boot)) = self.raft(*at).map(|raft| (raft.id(), raft.boot())) {
-                self.input_and_check(*at, |_| Input::Stopping)?;
-                waiting.push((*at, self.announce_stop(node, boot, STOP_TIMEOUT)));
+        for address in &others {
+            if let Some((node, boot)) = self.raft(*address).map(|raft| (raft.id(), raft.boot())) {
+                self.input_and_check(*address, |_| Input::Stopping)?;
+                waiting.push((*address, self.announce_stop(node, boot, STOP_TIMEOUT)));
             }
-            self.pass(gap)?;
+            self.run_for(gap)?;
             self.kill_answered(&mut waiting);
         }
         let until = self.world.now() + STOP_TIMEOUT;
         while !waiting.is_empty() {
-            self.pass(POLL_STEP)?;
+            self.run_for(POLL_STEP)?;
             self.kill_answered(&mut waiting);
-            let what = "nodes stop, and are not answered (rule: stops that shrink the voters)";
-            ensure(self.world.now() <= until, "calm", what)?;
+            let error = "nodes stop, and are not answered (rule: stops that shrink the voters)";
+            ensure(self.world.now() <= until, "calm", error)?;
         }
         self.request_appends(leader, 1)?;
-        self.pass(GRACE_TIME)?;
+        self.run_for(GRACE_TIME)?;
         let after = "all others stopped (rule: stops that shrink the voters)";
         self.check_still_leads(leader, term, after)?;
-        for at in others {
-            self.start(at);
+        for address in others {
+            self.start(address);
         }
         Ok(())
     }
@@ -200,13 +205,13 @@ impl Run<'_> {
     fn kill_answered(&mut self, waiting: &mut Vec<(Address, u64)>) {
         let decided = &self.checker.stops_decided;
         let done = waiting.extract_if(.., |(_, request)| decided.contains(request));
-        for (at, _) in done.collect::<Vec<_>>() {
-            self.kill(at);
+        for (address, _) in done.collect::<Vec<_>>() {
+            self.kill(address);
         }
     }
 
-    fn request_leave(&mut self, leader: Address, at: Address) -> Result<(), Wrong> {
-        let (node, request) = (self.id(at), self.next_request_id());
+    fn request_leave(&mut self, leader: Address, address: Address) -> Result<(), CheckError> {
+        let (node, request) = (self.id(address), self.next_request_id());
         self.input_and_check(leader, |_| Input::Leave { request, node })
     }
 }

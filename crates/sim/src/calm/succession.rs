@@ -23,26 +23,26 @@ impl Run<'_> {
     /// afterwards that second leader is killed and restarted, too. Each time a new leader must be elected soon:
     /// first by the followers that the old leader had named as its successors, then by the ordinary election
     /// timers (rules: order of succession; lost leader).
-    pub(super) fn leaders_die(&mut self) -> Result<(), Wrong> {
+    pub(super) fn leaders_die(&mut self) -> Result<(), CheckError> {
         // Followers only give up early on a leader that they have followed for some time.
-        self.pass(LONG_LEADERSHIP)?;
-        let (first, first_term) = self.leads()?;
-        if !self.can_spare(first) {
+        self.run_for(LONG_LEADERSHIP)?;
+        let (first, first_term) = self.require_leader()?;
+        if !self.has_majority_without(first) {
             return Ok(());
         }
         self.kill(first);
         let (second, second_term) =
             self.wait_for_new_leader(first_term, "its leader was killed")?;
         self.start(first);
-        self.pass(TWO_CAMPAIGNS)?;
-        if self.leading() != Some((second, second_term)) {
+        self.run_for(TWO_CAMPAIGNS)?;
+        if self.leader_and_term() != Some((second, second_term)) {
             return Ok(()); // Another node has replaced it since: this run cannot show the second case.
         }
         self.coverage.event("two leaders died");
         // The second leader has led for too short a time to have named its successors. Ordinary timers must elect
         // the third.
         self.kill(second);
-        self.pass(RESTART_TIME)?;
+        self.run_for(RESTART_TIME)?;
         self.start(second);
         self.wait_for_new_leader(second_term, "two leaders were killed")?;
         Ok(())
@@ -51,16 +51,16 @@ impl Run<'_> {
     /// Rules: lost leader; leader still heard. All streams of the leader end, and for a moment nobody can ask
     /// it whether it still leads. The others may elect a new leader. The old one is alive, and must follow
     /// when it sees the higher term.
-    pub(super) fn flapping(&mut self) -> Result<(), Wrong> {
-        self.pass(LONG_LEADERSHIP)?;
-        let (leader, _) = self.leads()?;
-        for at in self.other_voters(leader) {
-            self.world.reset(leader, at);
+    pub(super) fn flapping(&mut self) -> Result<(), CheckError> {
+        self.run_for(LONG_LEADERSHIP)?;
+        let (leader, _) = self.require_leader()?;
+        for address in self.other_voters(leader) {
+            self.world.reset(leader, address);
         }
         self.isolate(leader);
-        self.pass(FLAP)?;
+        self.run_for(FLAP)?;
         self.world.heal();
-        self.pass(FLAP)
+        self.run_for(FLAP)
     }
 
     /// A scripted test of the simulator: all processes are killed and started again at the same time. A node must
@@ -69,17 +69,19 @@ impl Run<'_> {
     ///
     /// Each node also gets a pre-vote request from a node that its configuration does not name, as if that one
     /// had joined while this node was down. The checkers that run after every step judge the answer.
-    pub(super) fn cold_start(&mut self) -> Result<(), Wrong> {
-        let (_, term) = self.leads()?;
+    pub(super) fn cold_start(&mut self) -> Result<(), CheckError> {
+        let (_, term) = self.require_leader()?;
         let all = self.started();
-        for at in &all {
-            self.kill(*at);
+        for address in &all {
+            self.kill(*address);
         }
-        self.pass(RESTART_TIME)?;
+        self.run_for(RESTART_TIME)?;
         let from = self.unknown_node_id();
-        for at in &all {
-            self.start(*at);
-            let last = self.raft(*at).map_or(Position::ZERO, |raft| raft.last());
+        for address in &all {
+            self.start(*address);
+            let last = self
+                .raft(*address)
+                .map_or(Position::ZERO, |raft| raft.last());
             let request = RequestVote {
                 term: term + 1,
                 pre_vote: true,
@@ -87,12 +89,12 @@ impl Run<'_> {
                 transfer_token: 0,
             };
             let message = Message::RequestVote(request);
-            self.input_and_check(*at, |_| Input::Message { from, message })?;
+            self.input_and_check(*address, |_| Input::Message { from, message })?;
         }
         let campaigns_before = self.checker.campaigns;
-        self.pass(FIRST_CAMPAIGN_WITHIN)?;
-        let what = "all have started, and nobody campaigns";
-        ensure(self.checker.campaigns > campaigns_before, "calm", what)?;
+        self.run_for(FIRST_CAMPAIGN_WITHIN)?;
+        let error = "all have started, and nobody campaigns";
+        ensure(self.checker.campaigns > campaigns_before, "calm", error)?;
         self.wait_for_new_leader(term, "all have started").map(drop)
     }
 }

@@ -30,9 +30,9 @@ fn the_word_of_a_commit_is_late_only_behind_another_entry() {
     run.plan.network = network.clone();
     *run.world.network() = network;
     run.form().unwrap();
-    run.pass(GRACE_TIME).unwrap();
-    run.settle_again("the beginning").unwrap();
-    let (leader, _) = run.leads().unwrap();
+    run.run_for(GRACE_TIME).unwrap();
+    run.converge_after("the beginning").unwrap();
+    let (leader, _) = run.require_leader().unwrap();
 
     // This request arrives while the entry of the course is on its way to the followers.
     let (client, message) = (run.clients[0], run.request_to_append());
@@ -40,7 +40,7 @@ fn the_word_of_a_commit_is_late_only_behind_another_entry() {
         .with(client, |party| party.host().call(leader, message));
     run.commit_of_last_entry().unwrap();
 
-    run.settle_again("the first case").unwrap();
+    run.converge_after("the first case").unwrap();
     let deaf = run.other_voters(leader)[0];
     run.world.cut(leader, deaf);
     run.commit_of_last_entry().expect_err("nobody noticed");

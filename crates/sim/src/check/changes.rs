@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use raft_core::{Configuration, Index, NodeId, Raft, RoleName};
 
-use super::{Wrong, wrong};
+use super::{CheckError, fail};
 use crate::world::Micros;
 
 /// The reason of a change contains this if nodes are stopping.
@@ -29,14 +29,14 @@ pub(super) fn check_committed(
     before: &Configuration,
     next: &Configuration,
     index: Index,
-) -> Result<(), Wrong> {
+) -> Result<(), CheckError> {
     // The entry that ends a joint configuration must change nothing else.
     let has_same_members = next.voters == before.voters
         && next.learners == before.learners
         && next.removed == before.removed;
     let replaces_dead_voter = next.reason.contains("replaced");
     let is_for_stop = next.reason.contains(STOPS);
-    let what = if next.voters.len().is_multiple_of(2) {
+    let error = if next.voters.len().is_multiple_of(2) {
         "the number of voters is even (rule: odd number of voters)"
     } else if before.is_joint() && (next.is_joint() || !has_same_members) {
         "it does not end the joint one before it (rule: one change at a time)"
@@ -57,17 +57,17 @@ pub(super) fn check_committed(
     } else {
         return Ok(());
     };
-    let what = format!("{index}: {what}: {next:?} behind {before:?}");
-    wrong("configuration", what)
+    let error = format!("{index}: {error}: {next:?} behind {before:?}");
+    fail("configuration", error)
 }
 
 /// Checks the node `id` after each step against its latest configuration: that entry is within its log, and the
 /// node does not lead if a committed configuration no longer lets it vote. Also checks that a node which was a
 /// follower about to stop before this step (`was_stopping`) has not begun to campaign.
-pub(super) fn check_node(id: NodeId, raft: &Raft, was_stopping: bool) -> Result<(), Wrong> {
+pub(super) fn check_node(id: NodeId, raft: &Raft, was_stopping: bool) -> Result<(), CheckError> {
     let (index, latest) = raft.configuration();
     let last = raft.last().index;
-    let what = if index > last {
+    let error = if index > last {
         format!("{id} goes by configuration {index}, and its log ends at {last}")
     } else if was_stopping && raft.role() != RoleName::Follower {
         format!("{id} campaigns, and is about to end (rule: graceful leave)")
@@ -79,7 +79,7 @@ pub(super) fn check_node(id: NodeId, raft: &Raft, was_stopping: bool) -> Result<
     } else {
         return Ok(());
     };
-    wrong("configuration", what)
+    fail("configuration", error)
 }
 
 /// Checks that the leader `id` may append the configuration `new` after `old` now. Each comes with its index in
@@ -94,7 +94,7 @@ pub(super) fn check_timing(
     raft: &Raft,
     (old_index, old): &(Index, Arc<Configuration>),
     (index, new): &(Index, Arc<Configuration>),
-) -> Result<(), Wrong> {
+) -> Result<(), CheckError> {
     let commit_index = raft.commit_index();
     let peers = raft.peers();
     // Whether this node would become a voter without having acknowledged anything.
@@ -103,7 +103,7 @@ pub(super) fn check_timing(
         **node != id && !old.is_voter(**node) && peer.is_none_or(|peer| peer.match_index == 0)
     };
     let exceptions = usize::from(old.voters.len() < MIN_VOTERS);
-    let what = if *index == 1 {
+    let error = if *index == 1 {
         return Ok(()); // The first entry founds the cluster.
     } else if *old_index > commit_index {
         format!("while {old_index} is not committed (rule: one change at a time)")
@@ -114,8 +114,8 @@ pub(super) fn check_timing(
     } else {
         return Ok(());
     };
-    let what = format!("{id} appends configuration {index}, {what}");
-    wrong("configuration", what)
+    let error = format!("{id} appends configuration {index}, {error}");
+    fail("configuration", error)
 }
 
 /// Checks that the leader `id` is in contact with enough nodes to append the configuration `new`, at `index`,
@@ -128,7 +128,7 @@ pub(super) fn check_contact(
     answers: impl Fn(NodeId) -> bool,
     old: &Configuration,
     (index, new): &(Index, Arc<Configuration>),
-) -> Result<(), Wrong> {
+) -> Result<(), CheckError> {
     // The founder of a cluster has nobody to ask. A joint configuration may always be ended.
     if *index == 1 || old.is_joint() {
         return Ok(());
@@ -147,7 +147,7 @@ pub(super) fn check_contact(
         .voters
         .difference(&new.voters)
         .find(|node| replaces_dead_voter && silence(node) < DEAD_AT_THE_LEAST);
-    let what = if !majority_answers(&old.voters) || !majority_answers(&new.voters) {
+    let error = if !majority_answers(&old.voters) || !majority_answers(&new.voters) {
         "and no majority answers (rule: dead voter)".to_owned()
     } else if let Some(node) = replaced_too_soon {
         let micros = silence(node);
@@ -155,8 +155,8 @@ pub(super) fn check_contact(
     } else {
         return Ok(());
     };
-    let what = format!("{id} appends configuration {index} behind {old:?}, {what}: {new:?}");
-    wrong("configuration", what)
+    let error = format!("{id} appends configuration {index} behind {old:?}, {error}: {new:?}");
+    fail("configuration", error)
 }
 
 /// Checks a configuration `new`, at `index`, that the leader `id` appends after `old` because voters are about to
@@ -170,7 +170,7 @@ pub(super) fn check_shrinking(
     is_stopping: impl Fn(NodeId) -> bool,
     old: &Configuration,
     (index, new): &(Index, Arc<Configuration>),
-) -> Result<(), Wrong> {
+) -> Result<(), CheckError> {
     if !new.reason.contains(STOPS) || old.is_joint() {
         return Ok(());
     }
@@ -180,20 +180,20 @@ pub(super) fn check_shrinking(
     let old_majority = old.voters.len() / 2 + 1;
     let new_minority = new.voters.len() / 2;
     let is_gain = new_minority + old_majority > remaining;
-    let what = if !old.voters.iter().any(|node| is_stopping(*node)) {
+    let error = if !old.voters.iter().any(|node| is_stopping(*node)) {
         "and nobody stops (rule: late news of a stop)"
     } else if let Some(node) = new.voters.iter().find(|node| is_stopping(**node)) {
-        let what = format!(
+        let error = format!(
             "{id}: {node} stops, and is to vote by {index} (rule: stops that shrink the voters)"
         );
-        return wrong("configuration", what);
+        return fail("configuration", error);
     } else if !is_gain {
         "and nothing is gained by it (rule: stops that shrink the voters)"
     } else {
         return Ok(());
     };
-    let what = format!("{id} appends configuration {index} behind {old:?}, {what}: {new:?}");
-    wrong("configuration", what)
+    let error = format!("{id} appends configuration {index} behind {old:?}, {error}: {new:?}");
+    fail("configuration", error)
 }
 
 #[cfg(test)]

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use raft_core::{Index, Payload};
 
 use super::model::Model;
-use super::{Checker, Wrong, ensure, sessions, wrong};
+use super::{CheckError, Checker, ensure, fail, sessions};
 use crate::client::{Client, StaleRead};
 use crate::history::{self, Action, Answer, Operation, Outcome, Verdict};
 use crate::node::Server;
@@ -20,14 +20,18 @@ const CONFIGURATIONS: usize = 200_000;
 ///
 /// # Errors
 /// The first check that fails.
-pub fn at_end(checker: &Checker, servers: &[&Server], clients: &[&Client]) -> Result<(), Wrong> {
+pub fn at_end(
+    checker: &Checker,
+    servers: &[&Server],
+    clients: &[&Client],
+) -> Result<(), CheckError> {
     check_ran_once(checker)?;
     sessions::check_what_ran(checker)?;
     let reads: Vec<&[StaleRead]> = clients.iter().map(|client| &client.stale[..]).collect();
     check_states(checker, servers, &reads)?;
     for client in clients {
         if let Some(sentence) = &client.bad_answer {
-            return wrong("exactly-once", sentence.clone());
+            return fail("exactly-once", sentence.clone());
         }
     }
     let histories = clients.iter().flat_map(|client| &client.history);
@@ -40,7 +44,7 @@ pub fn at_end(checker: &Checker, servers: &[&Server], clients: &[&Client]) -> Re
 /// Checks, at the end of a run, that no request of a client session was run twice by the state machines. A retry
 /// may be in the log again, but must not be run. `checker.ledger` records every committed entry, and for each
 /// applied one the `command` that was run, if any. Session 0 means that the command has no session.
-pub(super) fn check_ran_once(checker: &Checker) -> Result<(), Wrong> {
+pub(super) fn check_ran_once(checker: &Checker) -> Result<(), CheckError> {
     let mut first_run_at = BTreeMap::new();
     for (index, applied) in &checker.ledger.applied {
         let entry = checker.ledger.entry(*index).map(|entry| &entry.payload);
@@ -49,11 +53,11 @@ pub(super) fn check_ran_once(checker: &Checker) -> Result<(), Wrong> {
             && let Some(first_index) =
                 first_run_at.insert((command.session, command.sequence), *index)
         {
-            let what = format!(
+            let error = format!(
                 "sequence {} of session {} ran at {first_index} and at {index}",
                 command.sequence, command.session
             );
-            return wrong("exactly-once", what);
+            return fail("exactly-once", error);
         }
     }
     Ok(())
@@ -67,7 +71,7 @@ pub(super) fn check_states(
     checker: &Checker,
     servers: &[&Server],
     reads_by_client: &[&[StaleRead]],
-) -> Result<(), Wrong> {
+) -> Result<(), CheckError> {
     let mut reads_by_index: BTreeMap<Index, Vec<&StaleRead>> = BTreeMap::new();
     for client_reads in reads_by_client {
         never_go_back(client_reads)?;
@@ -94,21 +98,21 @@ pub(super) fn check_states(
                 None => Answer::NotFound,
             };
             if read.answer != expected {
-                let what = format!("{read:?}, where the log makes {expected:?}");
-                return wrong("state", what);
+                let error = format!("{read:?}, where the log makes {expected:?}");
+                return fail("state", error);
             }
         }
     }
     if let Some((index, _)) = reads_by_index.first_key_value() {
-        let what = format!("a stale read as of {index}, which is not committed");
-        return wrong("state", what);
+        let error = format!("a stale read as of {index}, which is not committed");
+        return fail("state", error);
     }
     for server in servers {
-        let pairs = server.parts.machine.pairs();
+        let pairs = server.env.machine.pairs();
         if server.recorded() == Some(checker.ledger.len()) && pairs != model.pairs {
-            let (id, expected) = (server.parts.id, &model.pairs);
-            let what = format!("{id} holds {pairs:?}, and the log makes {expected:?} of it");
-            return wrong("state", what);
+            let (id, expected) = (server.env.id, &model.pairs);
+            let error = format!("{id} holds {pairs:?}, and the log makes {expected:?} of it");
+            return fail("state", error);
         }
     }
     Ok(())
@@ -116,12 +120,12 @@ pub(super) fn check_states(
 
 /// Checks that the stale reads of one client never see an older state than before, as long as the same instance of
 /// a state machine answers.
-fn never_go_back(reads: &[StaleRead]) -> Result<(), Wrong> {
+fn never_go_back(reads: &[StaleRead]) -> Result<(), CheckError> {
     let mut last_by_instance = BTreeMap::new();
     for read in reads {
         let last = last_by_instance.insert(read.nonce, read.index).unwrap_or(0);
-        let what = format_args!("stale reads as of {last}, and then as of {}", read.index);
-        ensure(last <= read.index, "monotone", what)?;
+        let error = format_args!("stale reads as of {last}, and then as of {}", read.index);
+        ensure(last <= read.index, "monotone", error)?;
     }
     Ok(())
 }
@@ -129,7 +133,7 @@ fn never_go_back(reads: &[StaleRead]) -> Result<(), Wrong> {
 /// Checks, at the end of a run, that every PUT that was reported to a client as done is among the committed
 /// entries that were run. Each PUT of the simulated clients has a value of its own, so the bytes of the command
 /// identify it.
-pub(super) fn check_writes(checker: &Checker, operations: &[Operation]) -> Result<(), Wrong> {
+pub(super) fn check_writes(checker: &Checker, operations: &[Operation]) -> Result<(), CheckError> {
     let applied = checker.ledger.applied.values();
     let commands: BTreeSet<&Bytes> = applied
         .filter_map(|applied| applied.command.as_ref())
@@ -143,19 +147,19 @@ pub(super) fn check_writes(checker: &Checker, operations: &[Operation]) -> Resul
         {
             let command = Bytes::from([b"PUT ", &operation.key[..], b" ", &value[..]].concat());
             if !commands.contains(&command) {
-                let what = format!("acknowledged, and in no committed entry: {operation}");
-                return wrong("committed-is-durable", what);
+                let error = format!("acknowledged, and in no committed entry: {operation}");
+                return fail("committed-is-durable", error);
             }
         }
     }
     Ok(())
 }
 
-fn check_linearizable(operations: &[Operation]) -> Result<(), Wrong> {
+fn check_linearizable(operations: &[Operation]) -> Result<(), CheckError> {
     match history::check_within(operations, CONFIGURATIONS) {
         Verdict::Linearizable => Ok(()),
-        Verdict::Violated(violation) => wrong("linearizability", violation.to_string()),
+        Verdict::Violated(violation) => fail("linearizability", violation.to_string()),
         // If the search gives up at its limit, that is an error, too.
-        Verdict::Undecided(keys) => wrong("linearizability", format!("undecided: {keys:?}")),
+        Verdict::Undecided(keys) => fail("linearizability", format!("undecided: {keys:?}")),
     }
 }

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 
 use raft_core::{Index, NodeId, Payload, Write};
 
-use super::ledger::Mirror;
-use super::{Wrong, wrong};
+use super::ledger::DiskRecord;
+use super::{CheckError, fail};
 
 /// What was ever stored, on any disk of the cluster.
 #[derive(Debug, Default)]
@@ -44,7 +44,7 @@ impl Founding {
         }
     }
 
-    /// Checks a write to the log of node `id`, whose disk held `mirror` before it, and remembers where the
+    /// Checks a write to the log of node `id`, whose disk held `disk` before it, and remembers where the
     /// entries are that matter here. The first entry of a log founds the cluster. A Dissolve entry ends a cluster
     /// that was founded by mistake, and its data is dropped. So:
     ///
@@ -52,10 +52,15 @@ impl Founding {
     /// - No entry of a client comes before the cluster has a second node, unless it was founded to be `alone`.
     /// - A node stores no Dissolve entry if its log has content: entries of clients, an agreement, or a snapshot.
     /// - Only no-ops and further Dissolve entries follow a Dissolve entry.
-    pub fn check_write(&mut self, id: NodeId, mirror: &Mirror, write: &Write) -> Result<(), Wrong> {
-        if write.truncate_from.is_some_and(|from| from <= 1) && mirror.last().index >= 1 {
-            let what = format!("{id} takes its founding entry back (rule: bound to a cluster)");
-            return wrong("founding", what);
+    pub fn check_write(
+        &mut self,
+        id: NodeId,
+        disk: &DiskRecord,
+        write: &Write,
+    ) -> Result<(), CheckError> {
+        if write.truncate_from.is_some_and(|from| from <= 1) && disk.last().index >= 1 {
+            let error = format!("{id} takes its founding entry back (rule: bound to a cluster)");
+            return fail("founding", error);
         }
         if let Some(snapshot) = &write.install {
             self.first_content.insert(id, snapshot.position.index);
@@ -73,21 +78,21 @@ impl Founding {
                 self.first_content.remove(&id);
             }
             if is_of_client(payload) && !is_earlier(self.second_node_at) {
-                let what =
+                let error =
                     format!("{id} stores {entry:?} before a second node is in (rule: founding)");
-                return wrong("founding", what);
+                return fail("founding", error);
             }
             if matches!(payload, Payload::Dissolve) && self.first_content.contains_key(&id) {
-                let what = format!(
+                let error = format!(
                     "{id} gives way at {index}, and something is lost by that (rule: when a cluster may dissolve)"
                 );
-                return wrong("founding", what);
+                return fail("founding", error);
             }
             if is_earlier(self.dissolved_at)
                 && !matches!(payload, Payload::Noop | Payload::Dissolve)
             {
-                let what = format!("{id} stores {entry:?} behind a Dissolve (rule: giving way)");
-                return wrong("founding", what);
+                let error = format!("{id} stores {entry:?} behind a Dissolve (rule: giving way)");
+                return fail("founding", error);
             }
             let mut is_content = is_of_client(payload);
             match payload {

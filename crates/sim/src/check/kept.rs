@@ -3,8 +3,8 @@
 use raft_core::message::AppendOutcome;
 use raft_core::{Entry, HardState, Message, NodeId, Position, Raft};
 
-use super::ledger::Mirror;
-use super::{Wrong, ensure};
+use super::ledger::DiskRecord;
+use super::{CheckError, ensure};
 
 /// A Raft node may send a message only when what it promises is on its disk. Given the term and vote on the
 /// sender's `disk`, the `last` entry there, and a message for the node `to`: returns the kind of promise that the
@@ -48,10 +48,10 @@ pub(crate) fn is_forgotten(before: &HardState, now: &HardState) -> bool {
 /// compared.
 pub(super) fn on_disk(
     id: NodeId,
-    before: &Mirror,
-    now: &Mirror,
+    before: &DiskRecord,
+    now: &DiskRecord,
     in_doubt: bool,
-) -> Result<(), Wrong> {
+) -> Result<(), CheckError> {
     remembers(id, &before.hard_state, &now.hard_state)?;
     let last = before.last();
     let has_last = last.index <= now.base.index || now.term_at(last.index) == Some(last.term);
@@ -62,11 +62,11 @@ pub(super) fn on_disk(
             .term_at(now.base.index)
             .is_some_and(|term| term < now.base.term);
     let end = now.last();
-    let what = format_args!("{id} had stored {last:?}, and its log ends at {end:?}");
+    let error = format_args!("{id} had stored {last:?}, and its log ends at {end:?}");
     ensure(
         has_last || is_replaced_by_snapshot || in_doubt,
         "promises-are-kept",
-        what,
+        error,
     )
 }
 
@@ -74,42 +74,42 @@ pub(super) fn on_disk(
 /// vote must be as before. Entries may be missing, but none that is committed.
 pub(super) fn through_repair<'a>(
     id: NodeId,
-    before: &Mirror,
-    now: &Mirror,
+    before: &DiskRecord,
+    now: &DiskRecord,
     committed: impl Iterator<Item = &'a Entry>,
-) -> Result<(), Wrong> {
+) -> Result<(), CheckError> {
     remembers(id, &before.hard_state, &now.hard_state)?;
     for entry in committed {
         let had = before.term_at(entry.index) == Some(entry.term);
         let has = entry.index <= now.base.index || now.term_at(entry.index) == Some(entry.term);
-        let what = format_args!("{id} had {entry:?}, which is committed, and lost it");
-        ensure(has || !had, "repair", what)?;
+        let error = format_args!("{id} had {entry:?}, which is committed, and lost it");
+        ensure(has || !had, "repair", error)?;
     }
     Ok(())
 }
 
 /// Checks that a node that has started uses the term and the vote that its disk holds.
-pub(super) fn in_mind(id: NodeId, raft: &Raft, disk: &HardState) -> Result<(), Wrong> {
+pub(super) fn in_mind(id: NodeId, raft: &Raft, disk: &HardState) -> Result<(), CheckError> {
     remembers(id, disk, raft.hard_state())
 }
 
-fn remembers(id: NodeId, before: &HardState, now: &HardState) -> Result<(), Wrong> {
+fn remembers(id: NodeId, before: &HardState, now: &HardState) -> Result<(), CheckError> {
     let forgets_peer = before.peers.iter().any(|(peer, (boot, term))| {
         now.peers
             .get(peer)
             .is_none_or(|known| known.0 < *boot || known.1 < *term)
     });
     let keeps = !is_forgotten(before, now) && !forgets_peer;
-    let what = format_args!("{id} had stored {before:?}, and starts with {now:?}");
-    ensure(keeps, "promises-are-kept", what)
+    let error = format_args!("{id} had stored {before:?}, and starts with {now:?}");
+    ensure(keeps, "promises-are-kept", error)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn mirror(current_term: u64, voted_for: Option<NodeId>, terms: &[u64]) -> Mirror {
-        Mirror {
+    fn mirror(current_term: u64, voted_for: Option<NodeId>, terms: &[u64]) -> DiskRecord {
+        DiskRecord {
             hard_state: HardState {
                 current_term,
                 voted_for,
@@ -142,7 +142,7 @@ mod tests {
         for now in lost {
             assert!(on_disk(id, &before, &now, false).is_err(), "{now:?}");
         }
-        let snapshot = |term| Mirror {
+        let snapshot = |term| DiskRecord {
             base: Position { index: 3, term },
             ..mirror(5, Some(id), &[])
         };

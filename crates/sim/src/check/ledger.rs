@@ -10,26 +10,26 @@ use raft_core::{
     Recovered, SnapshotMeta, Term, Write,
 };
 
-use super::{Wrong, ensure, kept, wrong};
+use super::{CheckError, ensure, fail, kept};
 
 /// What the disk of one node holds, as far as the checkers compare it.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Mirror {
+pub(crate) struct DiskRecord {
     pub hard_state: HardState,
     pub base: Position,
     /// The terms of the entries after `base`.
     pub terms: Vec<Term>,
 }
 
-impl Mirror {
-    pub fn of(recovered: &Recovered) -> Mirror {
+impl DiskRecord {
+    pub fn of(recovered: &Recovered) -> DiskRecord {
         let mut terms = Vec::new();
         let starts = recovered.terms.iter().map(|(first, _)| *first).skip(1);
         let ends = starts.chain([recovered.last.index + 1]);
         for ((first, term), end) in recovered.terms.iter().zip(ends) {
             terms.extend((*first..end).map(|_| *term));
         }
-        Mirror {
+        DiskRecord {
             hard_state: recovered.hard_state.clone(),
             base: recovered.base,
             terms,
@@ -85,7 +85,7 @@ pub(crate) struct Applied {
 
 /// What was done to the disk of a node since its process ended.
 #[derive(Clone, Copy)]
-pub(crate) struct Standing {
+pub(crate) struct DiskFaults {
     /// The disk may have lost anything.
     pub excused: bool,
     /// A bit of its log was flipped.
@@ -98,7 +98,7 @@ pub(crate) struct Standing {
 #[derive(Default)]
 pub(crate) struct Ledger {
     /// Disks that were lost stay here: an acknowledgement from such a disk may still be on its way.
-    mirrors: BTreeMap<NodeId, Mirror>,
+    disks: BTreeMap<NodeId, DiskRecord>,
     /// Nodes with a write that failed, or was under way when the power went: it may have reached the disk or
     /// not.
     doubtful: BTreeSet<NodeId>,
@@ -114,7 +114,7 @@ pub(crate) struct Ledger {
 
 impl Ledger {
     /// Records that node `id` starts, for the `boot`-th time, and has read `recovered` from its disk. Checks that
-    /// the count of starts has grown, and that the disk still holds what the node had stored before. `standing`
+    /// the count of starts has grown, and that the disk still holds what the node had stored before. `faults`
     /// says what the simulation has done to that disk: a damaged or repaired one may have lost some things, and
     /// an excused one anything.
     pub fn record_start(
@@ -122,30 +122,30 @@ impl Ledger {
         id: NodeId,
         recovered: &Recovered,
         boot: Boot,
-        standing: Standing,
-    ) -> Result<(), Wrong> {
+        faults: DiskFaults,
+    ) -> Result<(), CheckError> {
         // After a recovery, the first start of a node of the new cluster shows at which index that cluster begins.
         let is_in_new_cluster = self.successor.is_some() && self.successor == recovered.cluster_id;
         if is_in_new_cluster && self.jump.is_none() {
             self.record_jump(recovered)?;
         }
-        let now = Mirror::of(recovered);
+        let now = DiskRecord::of(recovered);
         let write_was_under_way = self.doubtful.remove(&id);
-        let before = self.mirrors.insert(id, now.clone());
+        let before = self.disks.insert(id, now.clone());
         let last_boot = self.boots.insert(id, boot);
-        if standing.excused {
+        if faults.excused {
             return Ok(());
         }
-        let what = format_args!("{id} starts again as boot {boot}");
-        ensure(last_boot < Some(boot), "promises-are-kept", what)?;
+        let error = format_args!("{id} starts again as boot {boot}");
+        ensure(last_boot < Some(boot), "promises-are-kept", error)?;
         let Some(mut before) = before else {
             return Ok(());
         };
-        if standing.damaged || standing.repaired {
+        if faults.damaged || faults.repaired {
             // What it knew about the disks of its peers may be lost.
             before.hard_state.peers.clear();
         }
-        if standing.repaired {
+        if faults.repaired {
             self.check_log_matching(id, &now)?;
             return kept::through_repair(id, &before, &now, self.committed_entries());
         }
@@ -154,14 +154,14 @@ impl Ledger {
 
     /// Checks log matching (§5.3) for a whole log: wherever an entry of the same index and term was stored,
     /// the entry before it must have had the same term.
-    fn check_log_matching(&self, id: NodeId, log: &Mirror) -> Result<(), Wrong> {
+    fn check_log_matching(&self, id: NodeId, log: &DiskRecord) -> Result<(), CheckError> {
         let mut before = log.base;
         for (index, term) in (log.base.index + 1..).zip(&log.terms) {
             if let Some((known, _)) = self.entries.get(&(index, *term)) {
-                let what = format_args!(
+                let error = format_args!(
                     "{id} has {index} of term {term} behind {before:?}, and elsewhere it stands behind term {known}"
                 );
-                ensure(*known == before.term, "repair", what)?;
+                ensure(*known == before.term, "repair", error)?;
             }
             before = Position { index, term: *term };
         }
@@ -170,8 +170,8 @@ impl Ledger {
 
     /// What the disk of that node holds.
     #[cfg(test)]
-    pub fn mirror(&mut self, id: NodeId, mirror: Mirror) {
-        self.mirrors.insert(id, mirror);
+    pub fn disk(&mut self, id: NodeId, disk: DiskRecord) {
+        self.disks.insert(id, disk);
     }
 
     /// A write of that node failed, or was under way when the power went: the next start may find it or not.
@@ -179,25 +179,20 @@ impl Ledger {
         self.doubtful.insert(id);
     }
 
-    pub fn mirror_of(&self, id: NodeId) -> Option<&Mirror> {
-        self.mirrors.get(&id)
+    pub fn disk_of(&self, id: NodeId) -> Option<&DiskRecord> {
+        self.disks.get(&id)
     }
 
     /// Whether the disk of that node holds the entry, or a snapshot that covers it.
     pub fn holds(&self, id: NodeId, position: Position) -> bool {
-        self.mirrors.get(&id).is_some_and(|mirror| {
-            position.index < mirror.base.index
-                || mirror.term_at(position.index) == Some(position.term)
+        self.disks.get(&id).is_some_and(|disk| {
+            position.index < disk.base.index || disk.term_at(position.index) == Some(position.term)
         })
     }
 
     /// Whether both disks hold an entry at this index, and the two are different.
     pub fn differ(&self, one: NodeId, other: NodeId, index: Index) -> bool {
-        let term = |id| {
-            self.mirrors
-                .get(&id)
-                .and_then(|mirror| mirror.term_at(index))
-        };
+        let term = |id| self.disks.get(&id).and_then(|disk| disk.term_at(index));
         term(one).is_some_and(|one| term(other).is_some_and(|other| one != other))
     }
 
@@ -209,7 +204,7 @@ impl Ledger {
         id: NodeId,
         raft: &Raft,
         (index, configuration): &(Index, Arc<Configuration>),
-    ) -> Result<(), Wrong> {
+    ) -> Result<(), CheckError> {
         let uncommitted = *index > raft.commit_index();
         let term = raft.term_at(*index).filter(|_| uncommitted);
         let stored = term.and_then(|term| self.entries.get(&(*index, term)));
@@ -217,8 +212,8 @@ impl Ledger {
             None | Some(Payload::Founding { .. }) => Ok(()),
             Some(Payload::Configuration(in_log)) if in_log == configuration => Ok(()),
             Some(other) => {
-                let what = format!("{id} goes by {configuration:?}, and at {index} is {other:?}");
-                wrong("configuration", what)
+                let error = format!("{id} goes by {configuration:?}, and at {index} is {other:?}");
+                fail("configuration", error)
             }
         }
     }
@@ -256,18 +251,18 @@ impl Ledger {
     /// disk of `source` counts as committed there: what its snapshot covers, and all entries after it. What was
     /// applied is kept as far as both clusters have the same entries.
     pub fn succeeded_by(&self, cluster: ClusterId, source: NodeId) -> Ledger {
-        let mirror = self.mirrors.get(&source).cloned().unwrap_or_default();
-        let in_snapshot = usize::try_from(mirror.base.index).unwrap_or(usize::MAX);
+        let disk = self.disks.get(&source).cloned().unwrap_or_default();
+        let in_snapshot = usize::try_from(disk.base.index).unwrap_or(usize::MAX);
         let mut committed: Vec<Committed> =
             self.committed.iter().take(in_snapshot).cloned().collect();
-        let after_snapshot = (mirror.base.index + 1..).zip(&mirror.terms);
+        let after_snapshot = (disk.base.index + 1..).zip(&disk.terms);
         let entries = after_snapshot.filter_map(|(index, term)| self.entries.get(&(index, *term)));
         committed.extend(entries.map(|(_, entry)| Committed {
             entry: entry.clone(),
-            seen_in: mirror.hard_state.current_term,
+            seen_in: disk.hard_state.current_term,
         }));
         let mut next = Ledger {
-            mirrors: self.mirrors.clone(),
+            disks: self.disks.clone(),
             boots: self.boots.clone(),
             entries: self.entries.clone(),
             committed,
@@ -299,7 +294,7 @@ impl Ledger {
             let mut logs = others
                 .iter()
                 .filter(has)
-                .filter_map(|node| self.mirrors.get(node));
+                .filter_map(|node| self.disks.get(node));
             logs.any(|log| log.last().term >= committed.seen_in)
         };
         let mut lost = self
@@ -313,7 +308,7 @@ impl Ledger {
     /// not continue those of the old log: they jump ahead. Records that jump and the first configuration, and
     /// checks that the new cluster begins above every index that any node of the old one has stored (rule: no
     /// number given twice).
-    fn record_jump(&mut self, recovered: &Recovered) -> Result<(), Wrong> {
+    fn record_jump(&mut self, recovered: &Recovered) -> Result<(), CheckError> {
         let Some((_, configuration)) = recovered.configurations.first().cloned() else {
             return Ok(());
         };
@@ -327,10 +322,10 @@ impl Ledger {
             to,
             configuration,
         });
-        let what = format_args!(
+        let error = format_args!(
             "a cluster begins at {to:?}, and entry {highest} was given before (rule: no number given twice)"
         );
-        ensure(to.index > highest, "recovery", what)
+        ensure(to.index > highest, "recovery", error)
     }
 
     /// All committed entries, in order.
@@ -349,33 +344,33 @@ impl Ledger {
     /// never falls, that a vote is not changed within a term (§5.2), and that the log has no gap. Also checks log
     /// matching (§5.3): `self.entries` has every entry that any disk ever stored, with the term of the entry
     /// before it, and an entry of the same index and term must be equal in both.
-    pub fn stored(&mut self, id: NodeId, write: Write) -> Result<(), Wrong> {
-        let mirror = self.mirrors.entry(id).or_default();
+    pub fn stored(&mut self, id: NodeId, write: Write) -> Result<(), CheckError> {
+        let disk = self.disks.entry(id).or_default();
         if let Some(hard_state) = write.hard_state {
-            let before = &mirror.hard_state;
-            let what = format_args!("{id} stored {before:?}, and stores {hard_state:?}");
+            let before = &disk.hard_state;
+            let error = format_args!("{id} stored {before:?}, and stores {hard_state:?}");
             let keeps = !kept::is_forgotten(before, &hard_state);
-            ensure(keeps, "durable-promises", what)?;
-            mirror.hard_state = hard_state;
+            ensure(keeps, "durable-promises", error)?;
+            disk.hard_state = hard_state;
         }
         if let Some(snapshot) = write.install {
-            mirror.reset(snapshot.position);
+            disk.reset(snapshot.position);
         }
         if let Some(from) = write.truncate_from {
-            mirror.truncate(from);
+            disk.truncate(from);
         }
         for entry in write.entries {
-            let before = mirror.last();
-            let what = format_args!("{id} stores {entry:?} behind {before:?}");
-            ensure(entry.index == before.index + 1, "log-matching", what)?;
-            mirror.terms.push(entry.term);
+            let before = disk.last();
+            let error = format_args!("{id} stores {entry:?} behind {before:?}");
+            ensure(entry.index == before.index + 1, "log-matching", error)?;
+            disk.terms.push(entry.term);
             let key = (entry.index, entry.term);
             if let Some((known_previous_term, known)) = self.entries.get(&key) {
                 let is_equal = *known_previous_term == before.term && *known == entry;
-                let what = format_args!(
+                let error = format_args!(
                     "{id} stores {entry:?} behind {before:?}; elsewhere {known:?} stands behind term {known_previous_term}"
                 );
-                ensure(is_equal, "log-matching", what)?;
+                ensure(is_equal, "log-matching", error)?;
             } else {
                 self.entries.insert(key, (before.term, entry));
             }
@@ -392,18 +387,18 @@ impl Ledger {
         id: NodeId,
         term: Term,
         entry: Entry,
-    ) -> Result<Option<(Index, Arc<Configuration>)>, Wrong> {
+    ) -> Result<Option<(Index, Arc<Configuration>)>, CheckError> {
         if let Some(known) = self.entry(entry.index) {
-            let what = format_args!("{id} has {entry:?} committed, and {known:?} was");
-            ensure(*known == entry, "state-machine-safety", what)?;
+            let error = format_args!("{id} has {entry:?} committed, and {known:?} was");
+            ensure(*known == entry, "state-machine-safety", error)?;
             return Ok(None);
         }
         let last = self.len();
-        let what = format_args!("{id} commits {} behind {last}", entry.index);
-        ensure(entry.index == last + 1, "state-machine-safety", what)?;
+        let error = format_args!("{id} commits {} behind {last}", entry.index);
+        ensure(entry.index == last + 1, "state-machine-safety", error)?;
         let log_time = self.committed.last().map(|last| last.entry.log_time_ms);
-        let what = format_args!("log time goes back from {log_time:?} ms at {entry:?}");
-        ensure(Some(entry.log_time_ms) >= log_time, "monotone", what)?;
+        let error = format_args!("log time goes back from {log_time:?} ms at {entry:?}");
+        ensure(Some(entry.log_time_ms) >= log_time, "monotone", error)?;
         let configuration = match &entry.payload {
             Payload::Configuration(configuration) => Some((entry.index, configuration.clone())),
             _ => None,
@@ -436,7 +431,7 @@ impl Ledger {
 
     /// Checks the description `meta` of a snapshot that node `id` has taken or received (§7): its last entry must
     /// be the one that was committed at that index, and its configuration the one that was in force there.
-    pub fn check_snapshot(&self, id: NodeId, meta: &SnapshotMeta) -> Result<(), Wrong> {
+    pub fn check_snapshot(&self, id: NodeId, meta: &SnapshotMeta) -> Result<(), CheckError> {
         let index = meta.position.index;
         // A cluster that a recovery has made begins with a snapshot at a position that has no entry.
         let cluster_start = self.jump.as_ref().map(|jump| jump.to);
@@ -445,10 +440,10 @@ impl Ledger {
         let configuration = self.configuration_at(index);
         let claimed = (meta.configuration_index, meta.configuration.clone());
         let is_right = position == Some(meta.position) && configuration.as_ref() == Some(&claimed);
-        let what = format_args!(
+        let error = format_args!(
             "{id} has a snapshot that says {meta:?}, and committed were {position:?} and {configuration:?}"
         );
-        ensure(is_right, "state-machine-safety", what)
+        ensure(is_right, "state-machine-safety", error)
     }
 
     /// Records that the state machine of node `id` has applied the entry at `position`. `command` is what it ran;
@@ -460,21 +455,21 @@ impl Ledger {
         position: Position,
         command: Option<Bytes>,
         outcome: Outcome,
-    ) -> Result<(), Wrong> {
+    ) -> Result<(), CheckError> {
         let index = position.index;
         let committed = self.entry(index).map(Entry::position);
         let is_committed = committed == Some(position);
-        let what = format_args!("{id} applies {position:?}, and {committed:?} is committed");
-        ensure(is_committed, "applied-is-committed", what)?;
-        let what = format_args!("{id} applies {position:?}, which is not in its own log");
-        ensure(self.holds(id, position), "applied-is-committed", what)?;
+        let error = format_args!("{id} applies {position:?}, and {committed:?} is committed");
+        ensure(is_committed, "applied-is-committed", error)?;
+        let error = format_args!("{id} applies {position:?}, which is not in its own log");
+        ensure(self.holds(id, position), "applied-is-committed", error)?;
         // The state machine had this entry before, and no longer knows its outcome. There is nothing to compare.
         if outcome.kind == OutcomeKind::AlreadyApplied {
             return Ok(());
         }
         let applied = Applied { command, outcome };
         let known = self.applied.entry(index).or_insert_with(|| applied.clone());
-        let what = format_args!("{id} applies {index} as {applied:?}, and elsewhere as {known:?}");
-        ensure(*known == applied, "same-outcome", what)
+        let error = format_args!("{id} applies {index} as {applied:?}, and elsewhere as {known:?}");
+        ensure(*known == applied, "same-outcome", error)
     }
 }

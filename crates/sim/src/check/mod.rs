@@ -32,12 +32,12 @@
 //! | `liveness` | without faults all nodes reach the same state |
 //! | `limits` | queues do not grow without limit |
 
+mod behavior;
 mod changes;
 mod finally;
 mod founding;
 mod kept;
 mod ledger;
-mod manners;
 mod model;
 mod sessions;
 #[cfg(test)]
@@ -56,27 +56,27 @@ use raft_core::{
 
 use crate::coverage::Coverage;
 use crate::node::{Note, Server};
+use behavior::BehaviorChecker;
+pub(crate) use behavior::PROBE_PATIENCE;
 pub use finally::at_end;
 use founding::Founding;
 pub(crate) use kept::{is_forgotten, unbacked_promise};
-use ledger::{Ledger, Standing};
-use manners::Manners;
-pub(crate) use manners::PROBE_PATIENCE;
+use ledger::{DiskFaults, Ledger};
 
 /// How many requests and messages may wait at one node.
 const MAX_WAITING: usize = 4_000;
 
 /// A property that does not hold.
 #[derive(Clone, Debug)]
-pub struct Wrong {
+pub struct CheckError {
     /// The checker that found it.
     pub checker: &'static str,
     /// What is wrong, in a sentence.
     pub sentence: String,
 }
 
-pub(crate) fn wrong<T>(checker: &'static str, sentence: impl Display) -> Result<T, Wrong> {
-    Err(Wrong {
+pub(crate) fn fail<T>(checker: &'static str, sentence: impl Display) -> Result<T, CheckError> {
+    Err(CheckError {
         checker,
         sentence: sentence.to_string(),
     })
@@ -87,10 +87,10 @@ pub(crate) fn ensure(
     holds: bool,
     checker: &'static str,
     otherwise: impl Display,
-) -> Result<(), Wrong> {
+) -> Result<(), CheckError> {
     match holds {
         true => Ok(()),
-        false => wrong(checker, otherwise),
+        false => fail(checker, otherwise),
     }
 }
 
@@ -108,7 +108,7 @@ pub struct Checker {
     removed: BTreeMap<NodeId, Index>,
     /// Nodes whose disk was damaged or put back to an older state. They may break promises.
     excused: BTreeSet<NodeId>,
-    manners: Manners,
+    behavior: BehaviorChecker,
     /// How many campaigns have begun, on all nodes.
     pub(crate) campaigns: u64,
     /// A course has forged a message of this node as leader of this term.
@@ -165,7 +165,7 @@ impl Checker {
     /// The last "no" to the question whether the leader still leads. It is returned only if the node has
     /// asked another question since, which this late answer must not decide (rule: lost leader).
     pub(crate) fn late_answer(&mut self, id: NodeId) -> Option<Input> {
-        self.manners.late_answer(id)
+        self.behavior.late_answer(id)
     }
 
     /// A bit of that node's log was flipped. The node must still find its term, vote and entries again. It
@@ -181,7 +181,7 @@ impl Checker {
             ledger: self.ledger.succeeded_by(cluster, source),
             seen: self.seen.clone(),
             excused: self.excused.clone(),
-            manners: self.manners.clone(),
+            behavior: self.behavior.clone(),
             founding: Founding::recovered(),
             forgotten: self.forgotten,
             ..Checker::default()
@@ -206,32 +206,32 @@ impl Checker {
         server: &mut Server,
         coverage: &mut Coverage,
         trace: &mut dyn FnMut(String),
-    ) -> Result<(), Wrong> {
-        let id = server.parts.id;
-        let mut notes = std::mem::take(&mut server.parts.notes);
+    ) -> Result<(), CheckError> {
+        let id = server.env.id;
+        let mut notes = std::mem::take(&mut server.env.notes);
         for note in notes.drain(..) {
             self.check_note(id, server, note, coverage, trace)?;
         }
-        server.parts.notes = notes; // The empty list is used again, to save an allocation.
+        server.env.notes = notes; // The empty list is used again, to save an allocation.
         if let Some(raft) = server.raft() {
             self.check_core(id, raft)?;
         }
-        let what = format_args!("{} things wait at {id}", server.waiting());
-        ensure(server.waiting() <= MAX_WAITING, "limits", what)
+        let error = format_args!("{} things wait at {id}", server.waiting());
+        ensure(server.waiting() <= MAX_WAITING, "limits", error)
     }
 
     /// Checks the Raft core of node `id` after a step, by comparing it with what was seen of it after its last step. Its
     /// term and commit index must not fall, and the leader that it follows must be the one that was elected. If it has
     /// become leader, has committed as leader, or has a new configuration, that is checked, too.
-    fn check_core(&mut self, id: NodeId, raft: &Raft) -> Result<(), Wrong> {
+    fn check_core(&mut self, id: NodeId, raft: &Raft) -> Result<(), CheckError> {
         let seen = self.seen.entry(id).or_default();
         let (term, commit_index) = (raft.term(), raft.commit_index());
         let grows = term >= seen.term && commit_index >= seen.commit_index;
-        let what = format_args!(
+        let error = format_args!(
             "{id} was at term {} and commit index {}, and is at {term} and {commit_index}",
             seen.term, seen.commit_index
         );
-        ensure(grows, "monotone", what)?;
+        ensure(grows, "monotone", error)?;
 
         // Find out what is new, and remember the present state for the next step.
         let leads = raft.role() == RoleName::Leader;
@@ -252,10 +252,11 @@ impl Checker {
             let known = self.leaders.get(&term);
             // A scripted test may have forged a leader.
             let is_led = known == Some(&leader) || self.forged_leader == Some((term, leader));
-            let what = format_args!("{id} follows {leader} in term {term}, which {known:?} leads");
-            ensure(is_led, "election-safety", what)?;
+            let error = format_args!("{id} follows {leader} in term {term}, which {known:?} leads");
+            ensure(is_led, "election-safety", error)?;
         }
-        self.manners.check_deadlines(id, raft, new.1.is_voter(id))?;
+        self.behavior
+            .check_deadlines(id, raft, new.1.is_voter(id))?;
         changes::check_node(id, raft, was_stopping)?;
         if has_committed {
             // The leader may have appended a configuration in the same step, before or after the commit.
@@ -277,33 +278,33 @@ impl Checker {
         id: NodeId,
         raft: &Raft,
         old: &(Index, Arc<Configuration>),
-    ) -> Result<(), Wrong> {
+    ) -> Result<(), CheckError> {
         let new = raft.configuration();
         changes::check_timing(id, raft, old, &new)?;
-        let now = self.manners.clock(id);
+        let now = self.behavior.clock(id);
         // Whether that node has answered the leader lately.
-        let answers = |node| self.manners.hears(id, node);
+        let answers = |node| self.behavior.hears(id, node);
         changes::check_contact((id, raft), now, answers, &old.1, &new)?;
         // Within one step the leader may act on a node's stop, and hear that the node runs again, in either order. So
         // the change passes if it is right with or without the news of this step.
         let check_shrinking = |with_news| {
-            let is_stopping = |node| self.manners.stops(id, node, with_news);
+            let is_stopping = |node| self.behavior.stops(id, node, with_news);
             changes::check_shrinking(id, answers, is_stopping, &old.1, &new)
         };
         check_shrinking(true).or_else(|_| check_shrinking(false))?;
-        self.manners.check_versions(id, &old.1, &new.1)?;
-        self.manners.check_date((id, raft), &old.1, &new.1)
+        self.behavior.check_versions(id, &old.1, &new.1)?;
+        self.behavior.check_date((id, raft), &old.1, &new.1)
     }
 
     /// Checks that the latest configuration of this node has no member that was removed for good before.
-    fn check_nobody_returns(&self, raft: &Raft) -> Result<(), Wrong> {
+    fn check_nobody_returns(&self, raft: &Raft) -> Result<(), CheckError> {
         let (index, configuration) = raft.configuration();
         for member in configuration.members() {
             // A leader that is cut off may not have the removal in its log. Its entry will never be committed.
             let knows = |removal: &Index| *removal < index && self.is_in_log(raft, *removal);
             let returns = self.removed.get(&member).is_some_and(knows);
-            let what = format_args!("{member} has left for good, and {index} has it");
-            ensure(!returns, "removed-stays-removed", what)?;
+            let error = format_args!("{member} has left for good, and {index} has it");
+            ensure(!returns, "removed-stays-removed", error)?;
         }
         Ok(())
     }
@@ -318,11 +319,11 @@ impl Checker {
     /// Checks the node `id`, which has just become leader: it is the only leader of its term (§5.2), a majority
     /// was seen to vote for it, and its log or its snapshot holds everything that was committed in earlier terms
     /// (§5.4).
-    fn check_new_leader(&mut self, id: NodeId, raft: &Raft) -> Result<(), Wrong> {
+    fn check_new_leader(&mut self, id: NodeId, raft: &Raft) -> Result<(), CheckError> {
         let term = raft.term();
         let known = *self.leaders.entry(term).or_insert(id);
-        let what = format_args!("{known} and {id} lead term {term}");
-        ensure(known == id, "election-safety", what)?;
+        let error = format_args!("{known} and {id} lead term {term}");
+        ensure(known == id, "election-safety", error)?;
         let voted = |voter: NodeId| {
             let own = voter == id && raft.hard_state().voted_for == Some(id);
             own || self.votes.get(&(voter, term)) == Some(&id)
@@ -331,17 +332,17 @@ impl Checker {
         if !configuration.is_quorum(voted) {
             let voters = configuration.all_voters();
             let supporters: Vec<&NodeId> = voters.iter().filter(|voter| voted(**voter)).collect();
-            let what =
+            let error =
                 format_args!("of {voters:?} only {supporters:?} voted for {id} in term {term}");
-            return wrong("election-safety", what);
+            return fail("election-safety", error);
         }
         for (index, committed) in self.ledger.committed_before(term) {
             let (actual, expected) = (raft.term_at(index), committed.term);
-            let what = format_args!(
+            let error = format_args!(
                 "{id} leads term {term}, and at index {index} it has term {actual:?}, where term {expected} was committed"
             );
             let is_there = index <= raft.base().index || actual == Some(expected);
-            ensure(is_there, "leader-completeness", what)?;
+            ensure(is_there, "leader-completeness", error)?;
         }
         Ok(())
     }
@@ -356,12 +357,12 @@ impl Checker {
         raft: &Raft,
         commit_index: Index,
         in_force: [&Arc<Configuration>; 2],
-    ) -> Result<(), Wrong> {
+    ) -> Result<(), CheckError> {
         let (term, entry_term) = (raft.term(), raft.term_at(commit_index));
-        let what = format_args!(
+        let error = format_args!(
             "{id} leads term {term} and commits {commit_index} of term {entry_term:?}"
         );
-        ensure(entry_term == Some(term), "leader-commits-own-term", what)?;
+        ensure(entry_term == Some(term), "leader-commits-own-term", error)?;
         let position = Position {
             index: commit_index,
             term,
@@ -373,17 +374,17 @@ impl Checker {
             voters.is_empty() || voters.iter().filter(holds).count() * 2 > voters.len()
         };
         let enough = |c: &Arc<Configuration>| majority(&c.voters) && majority(&c.outgoing);
-        let what = format_args!(
+        let error = format_args!(
             "{id} commits entry {commit_index} of term {term}, and no majority of {:?} has it on disk",
             in_force[0]
         );
         let is_held = in_force.into_iter().any(enough);
-        ensure(is_held, "committed-is-durable", what)
+        ensure(is_held, "committed-is-durable", error)
     }
 
     /// Handles one "note" of the simulated node `id`. Nodes leave a note of everything that they do. This passes
     /// each kind to the part of the checker that needs it: `ledger` records disks and committed entries, and
-    /// `manners` judges when a node may act. Some notes are also counted in `coverage`, or written to the
+    /// `behavior` judges when a node may act. Some notes are also counted in `coverage`, or written to the
     /// `trace`.
     fn check_note(
         &mut self,
@@ -392,18 +393,18 @@ impl Checker {
         note: Note,
         coverage: &mut Coverage,
         trace: &mut dyn FnMut(String),
-    ) -> Result<(), Wrong> {
+    ) -> Result<(), CheckError> {
         match note {
             Note::Began { recovered, boot } => {
                 trace(format!("starts, boot {boot}, last {:?}", recovered.last));
                 self.check_start(server, &recovered, boot)?;
             }
-            Note::Step { now, told } => {
+            Note::Step { now, summary } => {
                 let committed = self.ledger.len();
-                self.manners.record(id, now, told, committed);
+                self.behavior.record(id, now, summary, committed);
             }
-            Note::Probe(of) => self.manners.probes(id, of),
-            Note::Read { request, index } => self.manners.reads(id, request, index)?,
+            Note::Probe(of) => self.behavior.probes(id, of),
+            Note::Read { request, index } => self.behavior.reads(id, request, index)?,
             Note::Repaired => {
                 coverage.event("log repaired");
                 self.repaired.insert(id);
@@ -418,8 +419,8 @@ impl Checker {
             }
             // A client may be told that an outcome is lost only if some state machine has said so.
             Note::Forgotten(position) => {
-                let what = format_args!("{id} answers {position:?}, whose outcome is not known");
-                ensure(self.forgotten, "sessions", what)?;
+                let error = format_args!("{id} answers {position:?}, whose outcome is not known");
+                ensure(self.forgotten, "sessions", error)?;
             }
             // A write may have reached the disk or not.
             Note::Doubtful => self.ledger.doubt(id),
@@ -427,11 +428,11 @@ impl Checker {
             Note::Sent { to, message } => {
                 if let Some(raft) = server.raft() {
                     // The log of the receiver proves nothing if a fault may have cut it, or if a later leader may have.
-                    let theirs = self.ledger.mirror_of(to);
+                    let theirs = self.ledger.disk_of(to);
                     let moved_on =
                         theirs.is_some_and(|it| it.hard_state.current_term > raft.term());
                     let can_check_log = !self.excused.contains(&to) && !moved_on;
-                    self.manners.check_sent(
+                    self.behavior.check_sent(
                         (id, raft),
                         to,
                         &message,
@@ -474,35 +475,35 @@ impl Checker {
                 coverage.core(&event);
                 trace(format!("{event:?}"));
                 self.campaigns += u64::from(matches!(event, CoreEvent::Election { .. }));
-                self.manners.event(id, server.raft(), &event)?;
+                self.behavior.event(id, server.raft(), &event)?;
             }
             // A disk may be accused of a loss, by a peer or by its own node, only if a fault has caused one.
             Note::RolledBack(peer) => {
                 coverage.event("rollback detected");
                 trace(format!("{peer} was rolled back"));
-                let what = format_args!(
+                let error = format_args!(
                     "{id} condemns {peer}, whose disk has lost nothing (rule: rolled-back disk)"
                 );
-                ensure(self.excused.contains(&peer), "rollback", what)?;
+                ensure(self.excused.contains(&peer), "rollback", error)?;
             }
             Note::HasLost(receipts) => {
                 coverage.event("rollback detected");
                 trace(format!("its disk has less than it told: {receipts:?}"));
-                let what = format_args!(
+                let error = format_args!(
                     "{id} gives up its id, and its disk has lost nothing (rule: receipts): {receipts:?}"
                 );
-                ensure(self.excused.contains(&id), "rollback", what)?;
+                ensure(self.excused.contains(&id), "rollback", error)?;
             }
             Note::LeaveDecided { request, removed } => {
-                self.manners.leave_decided(id, request);
+                self.behavior.leave_decided(id, request);
                 coverage.event(if removed { "leave" } else { "leave declined" });
             }
             Note::StopDecided(request) => {
-                self.manners.stop_decided(id, request);
+                self.behavior.stop_decided(id, request);
                 self.stops_decided.insert(request);
                 coverage.event("stop decided");
             }
-            Note::Wrong(sentence) => return wrong("node", format_args!("{id}: {sentence}")),
+            Note::Bug(sentence) => return fail("node", format_args!("{id}: {sentence}")),
             Note::Say(sentence) => trace(sentence),
         }
         Ok(())
@@ -516,15 +517,15 @@ impl Checker {
         server: &Server,
         recovered: &Recovered,
         boot: Boot,
-    ) -> Result<(), Wrong> {
-        let id = server.parts.id;
-        self.manners.begins(id, server.parts.tuning.options.format);
-        let standing = Standing {
+    ) -> Result<(), CheckError> {
+        let id = server.env.id;
+        self.behavior.begins(id, server.env.tuning.options.format);
+        let faults = DiskFaults {
             excused: self.excused.contains(&id),
             damaged: self.damaged.remove(&id),
             repaired: self.repaired.remove(&id),
         };
-        self.ledger.record_start(id, recovered, boot, standing)?;
+        self.ledger.record_start(id, recovered, boot, faults)?;
         if let Some(raft) = server.raft() {
             kept::in_mind(id, raft, &recovered.hard_state)?;
         }
@@ -545,7 +546,7 @@ impl Checker {
         id: NodeId,
         writes: Vec<Write>,
         coverage: &mut Coverage,
-    ) -> Result<(), Wrong> {
+    ) -> Result<(), CheckError> {
         for write in writes {
             if write.truncate_from.is_some() {
                 coverage.event("truncation");
@@ -553,8 +554,8 @@ impl Checker {
             if write.compact_to.is_some() {
                 coverage.event("compaction");
             }
-            if let Some(mirror) = self.ledger.mirror_of(id) {
-                self.founding.check_write(id, mirror, &write)?;
+            if let Some(disk) = self.ledger.disk_of(id) {
+                self.founding.check_write(id, disk, &write)?;
             }
             self.ledger.stored(id, write)?;
         }
@@ -565,16 +566,16 @@ impl Checker {
     /// only what the sender's disk already holds. The sender votes only once in a term; a candidate votes for
     /// itself. And a follower must not acknowledge an index at which its leader, which is still in that term, has
     /// another entry.
-    fn sent(&mut self, id: NodeId, to: NodeId, message: &Message) -> Result<(), Wrong> {
-        let Some(mirror) = self.ledger.mirror_of(id) else {
+    fn sent(&mut self, id: NodeId, to: NodeId, message: &Message) -> Result<(), CheckError> {
+        let Some(disk) = self.ledger.disk_of(id) else {
             return Ok(());
         };
-        let (hard_state, last) = (&mirror.hard_state, mirror.last());
-        if let Some(what) = unbacked_promise(hard_state, last, to, message) {
-            let what = format!(
-                "{id} sends {what}, and its disk holds {hard_state:?} up to {last:?}: {message:?}"
+        let (hard_state, last) = (&disk.hard_state, disk.last());
+        if let Some(error) = unbacked_promise(hard_state, last, to, message) {
+            let error = format!(
+                "{id} sends {error}, and its disk holds {hard_state:?} up to {last:?}: {message:?}"
             );
-            return wrong("durable-promises", what);
+            return fail("durable-promises", error);
         }
         match message {
             Message::RequestVoteReply(reply) if reply.granted && !reply.pre_vote => {
@@ -587,9 +588,9 @@ impl Checker {
                         && self.is_in_term(to, reply.term)
                         && self.ledger.differ(id, to, index) =>
                 {
-                    let what =
+                    let error =
                         format!("{id} acknowledges {index} to {to}, which has another entry");
-                    wrong("durable-promises", what)
+                    fail("durable-promises", error)
                 }
                 _ => Ok(()),
             },
@@ -599,14 +600,14 @@ impl Checker {
 
     /// Whether that node is still in this term. In a later term its log may be another one.
     fn is_in_term(&self, id: NodeId, term: Term) -> bool {
-        let mirror = self.ledger.mirror_of(id);
-        mirror.is_some_and(|mirror| mirror.hard_state.current_term == term)
+        let disk = self.ledger.disk_of(id);
+        disk.is_some_and(|disk| disk.hard_state.current_term == term)
     }
 
-    fn vote(&mut self, id: NodeId, term: Term, candidate: NodeId) -> Result<(), Wrong> {
+    fn vote(&mut self, id: NodeId, term: Term, candidate: NodeId) -> Result<(), CheckError> {
         let known = *self.votes.entry((id, term)).or_insert(candidate);
-        let what = format_args!("{id} votes for {known} and for {candidate} in term {term}");
-        ensure(known == candidate, "durable-promises", what)
+        let error = format_args!("{id} votes for {known} and for {candidate} in term {term}");
+        ensure(known == candidate, "durable-promises", error)
     }
 
     /// Node `id` reports that its log is committed up to `index`, and passes the new `entries` to its state
@@ -619,12 +620,12 @@ impl Checker {
         server: &Server,
         index: Index,
         entries: Vec<Entry>,
-    ) -> Result<(), Wrong> {
+    ) -> Result<(), CheckError> {
         let term = server.raft().map_or(0, Raft::term);
-        let mirror = self.ledger.mirror_of(id);
-        let durable = mirror.map_or(0, |mirror| mirror.last().index);
-        let what = format_args!("{id} hands out {index}, and its disk ends at {durable}");
-        ensure(index <= durable, "applied-is-committed", what)?;
+        let disk = self.ledger.disk_of(id);
+        let durable = disk.map_or(0, |disk| disk.last().index);
+        let error = format_args!("{id} hands out {index}, and its disk ends at {durable}");
+        ensure(index <= durable, "applied-is-committed", error)?;
         for entry in entries {
             if let Some((new_index, new)) = self.ledger.commit(id, term, entry)? {
                 if let Some((_, old)) = self.ledger.configuration_at(new_index - 1) {

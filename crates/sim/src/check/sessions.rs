@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use raft_core::sessions::SESSION_WINDOW;
 use raft_core::{Entry, Index, Payload};
 
-use super::{Checker, Wrong, wrong};
+use super::{CheckError, Checker, fail};
 
 #[derive(Default)]
 struct Session {
@@ -90,7 +90,7 @@ impl Table {
 /// Checks, at the end of a run, that the state machines ran exactly those committed entries that a simple model
 /// of the session table would run: a command when it was new, and not when it was a retry, came after the end of
 /// its session, or was named by an operator's Skip entry.
-pub(super) fn check_what_ran(checker: &Checker) -> Result<(), Wrong> {
+pub(super) fn check_what_ran(checker: &Checker) -> Result<(), CheckError> {
     let entries = checker.ledger.committed_entries();
     let skipped: BTreeSet<Index> = entries.filter_map(skipped_index).collect();
     let mut table = Table::default();
@@ -105,11 +105,11 @@ pub(super) fn check_what_ran(checker: &Checker) -> Result<(), Wrong> {
             continue; // No node has applied this entry yet.
         };
         if applied.command.is_some() != must_run {
-            let what = match must_run {
+            let error = match must_run {
                 true => format!("{entry:?} is new, and was not run"),
                 false => format!("{entry:?} was run, and was not to be"),
             };
-            return wrong("sessions", what);
+            return fail("sessions", error);
         }
     }
     Ok(())

@@ -9,8 +9,8 @@ use raft_core::sessions::{Outcome as Said, OutcomeKind};
 use raft_core::*;
 
 use super::finally;
-use super::ledger::Mirror;
-use super::{Checker, Wrong};
+use super::ledger::DiskRecord;
+use super::{CheckError, Checker};
 use crate::client::StaleRead;
 use crate::history::{Action, Answer, Operation, Outcome};
 
@@ -22,7 +22,7 @@ fn at(index: Index, term: Term) -> Position {
     Position { index, term }
 }
 
-fn caught(result: Result<(), Wrong>) -> &'static str {
+fn caught(result: Result<(), CheckError>) -> &'static str {
     result.expect_err("nobody noticed").checker
 }
 
@@ -207,7 +207,7 @@ fn a_state_machine_that_goes_its_own_way() {
 #[test]
 fn a_promise_that_is_not_on_disk() {
     let mut checker = Checker::default();
-    checker.ledger.mirror(node(1), Mirror::default());
+    checker.ledger.disk(node(1), DiskRecord::default());
     let grant = |request_term| {
         Message::RequestVoteReply(RequestVoteReply {
             term: request_term,
@@ -242,11 +242,11 @@ fn a_promise_that_is_not_on_disk() {
             voted_for: Some(voted_for),
             ..HardState::default()
         };
-        let mirror = Mirror {
+        let disk = DiskRecord {
             hard_state,
-            ..Mirror::default()
+            ..DiskRecord::default()
         };
-        checker.ledger.mirror(node(1), mirror);
+        checker.ledger.disk(node(1), disk);
         let voted = checker.sent(node(1), voted_for, &grant(1));
         if voted_for == node(2) {
             voted.unwrap();

@@ -5,7 +5,7 @@
 use raft_core::{Input, Raft};
 
 use super::{ROUND_TIME, Run, put};
-use crate::check::{Wrong, ensure};
+use crate::check::{CheckError, ensure};
 use crate::node::Server;
 use crate::run::Image;
 use crate::world::{Address, Micros};
@@ -31,13 +31,13 @@ impl Run<'_> {
     ///
     /// Nodes notice it by "receipts": sealed statements about a node's disk, which the other nodes keep and show
     /// to it later. In half of the runs the leader acts as an older program that keeps none.
-    pub(super) fn put_back(&mut self) -> Result<(), Wrong> {
-        let (leader, _) = self.leads()?;
+    pub(super) fn put_back(&mut self) -> Result<(), CheckError> {
+        let (leader, _) = self.require_leader()?;
         let voters = self.running_voters();
-        let Some(victim) = voters.iter().copied().find(|at| *at != leader) else {
+        let Some(victim) = voters.iter().copied().find(|address| *address != leader) else {
             return Ok(());
         };
-        if self.dice.per_mille(500) {
+        if self.rng.per_mille(500) {
             self.coverage.event("older program without receipts");
             self.with_server(leader, Server::forget_receipts);
         }
@@ -46,7 +46,7 @@ impl Run<'_> {
         for _ in 0..STARTS {
             self.kill(victim);
             self.start(victim);
-            self.pass(ROUND_TIME * 4)?;
+            self.run_for(ROUND_TIME * 4)?;
             self.propose_slowly(leader, 1)?;
         }
         let still_leads = self.leader() == Some(leader);
@@ -66,42 +66,42 @@ impl Run<'_> {
         victim: Address,
         image: &Image,
         voters: &[Address],
-    ) -> Result<(), Wrong> {
-        let leader_before = self.leading();
+    ) -> Result<(), CheckError> {
+        let leader_before = self.leader_and_term();
         // Whether all voters keep receipts (proofs of what a disk held), and none obeys its leader without such a
         // proof. If not, the victim gives up its id as soon as the leader says so.
-        let can_prove = voters.iter().all(|at| {
-            let trusts_one = self.raft(*at).is_some_and(Raft::trusts_one);
-            self.server(*at).parts.keeps_receipts && !trusts_one
+        let can_prove = voters.iter().all(|address| {
+            let trusts_one = self.raft(*address).is_some_and(Raft::trusts_one);
+            self.server(*address).env.keeps_receipts && !trusts_one
         });
         // The leader needs the victim for a majority, once these voters are stopped.
         let stopped = self.spare_voters(leader, victim);
         self.cut_power(victim);
-        for at in &stopped {
-            self.kill(*at);
+        for address in &stopped {
+            self.kill(*address);
         }
         let id = image.id;
         self.put_image(victim, image);
         self.start(victim);
         for _ in 0..ENTRIES {
             self.propose(leader, vec![put("PUT course clone")]);
-            self.pass(BETWEEN_ENTRIES)?;
+            self.run_for(BETWEEN_ENTRIES)?;
         }
-        self.pass(NOTICED_WITHIN)?;
+        self.run_for(NOTICED_WITHIN)?;
         let may_give_up = !can_prove || stopped.is_empty();
-        let what =
+        let error =
             format!("{id} gives up its id while the others need its log (rule: lost memory)");
-        ensure(may_give_up || self.id(victim) == id, "rollback", what)?;
-        let has_same_leader = self.leading() == leader_before;
-        for at in stopped {
-            self.start(at);
+        ensure(may_give_up || self.id(victim) == id, "rollback", error)?;
+        let has_same_leader = self.leader_and_term() == leader_before;
+        for address in stopped {
+            self.start(address);
         }
         // The node must begin anew with another id. If another leader was elected meanwhile, this shows
         // nothing.
         let until = self.world.now() + NEW_ID_WITHIN;
-        let has_new_id = self.go_on(until, |run| run.id(victim) != id)?;
-        let what = format!("{id} was put back, and nobody notices (rule: rolled-back disk)");
-        ensure(has_new_id || !has_same_leader, "rollback", what)
+        let has_new_id = self.run_until(until, |run| run.id(victim) != id)?;
+        let error = format!("{id} was put back, and nobody notices (rule: rolled-back disk)");
+        ensure(has_new_id || !has_same_leader, "rollback", error)
     }
 
     /// Voters that can be stopped so that the leader and `victim` are both needed for a majority.
@@ -109,7 +109,7 @@ impl Run<'_> {
         let voters = self.running_voters();
         let needed = voters.len() / 2 + 1;
         let others = voters.into_iter();
-        let others = others.filter(|at| *at != leader && *at != victim);
+        let others = others.filter(|address| *address != leader && *address != victim);
         others.skip(needed.saturating_sub(2)).collect()
     }
 
@@ -118,15 +118,19 @@ impl Run<'_> {
     /// again, while entries are written. After each one the follower's acknowledgements do not count until it has
     /// answered a question about its disk. Other voters are down, so there is no majority without it: the writes
     /// must wait, and then go on.
-    fn raise_false_suspicion(&mut self, leader: Address, suspect: Address) -> Result<(), Wrong> {
+    fn raise_false_suspicion(
+        &mut self,
+        leader: Address,
+        suspect: Address,
+    ) -> Result<(), CheckError> {
         let stopped = self.spare_voters(leader, suspect);
         let peer = self.id(suspect);
-        for at in &stopped {
-            self.kill(*at);
+        for address in &stopped {
+            self.kill(*address);
         }
         for number in 0..ENTRIES / 2 {
             self.propose(leader, vec![put("PUT course doubt")]);
-            self.pass(BETWEEN_ENTRIES)?;
+            self.run_for(BETWEEN_ENTRIES)?;
             // After every fourth entry: a Hello that claims an empty disk.
             if number % 4 == 3 {
                 let late_hello = Input::Hello {
@@ -139,9 +143,9 @@ impl Run<'_> {
                 self.input(leader, late_hello);
             }
         }
-        for at in stopped {
-            self.start(at);
+        for address in stopped {
+            self.start(address);
         }
-        self.settle_again("a node was doubted")
+        self.converge_after("a node was doubted")
     }
 }

@@ -3,7 +3,7 @@
 //! id for that, because no majority would be left (rule: receipts).
 
 use super::{ELECTION_WITHIN, ROUND_TIME, Run};
-use crate::check::{Wrong, ensure};
+use crate::check::{CheckError, ensure};
 use crate::run::Image;
 use crate::world::Address;
 
@@ -16,44 +16,46 @@ impl Run<'_> {
     /// written. Then all voters lose their power, and the followers go back to their images. Only the old leader
     /// has the whole log, so it must lead again. No follower may give up its id because of its loss, since then
     /// no majority would be left (rule: receipts).
-    pub(super) fn cut_all(&mut self) -> Result<(), Wrong> {
-        let (leader, term) = self.leads()?;
+    pub(super) fn cut_all(&mut self) -> Result<(), CheckError> {
+        let (leader, term) = self.require_leader()?;
         let mut images: Vec<(Address, Image)> = Vec::new();
-        for at in self.running_voters() {
-            if at != leader {
-                images.push((at, self.image_of(at)));
+        for address in self.running_voters() {
+            if address != leader {
+                images.push((address, self.image_of(address)));
                 self.propose_slowly(leader, ENTRIES)?;
             }
         }
-        self.pass(ROUND_TIME)?;
+        self.run_for(ROUND_TIME)?;
         // In another term a node may have voted since its image was made. Then it must give up its id. New voters have no
         // image.
         let has_grown = self.running_voters().len() != images.len() + 1;
-        if images.is_empty() || has_grown || self.leading() != Some((leader, term)) {
+        if images.is_empty() || has_grown || self.leader_and_term() != Some((leader, term)) {
             return Ok(());
         }
         self.coverage.event("all cut off");
         self.cut_power(leader);
-        for (at, image) in &images {
-            self.cut_power(*at);
-            self.put_image(*at, image);
+        for (address, image) in &images {
+            self.cut_power(*address);
+            self.put_image(*address, image);
         }
         // Half of the followers start first. They are a majority only with
         // the old leader, which votes for nobody with a shorter log.
         let (first, others) = images.split_at(images.len().div_ceil(2));
         self.start(leader);
-        for (at, _) in first {
-            self.start(*at);
+        for (address, _) in first {
+            self.start(*address);
         }
         let leads = |run: &Run<'_>| run.leader() == Some(leader);
-        let what = "nobody leads after all have lost the ends of their logs (rule: receipts)";
-        self.must_come_about(ELECTION_WITHIN, what, leads)?;
-        for (at, _) in others {
-            self.start(*at);
+        let error = "nobody leads after all have lost the ends of their logs (rule: receipts)";
+        self.require_within(ELECTION_WITHIN, error, leads)?;
+        for (address, _) in others {
+            self.start(*address);
         }
-        self.settle_again("all had lost the ends of their logs")?;
-        let all_stay = images.iter().all(|(at, image)| self.id(*at) == image.id);
-        let what = "a node gives up its id, as others might (rule: receipts)";
-        ensure(all_stay, "rollback", what)
+        self.converge_after("all had lost the ends of their logs")?;
+        let all_stay = images
+            .iter()
+            .all(|(address, image)| self.id(*address) == image.id);
+        let error = "a node gives up its id, as others might (rule: receipts)";
+        ensure(all_stay, "rollback", error)
     }
 }

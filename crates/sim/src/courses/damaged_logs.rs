@@ -1,7 +1,7 @@
 //! The log of a node is damaged at a place where another node has a different entry (rule: damaged log).
 
 use super::Run;
-use crate::check::{Wrong, ensure};
+use crate::check::{CheckError, ensure};
 use crate::world::{Address, Micros};
 
 /// How many entries each of the two leaders appends: enough for the damage to lie after the entries that
@@ -22,8 +22,11 @@ impl Run<'_> {
     ///
     /// It must run again in time, and the checkers see whether it got the committed entries. It may drop its log
     /// and take a new id only if a repair is not certain to be possible.
-    pub(super) fn damage_a_log(&mut self) -> Result<(), Wrong> {
-        let Some(old) = self.leader().filter(|leader| self.can_spare(*leader)) else {
+    pub(super) fn damage_a_log(&mut self) -> Result<(), CheckError> {
+        let Some(old) = self
+            .leader()
+            .filter(|leader| self.has_majority_without(*leader))
+        else {
             return Ok(());
         };
         let last_common = self.checker.ledger.len();
@@ -33,15 +36,17 @@ impl Run<'_> {
         };
         self.propose_slowly(new, ENTRIES)?;
         let followers = self.running_voters();
-        let follower = followers.into_iter().find(|at| *at != old && *at != new);
+        let follower = followers
+            .into_iter()
+            .find(|address| *address != old && *address != new);
         // In half of the runs, a follower's log is damaged, and it can ask only the old leader, which has the
         // wrong entries.
-        let asks_old_leader = self.dice.per_mille(500);
+        let asks_old_leader = self.rng.per_mille(500);
         let victim = match follower {
             Some(follower) if asks_old_leader => follower,
             _ => old,
         };
-        let anywhere = self.dice.per_mille(400);
+        let anywhere = self.rng.per_mille(400);
         let is_damaged = self.damage_log(victim, anywhere);
         self.world.heal();
         if !is_damaged {
@@ -51,10 +56,10 @@ impl Run<'_> {
         let id = self.id(victim);
         if victim != old {
             // At first the follower and the old leader reach only each other.
-            for at in self.started() {
-                if at != victim && at != old {
-                    self.world.cut_both_ways(at, victim);
-                    self.world.cut_both_ways(at, old);
+            for address in self.started() {
+                if address != victim && address != old {
+                    self.world.cut_both_ways(address, victim);
+                    self.world.cut_both_ways(address, old);
                 }
             }
         }
@@ -63,18 +68,18 @@ impl Run<'_> {
         // may give up its log.
         let knows_what_is_missing = self.server(victim).repairing_since().is_some();
         if victim != old {
-            self.pass(ONLY_OLD_LEADER_FOR)?;
+            self.run_for(ONLY_OLD_LEADER_FOR)?;
             self.world.heal();
         }
         let is_running = |run: &Run<'_>| run.raft(victim).is_some();
-        self.must_come_about(REPAIRED_WITHIN, "a damaged log is not repaired", is_running)?;
+        self.require_within(REPAIRED_WITHIN, "a damaged log is not repaired", is_running)?;
         let leader = self.leader_raft();
         let leader_has_all = leader.is_some_and(|raft| {
             raft.base().index < last_common && raft.commit_index() > last_common
         });
         let may_give_up = !leader_has_all || !knows_what_is_missing || anywhere;
-        let what = "a log was given up, and the leader has all that it lacks";
-        ensure(self.id(victim) == id || may_give_up, "repair", what)
+        let error = "a log was given up, and the leader has all that it lacks";
+        ensure(self.id(victim) == id || may_give_up, "repair", error)
     }
 
     /// Cuts the power of a node, and flips one bit in its log, so that the next start finds damage. Only the
@@ -84,19 +89,19 @@ impl Run<'_> {
     ///
     /// Returns false, and does nothing, if that part is too short, or if the cluster cannot afford to lose this
     /// node now.
-    fn damage_log(&mut self, at: Address, anywhere: bool) -> bool {
-        let Some((file, range)) = self.server(at).vouched() else {
+    fn damage_log(&mut self, address: Address, anywhere: bool) -> bool {
+        let Some((file, range)) = self.server(address).vouched() else {
             return false;
         };
-        if range.end < range.start + BYTES_FROM_END || !self.may_lose(at) {
+        if range.end < range.start + BYTES_FROM_END || !self.may_lose(address) {
             return false;
         }
-        self.cut_power(at);
+        self.cut_power(address);
         let offset = match anywhere {
-            true => range.start + self.dice.below(range.end - range.start),
+            true => range.start + self.rng.below(range.end - range.start),
             false => range.end - BYTES_FROM_END,
         };
-        self.flip_at(at, &file, offset);
+        self.flip_at(address, &file, offset);
         true
     }
 }

@@ -9,7 +9,7 @@ use raft_core::{ClusterId, Input, Raft, RoleName};
 
 use super::false_start::{FOUNDING_TIME, RIVAL};
 use super::put;
-use crate::check::{Wrong, ensure, wrong};
+use crate::check::{CheckError, ensure, fail};
 use crate::run::{CLUSTER, Run};
 use crate::world::Address;
 
@@ -31,10 +31,10 @@ impl Run<'_> {
     /// other: the second one if the first holds an entry of a client, and otherwise the one with the larger id.
     ///
     /// The ids are chosen so that `CLUSTER`, which is smaller than `RIVAL`, is always the one that must remain.
-    pub(super) fn empty_the_founder(&mut self) -> Result<(), Wrong> {
+    pub(super) fn empty_the_founder(&mut self) -> Result<(), CheckError> {
         self.coverage.event("emptied founder");
-        let has_content = self.dice.per_mille(600);
-        let (first, second) = match has_content || self.dice.per_mille(500) {
+        let has_content = self.rng.per_mille(600);
+        let (first, second) = match has_content || self.rng.per_mille(500) {
             true => (CLUSTER, RIVAL),
             false => (RIVAL, CLUSTER),
         };
@@ -45,12 +45,12 @@ impl Run<'_> {
         if has_content {
             let leader = self.leader().unwrap_or(FOUNDER);
             self.propose(leader, vec![put("PUT emptied founder")]);
-            self.pass(FOUNDING_TIME / 2)?;
+            self.run_for(FOUNDING_TIME / 2)?;
         }
-        for at in first_members {
-            self.cut_power(at);
+        for address in first_members {
+            self.cut_power(address);
         }
-        self.begin_anew(FOUNDER);
+        self.wipe(FOUNDER);
         // Only one of the two votes, because the number of voters is always odd.
         self.found_with(second, &[FOUNDER, NEWCOMER], 1)?;
         // The first member returns with its disk. Alone it has no leader, and the second cluster must not
@@ -58,22 +58,22 @@ impl Run<'_> {
         let id = self.id(FOUNDER);
         self.start(OTHERS[0]);
         for _ in 0..2 {
-            self.pass(FOUNDING_TIME)?;
+            self.run_for(FOUNDING_TIME)?;
             self.exchange_cluster_reports();
         }
-        self.pass(FOUNDING_TIME)?;
-        let what =
+        self.run_for(FOUNDING_TIME)?;
+        let error =
             "a cluster gives way to one that has no leader (rule: to whom a cluster gives way)";
-        ensure(self.id(FOUNDER) == id, "founding", what)?;
+        ensure(self.id(FOUNDER) == id, "founding", error)?;
         self.start(OTHERS[1]);
         for _ in 0..ATTEMPTS {
-            self.pass(FOUNDING_TIME)?;
+            self.run_for(FOUNDING_TIME)?;
             self.exchange_cluster_reports();
             if self.clusters().iter().all(|cluster| *cluster == CLUSTER) {
                 return Ok(());
             }
         }
-        wrong(
+        fail(
             "founding",
             "two clusters do not become one (rule: to whom a cluster gives way)",
         )
@@ -92,20 +92,22 @@ impl Run<'_> {
         let nodes = self.started();
         let reports: Vec<Stranger> = nodes
             .iter()
-            .filter_map(|at| self.cluster_report(*at))
+            .filter_map(|address| self.cluster_report(*address))
             .collect();
         let ended = self.ended_clusters(&nodes);
-        for at in nodes {
-            let Some(raft) = self.raft(at) else { continue };
+        for address in nodes {
+            let Some(raft) = self.raft(address) else {
+                continue;
+            };
             let Some(ours) = raft.cluster_id() else {
                 continue;
             };
             let has_entries = raft.client_entry().is_some();
             let has_precedence = |theirs| meet(ours, has_entries, theirs) == Meeting::GivesWay;
             if raft.leader().is_none() {
-                self.input(at, Input::Ended(ended.clone()));
+                self.input(address, Input::Ended(ended.clone()));
             } else if raft.leader() == Some(raft.id()) && reports.iter().any(has_precedence) {
-                self.input(at, Input::GiveWay);
+                self.input(address, Input::GiveWay);
             }
         }
     }
@@ -113,8 +115,8 @@ impl Run<'_> {
     /// What the node at this address reports to a node of another cluster, so that one of the two clusters can decide
     /// to dissolve: the id of its cluster, whether a majority follows a leader there (`led`), and whether an entry of
     /// a client is committed. `None` if the node is down or has no cluster.
-    fn cluster_report(&self, at: Address) -> Option<Stranger> {
-        let raft = self.raft(at)?;
+    fn cluster_report(&self, address: Address) -> Option<Stranger> {
+        let raft = self.raft(address)?;
         let cluster = raft.cluster_id()?;
         let is_our_leader =
             |node: &&Raft| node.cluster_id() == Some(cluster) && node.role() == RoleName::Leader;

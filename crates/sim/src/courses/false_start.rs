@@ -10,7 +10,7 @@ use raft_core::{
 };
 
 use super::put;
-use crate::check::{Checker, Wrong, ensure};
+use crate::check::{CheckError, Checker, ensure};
 use crate::run::{CLUSTER, Run};
 use crate::world::{Address, Micros};
 
@@ -40,46 +40,46 @@ impl Run<'_> {
     ///
     /// A cluster that is founded `alone` is meant for one node and takes entries at once. Any other one waits for
     /// a second node first.
-    pub(crate) fn start_falsely(&mut self) -> Result<(), Wrong> {
-        if !self.dice.per_mille(FALSE_STARTS) {
+    pub(crate) fn start_falsely(&mut self) -> Result<(), CheckError> {
+        if !self.rng.per_mille(FALSE_STARTS) {
             return Ok(());
         }
         self.coverage.event("false start");
-        if self.plan.nodes >= 4 && self.dice.per_mille(500) {
-            return match self.dice.per_mille(500) {
+        if self.plan.nodes >= 4 && self.rng.per_mille(500) {
+            return match self.rng.per_mille(500) {
                 true => self.end_with_members(),
                 false => self.empty_the_founder(),
             };
         }
-        let alone = self.dice.per_mille(600);
-        let with_content = alone && self.dice.per_mille(300);
+        let alone = self.rng.per_mille(600);
+        let with_content = alone && self.rng.per_mille(300);
         let second_id = self.id(SECOND);
         // The second cluster has a log of its own, so it needs checkers of its own.
-        self.beside = Some((BTreeSet::from([second_id]), Checker::default()));
+        self.other_cluster = Some((BTreeSet::from([second_id]), Checker::default()));
         self.begun.extend([FIRST, SECOND]);
         self.found(FIRST, CLUSTER);
         let cluster_id = RIVAL;
         self.start_with_input(SECOND, Input::Found { cluster_id, alone });
-        self.pass(FOUNDING_TIME)?;
+        self.run_for(FOUNDING_TIME)?;
         // Rule: founding. A founder that waits for others takes no entries yet. One that was founded to be
         // alone does.
         self.propose_client_entries(FIRST);
         if !alone || with_content {
             self.propose_client_entries(SECOND);
         }
-        self.pass(FOUNDING_TIME / 4)?;
-        if self.dice.per_mille(500) {
+        self.run_for(FOUNDING_TIME / 4)?;
+        if self.rng.per_mille(500) {
             self.forge_first_entry()?;
         }
         self.give_way()?;
         // Rule: giving way. A cluster with an entry keeps it, and an empty one ends.
         let keeps_id = self.id(SECOND) == second_id;
-        let what = "a cluster with content gives way, or an empty one does not";
-        ensure(keeps_id == with_content, "course", what)?;
+        let error = "a cluster with content gives way, or an empty one does not";
+        ensure(keeps_id == with_content, "course", error)?;
         if with_content {
             // An operator empties the node, so that it joins the first cluster.
             self.kill(SECOND);
-            self.begin_anew(SECOND);
+            self.wipe(SECOND);
         }
         self.world.heal();
         Ok(())
@@ -90,7 +90,7 @@ impl Run<'_> {
     /// of them (`sleeper`) is down meanwhile. When it is back, it must not believe the report of a single node
     /// that its cluster has ended, but it must take a new id when it has the reports of all (rule: when a cluster
     /// may dissolve).
-    fn end_with_members(&mut self) -> Result<(), Wrong> {
+    fn end_with_members(&mut self) -> Result<(), CheckError> {
         self.coverage.event("false start with members");
         let sleeper = JOINERS[1];
         let members = [SECOND, JOINERS[0], sleeper];
@@ -99,20 +99,20 @@ impl Run<'_> {
         self.begun.extend(JOINERS);
         self.found(FIRST, CLUSTER);
         self.found_with(RIVAL, &members, 3)?; // All three vote.
-        self.pass(FOUNDING_TIME / 4)?;
+        self.run_for(FOUNDING_TIME / 4)?;
         self.kill(sleeper);
         for _ in 0..5 {
             self.input(SECOND, Input::GiveWay);
-            self.pass(FOUNDING_TIME)?;
+            self.run_for(FOUNDING_TIME)?;
         }
         let reports = self.ended_clusters(&members);
-        let what = "a cluster with members, and without entries, does not give way";
-        ensure(!reports.is_empty(), "course", what)?;
+        let error = "a cluster with members, and without entries, does not give way";
+        ensure(!reports.is_empty(), "course", error)?;
         // The node is kept apart from the others. One of them may hold the Dissolve entry without knowing
         // that it is committed, and would finish the end of the cluster together with this node.
         self.isolate(sleeper);
         self.start(sleeper);
-        self.pass(FOUNDING_TIME)?;
+        self.run_for(FOUNDING_TIME)?;
         // Entries may come late: the node may have gone down before it heard of the second and third voter. Then the
         // only voter that it knows is the majority of its last configuration, and the word of this voter is enough.
         let voters = self
@@ -120,22 +120,22 @@ impl Run<'_> {
             .map(|raft| raft.configuration().1.all_voters());
         let one_is_majority = voters == Some([reports[0].node].into());
         self.input(sleeper, Input::Ended(reports[..1].to_vec()));
-        self.pass(FOUNDING_TIME)?;
-        let what = "a node goes because a single one says so (rule: when a cluster may dissolve)";
+        self.run_for(FOUNDING_TIME)?;
+        let error = "a node goes because a single one says so (rule: when a cluster may dissolve)";
         ensure(
             one_is_majority || self.id(sleeper) == old_id,
             "founding",
-            what,
+            error,
         )?;
         // The other joiner may have been down, too, with the Dissolve entry in its log. Both hear all reports
         // now.
-        for at in [JOINERS[0], sleeper] {
-            self.input(at, Input::Ended(self.ended_clusters(&members)));
-            self.pass(FOUNDING_TIME)?;
+        for address in [JOINERS[0], sleeper] {
+            self.input(address, Input::Ended(self.ended_clusters(&members)));
+            self.run_for(FOUNDING_TIME)?;
         }
         self.world.heal();
-        let what = "a node that slept through the end of its cluster stays";
-        ensure(self.id(sleeper) != old_id, "course", what)
+        let error = "a node that slept through the end of its cluster stays";
+        ensure(self.id(sleeper) != old_id, "course", error)
     }
 
     /// For scripted tests: starts these nodes, lets the first one found the cluster `cluster_id`, and tells it of
@@ -146,18 +146,18 @@ impl Run<'_> {
         cluster_id: ClusterId,
         nodes: &[Address],
         voters: usize,
-    ) -> Result<(), Wrong> {
-        let ids: BTreeSet<NodeId> = nodes.iter().map(|at| self.id(*at)).collect();
+    ) -> Result<(), CheckError> {
+        let ids: BTreeSet<NodeId> = nodes.iter().map(|address| self.id(*address)).collect();
         if cluster_id == RIVAL {
             // The second cluster of a run has a log of its own, so it needs checkers of its own.
-            self.beside = Some((ids.clone(), Checker::default()));
+            self.other_cluster = Some((ids.clone(), Checker::default()));
         }
-        for at in nodes {
-            self.start(*at);
+        for address in nodes {
+            self.start(*address);
         }
         let founder = nodes[0];
         self.found(founder, cluster_id);
-        self.pass(FOUNDING_TIME)?;
+        self.run_for(FOUNDING_TIME)?;
         let hint = |node: &NodeId| MemberHint {
             node: *node,
             joinable: true,
@@ -170,7 +170,7 @@ impl Run<'_> {
                 is_final && configuration.members() == ids && configuration.voters.len() == voters
             })
         };
-        self.must_come_about(
+        self.require_within(
             FOUNDING_TIME * 10,
             "nobody joins a founder",
             all_have_joined,
@@ -179,24 +179,29 @@ impl Run<'_> {
 
     /// What these nodes have recorded about clusters that have ended.
     pub(super) fn ended_clusters(&self, nodes: &[Address]) -> Vec<Ended> {
-        let records = nodes.iter().flat_map(|at| &self.server(*at).parts.ended);
+        let records = nodes
+            .iter()
+            .flat_map(|address| &self.server(*address).env.ended);
         records.cloned().collect()
     }
 
     /// Has this node found a cluster that waits for more nodes.
-    fn found(&mut self, at: Address, cluster_id: ClusterId) {
+    fn found(&mut self, address: Address, cluster_id: ClusterId) {
         let alone = false;
-        self.start_with_input(at, Input::Found { cluster_id, alone });
+        self.start_with_input(address, Input::Found { cluster_id, alone });
     }
 
     /// Starts the node if it is down, and gives its core this input at once.
-    fn start_with_input(&mut self, at: Address, input: Input) {
-        self.start(at);
-        self.input(at, input);
+    fn start_with_input(&mut self, address: Address, input: Input) {
+        self.start(address);
+        self.input(address, input);
     }
 
-    fn propose_client_entries(&mut self, at: Address) {
-        self.propose(at, vec![put("PUT false start"), Payload::RegisterSession]);
+    fn propose_client_entries(&mut self, address: Address) {
+        self.propose(
+            address,
+            vec![put("PUT false start"), Payload::RegisterSession],
+        );
     }
 
     /// Part of a scripted test with two clusters of one node each. The founder of the second cluster restarts,
@@ -204,7 +209,7 @@ impl Run<'_> {
     /// cluster. It does not know yet that its own first entry is committed, and must still refuse (rule: bound to
     /// a cluster). The checkers notice if it does not. The daemon would drop such a message earlier; the core
     /// must be safe without that.
-    fn forge_first_entry(&mut self) -> Result<(), Wrong> {
+    fn forge_first_entry(&mut self) -> Result<(), CheckError> {
         let founder = self.id(FIRST);
         let founding = Entry {
             index: 1,
@@ -224,35 +229,35 @@ impl Run<'_> {
         });
         // The checkers of both clusters must accept this leader, which nobody has elected.
         self.checker.accept_forged_leader(FORGED_TERM, founder);
-        if let Some((_, checker)) = &mut self.beside {
+        if let Some((_, checker)) = &mut self.other_cluster {
             checker.accept_forged_leader(FORGED_TERM, founder);
         }
         self.kill(SECOND);
         let from = founder;
         self.start_with_input(SECOND, Input::Message { from, message });
-        self.pass(FOUNDING_TIME)
+        self.run_for(FOUNDING_TIME)
     }
 
     /// Part of a scripted test with two clusters of one node each. Waits until the founder of the second cluster
     /// leads, and tells it five times to dissolve its cluster in favour of the first ("give way"). Each time,
     /// unless the node has taken a new id already, checks that it appends nothing after its Dissolve entry (rule:
     /// giving way).
-    fn give_way(&mut self) -> Result<(), Wrong> {
+    fn give_way(&mut self) -> Result<(), CheckError> {
         let leads = |run: &Run<'_>| run.raft(SECOND).map(Raft::role) == Some(RoleName::Leader);
         // As long as the two founders hear each other, each replaces the other as leader. So they are kept
         // apart.
         self.isolate(SECOND);
-        self.must_come_about(FOUNDING_TIME * 5, "a founder does not lead", leads)?;
-        self.pass(FOUNDING_TIME / 4)?;
+        self.require_within(FOUNDING_TIME * 5, "a founder does not lead", leads)?;
+        self.run_for(FOUNDING_TIME / 4)?;
         for _ in 0..5 {
             let before = self.last_and_committed(SECOND);
             self.start_with_input(SECOND, Input::GiveWay);
             let id = self.id(SECOND);
-            let second_cluster = self.beside.as_ref();
+            let second_cluster = self.other_cluster.as_ref();
             if second_cluster.is_some_and(|(members, _)| members.contains(&id)) {
                 self.check_nothing_follows_dissolve(before)?;
             }
-            self.pass(FOUNDING_TIME)?;
+            self.run_for(FOUNDING_TIME)?;
         }
         Ok(())
     }
@@ -262,7 +267,7 @@ impl Run<'_> {
     fn check_nothing_follows_dissolve(
         &mut self,
         before: Option<(Index, Index)>,
-    ) -> Result<(), Wrong> {
+    ) -> Result<(), CheckError> {
         let (Some(before), Some((last, _))) = (before, self.last_and_committed(SECOND)) else {
             return Ok(());
         };
@@ -274,12 +279,12 @@ impl Run<'_> {
         }
         self.propose_client_entries(SECOND);
         let now = self.last_and_committed(SECOND).map_or(last, |(now, _)| now);
-        let what = "entries are taken behind a Dissolve (rule: giving way)";
-        ensure(now == last, "founding", what)
+        let error = "entries are taken behind a Dissolve (rule: giving way)";
+        ensure(now == last, "founding", error)
     }
 
-    fn last_and_committed(&self, at: Address) -> Option<(Index, Index)> {
-        let raft = self.raft(at)?;
+    fn last_and_committed(&self, address: Address) -> Option<(Index, Index)> {
+        let raft = self.raft(address)?;
         Some((raft.last().index, raft.commit_index()))
     }
 }

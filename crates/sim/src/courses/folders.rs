@@ -4,7 +4,7 @@
 use raft_disk::SimDisk;
 
 use super::Run;
-use crate::check::{Wrong, ensure};
+use crate::check::{CheckError, ensure};
 use crate::world::Micros;
 
 /// Longer than any leader waits before it counts a node as dead.
@@ -15,31 +15,31 @@ impl Run<'_> {
     /// with its log were mounted late, and gets the real disk back after a long time. A node that has lost its
     /// log normally takes a new id. Here none may do that, because the cluster has no majority without the old
     /// ids (rule: lost memory).
-    pub(super) fn mount_late(&mut self) -> Result<(), Wrong> {
+    pub(super) fn mount_late(&mut self) -> Result<(), CheckError> {
         let voters = self.running_voters();
         let majority = voters.len() / 2 + 1;
         let mut unmounted = Vec::new();
-        for at in voters.into_iter().take(majority) {
-            self.cut_power(at);
-            let (id, empty) = (self.id(at), SimDisk::new(at as u64));
-            let disk = std::mem::replace(&mut self.parts(at).disk, empty);
-            self.doomed.insert(id); // The simulation expects this node to miss its log.
-            unmounted.push((at, id, disk));
+        for address in voters.into_iter().take(majority) {
+            self.cut_power(address);
+            let (id, empty) = (self.id(address), SimDisk::new(address as u64));
+            let disk = std::mem::replace(&mut self.env(address).disk, empty);
+            self.at_risk.insert(id); // The simulation expects this node to miss its log.
+            unmounted.push((address, id, disk));
         }
         self.coverage.event("folder mounted late");
-        for (at, ..) in &unmounted {
-            self.start(*at);
+        for (address, ..) in &unmounted {
+            self.start(*address);
         }
-        self.pass(LATE)?;
-        for (at, id, disk) in unmounted {
-            let what =
+        self.run_for(LATE)?;
+        for (address, id, disk) in unmounted {
+            let error =
                 "an id was given up, and there is no majority without it (rule: lost memory)";
-            ensure(self.id(at) == id, "memory", what)?;
-            self.kill(at);
-            self.parts(at).disk = disk;
-            self.doomed.remove(&id);
-            self.start(at);
+            ensure(self.id(address) == id, "memory", error)?;
+            self.kill(address);
+            self.env(address).disk = disk;
+            self.at_risk.remove(&id);
+            self.start(address);
         }
-        self.settle_again("folders were mounted late")
+        self.converge_after("folders were mounted late")
     }
 }

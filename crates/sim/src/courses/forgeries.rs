@@ -6,7 +6,7 @@ use raft_core::receipts::{Receipt, Receipts};
 use raft_core::{Entry, IdRefusal, Input, Message, NodeId, Payload, Term};
 
 use super::{ROUND_TIME, Run, put};
-use crate::check::{Wrong, ensure};
+use crate::check::{CheckError, ensure};
 use crate::node::message::Wire;
 use crate::world::{Address, Event};
 
@@ -18,12 +18,12 @@ impl Run<'_> {
     /// forged AppendEntries in the name of the leader. It holds a committed Dissolve entry, which ends a cluster
     /// and makes its nodes drop their data and take new ids. A cluster with entries of clients must never end so:
     /// the follower must refuse, and keep its id.
-    pub(super) fn forge_an_end(&mut self) -> Result<(), Wrong> {
-        let (leader, _) = self.leads()?;
+    pub(super) fn forge_an_end(&mut self) -> Result<(), CheckError> {
+        let (leader, _) = self.require_leader()?;
         self.propose(leader, vec![put("PUT course content")]);
-        self.pass(ROUND_TIME)?;
+        self.run_for(ROUND_TIME)?;
         let mut voters = self.running_voters().into_iter();
-        let Some(victim) = voters.find(|at| *at != leader) else {
+        let Some(victim) = voters.find(|address| *address != leader) else {
             return Ok(());
         };
         let from = self.id(leader);
@@ -49,17 +49,22 @@ impl Run<'_> {
         self.checker.accept_forged_leader(term, from);
         let id = self.id(victim);
         self.input(victim, Input::Message { from, message });
-        self.pass(ROUND_TIME)?;
-        let what = "a node with entries obeys a forged end (rule: when a cluster may dissolve)";
-        ensure(self.id(victim) == id, "founding", what)?;
-        self.settle_again("a forged end")
+        self.run_for(ROUND_TIME)?;
+        let error = "a node with entries obeys a forged end (rule: when a cluster may dissolve)";
+        ensure(self.id(victim) == id, "founding", error)?;
+        self.converge_after("a forged end")
     }
 
     /// Part of a scripted test: sends the node `victim` two forged messages from the node with the address `from`
     /// and the id `by`. The first orders it to take a new id. The second shows it "receipts" (statements about
     /// its own disk that a node seals with a secret) which claim that its disk has lost data, and whose seal is
     /// wrong. The victim must believe neither, and keep its id.
-    fn forge_refusals(&mut self, victim: Address, from: Address, by: NodeId) -> Result<(), Wrong> {
+    fn forge_refusals(
+        &mut self,
+        victim: Address,
+        from: Address,
+        by: NodeId,
+    ) -> Result<(), CheckError> {
         let id = self.id(victim);
         let forged = Receipt {
             says: (u64::from(u32::MAX), 1), // Far more than its disk has ever held.
@@ -80,11 +85,11 @@ impl Run<'_> {
         };
         for message in [Wire::TakeNewId { id, by, verdict }, challenge] {
             let event = Event::Called { from, message };
-            self.with_server(victim, |server| server.happen(event));
+            self.with_server(victim, |server| server.handle_event(event));
         }
-        self.pass(ROUND_TIME)?;
-        let what =
+        self.run_for(ROUND_TIME)?;
+        let error =
             format!("{id} gives up its id because one node says so (rule: word of one peer)");
-        ensure(self.id(victim) == id, "rollback", what)
+        ensure(self.id(victim) == id, "rollback", error)
     }
 }

@@ -30,7 +30,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use raft_core::{Command, Index, Input, NodeId, Payload, Proposal};
 
-use crate::check::{Wrong, ensure};
+use crate::check::{CheckError, ensure};
 use crate::run::Run;
 use crate::world::{Address, Micros};
 
@@ -42,8 +42,8 @@ pub(crate) const ELECTION_WITHIN: Micros = 15_000_000;
 
 impl Run<'_> {
     /// Chooses a course by chance and runs it, on a cluster that has converged.
-    pub(crate) fn take_course(&mut self) -> Result<(), Wrong> {
-        match self.dice.below(10) {
+    pub(crate) fn take_course(&mut self) -> Result<(), CheckError> {
+        match self.rng.below(10) {
             0 | 1 => self.damage_a_log(),
             2 => self.skip_a_poison(),
             3 => self.put_back(),
@@ -57,28 +57,28 @@ impl Run<'_> {
 
     /// Has the leader at this address append these payloads, as if clients had asked for them. Returns
     /// whether the node took them.
-    fn propose(&mut self, at: Address, payloads: Vec<Payload>) -> bool {
+    fn propose(&mut self, address: Address, payloads: Vec<Payload>) -> bool {
         let proposals = (1..).zip(payloads);
         let proposals = proposals.map(|(request, payload)| Proposal { request, payload });
-        self.input(at, Input::PutEntries(proposals.collect()))
+        self.input(address, Input::PutEntries(proposals.collect()))
     }
 
     /// Has the leader append `count` entries one by one, so that each is a batch of its own.
-    fn propose_slowly(&mut self, at: Address, count: u64) -> Result<(), Wrong> {
+    fn propose_slowly(&mut self, address: Address, count: u64) -> Result<(), CheckError> {
         for number in 0..count {
-            self.propose(at, vec![put(format!("PUT course v{number}"))]);
-            self.pass(ROUND_TIME / 2)?;
+            self.propose(address, vec![put(format!("PUT course v{number}"))]);
+            self.run_for(ROUND_TIME / 2)?;
         }
         Ok(())
     }
 
     /// Cuts the leader off, has it append `count` entries that are never committed, and waits until the other nodes
     /// have elected a new leader.
-    fn replace_leader(&mut self, old: Address, count: u64) -> Result<(), Wrong> {
+    fn replace_leader(&mut self, old: Address, count: u64) -> Result<(), CheckError> {
         self.isolate(old);
         self.propose_slowly(old, count)?;
         let is_replaced = |run: &Run<'_>| run.leader().is_some_and(|leader| leader != old);
-        self.must_come_about(ELECTION_WITHIN, "the others elect nobody", is_replaced)
+        self.require_within(ELECTION_WITHIN, "the others elect nobody", is_replaced)
     }
 
     /// The addresses of the running voters, by the leader's configuration.
@@ -88,8 +88,8 @@ impl Run<'_> {
         };
         let voters = raft.configuration().1.all_voters();
         let started = self.started().into_iter();
-        let votes = |at: &Address| {
-            let raft = self.raft(*at).filter(|_| self.world.is_up(*at));
+        let votes = |address: &Address| {
+            let raft = self.raft(*address).filter(|_| self.world.is_up(*address));
             raft.is_some_and(|raft| voters.contains(&raft.id()))
         };
         started.filter(votes).collect()
@@ -97,10 +97,10 @@ impl Run<'_> {
 
     /// Whether the running voters are still a majority without this one. A node that lost its disk stays a
     /// voter until a spare node takes its place.
-    pub(crate) fn can_spare(&self, voter: Address) -> bool {
+    pub(crate) fn has_majority_without(&self, voter: Address) -> bool {
         let others = self.running_voters().into_iter();
-        let others = others.filter(|at| *at != voter);
-        let others: BTreeSet<NodeId> = others.map(|at| self.id(at)).collect();
+        let others = others.filter(|address| *address != voter);
+        let others: BTreeSet<NodeId> = others.map(|address| self.id(address)).collect();
         let leader = self.leader_raft();
         leader.is_some_and(|raft| {
             let configuration = raft.configuration().1;
@@ -117,14 +117,14 @@ impl Run<'_> {
     }
 
     /// Lets time pass until the condition holds. It is an error if that takes too long.
-    fn must_come_about(
+    fn require_within(
         &mut self,
         timeout: Micros,
-        what: &str,
+        error: &str,
         done: impl Fn(&Run<'_>) -> bool,
-    ) -> Result<(), Wrong> {
+    ) -> Result<(), CheckError> {
         let until = self.world.now() + timeout;
-        ensure(self.go_on(until, done)?, "course", what)
+        ensure(self.run_until(until, done)?, "course", error)
     }
 }
 

@@ -3,7 +3,7 @@
 use raft_core::Payload;
 
 use super::{Run, put};
-use crate::check::Wrong;
+use crate::check::CheckError;
 use crate::node::machine::POISON;
 use crate::world::Micros;
 
@@ -17,15 +17,15 @@ impl Run<'_> {
     /// A scripted test of the simulator: commits an entry that crashes every state machine (`POISON`), so that no
     /// node can apply the entries after it. Then an operator proposes a Skip entry that names it. All nodes must
     /// go on with the next entry and reach the same state, also after a restart (rule: skipped entry).
-    pub(super) fn skip_a_poison(&mut self) -> Result<(), Wrong> {
-        let (leader, _) = self.leads()?;
+    pub(super) fn skip_a_poison(&mut self) -> Result<(), CheckError> {
+        let (leader, _) = self.require_leader()?;
         let entries = vec![
             put("PUT course before"),
             put(POISON),
             put("PUT course behind"),
         ];
         self.propose(leader, entries);
-        self.pass(STUCK_TIME)?;
+        self.run_for(STUCK_TIME)?;
         let is_poison = |payload: &Payload| matches!(payload, Payload::Command(command) if command.bytes == POISON);
         let Some(index) = self.last_committed(is_poison) else {
             return Ok(()); // The leader lost its role before the entry was committed.
@@ -39,16 +39,16 @@ impl Run<'_> {
             if let Some(leader) = self.leader() {
                 self.propose(leader, vec![Payload::Skip { index }]);
             }
-            self.pass(STUCK_TIME / 2)?;
+            self.run_for(STUCK_TIME / 2)?;
         }
-        self.settle_again("an entry was poison")?;
+        self.converge_after("an entry was poison")?;
         // Now the state machine can run the entry, and all nodes start again. They must skip it all the same,
         // or their states would differ.
-        for at in self.started() {
-            self.parts(at).machine.cured = true;
-            self.cut_power(at);
-            self.start(at);
+        for address in self.started() {
+            self.env(address).machine.cured = true;
+            self.cut_power(address);
+            self.start(address);
         }
-        self.settle_again("an entry was skipped")
+        self.converge_after("an entry was skipped")
     }
 }

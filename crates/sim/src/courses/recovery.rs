@@ -9,7 +9,7 @@ use raft_core::{ClusterId, Input, NodeId, Raft};
 use raft_disk::recovery::{Recovery, Stage};
 
 use super::{ROUND_TIME, Run};
-use crate::check::{Wrong, ensure, wrong};
+use crate::check::{CheckError, ensure, fail};
 use crate::client::Client;
 use crate::faults::Chore;
 use crate::node::{Server, address_of};
@@ -43,21 +43,24 @@ impl Run<'_> {
     /// "recovers" the cluster, that is, begins a new one with the best log among the survivors. That log must
     /// hold every entry that the logs of the survivors show to be committed. If no majority can be lost at this
     /// moment, nothing is tested.
-    pub(super) fn recover(&mut self) -> Result<(), Wrong> {
-        let Some(old_leader) = self.leader().filter(|leader| self.can_spare(*leader)) else {
+    pub(super) fn recover(&mut self) -> Result<(), CheckError> {
+        let Some(old_leader) = self
+            .leader()
+            .filter(|leader| self.has_majority_without(*leader))
+        else {
             return Ok(());
         };
         self.with_clients(Client::resume);
-        if self.dice.per_mille(700) {
+        if self.rng.per_mille(700) {
             // The old leader is cut off and appends entries that are never committed. Now its log is the
             // longest, but not the best.
             self.replace_leader(old_leader, ENTRIES)?;
         }
-        self.pass(WRITING_TIME)?;
+        self.run_for(WRITING_TIME)?;
         let Some(lost) = self.choose_lost(old_leader) else {
             self.with_clients(Client::stop);
             self.world.heal();
-            return self.settle_again("a leader was alone");
+            return self.converge_after("a leader was alone");
         };
         self.coverage.event("recovery");
         self.lose_voters(&lost)?;
@@ -65,10 +68,10 @@ impl Run<'_> {
         let source = self.collect_promises()?;
         let survivors: Vec<NodeId> = self.survivors().into_keys().collect();
         let missing = self.checker.ledger.lost_by(source, &survivors);
-        let what = format!(
+        let error = format!(
             "{source} begins, and lacks {missing:?}, which others have and is committed (rule: best log for a recovery)"
         );
-        ensure(missing.is_none(), "recovery", what)?;
+        ensure(missing.is_none(), "recovery", error)?;
         // The first lost node is gone for good. The others return with disks of the old cluster. They are too
         // few for a majority.
         self.replace_cluster(source, &lost[1..])
@@ -76,15 +79,15 @@ impl Run<'_> {
 
     /// Cuts the power of these voters, which are exactly a majority, one after the other. Checks that a recovery is
     /// refused as long as a majority still runs.
-    fn lose_voters(&mut self, lost: &[Address]) -> Result<(), Wrong> {
+    fn lose_voters(&mut self, lost: &[Address]) -> Result<(), CheckError> {
         let (voters, majority) = (self.running_voters().len(), lost.len());
-        for (gone, at) in lost.iter().enumerate() {
+        for (gone, address) in lost.iter().enumerate() {
             let survivors = self.survivors();
             let decision = best(&survivors, None).map(|source| may_begin(source, &survivors));
             let is_refused = decision == Some(Err(Objection::Majority));
-            let what = "a majority can be reached, and a recovery would begin (rule: best log for a recovery)";
-            ensure(voters - gone < majority || is_refused, "recovery", what)?;
-            self.cut_power(*at);
+            let error = "a majority can be reached, and a recovery would begin (rule: best log for a recovery)";
+            ensure(voters - gone < majority || is_refused, "recovery", error)?;
+            self.cut_power(*address);
         }
         Ok(())
     }
@@ -95,34 +98,38 @@ impl Run<'_> {
     ///
     /// The lost nodes in `returned` start again with their old disks, before or after the new cluster begins. The old
     /// cluster must not elect a leader with their help.
-    fn replace_cluster(&mut self, source: NodeId, returned: &[Address]) -> Result<(), Wrong> {
-        let return_early = self.dice.per_mille(500);
+    fn replace_cluster(&mut self, source: NodeId, returned: &[Address]) -> Result<(), CheckError> {
+        let return_early = self.rng.per_mille(500);
         if return_early {
             self.restart_lost(returned);
         }
-        self.pass(CAMPAIGNS_WITHIN)?;
-        let what =
+        self.run_for(CAMPAIGNS_WITHIN)?;
+        let error =
             "somebody leads the old cluster beside a recovery (rule: promised to one recovery)";
-        ensure(self.leader().is_none(), "recovery", what)?;
+        ensure(self.leader().is_none(), "recovery", error)?;
         let founder = address_of(source);
         self.begin_new_cluster(founder, source)?;
         if !return_early {
             self.restart_lost(returned);
-            self.pass(CAMPAIGNS_WITHIN)?;
+            self.run_for(CAMPAIGNS_WITHIN)?;
         }
         // The operator empties the disks of all other nodes, so that they join the new cluster.
-        for at in self.started().into_iter().filter(|at| *at != founder) {
-            self.kill(at);
-            self.begin_anew(at);
-            self.start(at);
+        for address in self
+            .started()
+            .into_iter()
+            .filter(|address| *address != founder)
+        {
+            self.kill(address);
+            self.wipe(address);
+            self.start(address);
         }
         // The new cluster grows while faults happen again.
-        self.faulty = true;
-        self.later(0, Chore::Fault);
-        self.pass(FAULT_TIME)?;
+        self.faults_enabled = true;
+        self.schedule(0, Chore::Fault);
+        self.run_for(FAULT_TIME)?;
         self.end_faults();
         self.with_clients(Client::stop);
-        self.settle_again("a recovery")
+        self.converge_after("a recovery")
     }
 
     /// Chooses by chance which running voters the test of a recovery destroys: exactly a majority. The former
@@ -137,13 +144,13 @@ impl Run<'_> {
         }
         let mut lost = self.running_voters();
         let majority = configuration.voters.len() / 2 + 1;
-        let spares_old = majority < lost.len() && self.dice.per_mille(800);
-        lost.retain(|at| !(spares_old && *at == old_leader));
+        let spares_old = majority < lost.len() && self.rng.per_mille(800);
+        lost.retain(|address| !(spares_old && *address == old_leader));
         while lost.len() > majority {
-            let spared = self.dice.below(lost.len() as u64);
+            let spared = self.rng.below(lost.len() as u64);
             lost.remove(usize::try_from(spared).unwrap_or(0));
         }
-        let survives = |at: &Address| !lost.contains(at) && self.raft(*at).is_some();
+        let survives = |address: &Address| !lost.contains(address) && self.raft(*address).is_some();
         let any_left = self.started().iter().any(survives);
         (lost.len() == majority && any_left).then_some(lost)
     }
@@ -162,19 +169,19 @@ impl Run<'_> {
     /// Asks all survivors to promise themselves to a recovery from the best log, and returns the node with
     /// that log. After this promise no log grows, so the second comparison of the logs is final. A second
     /// operator then tries another recovery, and must be refused.
-    fn collect_promises(&mut self) -> Result<NodeId, Wrong> {
+    fn collect_promises(&mut self) -> Result<NodeId, CheckError> {
         for _ in 0..ATTEMPTS {
             let Some(source) = best(&self.survivors(), None) else {
                 break;
             };
             self.ask_for_promises(SUCCESSOR, source, true)?;
-            self.pass(ROUND_TIME)?;
+            self.run_for(ROUND_TIME)?;
             if may_begin(source, &self.survivors()).is_ok() {
                 self.ask_for_promises(RIVAL, source, false)?;
                 return Ok(source);
             }
         }
-        wrong("course", "nobody may begin a new cluster")
+        fail("course", "nobody may begin a new cluster")
     }
 
     /// Part of the scripted test of a recovery, in which the new cluster `successor` begins with the log of the
@@ -185,7 +192,7 @@ impl Run<'_> {
         successor: ClusterId,
         source: NodeId,
         must_agree: bool,
-    ) -> Result<(), Wrong> {
+    ) -> Result<(), CheckError> {
         let recovery = Recovery {
             node: source,
             cluster_id: CLUSTER,
@@ -195,12 +202,12 @@ impl Run<'_> {
             note: String::new(),
         };
         for id in self.survivors().into_keys() {
-            let at = address_of(id);
-            let promised = self.with_server(at, |server| server.promise(&recovery));
-            let what = format!(
+            let address = address_of(id);
+            let promised = self.with_server(address, |server| server.promise(&recovery));
+            let error = format!(
                 "{id} is asked to promise itself to {successor}: {promised:?} (rule: promised to one recovery)"
             );
-            ensure(promised == Some(must_agree), "recovery", what)?;
+            ensure(promised == Some(must_agree), "recovery", error)?;
         }
         Ok(())
     }
@@ -209,33 +216,33 @@ impl Run<'_> {
     /// cluster with its log. It applies the whole log, also what is not committed, and saves its state as a
     /// snapshot; its power sometimes fails on the way. Then it starts with a new id and an empty log, finds that
     /// snapshot, and must become the leader of the new cluster.
-    fn begin_new_cluster(&mut self, at: Address, source: NodeId) -> Result<(), Wrong> {
+    fn begin_new_cluster(&mut self, address: Address, source: NodeId) -> Result<(), CheckError> {
         // The new cluster gets new checkers. The old ones go on watching all other nodes.
         let new_checker = self.checker.succeeded_by(SUCCESSOR, source);
         let last_kept = self.checker.ledger.kept_by(&new_checker.ledger);
         let old_checker = std::mem::replace(&mut self.checker, new_checker);
-        let others = self.started().into_iter().filter(|other| *other != at);
+        let others = self.started().into_iter().filter(|other| *other != address);
         let others: BTreeSet<NodeId> = others.map(|other| self.id(other)).collect();
-        self.beside = Some((others, old_checker));
+        self.other_cluster = Some((others, old_checker));
         let until = self.world.now() + BEGINS_WITHIN;
         let mut is_saved = false;
         while !is_saved && self.world.now() < until {
-            if self.dice.per_mille(200) {
-                self.cut_power(at);
-                self.start(at);
+            if self.rng.per_mille(200) {
+                self.cut_power(address);
+                self.start(address);
             }
-            self.input(at, Input::TakeWhole);
-            self.pass(ROUND_TIME)?;
-            is_saved = self.with_server(at, Server::save_state_for_recovery) == Some(true);
+            self.input(address, Input::TakeWhole);
+            self.run_for(ROUND_TIME)?;
+            is_saved = self.with_server(address, Server::save_state_for_recovery) == Some(true);
         }
-        let what = "the survivor's state is not written down";
-        ensure(is_saved, "course", what)?;
-        self.kill(at);
-        self.begin_anew(at);
-        self.start(at);
-        let leads = |run: &Run<'_>| run.leader() == Some(at);
-        self.must_come_about(BEGINS_WITHIN, "the new cluster has no leader", leads)?;
-        let new_base = self.raft(at).map_or(0, |raft| raft.base().index);
+        let error = "the survivor's state is not written down";
+        ensure(is_saved, "course", error)?;
+        self.kill(address);
+        self.wipe(address);
+        self.start(address);
+        let leads = |run: &Run<'_>| run.leader() == Some(address);
+        self.require_within(BEGINS_WITHIN, "the new cluster has no leader", leads)?;
+        let new_base = self.raft(address).map_or(0, |raft| raft.base().index);
         // The final checks must know at which indexes committed entries of the old cluster may be lost.
         self.lost = last_kept + 1..new_base;
         Ok(())
@@ -246,8 +253,8 @@ impl Run<'_> {
     /// replaced the old one. If so, it takes no part in the old cluster any more (rule: old nodes after a
     /// recovery).
     fn restart_lost(&mut self, nodes: &[Address]) {
-        for at in nodes {
-            self.start(*at);
+        for address in nodes {
+            self.start(*address);
             let is_successor = |raft: &Raft| raft.configuration().1.predecessors.contains(&CLUSTER);
             if self.running_cores().any(is_successor) {
                 // The node stores that its cluster was replaced. The two node ids do not matter here.
@@ -259,7 +266,7 @@ impl Run<'_> {
                     stage: Stage::Replaced,
                     note: String::new(),
                 };
-                self.with_server(*at, |server| server.promise(&replaced));
+                self.with_server(*address, |server| server.promise(&replaced));
             }
         }
     }

@@ -8,7 +8,7 @@ use raft_disk::sim::{Fault, Operation, end_of_batches};
 use raft_disk::witness::Witness;
 use raft_disk::{Disk, LogStore, SimDisk};
 
-use super::{Chore, Kind};
+use super::{Chore, FaultKind};
 use crate::run::{Image, Run};
 use crate::world::{Address, Micros};
 
@@ -16,23 +16,23 @@ impl Run<'_> {
     /// Injects one fault of this kind into the simulated disk of a node. Lengths of time and sizes are drawn by
     /// chance. Returns false if `kind` is no fault of a disk, or if the fault would cost the node its data and
     /// the cluster cannot afford that now.
-    pub(super) fn inject_on_disk(&mut self, kind: Kind, at: Address) -> bool {
+    pub(super) fn inject_on_disk(&mut self, kind: FaultKind, address: Address) -> bool {
         match kind {
-            Kind::DiskStall => {
-                let time = self.dice.millis(200, 6_000);
-                self.stall(at, time);
+            FaultKind::DiskStall => {
+                let time = self.rng.millis(200, 6_000);
+                self.stall(address, time);
             }
-            Kind::DiskSlow => {
-                let time = self.dice.millis(1_000, 15_000);
-                self.parts(at).slow_until = self.world.now() + time;
+            FaultKind::DiskSlow => {
+                let time = self.rng.millis(1_000, 15_000);
+                self.env(address).slow_until = self.world.now() + time;
             }
-            Kind::DiskFull => {
-                let free_bytes = self.dice.below(3_000);
-                let disk = &self.parts(at).disk;
+            FaultKind::DiskFull => {
+                let free_bytes = self.rng.below(3_000);
+                let disk = &self.env(address).disk;
                 disk.set_capacity(Some(disk.used() + free_bytes));
-                self.schedule_ms(500, 6_000, Chore::RoomAgain(at));
+                self.schedule_ms(500, 6_000, Chore::RoomAgain(address));
             }
-            Kind::DiskError => {
+            FaultKind::DiskError => {
                 let operations = [
                     Operation::Write,
                     Operation::Sync,
@@ -42,24 +42,24 @@ impl Run<'_> {
                 ];
                 // One kind of operation succeeds `after` more times, and then fails. A failing write may leave
                 // `written` bytes.
-                let operation = self.dice.pick(&operations).copied();
+                let operation = self.rng.pick(&operations).copied();
                 let fault = Fault {
                     operation: operation.unwrap_or(Operation::Sync),
-                    after: self.dice.below(4),
+                    after: self.rng.below(4),
                     error: std::io::ErrorKind::Other,
-                    written: usize::try_from(self.dice.below(300)).unwrap_or(0),
+                    written: usize::try_from(self.rng.below(300)).unwrap_or(0),
                 };
-                self.parts(at).disk.inject(fault);
+                self.env(address).disk.inject(fault);
             }
-            Kind::Wipe if self.may_lose(at) => {
-                if self.world.is_up(at) {
-                    self.lose_power(at);
+            FaultKind::Wipe if self.may_lose(address) => {
+                if self.world.is_up(address) {
+                    self.lose_power(address);
                 }
-                self.begin_anew(at);
+                self.wipe(address);
             }
-            Kind::BitFlip => return self.flip_random_bit(at),
-            Kind::LogLost => return self.lose_log(at),
-            Kind::RollBack => return self.roll_back(at),
+            FaultKind::BitFlip => return self.flip_random_bit(address),
+            FaultKind::LogLost => return self.lose_log(address),
+            FaultKind::RollBack => return self.roll_back(address),
             _ => return false,
         }
         true
@@ -72,12 +72,12 @@ impl Run<'_> {
     /// acknowledgement (rule: damaged log).
     ///
     /// Returns false if there is no such place, or if the cluster cannot afford to lose this node now.
-    fn flip_random_bit(&mut self, at: Address) -> bool {
-        if !self.may_lose(at) {
+    fn flip_random_bit(&mut self, address: Address) -> bool {
+        if !self.may_lose(address) {
             return false;
         }
-        let server = self.server(at);
-        let disk = &server.parts.disk;
+        let server = self.server(address);
+        let disk = &server.env.disk;
         let names = Disk::list(disk).unwrap_or_default();
         let newest = names.iter().filter(|name| is_segment(name)).max();
         // A file, and the range of its bytes without the padding at its end.
@@ -95,27 +95,27 @@ impl Run<'_> {
             .map(used_bytes)
             .collect();
         targets.extend(server.vouched().filter(|(_, range)| !range.is_empty()));
-        let Some((name, range)) = self.dice.pick(&targets).cloned() else {
+        let Some((name, range)) = self.rng.pick(&targets).cloned() else {
             return false;
         };
-        let offset = range.start + self.dice.below((range.end - range.start).max(1));
-        self.flip_at(at, &name, offset);
+        let offset = range.start + self.rng.below((range.end - range.start).max(1));
+        self.flip_at(address, &name, offset);
         true
     }
 
     /// Flips a random bit of the byte at `offset`, and tells the checkers. A damaged snapshot cannot be
     /// repaired from other nodes: then the node counts as one that may lose its data.
-    pub(crate) fn flip_at(&mut self, at: Address, name: &str, offset: u64) {
-        let bit = u8::try_from(self.dice.below(8)).unwrap_or(0);
-        self.parts(at).disk.flip(name, offset, bit);
-        self.say(at, || format!("bit {bit} of byte {offset} of {name}"));
+    pub(crate) fn flip_at(&mut self, address: Address, name: &str, offset: u64) {
+        let bit = u8::try_from(self.rng.below(8)).unwrap_or(0);
+        self.env(address).disk.flip(name, offset, bit);
+        self.trace(address, || format!("bit {bit} of byte {offset} of {name}"));
         if is_snapshot(name) {
-            return self.doom(at);
+            return self.excuse_loss(address);
         }
-        let id = self.id(at);
+        let id = self.id(address);
         self.checker.damage(id);
         // If nothing else of the node is damaged, its log can be repaired from other nodes.
-        if self.doomed.insert(id) {
+        if self.at_risk.insert(id) {
             self.damaged_logs.insert(id);
         }
     }
@@ -124,57 +124,57 @@ impl Run<'_> {
     /// whole folder. The node must not start as if it were new (rules: rolled-back disk; missing folder). Returns
     /// false, and does nothing, if the node is not running in a cluster, or if the cluster cannot afford to lose
     /// it now.
-    fn lose_log(&mut self, at: Address) -> bool {
-        if self.server(at).cluster().is_none() || !self.may_lose(at) {
+    fn lose_log(&mut self, address: Address) -> bool {
+        if self.server(address).cluster().is_none() || !self.may_lose(address) {
             return false;
         }
-        self.lose_power(at);
-        let whole_folder = self.dice.per_mille(500);
-        let parts = self.parts(at);
-        for name in Disk::list(&parts.disk).unwrap_or_default() {
+        self.lose_power(address);
+        let whole_folder = self.rng.per_mille(500);
+        let env = self.env(address);
+        for name in Disk::list(&env.disk).unwrap_or_default() {
             if whole_folder || is_segment(&name) {
-                let _ = parts.disk.remove(&name);
+                let _ = env.disk.remove(&name);
             }
         }
-        let _ = parts.disk.sync_dir();
-        self.expect_loss(at);
+        let _ = env.disk.sync_dir();
+        self.expect_loss(address);
         true
     }
 
     pub(super) fn make_image(&mut self) {
         self.schedule_ms(1_000, 8_000, Chore::Image);
-        let at = self.choose_victim();
-        let image = self.image_of(at);
-        self.images.insert(at, image);
+        let address = self.choose_victim();
+        let image = self.image_of(address);
+        self.images.insert(address, image);
     }
 
-    pub(crate) fn image_of(&self, at: Address) -> Image {
-        let parts = &self.server(at).parts;
+    pub(crate) fn image_of(&self, address: Address) -> Image {
+        let env = &self.server(address).env;
         Image {
-            id: parts.id,
-            disk: parts.disk.fork(),
-            member: parts.member.fork(),
-            machine: parts.machine.disk.fork(),
+            id: env.id,
+            disk: env.disk.fork(),
+            member: env.member.fork(),
+            machine: env.machine.disk.fork(),
         }
     }
 
     /// A fault of the simulation: puts a whole machine, or only the folder of its log, back to the last copy
     /// ("image") that was made of its disks, as a restore from a backup would. Returns false, and does nothing,
     /// if there is no image, or if the cluster could lose a vote or a committed entry by it.
-    fn roll_back(&mut self, at: Address) -> bool {
-        let Some(image) = self.images.get(&at).cloned() else {
+    fn roll_back(&mut self, address: Address) -> bool {
+        let Some(image) = self.images.get(&address).cloned() else {
             return false;
         };
-        if !self.may_lose(at) || !self.may_roll_back(at, &image) {
+        if !self.may_lose(address) || !self.may_roll_back(address, &image) {
             return false;
         }
-        if self.world.is_up(at) {
-            self.lose_power(at);
+        if self.world.is_up(address) {
+            self.lose_power(address);
         }
-        if self.dice.per_mille(500) {
-            self.put_image(at, &image);
+        if self.rng.per_mille(500) {
+            self.put_image(address, &image);
         } else {
-            self.put_folder(at, &image);
+            self.put_folder(address, &image);
         }
         true
     }
@@ -183,23 +183,23 @@ impl Run<'_> {
     /// "witness" file in another folder records how far the node has voted and acknowledged. If it shows that the
     /// old log has less, the node must notice that and must not start with it (rule: older copy put back). If it
     /// does not, because the witness lags behind, the checkers are told to forgive what this node has forgotten.
-    fn put_folder(&mut self, at: Address, image: &Image) {
-        let seed = self.dice.roll();
-        let parts = self.parts(at);
-        parts.disk = image.disk.fork();
-        parts.disk.crash(seed); // What was not synced when the copy was made may be missing.
-        let disk = parts.disk.fork();
-        let witness = Witness::read(&parts.member).ok().flatten();
+    fn put_folder(&mut self, address: Address, image: &Image) {
+        let seed = self.rng.next_u64();
+        let env = self.env(address);
+        env.disk = image.disk.fork();
+        env.disk.crash(seed); // What was not synced when the copy was made may be missing.
+        let disk = env.disk.fork();
+        let witness = Witness::read(&env.member).ok().flatten();
         let log_and_witness = self.log_on(disk).zip(witness);
         let witness_shows_loss = log_and_witness.is_some_and(|(log, witness)| {
             let term = log.hard_state.current_term;
             !witness.promised.is_kept_by(term, log.last)
         });
         if !witness_shows_loss {
-            return self.doom(at);
+            return self.excuse_loss(address);
         }
         self.coverage.event("older copy");
-        self.expect_loss(at);
+        self.expect_loss(address);
     }
 
     /// What a node would read from this copy of its disk.
@@ -214,28 +214,28 @@ impl Run<'_> {
     }
 
     /// Puts a machine that does not run back to the state of an image.
-    pub(crate) fn put_image(&mut self, at: Address, image: &Image) {
-        let seed = self.dice.roll();
-        let parts = self.parts(at);
-        parts.disk = image.disk.fork();
-        parts.member = image.member.fork();
-        parts.machine.crash();
-        parts.machine.disk = image.machine.fork();
-        for disk in [&parts.disk, &parts.member, &parts.machine.disk] {
+    pub(crate) fn put_image(&mut self, address: Address, image: &Image) {
+        let seed = self.rng.next_u64();
+        let env = self.env(address);
+        env.disk = image.disk.fork();
+        env.member = image.member.fork();
+        env.machine.crash();
+        env.machine.disk = image.machine.fork();
+        for disk in [&env.disk, &env.member, &env.machine.disk] {
             disk.crash(seed);
         }
-        self.doom(at);
+        self.excuse_loss(address);
     }
 
     /// Cuts the power of a node, and starts it again a little later.
-    fn lose_power(&mut self, at: Address) {
-        self.cut_power(at);
-        self.schedule_ms(50, 3_000, Chore::Start(at));
+    fn lose_power(&mut self, address: Address) {
+        self.cut_power(address);
+        self.schedule_ms(50, 3_000, Chore::Start(address));
     }
 
     /// For this time no write of the node's log is completed.
-    pub(crate) fn stall(&mut self, at: Address, time: Micros) {
-        self.parts(at).stalled_until = self.world.now() + time;
+    pub(crate) fn stall(&mut self, address: Address, time: Micros) {
+        self.env(address).stalled_until = self.world.now() + time;
     }
 }
 

@@ -17,7 +17,7 @@ use crate::world::{Address, NORMAL_RATE};
 /// A kind of fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[allow(missing_docs)]
-pub enum Kind {
+pub enum FaultKind {
     Kill,
     PowerCut,
     PowerCutOfAll,
@@ -51,40 +51,40 @@ pub enum Kind {
     OtherProgram,
 }
 
-impl Kind {
+impl FaultKind {
     /// All of them, with their names in tables and traces.
-    pub const ALL: [(Kind, &'static str); 31] = [
-        (Kind::Kill, "process killed"),
-        (Kind::PowerCut, "power cut"),
-        (Kind::PowerCutOfAll, "power cut of all nodes"),
-        (Kind::Pause, "process paused"),
-        (Kind::Partition, "partition"),
-        (Kind::OneWayCut, "one-way cut"),
-        (Kind::SlowLink, "slow link"),
-        (Kind::StreamReset, "stream reset"),
-        (Kind::BadNetwork, "bad network"),
-        (Kind::DiskStall, "disk stall"),
-        (Kind::DiskSlow, "disk slow"),
-        (Kind::DiskFull, "disk full"),
-        (Kind::DiskError, "disk error"),
-        (Kind::BitFlip, "bit flip"),
-        (Kind::Wipe, "disk wiped"),
-        (Kind::LogLost, "log lost"),
-        (Kind::RollBack, "disk back in time"),
-        (Kind::ClockJump, "clock jump"),
-        (Kind::ClockDrift, "clock drift"),
-        (Kind::ClockStop, "clock stopped"),
-        (Kind::WrongDate, "clock shows a wrong date"),
-        (Kind::MachineCrash, "state machine crash"),
-        (Kind::MachineHangs, "state machine hangs"),
-        (Kind::GarbledPart, "snapshot part garbled"),
-        (Kind::GracefulStop, "graceful stop"),
-        (Kind::Transfer, "leadership transfer"),
-        (Kind::SetDate, "date set by a person"),
-        (Kind::Agree, "agreement changed by a person"),
-        (Kind::Leave, "node leaves"),
-        (Kind::Join, "node joins"),
-        (Kind::OtherProgram, "program of another version"),
+    pub const ALL: [(FaultKind, &'static str); 31] = [
+        (FaultKind::Kill, "process killed"),
+        (FaultKind::PowerCut, "power cut"),
+        (FaultKind::PowerCutOfAll, "power cut of all nodes"),
+        (FaultKind::Pause, "process paused"),
+        (FaultKind::Partition, "partition"),
+        (FaultKind::OneWayCut, "one-way cut"),
+        (FaultKind::SlowLink, "slow link"),
+        (FaultKind::StreamReset, "stream reset"),
+        (FaultKind::BadNetwork, "bad network"),
+        (FaultKind::DiskStall, "disk stall"),
+        (FaultKind::DiskSlow, "disk slow"),
+        (FaultKind::DiskFull, "disk full"),
+        (FaultKind::DiskError, "disk error"),
+        (FaultKind::BitFlip, "bit flip"),
+        (FaultKind::Wipe, "disk wiped"),
+        (FaultKind::LogLost, "log lost"),
+        (FaultKind::RollBack, "disk back in time"),
+        (FaultKind::ClockJump, "clock jump"),
+        (FaultKind::ClockDrift, "clock drift"),
+        (FaultKind::ClockStop, "clock stopped"),
+        (FaultKind::WrongDate, "clock shows a wrong date"),
+        (FaultKind::MachineCrash, "state machine crash"),
+        (FaultKind::MachineHangs, "state machine hangs"),
+        (FaultKind::GarbledPart, "snapshot part garbled"),
+        (FaultKind::GracefulStop, "graceful stop"),
+        (FaultKind::Transfer, "leadership transfer"),
+        (FaultKind::SetDate, "date set by a person"),
+        (FaultKind::Agree, "agreement changed by a person"),
+        (FaultKind::Leave, "node leaves"),
+        (FaultKind::Join, "node joins"),
+        (FaultKind::OtherProgram, "program of another version"),
     ];
 }
 
@@ -121,16 +121,16 @@ impl Run<'_> {
     pub(crate) fn run_chore(&mut self, chore: Chore) {
         match chore {
             Chore::Fault => self.next_fault(),
-            Chore::Hints(at) => self.gossip_to(at),
-            Chore::Start(at) => self.start(at),
+            Chore::Hints(address) => self.gossip_to(address),
+            Chore::Start(address) => self.start(address),
             Chore::SaysStop(node, boot) => {
                 self.announce_stop(node, boot, operators::STOP_GRACE);
             }
-            Chore::Gone(at) => self.kill(at),
+            Chore::Gone(address) => self.kill(address),
             Chore::HealNetwork => self.world.heal(),
             Chore::CalmNetwork => *self.world.network() = self.plan.network.clone(),
-            Chore::RoomAgain(at) => self.parts(at).disk.set_capacity(None),
-            Chore::ClockRight(at) => self.world.drift_clock(at, NORMAL_RATE),
+            Chore::RoomAgain(address) => self.env(address).disk.set_capacity(None),
+            Chore::ClockRight(address) => self.world.drift_clock(address, NORMAL_RATE),
             Chore::DatesRight => self.set_clocks(&self.started(), 0),
             Chore::Image => self.make_image(),
         }
@@ -139,21 +139,21 @@ impl Run<'_> {
     /// Unless the time of faults is over, schedules the next call of this function, and injects one random fault
     /// into the simulated cluster. The kind is one of those that the plan of this run allows.
     fn next_fault(&mut self) {
-        if !self.faulty {
+        if !self.faults_enabled {
             return;
         }
         let gap = self
-            .dice
+            .rng
             .between(self.plan.fault_gap / 4, self.plan.fault_gap);
-        self.later(gap, Chore::Fault);
+        self.schedule(gap, Chore::Fault);
         let kinds = self.plan.kinds.clone();
         // Some faults are not allowed at this moment. Then another one is tried, up to eight in all.
         for _ in 0..8 {
-            let at = self.choose_victim();
-            if let Some((kind, name)) = self.dice.pick(&kinds).copied()
-                && self.inject(kind, at)
+            let address = self.choose_victim();
+            if let Some((kind, name)) = self.rng.pick(&kinds).copied()
+                && self.inject(kind, address)
             {
-                self.say(at, || format!("FAULT {name}"));
+                self.trace(address, || format!("FAULT {name}"));
                 return self.coverage.fault(name);
             }
         }
@@ -162,10 +162,10 @@ impl Run<'_> {
     /// Chooses the node for a fault. The leader is chosen more often than the others.
     fn choose_victim(&mut self) -> Address {
         match self.leader() {
-            Some(leader) if self.dice.per_mille(400) => leader,
+            Some(leader) if self.rng.per_mille(400) => leader,
             _ => {
                 let started = self.started();
-                self.dice.pick(&started).copied().unwrap_or(0)
+                self.rng.pick(&started).copied().unwrap_or(0)
             }
         }
     }
@@ -173,67 +173,68 @@ impl Run<'_> {
     /// Injects one fault of this kind into the simulated cluster, and schedules its end if it has one. Most kinds
     /// hit the node at `address`; some hit the network or all nodes. Lengths of time are drawn by chance. Returns
     /// false if the fault is not possible or not allowed at this moment, for example because the node is down.
-    fn inject(&mut self, kind: Kind, at: Address) -> bool {
-        let is_up = self.world.is_up(at);
+    fn inject(&mut self, kind: FaultKind, address: Address) -> bool {
+        let is_up = self.world.is_up(address);
 
         match kind {
-            Kind::Kill | Kind::PowerCut if !is_up => return false,
-            Kind::Kill | Kind::PowerCut => {
+            FaultKind::Kill | FaultKind::PowerCut if !is_up => return false,
+            FaultKind::Kill | FaultKind::PowerCut => {
                 match kind {
-                    Kind::Kill => self.kill(at),
-                    _ => self.cut_power(at),
+                    FaultKind::Kill => self.kill(address),
+                    _ => self.cut_power(address),
                 }
-                let (low_ms, high_ms) = self.dice.either(500, (5, 300), (300, 9_000));
-                self.schedule_ms(low_ms, high_ms, Chore::Start(at));
+                let (low_ms, high_ms) = self.rng.either(500, (5, 300), (300, 9_000));
+                self.schedule_ms(low_ms, high_ms, Chore::Start(address));
             }
-            Kind::PowerCutOfAll => {
-                for at in self.started() {
-                    if self.world.is_up(at) {
-                        self.cut_power(at);
-                        self.schedule_ms(50, 1_500, Chore::Start(at));
+            FaultKind::PowerCutOfAll => {
+                for address in self.started() {
+                    if self.world.is_up(address) {
+                        self.cut_power(address);
+                        self.schedule_ms(50, 1_500, Chore::Start(address));
                     }
                 }
             }
-            Kind::Pause => {
-                let until = self.world.now() + self.dice.millis(50, 6_000);
-                self.world.pause(at, until);
+            FaultKind::Pause => {
+                let until = self.world.now() + self.rng.millis(50, 6_000);
+                self.world.pause(address, until);
                 return is_up;
             }
-            Kind::Partition => self.partition(),
-            Kind::OneWayCut => self.cut_one_way(at),
-            Kind::SlowLink => self.slow_down(at),
-            Kind::StreamReset => return self.reset(at),
-            Kind::BadNetwork => self.worsen_network(),
-            Kind::ClockJump => {
-                let by = self.dice.millis(100, 20_000);
-                self.world.jump_clock(at, by);
+            FaultKind::Partition => self.partition(),
+            FaultKind::OneWayCut => self.cut_one_way(address),
+            FaultKind::SlowLink => self.slow_down(address),
+            FaultKind::StreamReset => return self.reset(address),
+            FaultKind::BadNetwork => self.worsen_network(),
+            FaultKind::ClockJump => {
+                let by = self.rng.millis(100, 20_000);
+                self.world.jump_clock(address, by);
             }
-            Kind::ClockDrift => {
-                let rate = self.dice.between(700_000, 1_400_000);
-                self.change_clock_rate(at, rate);
+            FaultKind::ClockDrift => {
+                let rate = self.rng.between(700_000, 1_400_000);
+                self.change_clock_rate(address, rate);
             }
             // A leader whose clock stands still would not notice that the lost node is gone.
-            Kind::ClockStop if self.lost_node_lately() => return false,
-            Kind::ClockStop => self.change_clock_rate(at, 0),
-            Kind::WrongDate => self.set_wrong_date(at),
-            Kind::GracefulStop => return is_up && self.stop_some(at),
-            Kind::Transfer | Kind::Leave | Kind::SetDate | Kind::Agree => {
+            FaultKind::ClockStop if self.lost_node_lately() => return false,
+            FaultKind::ClockStop => self.change_clock_rate(address, 0),
+            FaultKind::WrongDate => self.set_wrong_date(address),
+            FaultKind::GracefulStop => return is_up && self.stop_some(address),
+            FaultKind::Transfer | FaultKind::Leave | FaultKind::SetDate | FaultKind::Agree => {
                 return self.give_order(kind);
             }
-            Kind::Join => return self.join(),
-            Kind::OtherProgram => return is_up && self.replace_program(at),
+            FaultKind::Join => return self.join(),
+            FaultKind::OtherProgram => return is_up && self.replace_program(address),
             // The "machine" is the state machine of the node, which is a process of its own.
-            Kind::MachineCrash => {
-                let restart_after = self.dice.millis(5, 3_000);
-                let crashed = self.with_server(at, |server| server.crash_machine(restart_after));
+            FaultKind::MachineCrash => {
+                let restart_after = self.rng.millis(5, 3_000);
+                let crashed =
+                    self.with_server(address, |server| server.crash_machine(restart_after));
                 return crashed.is_some();
             }
-            Kind::MachineHangs => {
-                let until = self.world.now() + self.dice.millis(500, 4_000);
-                self.parts(at).machine_hangs_until = until;
+            FaultKind::MachineHangs => {
+                let until = self.world.now() + self.rng.millis(500, 4_000);
+                self.env(address).machine_hangs_until = until;
             }
-            Kind::GarbledPart => self.parts(at).garbles = true,
-            _ => return self.inject_on_disk(kind, at),
+            FaultKind::GarbledPart => self.env(address).garbles = true,
+            _ => return self.inject_on_disk(kind, address),
         }
         true
     }
@@ -241,25 +242,25 @@ impl Run<'_> {
     /// For a while the network loses, duplicates and delays many messages.
     fn worsen_network(&mut self) {
         let network = self.world.network();
-        network.loss = self.dice.between(50, 300);
-        network.duplication = self.dice.below(300);
+        network.loss = self.rng.between(50, 300);
+        network.duplication = self.rng.below(300);
         network.straggling = 50;
         self.schedule_ms(1_000, 6_000, Chore::CalmNetwork);
     }
 
     /// For a while the clock of this node runs at this speed, in millionths of the right one.
-    fn change_clock_rate(&mut self, at: Address, rate: u64) {
-        self.world.drift_clock(at, rate);
-        self.schedule_ms(500, 8_000, Chore::ClockRight(at));
+    fn change_clock_rate(&mut self, address: Address, rate: u64) {
+        self.world.drift_clock(address, rate);
+        self.schedule_ms(500, 8_000, Chore::ClockRight(address));
     }
 
     /// For a while the clock of this node shows a date that is wrong by seconds or by months. Sometimes all clocks do,
     /// as with a wrong time server.
-    fn set_wrong_date(&mut self, at: Address) {
-        let max_ms = self.dice.either(500, 20_000, 10_000_000_000);
-        let error_ms = self.dice.between(500, max_ms) as i64;
-        let ahead_ms = self.dice.either(500, error_ms, -error_ms);
-        let nodes = self.dice.either(300, self.started(), vec![at]);
+    fn set_wrong_date(&mut self, address: Address) {
+        let max_ms = self.rng.either(500, 20_000, 10_000_000_000);
+        let error_ms = self.rng.between(500, max_ms) as i64;
+        let ahead_ms = self.rng.either(500, error_ms, -error_ms);
+        let nodes = self.rng.either(300, self.started(), vec![address]);
         self.set_clocks(&nodes, ahead_ms);
         self.schedule_ms(500, 20_000, Chore::DatesRight);
     }
@@ -273,8 +274,8 @@ impl Run<'_> {
 
     /// Lets the clocks of these nodes show a date that is so many milliseconds ahead.
     pub(crate) fn set_clocks(&mut self, nodes: &[Address], ahead_ms: i64) {
-        for at in nodes {
-            self.parts(*at).clock_ahead_ms = ahead_ms;
+        for address in nodes {
+            self.env(*address).clock_ahead_ms = ahead_ms;
         }
     }
 
@@ -285,7 +286,7 @@ impl Run<'_> {
         let group: Vec<Address> = started
             .iter()
             .copied()
-            .filter(|_| self.dice.per_mille(400))
+            .filter(|_| self.rng.per_mille(400))
             .collect();
         for from in &started {
             for to in &started {
@@ -297,27 +298,27 @@ impl Run<'_> {
         self.heal_later();
     }
 
-    fn cut_one_way(&mut self, at: Address) {
-        let outward = self.dice.per_mille(500);
+    fn cut_one_way(&mut self, address: Address) {
+        let outward = self.rng.per_mille(500);
         for other in self.started() {
-            if other != at && self.dice.per_mille(600) {
+            if other != address && self.rng.per_mille(600) {
                 if outward {
-                    self.world.cut(at, other);
+                    self.world.cut(address, other);
                 } else {
-                    self.world.cut(other, at);
+                    self.world.cut(other, address);
                 }
             }
         }
         self.heal_later();
     }
 
-    fn slow_down(&mut self, at: Address) {
+    fn slow_down(&mut self, address: Address) {
         for other in self.started() {
-            if other != at && self.dice.per_mille(600) {
-                let by = self.dice.millis(5, 900);
-                self.world.slow_down(at, other, by);
-                if self.dice.per_mille(500) {
-                    self.world.slow_down(other, at, by);
+            if other != address && self.rng.per_mille(600) {
+                let by = self.rng.millis(5, 900);
+                self.world.slow_down(address, other, by);
+                if self.rng.per_mille(500) {
+                    self.world.slow_down(other, address, by);
                 }
             }
         }
@@ -328,11 +329,11 @@ impl Run<'_> {
         self.schedule_ms(200, 9_000, Chore::HealNetwork);
     }
 
-    fn reset(&mut self, at: Address) -> bool {
+    fn reset(&mut self, address: Address) -> bool {
         let mut any = false;
         for other in self.started() {
-            if other != at && self.dice.per_mille(500) {
-                any |= self.world.reset(at, other);
+            if other != address && self.rng.per_mille(500) {
+                any |= self.world.reset(address, other);
             }
         }
         any

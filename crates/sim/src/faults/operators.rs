@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use raft_core::{Boot, FORMAT, Format, Input, MemberHint, NodeId};
 
-use super::{Chore, Kind};
+use super::{Chore, FaultKind};
 use crate::run::Run;
 use crate::world::{Address, Micros};
 
@@ -19,44 +19,44 @@ impl Run<'_> {
     /// A fault of the simulation: an operator gracefully stops the node at `address`, and in half of the cases a
     /// random share of the other running nodes with it, in a random order. All start again later. Returns false,
     /// and does nothing, while the cluster cannot afford that.
-    pub(super) fn stop_some(&mut self, at: Address) -> bool {
+    pub(super) fn stop_some(&mut self, address: Address) -> bool {
         // A node that stops takes its vote with it. The others could need it while a disk is lost or damaged.
-        if self.lost_node_lately() || !self.doomed.is_empty() {
+        if self.lost_node_lately() || !self.at_risk.is_empty() {
             return false;
         }
-        let mut stopped = vec![at];
-        if self.dice.per_mille(500) {
-            let share = self.dice.between(300, 1_000);
+        let mut stopped = vec![address];
+        if self.rng.per_mille(500) {
+            let share = self.rng.between(300, 1_000);
             for other in self.started() {
-                if other != at && self.world.is_up(other) && self.dice.per_mille(share) {
-                    let position = self.dice.between(0, stopped.len() as u64);
+                if other != address && self.world.is_up(other) && self.rng.per_mille(share) {
+                    let position = self.rng.between(0, stopped.len() as u64);
                     stopped.insert(position as usize, other);
                 }
             }
             self.coverage.event("stop of many");
         }
-        for at in stopped {
-            self.stop(at);
+        for address in stopped {
+            self.stop(address);
         }
         true
     }
 
     /// Stops one node as an operator would: it announces its stop to the leader, says goodbye, ends after a
     /// while, and starts again later.
-    fn stop(&mut self, at: Address) {
-        self.input(at, Input::Stopping);
-        if let Some((node, boot)) = self.raft(at).map(|raft| (raft.id(), raft.boot())) {
-            let most = self.dice.either(800, 50_000, STOP_DELAY);
-            let late = self.dice.between(0, most);
-            self.later(late, Chore::SaysStop(node, boot));
+    fn stop(&mut self, address: Address) {
+        self.input(address, Input::Stopping);
+        if let Some((node, boot)) = self.raft(address).map(|raft| (raft.id(), raft.boot())) {
+            let most = self.rng.either(800, 50_000, STOP_DELAY);
+            let late = self.rng.between(0, most);
+            self.schedule(late, Chore::SaysStop(node, boot));
             let void = self.world.now() + late + STOP_GRACE;
             self.stops_until = self.stops_until.max(void);
         }
-        let wait = self.dice.millis(50, 1_200);
-        self.goodbyes.insert(at);
-        self.later(wait, Chore::Gone(at));
-        let back = wait + self.dice.millis(50, 5_000);
-        self.later(back, Chore::Start(at));
+        let wait = self.rng.millis(50, 1_200);
+        self.goodbyes.insert(address);
+        self.schedule(wait, Chore::Gone(address));
+        let back = wait + self.rng.millis(50, 5_000);
+        self.schedule(back, Chore::Start(address));
     }
 
     /// Tells the present leader, if there is one, that the process of `node` is about to stop, so that the leader
@@ -88,56 +88,56 @@ impl Run<'_> {
     /// - `Transfer`: hand over to a random node, or to one that the leader chooses.
     ///
     /// Returns whether the order was given.
-    pub(super) fn give_order(&mut self, kind: Kind) -> bool {
+    pub(super) fn give_order(&mut self, kind: FaultKind) -> bool {
         let Some(leader) = self.leader() else {
             return false;
         };
         // A node that leaves takes its vote with it. The others could need it while a disk is damaged.
-        if kind == Kind::Leave && !self.doomed.is_empty() {
+        if kind == FaultKind::Leave && !self.at_risk.is_empty() {
             return false;
         }
         let started = self.started();
-        let at = self.dice.pick(&started).copied();
-        let Some(node) = at.map(|at| self.id(at)) else {
+        let address = self.rng.pick(&started).copied();
+        let Some(node) = address.map(|address| self.id(address)) else {
             return false;
         };
         let input = match kind {
-            Kind::Leave => {
+            FaultKind::Leave => {
                 self.requests += 1;
                 let request = self.requests;
-                match self.dice.per_mille(500) {
+                match self.rng.per_mille(500) {
                     true => Input::Leave { request, node },
                     false => Input::Expel { request, node },
                 }
             }
             // Request 0: nobody waits for the answer.
-            Kind::SetDate => Input::SetDate { request: 0 },
-            Kind::Agree => {
+            FaultKind::SetDate => Input::SetDate { request: 0 },
+            FaultKind::Agree => {
                 let present = self.raft(leader).map(|raft| raft.configuration().1);
                 let number = present.map_or(0, |present| present.agreement.number);
                 Input::Agree {
                     request: 0,
                     // The agreement that is to be replaced. Sometimes it is an outdated one, as if somebody else
                     // had been faster.
-                    after: number.saturating_sub(self.dice.below(2)),
-                    content: vec![7; self.dice.below(20) as usize].into(),
+                    after: number.saturating_sub(self.rng.below(2)),
+                    content: vec![7; self.rng.below(20) as usize].into(),
                     // Every second agreement needs the newest log format, which older programs cannot read.
                     format: (number % 2) as Format * FORMAT,
                 }
             }
             _ => Input::Transfer {
-                to: self.dice.per_mille(700).then_some(node),
+                to: self.rng.per_mille(700).then_some(node),
             },
         };
         self.input(leader, input)
     }
 
     pub(super) fn join(&mut self) -> bool {
-        let waiting = (0..self.servers).find(|at| !self.begun.contains(at));
-        let Some(at) = waiting else { return false };
-        self.begun.insert(at);
-        self.start(at);
-        self.with_clients(|client| client.learn_of(at));
+        let waiting = (0..self.servers).find(|address| !self.begun.contains(address));
+        let Some(address) = waiting else { return false };
+        self.begun.insert(address);
+        self.start(address);
+        self.with_clients(|client| client.learn_of(address));
         true
     }
 
@@ -145,30 +145,28 @@ impl Run<'_> {
     /// other nodes exist, as gossip would. But if the node cannot help itself any more, an operator notices that
     /// here, and starts it again with an empty disk: its log could not be repaired, or it was removed before it
     /// ever heard of the cluster (an "orphan").
-    pub(crate) fn gossip_to(&mut self, at: Address) {
-        let wait = self
-            .dice
-            .between(self.plan.hint_gap / 2, self.plan.hint_gap);
-        self.later(wait, Chore::Hints(at));
-        if self.give_up_repair(at) {
+    pub(crate) fn gossip_to(&mut self, address: Address) {
+        let wait = self.rng.between(self.plan.hint_gap / 2, self.plan.hint_gap);
+        self.schedule(wait, Chore::Hints(address));
+        if self.give_up_repair(address) {
             return;
         }
-        if !self.faulty && self.is_orphan(at) {
+        if !self.faults_enabled && self.is_orphan(address) {
             self.coverage.event("orphan");
-            return self.restart_empty(at);
+            return self.restart_empty(address);
         }
-        let members = self.member_map(at);
-        self.input(at, Input::Members(members));
+        let members = self.member_map(address);
+        self.input(address, Input::Members(members));
     }
 
     /// What gossip would tell the node at `address` about all nodes: for each its id, and whether it may be added to
     /// the cluster ("joinable"), because it runs and belongs to no other cluster. While faults are enabled, this is
     /// sometimes wrong.
-    fn member_map(&mut self, at: Address) -> Vec<MemberHint> {
-        let ours = self.server(at).cluster();
+    fn member_map(&mut self, address: Address) -> Vec<MemberHint> {
+        let ours = self.server(address).cluster();
         let mut hints = Vec::new();
         for other in self.started() {
-            let is_mistaken = self.faulty && self.dice.per_mille(self.plan.wrong_hints);
+            let is_mistaken = self.faults_enabled && self.rng.per_mille(self.plan.wrong_hints);
             let theirs = self.server(other).cluster();
             let is_ours = theirs.is_none() || theirs == ours;
             let seems_up = self.world.is_up(other) != is_mistaken;
@@ -177,7 +175,7 @@ impl Run<'_> {
             hints.push(MemberHint { node, joinable });
         }
         // Sometimes the map still has an id that its node no longer uses.
-        if self.faulty && self.dice.per_mille(self.plan.wrong_hints) {
+        if self.faults_enabled && self.rng.per_mille(self.plan.wrong_hints) {
             hints.extend(self.former.iter().next_back().map(|node| MemberHint {
                 node: *node,
                 joinable: self.in_ledger(*node),
@@ -188,11 +186,11 @@ impl Run<'_> {
 
     /// Whether this node was removed before it had heard of the cluster. No node tells it about its removal,
     /// so an operator has to give it a new id.
-    fn is_orphan(&self, at: Address) -> bool {
-        let raft = self.raft(at);
+    fn is_orphan(&self, address: Address) -> bool {
+        let raft = self.raft(address);
         let knows_nothing = raft.is_some_and(|raft| raft.cluster_id().is_none());
         let last = self.checker.ledger.configuration_at(u64::MAX);
         let removed = last.map(|(_, configuration)| configuration.removed.clone());
-        knows_nothing && removed.is_some_and(|removed| removed.contains(&self.id(at)))
+        knows_nothing && removed.is_some_and(|removed| removed.contains(&self.id(address)))
     }
 }

@@ -18,7 +18,7 @@ use state_machine::key_value::FORMAT;
 use super::message::Reply;
 use super::process::{HANDED_OUT_BYTES, Process, Writer};
 use super::serving::NOBODY;
-use super::{Note, Parts, TakenSnapshot, Task, Tuning};
+use super::{NodeEnv, Note, TakenSnapshot, Task, Tuning};
 use crate::world::Micros;
 
 /// After this time a state machine that crashed on an entry is started again.
@@ -112,11 +112,11 @@ impl Process {
     /// real daemon uses, too: it names the next step, and this loop carries the steps out until it has to wait.
     /// If it waits for an entry that is committed already, it is told so. If it waits for a time, a timer is set,
     /// unless one is set for that time already.
-    pub fn digest_commits(&mut self, parts: &mut Parts) {
+    pub fn digest_commits(&mut self, env: &mut NodeEnv) {
         if self.identity.cluster_id().is_none() {
             return;
         }
-        let now = parts.now();
+        let now = env.now();
         loop {
             let log = LogView(&self.raft, &self.reader, &self.snapshots);
             let applying = &mut self.applying;
@@ -127,11 +127,11 @@ impl Process {
                 Next::Wait { until, .. } => {
                     if until != Time::NEVER && until != applying.wake_at {
                         applying.wake_at = until;
-                        parts.host.after(until.0 - now.0, Task::Look);
+                        env.host.after(until.0 - now.0, Task::Look);
                     }
                     return;
                 }
-                next => self.carry_out_next(parts, next),
+                next => self.carry_out_next(env, next),
             }
         }
     }
@@ -139,12 +139,12 @@ impl Process {
     /// Carries out one step of applying the log, which `commits` (the logic shared with the real daemon) has
     /// asked for, and reports the result back to it. An "epoch" is one connection between the node and its state
     /// machine. `commits.over` says that the epoch has ended, or could not begin.
-    fn carry_out_next(&mut self, parts: &mut Parts, next: Next) {
+    fn carry_out_next(&mut self, env: &mut NodeEnv, next: Next) {
         match next {
             Next::Wait { .. } => {}
             // Take the session table from this snapshot.
-            Next::TakeUp(position) => self.take_up(parts, position),
-            Next::Open(number) => self.open_epoch(parts, number),
+            Next::TakeUp(position) => self.take_up(env, position),
+            Next::Open(number) => self.open_epoch(env, number),
             // Look up the term of the last entry that the state machine has applied.
             Next::Compare(index) => {
                 let read = self.reader.read(index, index, 1).unwrap_or_default();
@@ -152,7 +152,7 @@ impl Process {
                 self.applying.commits.compared(term);
             }
             // Give this snapshot to the state machine.
-            Next::Restore(position) => match self.restore(parts, position) {
+            Next::Restore(position) => match self.restore(env, position) {
                 Ok(()) => {
                     self.applying.restored = true;
                     self.applying.commits.restored(position);
@@ -160,7 +160,7 @@ impl Process {
                 Err(reason) => self.applying.commits.over(Over::Unreachable(reason)),
             },
             // Get a snapshot from another node.
-            Next::Fetch(at_least) => self.fetch_from_any_voter(parts, at_least),
+            Next::Fetch(at_least) => self.fetch_from_any_voter(env, at_least),
             // The connection is ready, and the state machine has applied everything up to here.
             Next::Begin(applied) => {
                 let (number, nonce) = self.applying.opening;
@@ -168,20 +168,20 @@ impl Process {
                     number,
                     nonce,
                     applied,
-                    timer_ms: parts.machine.timer_ms(),
+                    timer_ms: env.machine.timer_ms(),
                 });
                 let restored = std::mem::take(&mut self.applying.restored);
-                parts.note(Note::Epoch { applied, restored });
-                self.report_machine_state(parts);
+                env.note(Note::Epoch { applied, restored });
+                self.report_machine_state(env);
             }
             // No batch is under way, so a snapshot is possible.
-            Next::Settled(applied) => self.snapshot_if_due(parts, applied),
-            Next::Execute(batch) => self.send_batch(parts, &batch),
+            Next::Settled(applied) => self.snapshot_if_due(env, applied),
+            Next::Execute(batch) => self.send_batch(env, &batch),
             Next::Close(over) => {
-                parts.say(|| format!("no epoch of the state machine: {over:?}"));
+                env.trace(|| format!("no epoch of the state machine: {over:?}"));
                 self.applying.epoch = None;
                 self.applying.called_at = None;
-                self.report_machine_state(parts);
+                self.report_machine_state(env);
             }
         }
     }
@@ -199,9 +199,9 @@ impl Process {
     /// Connects this simulated node to its state machine. Each connection is an "epoch" with a `number`. Tells
     /// `commits`, the logic that applies the log, how far the state machine has applied it and what it supports,
     /// or that it cannot be reached. The `nonce` names this start of the state machine's process.
-    fn open_epoch(&mut self, parts: &mut Parts, number: u64) {
+    fn open_epoch(&mut self, env: &mut NodeEnv, number: u64) {
         let cluster = self.identity.cluster_id().unwrap_or(crate::run::CLUSTER);
-        match parts.machine.handshake(number, cluster, parts.id) {
+        match env.machine.handshake(number, cluster, env.id) {
             Ok(hello) => {
                 self.applying.opening = (number, hello.nonce);
                 self.applying.commits.opened(Hello {
@@ -209,21 +209,21 @@ impl Process {
                     batch_entries: usize::MAX,
                     batch_bytes: usize::MAX,
                     formats: vec![FORMAT.to_owned()],
-                    versions: parts.machine.versions(),
+                    versions: env.machine.versions(),
                 });
             }
             Err(reason) => self.applying.commits.over(Over::Unreachable(reason)),
         }
     }
 
-    fn take_up(&mut self, parts: &mut Parts, position: Position) {
+    fn take_up(&mut self, env: &mut NodeEnv, position: Position) {
         let reader = self.snapshots.reader(position);
-        let reader = reader.map_err(|error| self.unreadable(parts, position, &error));
+        let reader = reader.map_err(|error| self.unreadable(env, position, &error));
         match reader.and_then(|reader| apply_state_behind(reader.meta(), reader.sessions())) {
             Ok(apply_state) => {
                 self.applying.commits.take_up(apply_state);
                 for Writer { sender, .. } in self.waiters.passed(position.index) {
-                    parts.reply(sender, Reply::Unknown);
+                    env.reply(sender, Reply::Unknown);
                 }
             }
             Err(reason) => self.applying.commits.over(Over::Unusable(reason)),
@@ -232,26 +232,25 @@ impl Process {
 
     fn unreadable(
         &mut self,
-        parts: &mut Parts,
+        env: &mut NodeEnv,
         position: Position,
         error: &SnapshotError,
     ) -> String {
         let sentence = error.to_string();
         if let SnapshotError::Damaged { .. } | SnapshotError::Disk(_) = error {
             self.snapshots.give_up(position, sentence.clone());
-            parts.say(|| format!("a snapshot is damaged: {sentence}"));
+            env.trace(|| format!("a snapshot is damaged: {sentence}"));
         }
         sentence
     }
 
-    fn restore(&mut self, parts: &mut Parts, position: Position) -> Result<(), String> {
+    fn restore(&mut self, env: &mut NodeEnv, position: Position) -> Result<(), String> {
         let reader = self.snapshots.reader(position);
-        let reader = reader.map_err(|error| self.unreadable(parts, position, &error))?;
+        let reader = reader.map_err(|error| self.unreadable(env, position, &error))?;
         let chunks: Result<Vec<Bytes>, _> = reader.chunks().collect();
-        let chunks = chunks.map_err(|error| self.unreadable(parts, position, &error))?;
+        let chunks = chunks.map_err(|error| self.unreadable(env, position, &error))?;
         let (epoch, _) = self.applying.opening;
-        parts
-            .machine
+        env.machine
             .restore(epoch, position, &Bytes::from(chunks.concat()))
     }
 
@@ -260,23 +259,23 @@ impl Process {
     /// Sends a batch of committed entries to the state machine of this simulated node: reads them from the log,
     /// and schedules their arrival after a random delay, which is longer while the state machine hangs. If they
     /// cannot be read, tells `commits`, the logic that applies the log.
-    fn send_batch(&mut self, parts: &mut Parts, batch: &Batch) {
+    fn send_batch(&mut self, env: &mut NodeEnv, batch: &Batch) {
         let entries = self.entries(batch.from, batch.to);
         let commits = &mut self.applying.commits;
         if entries.is_empty() {
             let log = LogView(&self.raft, &self.reader, &self.snapshots);
-            return commits.unread(parts.now(), &log);
+            return commits.unread(env.now(), &log);
         }
         // The session table decides which commands are run, and which are retries.
         let (sent, _) = commits.admit(entries);
-        self.applying.called_at = Some(parts.now());
-        let now = parts.host.world_time();
-        let hangs_for = parts.machine_hangs_until.saturating_sub(now);
-        let wait = parts.draw(parts.tuning.execute) + hangs_for;
+        self.applying.called_at = Some(env.now());
+        let now = env.host.world_time();
+        let hangs_for = env.machine_hangs_until.saturating_sub(now);
+        let wait = env.draw(env.tuning.execute) + hangs_for;
         // The number of the connection, and the index up to which the state machine may forget outcomes.
         let ((epoch, _), floor) = (self.applying.opening, batch.floor);
         let task = Task::Execute { epoch, sent, floor };
-        parts.host.after(wait, task);
+        env.host.after(wait, task);
     }
 
     /// A batch of entries (`sent`) reaches the state machine of this simulated node, which runs it. Schedules the
@@ -286,55 +285,55 @@ impl Process {
     /// `epoch` is the number of the connection on which the batch was sent: the state machine must refuse any but
     /// its latest. It may forget the outcomes of entries up to `floor`, and must know all later ones (rule: kept
     /// outcomes). Both are checked here.
-    pub fn execute(&mut self, parts: &mut Parts, epoch: u64, sent: Vec<Sent>, floor: Index) {
-        self.check_order(parts, epoch, &sent);
+    pub fn execute(&mut self, env: &mut NodeEnv, epoch: u64, sent: Vec<Sent>, floor: Index) {
+        self.check_order(env, epoch, &sent);
         // The nonce names the running process of the state machine. 0: none runs.
-        let nonce = parts.machine.nonce().unwrap_or(0);
-        parts.outcome_floor = parts.outcome_floor.max(floor);
-        let outcomes = parts.machine.execute(epoch, floor, &sent);
-        if nonce != 0 && parts.machine.nonce().is_none() {
+        let nonce = env.machine.nonce().unwrap_or(0);
+        env.outcome_floor = env.outcome_floor.max(floor);
+        let outcomes = env.machine.execute(epoch, floor, &sent);
+        if nonce != 0 && env.machine.nonce().is_none() {
             // The state machine crashed while it ran these entries.
-            parts.host.after(200, Task::MachineGone(nonce));
-            parts.host.after(MACHINE_BACK, Task::MachineStart);
+            env.host.after(200, Task::MachineGone(nonce));
+            env.host.after(MACHINE_BACK, Task::MachineStart);
         }
         if let Ok(outcomes) = &outcomes {
-            if parts.machine.epoch().is_some_and(|latest| latest != epoch) {
-                parts.report_bug(format!(
+            if env.machine.epoch().is_some_and(|latest| latest != epoch) {
+                env.report_bug(format!(
                     "the state machine obeys epoch {epoch}, which is not its latest"
                 ));
             }
             for (sent, outcome) in sent.iter().zip(outcomes) {
                 let index = sent.position.index;
                 let is_forgotten = outcome.kind == OutcomeKind::AlreadyApplied;
-                if is_forgotten && sent.command.is_some() && index > parts.outcome_floor {
-                    let floor = parts.outcome_floor;
-                    parts.report_bug(format!(
+                if is_forgotten && sent.command.is_some() && index > env.outcome_floor {
+                    let floor = env.outcome_floor;
+                    env.report_bug(format!(
                         "the outcome of {index} is lost, and the floor is {floor} (rule: kept outcomes)"
                     ));
                 }
-                parts.notes.push(Note::Applied {
+                env.notes.push(Note::Applied {
                     position: sent.position,
                     command: sent.command.clone(),
                     outcome: outcome.clone(),
                 });
             }
         }
-        let wait = parts.draw(parts.tuning.execute);
+        let wait = env.draw(env.tuning.execute);
         let task = Task::Executed {
             epoch,
             nonce,
             outcomes,
         };
-        parts.host.after(wait, task);
+        env.host.after(wait, task);
     }
 
     /// Checks that within an epoch each entry is sent once, right after the one before it (rule: in order and
     /// once).
-    fn check_order(&mut self, parts: &mut Parts, epoch: u64, sent: &[Sent]) {
+    fn check_order(&mut self, env: &mut NodeEnv, epoch: u64, sent: &[Sent]) {
         for index in sent.iter().map(|sent| sent.position.index) {
             let due = std::mem::replace(&mut self.applying.due, (epoch, index + 1));
             if due.0 == epoch && due.1 != index {
-                parts.report_bug(format!("entry {index} is sent where {} comes next", due.1));
+                env.report_bug(format!("entry {index} is sent where {} comes next", due.1));
             }
         }
     }
@@ -345,7 +344,7 @@ impl Process {
     /// then serves the reads that wait for this state.
     pub fn executed(
         &mut self,
-        parts: &mut Parts,
+        env: &mut NodeEnv,
         number: u64,
         nonce: u64,
         outcomes: Result<Vec<Outcome>, String>,
@@ -353,7 +352,7 @@ impl Process {
         let Some(epoch) = self.applying.epoch.filter(|epoch| epoch.number == number) else {
             return;
         };
-        if nonce != epoch.nonce || parts.machine.nonce() != Some(nonce) {
+        if nonce != epoch.nonce || env.machine.nonce() != Some(nonce) {
             return; // The connection has ended. Another event reports that.
         }
         self.applying.called_at = None;
@@ -364,7 +363,7 @@ impl Process {
                 return self.applying.commits.failed(&failure);
             }
         };
-        let applied = parts.machine.applied().unwrap_or(epoch.applied);
+        let applied = env.machine.applied().unwrap_or(epoch.applied);
         let mut answers = Vec::new();
         let waiters = &mut self.waiters;
         let commits = &mut self.applying.commits;
@@ -372,7 +371,7 @@ impl Process {
             if let Answer::Outcome(_, outcome) = &answer
                 && outcome.kind == OutcomeKind::AlreadyApplied
             {
-                parts.note(Note::Forgotten(position));
+                env.note(Note::Forgotten(position));
             }
             let collect = |who, answer| answers.push((who, answer));
             waiters.wake(position, || answer, collect);
@@ -383,36 +382,36 @@ impl Process {
                 (requester.entry_position, &answer)
                 && expected != *position
             {
-                parts.report_bug(format!(
+                env.report_bug(format!(
                     "who waits for {expected:?} is answered for {position:?} (rule: answered by position)"
                 ));
             }
-            self.answer(parts, requester.sender, answer);
+            self.answer(env, requester.sender, answer);
         }
         // The state machine may want an entry at a certain time, for example to expire a key. The core must know.
-        let timer_ms = parts.machine.timer_ms();
+        let timer_ms = env.machine.timer_ms();
         self.applying.epoch = Some(Epoch {
             applied,
             timer_ms,
             ..epoch
         });
         if timer_ms != epoch.timer_ms {
-            self.report_machine_state(parts);
+            self.report_machine_state(env);
         }
-        self.serve_ready_reads(parts);
+        self.serve_ready_reads(env);
     }
 
     /// Regular work: sessions that are idle, and calls that take too long.
-    pub fn sweep_commits(&mut self, parts: &mut Parts) {
-        self.expire_sessions(parts);
-        self.watch_call(parts);
+    pub fn sweep_commits(&mut self, env: &mut NodeEnv) {
+        self.expire_sessions(env);
+        self.watch_call(env);
         self.applying.commits.look();
     }
 
     /// Ends the epoch if a call was not answered in time (rule: in order and once).
-    fn watch_call(&mut self, parts: &Parts) {
+    fn watch_call(&mut self, env: &NodeEnv) {
         let called_at = self.applying.called_at;
-        if called_at.is_some_and(|at| parts.now() > at + CALL_DEADLINE) {
+        if called_at.is_some_and(|at| env.now() > at + CALL_DEADLINE) {
             self.applying.called_at = None;
             let failure = Failure::new("no answer in time", true);
             self.applying.commits.failed(&failure);
@@ -432,35 +431,35 @@ impl Process {
     /// Begins a snapshot of this simulated node as of the entry `applied`, if one is due: the log has grown
     /// enough since the last one, or a peer needs it. The state is copied now, and written to the disk after a
     /// delay of two syncs.
-    fn snapshot_if_due(&mut self, parts: &mut Parts, applied: Index) {
-        let now = parts.now();
+    fn snapshot_if_due(&mut self, env: &mut NodeEnv, applied: Index) {
+        let now = env.now();
         let log = LogView(&self.raft, &self.reader, &self.snapshots);
         let applying = &mut self.applying;
         if !applying.taking.begin(now, applied, &log) {
             return;
         }
-        match self.begin_snapshot(parts, applied) {
+        match self.begin_snapshot(env, applied) {
             Ok(taken) => {
                 self.applying.writing = true;
-                let wait = parts.draw(parts.tuning.sync) * 2;
+                let wait = env.draw(env.tuning.sync) * 2;
                 let task = Task::WriteSnapshot(Box::new(taken));
-                parts.host.after(wait, task);
+                env.host.after(wait, task);
             }
-            Err(reason) => self.snapshot_failed(parts, &reason),
+            Err(reason) => self.snapshot_failed(env, &reason),
         }
     }
 
     /// Collects in memory what a snapshot as of the entry `applied` holds: its position and configuration
     /// (`meta`), the session table, and the state of the state machine. The error says why that is not possible
     /// now. If the state machine is at another entry, that is a bug, and the run fails.
-    fn begin_snapshot(&self, parts: &mut Parts, applied: Index) -> Result<TakenSnapshot, String> {
+    fn begin_snapshot(&self, env: &mut NodeEnv, applied: Index) -> Result<TakenSnapshot, String> {
         let apply_state = &self.applying.commits.apply_state;
         let meta = self.raft.snapshot_meta(applied, apply_state.log_time_ms);
         let meta = meta.ok_or("the entry is not in the log")?;
-        let (position, chunks) = parts.machine.snapshot()?;
+        let (position, chunks) = env.machine.snapshot()?;
         if position != meta.position {
             let expected = meta.position;
-            parts.report_bug(format!(
+            env.report_bug(format!(
                 "the state machine is at {position:?}, and its snapshot was to be as of {expected:?}"
             ));
         }
@@ -471,23 +470,23 @@ impl Process {
         })
     }
 
-    fn snapshot_failed(&mut self, parts: &mut Parts, reason: &str) {
-        parts.say(|| format!("a snapshot could not be taken: {reason}"));
-        self.applying.taking.not_taken(parts.now());
+    fn snapshot_failed(&mut self, env: &mut NodeEnv, reason: &str) {
+        env.trace(|| format!("a snapshot could not be taken: {reason}"));
+        self.applying.taking.not_taken(env.now());
     }
 
     /// The simulated time for writing a snapshot has passed: stores it on the node's disk, leaves a note for the
     /// checkers, deletes older snapshots, and tells the Raft core, which may then compact its log. If the disk
     /// refuses, the snapshot is tried again later.
-    pub fn write_snapshot(&mut self, parts: &mut Parts, taken: &TakenSnapshot) {
+    pub fn write_snapshot(&mut self, env: &mut NodeEnv, taken: &TakenSnapshot) {
         self.applying.writing = false;
         match taken.write(&self.snapshots) {
             Ok(()) => {
                 self.applying.taking.taken();
                 self.applying.commits.look(); // Another snapshot may be due already.
                 let meta = Arc::new(taken.meta.clone());
-                self.check_snapshot_durable(parts);
-                parts.note(Note::Snapshot {
+                self.check_snapshot_durable(env);
+                env.note(Note::Snapshot {
                     meta: meta.clone(),
                     installed: false,
                 });
@@ -495,32 +494,32 @@ impl Process {
                 let input = Input::SnapshotTaken {
                     snapshot: meta,
                     // Some of the log is kept for followers that lag behind.
-                    keep_from: self.reader.index_within(parts.tuning.kept_bytes),
+                    keep_from: self.reader.index_within(env.tuning.kept_bytes),
                 };
-                self.step(parts, input);
+                self.step(env, input);
             }
-            Err(error) => self.snapshot_failed(parts, &error.to_string()),
+            Err(error) => self.snapshot_failed(env, &error.to_string()),
         }
     }
 
     /// Checks that a complete snapshot survives a power cut (rule: one index per snapshot).
-    fn check_snapshot_durable(&self, parts: &mut Parts) {
+    fn check_snapshot_durable(&self, env: &mut NodeEnv) {
         let is_snapshot = |name: &&String| crate::faults::is_snapshot(name);
-        let names = Disk::list(&parts.disk).unwrap_or_default();
+        let names = Disk::list(&env.disk).unwrap_or_default();
         let newest = names.iter().filter(is_snapshot).max();
-        if let Some(name) = newest.filter(|name| !parts.disk.is_durable(name)) {
-            parts.report_bug(format!("{name} counts, and is not on the disk"));
+        if let Some(name) = newest.filter(|name| !env.disk.is_durable(name)) {
+            env.report_bug(format!("{name} counts, and is not on the disk"));
         }
     }
 
     /// The power is about to fail. If a snapshot is being written, writes a part of it.
-    pub fn write_snapshot_in_dying(&mut self, parts: &mut Parts) {
+    pub fn write_snapshot_in_dying(&mut self, env: &mut NodeEnv) {
         let apply_state = &self.applying.commits.apply_state;
         if self.applying.writing
             && apply_state.is_settled()
-            && let Ok((position, _)) = parts.machine.snapshot()
+            && let Ok((position, _)) = env.machine.snapshot()
             && position.index == apply_state.recorded
-            && let Ok(taken) = self.begin_snapshot(parts, position.index)
+            && let Ok(taken) = self.begin_snapshot(env, position.index)
         {
             let _ = taken.write(&self.snapshots);
         }
@@ -530,19 +529,19 @@ impl Process {
 
     /// If this node leads, proposes to end the sessions that were idle for too long, and more of them if
     /// there is no room for new sessions (rule: idle sessions).
-    fn expire_sessions(&mut self, parts: &mut Parts) {
+    fn expire_sessions(&mut self, env: &mut NodeEnv) {
         let now = self.raft.log_time_ms();
         let Some(now) = now.filter(|_| self.applying.epoch.is_some()) else {
             return;
         };
         let commits = &self.applying.commits;
-        let unused = commits.unused_sessions(now, parts.tuning.session_timeout);
+        let unused = commits.unused_sessions(now, env.tuning.session_timeout);
         for (session, seen_activity) in unused {
             let payload = Payload::ExpireSession {
                 session,
                 seen_activity,
             };
-            self.put(payload, (NOBODY, 0), parts.now() + CALL_DEADLINE);
+            self.put(payload, (NOBODY, 0), env.now() + CALL_DEADLINE);
         }
     }
 }

@@ -8,7 +8,7 @@ use raft_node::streams::{Fate, Lane, OutgoingStreams};
 
 use super::message::{Greeting, Wire};
 use super::process::Process;
-use super::{Ending, Note, Parts, Task, address_of};
+use super::{Ending, NodeEnv, Note, Task, address_of};
 use crate::world::{Address, LANES};
 
 #[derive(Default)]
@@ -27,7 +27,7 @@ pub(super) struct Links {
 
 impl Process {
     /// Has the stream to a peer opened, if it is not. Returns whether it is open, or will be.
-    pub fn open_stream(&mut self, parts: &mut Parts, peer: NodeId, lane: Lane) -> bool {
+    pub fn open_stream(&mut self, env: &mut NodeEnv, peer: NodeId, lane: Lane) -> bool {
         let newest = self.links.newest.entry(address_of(peer)).or_insert(peer);
         *newest = peer.max(*newest);
         let is_gone = *newest > peer;
@@ -36,67 +36,67 @@ impl Process {
         !is_gone
             && streams.open((peer, lane), &members, |pause| {
                 let wait = (Time(0) + pause).0;
-                parts.host.after(wait, Task::Open(peer, lane));
+                env.host.after(wait, Task::Open(peer, lane));
             })
     }
 
     /// Sends a Raft message from this simulated node to a peer. There are two streams to each peer, so that small
     /// messages never wait behind entries ("bulk"); a heartbeat on the bulk stream is a bug. If the stream is not
     /// open yet, it is opened, and `streams` keeps the message until then.
-    pub fn send(&mut self, parts: &mut Parts, to: NodeId, message: Message) {
+    pub fn send(&mut self, env: &mut NodeEnv, to: NodeId, message: Message) {
         let lane = Lane::of(&message);
         if lane == Lane::Bulk && matches!(message, Message::Heartbeat(_)) {
-            parts.report_bug("a heartbeat goes with the bulk (rule: heartbeats beside bulk)");
+            env.report_bug("a heartbeat goes with the bulk (rule: heartbeats beside bulk)");
         }
         // An acknowledgement carries a receipt: a sealed statement of what this disk holds, which the peer keeps.
         let seal = |secret: Secret| secret.of_message(&message, self.held);
         let wire = Wire::Raft {
-            from: parts.id,
+            from: env.id,
             to,
             cluster: self.raft.cluster_id(),
-            receipts: self.sealed(parts, seal),
+            receipts: self.sealed(env, seal),
             message,
         };
-        if self.open_stream(parts, to, lane)
+        if self.open_stream(env, to, lane)
             && let Fate::Sent((), wire) = self.links.streams.send(to, lane, wire)
         {
-            parts.host.send(address_of(to), lane, wire);
+            env.host.send(address_of(to), lane, wire);
         }
     }
 
     /// A stream to a peer is open: sends the Hello and then the messages that were waiting.
-    pub fn opened(&mut self, parts: &mut Parts, address: Address, lane: Lane) {
+    pub fn opened(&mut self, env: &mut NodeEnv, address: Address, lane: Lane) {
         let peer = self.links.newest[&address];
         let hello = Wire::Hello {
             to: peer,
             cluster: self.raft.cluster_id(),
-            greeting: self.greeting(parts),
+            greeting: self.greeting(env),
         };
-        parts.host.send(address, lane, hello);
-        for message in self.links.streams.opened(parts.now(), peer, lane) {
-            parts.host.send(address, lane, message);
+        env.host.send(address, lane, hello);
+        for message in self.links.streams.opened(env.now(), peer, lane) {
+            env.host.send(address, lane, message);
         }
         if lane == Lane::Bulk {
-            self.step(parts, Input::Connected { peer });
+            self.step(env, Input::Connected { peer });
         }
     }
 
     /// A stream to a peer has ended or could not be opened.
-    pub fn closed(&mut self, parts: &mut Parts, address: Address, lane: Lane) {
+    pub fn closed(&mut self, env: &mut NodeEnv, address: Address, lane: Lane) {
         let peer = self.links.newest[&address];
-        let (_, is_kept) = self.links.streams.ended(parts.now(), peer, lane);
+        let (_, is_kept) = self.links.streams.ended(env.now(), peer, lane);
         if is_kept {
-            self.open_stream(parts, peer, lane);
+            self.open_stream(env, peer, lane);
         }
     }
 
     /// A stream that a peer had opened has ended.
-    pub fn ended(&mut self, parts: &mut Parts, address: Address, lane: Lane) {
+    pub fn ended(&mut self, env: &mut NodeEnv, address: Address, lane: Lane) {
         if lane == Lane::Bulk
             && !self.links.said_goodbye.remove(&address)
             && let Some(peer) = self.links.senders.get(&address).copied()
         {
-            self.step(parts, Input::StreamEnded { peer });
+            self.step(env, Input::StreamEnded { peer });
         }
     }
 
@@ -104,7 +104,7 @@ impl Process {
     /// the Hello that begins a stream, a Raft message, or a Goodbye. Messages from another cluster, or for an
     /// earlier id of this node, are ignored. A peer that was removed, or whose disk has lost data, is told to
     /// take a new id. Everything else goes to the Raft core.
-    pub fn received(&mut self, parts: &mut Parts, address: Address, lane: Lane, message: Wire) {
+    pub fn received(&mut self, env: &mut NodeEnv, address: Address, lane: Lane, message: Wire) {
         let (from, to, cluster) = match &message {
             Wire::Raft {
                 from, to, cluster, ..
@@ -126,11 +126,11 @@ impl Process {
             return;
         }
         self.links.cluster_heard = cluster.or(self.links.cluster_heard);
-        if to != parts.id {
+        if to != env.id {
             return;
         }
         if self.is_outcast(from) {
-            return self.turn_away(parts, address, from);
+            return self.turn_away(env, address, from);
         }
         match message {
             Wire::Hello { greeting, .. } => {
@@ -140,18 +140,18 @@ impl Process {
                 }
                 // Show the peer what it has said about its disk before, so that it can notice a loss. (0, 0): this
                 // needs no answer.
-                self.ask_disk(parts, from, (0, 0));
-                self.hello(parts, greeting, None);
+                self.ask_disk(env, from, (0, 0));
+                self.hello(env, greeting, None);
             }
             // The entries have a newer format than this program knows.
-            Wire::Raft { message, .. } if !can_read(parts, &message) => {
-                parts.end(Ending::Outdated);
+            Wire::Raft { message, .. } if !can_read(env, &message) => {
+                env.end(Ending::Outdated);
             }
             Wire::Raft {
                 message, receipts, ..
             } => {
-                self.keep_receipts(parts, from, receipts);
-                self.step(parts, Input::Message { from, message });
+                self.keep_receipts(env, from, receipts);
+                self.step(env, Input::Message { from, message });
             }
             _ => {}
         }
@@ -159,8 +159,8 @@ impl Process {
 
     /// A Hello, or an answer to a question about a disk, says how much the peer's disk holds. The core
     /// compares this with what the peer had reported before (rule: rolled-back disk).
-    pub fn hello(&mut self, parts: &mut Parts, greeting: Greeting, challenged: Option<u64>) {
-        self.keep_receipts(parts, greeting.from, greeting.receipts);
+    pub fn hello(&mut self, env: &mut NodeEnv, greeting: Greeting, challenged: Option<u64>) {
+        self.keep_receipts(env, greeting.from, greeting.receipts);
         let (term, durable_index) = greeting.held;
         let input = Input::Hello {
             peer: greeting.from,
@@ -169,41 +169,41 @@ impl Process {
             durable_index,
             challenged,
         };
-        self.step(parts, input);
+        self.step(env, input);
     }
 
     /// Asks a peer what is on its disk, and shows it what it has told before (rule: receipts).
-    pub fn ask_disk(&self, parts: &mut Parts, to: NodeId, question: (u64, Boot)) {
+    pub fn ask_disk(&self, env: &mut NodeEnv, to: NodeId, question: (u64, Boot)) {
         let question = Wire::Challenge {
             to,
             question,
             told: self.receipts.of(to),
         };
-        parts.host.call(address_of(to), question);
+        env.host.call(address_of(to), question);
     }
 
     /// What this node says of itself.
-    pub fn greeting(&self, parts: &Parts) -> Greeting {
+    pub fn greeting(&self, env: &NodeEnv) -> Greeting {
         let (boot, held) = (self.raft.boot(), self.held);
         Greeting {
-            from: parts.id,
+            from: env.id,
             boot,
             held,
-            receipts: self.sealed(parts, |secret| secret.of_start(boot, held)),
+            receipts: self.sealed(env, |secret| secret.of_start(boot, held)),
         }
     }
 
-    fn sealed(&self, parts: &Parts, seal: impl FnOnce(Secret) -> Receipts) -> Receipts {
-        match parts.keeps_receipts {
+    fn sealed(&self, env: &NodeEnv, seal: impl FnOnce(Secret) -> Receipts) -> Receipts {
+        match env.keeps_receipts {
             true => seal(self.secret),
             false => Receipts::default(),
         }
     }
 
     /// Keeps what a peer has told, and writes it down if that is necessary.
-    fn keep_receipts(&mut self, parts: &Parts, from: NodeId, receipts: Receipts) {
+    fn keep_receipts(&mut self, env: &NodeEnv, from: NodeId, receipts: Receipts) {
         let term = self.raft.term();
-        if parts.keeps_receipts && self.receipts.keep(from, receipts, term) {
+        if env.keeps_receipts && self.receipts.keep(from, receipts, term) {
             self.receipts_are_written = false;
             self.write_receipts();
         }
@@ -224,27 +224,25 @@ impl Process {
         committed.has_left(peer) || self.rolled_back.contains(&peer)
     }
 
-    fn turn_away(&mut self, parts: &mut Parts, address: Address, id: NodeId) {
+    fn turn_away(&mut self, env: &mut NodeEnv, address: Address, id: NodeId) {
         let (_, committed) = self.raft.committed_configuration();
         let verdict = IdRefusal {
             stay_out: false,
-            voters: parts.keeps_receipts.then(|| committed.voters.clone()),
+            voters: env.keeps_receipts.then(|| committed.voters.clone()),
         };
-        let by = parts.id;
-        parts
-            .host
-            .call(address, Wire::TakeNewId { id, by, verdict });
+        let by = env.id;
+        env.host.call(address, Wire::TakeNewId { id, by, verdict });
         for lane in LANES {
-            parts.host.refuse(address, lane);
+            env.host.refuse(address, lane);
         }
         self.links.senders.remove(&address);
     }
 
     /// Tells nodes that may no longer use their ids, on the streams that they have open.
-    pub fn refuse_outcasts(&mut self, parts: &mut Parts) {
+    pub fn refuse_outcasts(&mut self, env: &mut NodeEnv) {
         for (address, id) in self.links.senders.clone() {
             if self.is_outcast(id) {
-                self.turn_away(parts, address, id);
+                self.turn_away(env, address, id);
             }
         }
     }
@@ -252,12 +250,12 @@ impl Process {
 
 /// Whether this node's program can read the entries of the message. An older program cannot read a newer
 /// format.
-fn can_read(parts: &Parts, message: &Message) -> bool {
+fn can_read(env: &NodeEnv, message: &Message) -> bool {
     let Message::AppendEntries(append) = message else {
         return true;
     };
     append.entries.iter().all(|entry| match &entry.payload {
-        Payload::Configuration(configuration) => parts.reads(configuration),
+        Payload::Configuration(configuration) => env.reads(configuration),
         _ => true,
     })
 }

@@ -24,7 +24,7 @@ mod recovering;
 mod repairing;
 mod serving;
 mod storing;
-mod told;
+mod summary;
 mod waiting;
 
 use std::collections::BTreeSet;
@@ -46,15 +46,15 @@ use raft_disk::witness::MemoryLost;
 use raft_disk::{DamagedLog, OpenError, SimDisk, SnapshotError, SnapshotOptions, SnapshotStore};
 use state_machine::key_value::FORMAT;
 
-use crate::dice::Dice;
 use crate::party::Host;
+use crate::rng::Rng;
 use crate::world::{Address, Event, Lane, Micros, NEVER};
 use machine::Machine;
 use message::{Leadership, Wire};
 use power::Power;
 use process::Process;
 use repairing::Repairing;
-pub use told::Told;
+pub use summary::InputSummary;
 use waiting::Waiting;
 
 /// The settings of a node, and how fast its parts are.
@@ -173,7 +173,7 @@ pub enum Note {
         /// The time on the node's clock.
         now: Micros,
         /// The input, as far as the checkers need it.
-        told: Told,
+        summary: InputSummary,
     },
     /// These writes are on disk.
     Stored(Vec<Write>),
@@ -248,7 +248,7 @@ pub enum Note {
         index: Option<Index>,
     },
     /// The node itself has found something that must never happen.
-    Wrong(String),
+    Bug(String),
     /// A line for the trace.
     Say(String),
 }
@@ -281,7 +281,7 @@ pub fn date_at(world_time: Micros) -> u64 {
 }
 
 /// What belongs to a node and survives its process.
-pub struct Parts {
+pub struct NodeEnv {
     /// Where it says what it wants from the world.
     pub host: Host,
     /// Its address.
@@ -329,19 +329,19 @@ pub struct Parts {
     pub outcome_floor: Index,
     /// Its program sends, keeps and shows receipts (rule: receipts). Older ones do not.
     pub keeps_receipts: bool,
-    dice: Dice,
+    rng: Rng,
     /// How often it has taken a new id.
     generation: u64,
 }
 
-impl Parts {
+impl NodeEnv {
     /// The time on the node's clock.
     fn now(&self) -> Time {
         Time(self.host.now())
     }
 
     fn draw(&mut self, (least, most): (Micros, Micros)) -> Micros {
-        self.dice.between(least, most)
+        self.rng.between(least, most)
     }
 
     fn note(&mut self, note: Note) {
@@ -350,16 +350,16 @@ impl Parts {
 
     /// The node itself has found something that must never happen. The run fails.
     fn report_bug(&mut self, sentence: impl Into<String>) {
-        self.note(Note::Wrong(sentence.into()));
+        self.note(Note::Bug(sentence.into()));
     }
 
     /// The core is about to get an input.
-    fn step_begins(&mut self, told: Told) {
+    fn step_begins(&mut self, summary: InputSummary) {
         let now = self.host.now();
-        self.note(Note::Step { now, told });
+        self.note(Note::Step { now, summary });
     }
 
-    fn say(&mut self, what: impl FnOnce() -> String) {
+    fn trace(&mut self, what: impl FnOnce() -> String) {
         if self.tracing {
             self.notes.push(Note::Say(what()));
         }
@@ -384,7 +384,7 @@ impl Parts {
 /// A node: what survives its process, and the process if one runs.
 pub struct Server {
     /// What outlives the process.
-    pub parts: Parts,
+    pub env: NodeEnv,
     daemon: Daemon,
 }
 
@@ -429,18 +429,18 @@ impl Server {
     /// A simulated node at this address, with empty disks, whose process does not run yet. `seed` decides its
     /// random numbers. `durable` says whether its state machine keeps its state when its process ends.
     pub fn new(address: Address, seed: u64, tuning: Tuning, durable: bool) -> Server {
-        let mut dice = Dice::new(seed, &format!("node {address}"));
+        let mut rng = Rng::new(seed, &format!("node {address}"));
         let mut machine = Machine::new(durable);
         // A node with the oldest program also has the oldest version of the state machine.
         if tuning.options.format == OLDEST_FORMAT {
             machine.newest = FIRST_VERSION;
         }
         Server {
-            parts: Parts {
+            env: NodeEnv {
                 host: Host::default(),
                 address,
                 id: id_at(address, 0),
-                disk: SimDisk::new(dice.roll()),
+                disk: SimDisk::new(rng.next_u64()),
                 member: SimDisk::new(address as u64),
                 data: SimDisk::new(address as u64),
                 machine,
@@ -459,7 +459,7 @@ impl Server {
                 clock_ahead_ms: 0,
                 outcome_floor: 0,
                 keeps_receipts: true,
-                dice,
+                rng,
                 generation: 0,
             },
             daemon: Daemon::None,
@@ -500,20 +500,20 @@ impl Server {
     /// # Errors
     /// Why it could not start.
     pub fn start(&mut self) -> Result<(), StartError> {
-        let parts = &mut self.parts;
-        parts.ending = None;
-        self.daemon = match Process::open(parts) {
+        let env = &mut self.env;
+        env.ending = None;
+        self.daemon = match Process::open(env) {
             Err(StartError::DamagedLog(damaged_log)) => {
-                parts.say(|| format!("its log lacks {:?}", damaged_log.lost()));
-                Daemon::Repairing(Box::new(Repairing::new(parts, *damaged_log)))
+                env.trace(|| format!("its log lacks {:?}", damaged_log.lost()));
+                Daemon::Repairing(Box::new(Repairing::new(env, *damaged_log)))
             }
             Err(StartError::Lost(lost)) => {
-                parts.say(|| lost.to_string());
-                Daemon::Waiting(Box::new(Waiting::new(parts, *lost)))
+                env.trace(|| lost.to_string());
+                Daemon::Waiting(Box::new(Waiting::new(env, *lost)))
             }
             opened => {
                 let process = Box::new(opened?);
-                parts.host.after(1_000_000, Task::MachineSync);
+                env.host.after(1_000_000, Task::MachineSync);
                 self.start_machine();
                 Daemon::Serving(process)
             }
@@ -542,21 +542,21 @@ impl Server {
 
     /// Starts the process of the state machine.
     pub fn start_machine(&mut self) {
-        if self.parts.machine.nonce().is_some() {
+        if self.env.machine.nonce().is_some() {
             return;
         }
-        let nonce = self.parts.dice.roll();
-        if let Err(reason) = self.parts.machine.start(nonce) {
-            self.parts
+        let nonce = self.env.rng.next_u64();
+        if let Err(reason) = self.env.machine.start(nonce) {
+            self.env
                 .report_bug(format!("the state machine cannot start: {reason}"));
         }
     }
 
     /// The state machine crashes, and is started again a little later.
     pub fn crash_machine(&mut self, back_after: Micros) {
-        if let Some(nonce) = self.parts.machine.nonce() {
-            self.parts.machine.crash();
-            let host = &mut self.parts.host;
+        if let Some(nonce) = self.env.machine.nonce() {
+            self.env.machine.crash();
+            let host = &mut self.env.host;
             host.after(200, Task::MachineGone(nonce));
             host.after(back_after, Task::MachineStart);
         }
@@ -564,51 +564,51 @@ impl Server {
 
     /// Ends the process of this simulated node at once, while it may be writing. If only the process is killed,
     /// its state machine runs on, and the disks keep what was written. If the power fails, the state machine
-    /// ends, too, and what was not synced is lost or only partly there, as `dice` decides.
-    pub fn crash(&mut self, crash: Crash, dice: &mut Dice) {
+    /// ends, too, and what was not synced is lost or only partly there, as `rng` decides.
+    pub fn crash(&mut self, crash: Crash, rng: &mut Rng) {
         if let Daemon::Serving(mut process) = std::mem::take(&mut self.daemon) {
-            process.die(&mut self.parts, dice);
+            process.die(&mut self.env, rng);
         }
-        let (parts, seed) = (&mut self.parts, dice.roll());
+        let (env, seed) = (&mut self.env, rng.next_u64());
         // The three folders of a node: that of its log, that of its gossip, and the one around both.
-        for disk in [&parts.disk, &parts.member, &parts.data] {
+        for disk in [&env.disk, &env.member, &env.data] {
             match crash {
                 Crash::Power => disk.crash(seed),
                 Crash::Process => disk.kill(),
             }
         }
         if crash == Crash::Power {
-            parts.machine.crash();
-            parts.machine.disk.crash(seed);
+            env.machine.crash();
+            env.machine.disk.crash(seed);
         }
     }
 
     /// The node takes a new id. Its old data is moved aside.
-    pub fn begin_anew(&mut self) {
-        let parts = &mut self.parts;
-        parts.generation += 1;
-        parts.id = id_at(parts.address, parts.generation);
-        parts.disk = SimDisk::new(parts.dice.roll());
-        parts.member = SimDisk::new(parts.generation);
-        parts.machine.wipe();
-        parts.known.clear();
-        parts.repaired = false;
-        parts.outcome_floor = 0;
-        parts.ending = None;
+    pub fn wipe(&mut self) {
+        let env = &mut self.env;
+        env.generation += 1;
+        env.id = id_at(env.address, env.generation);
+        env.disk = SimDisk::new(env.rng.next_u64());
+        env.member = SimDisk::new(env.generation);
+        env.machine.wipe();
+        env.known.clear();
+        env.repaired = false;
+        env.outcome_floor = 0;
+        env.ending = None;
         // The checkers need no reports of the old id any more.
-        parts.notes.clear();
+        env.notes.clear();
     }
 
     /// Gives the core an input, as an operator or the member map would.
     pub fn input(&mut self, input: Input) {
         if let Daemon::Serving(process) = &mut self.daemon {
-            process.step(&mut self.parts, input);
+            process.step(&mut self.env, input);
         }
     }
 
     /// From now on the node behaves as if its program were older than the receipts.
     pub fn forget_receipts(&mut self) {
-        self.parts.keeps_receipts = false;
+        self.env.keeps_receipts = false;
         if let Daemon::Serving(process) = &mut self.daemon {
             process.receipts = Book::default();
         }
@@ -617,43 +617,43 @@ impl Server {
     /// Says goodbye to all peers.
     pub fn goodbye(&mut self) {
         if let Daemon::Serving(process) = &mut self.daemon {
-            process.goodbye(&mut self.parts);
+            process.goodbye(&mut self.env);
         }
     }
 
     /// See [`crate::world::Node::deadline`].
     pub fn deadline(&self) -> Micros {
         let process = self.process();
-        process.map_or(NEVER, |process| process.deadline(&self.parts))
+        process.map_or(NEVER, |process| process.deadline(&self.env))
     }
 
     /// Handles an event of the simulated world for this node. The state machine is a process of its own, so its
     /// start and its regular sync are handled in any case. All other events go to the node's process, which
     /// serves normally, or repairs its damaged log, or waits because its log is lost. When a repair is complete,
     /// the process starts again normally.
-    pub fn happen(&mut self, event: Event<Wire, Task>) {
-        let parts = &mut self.parts;
+    pub fn handle_event(&mut self, event: Event<Wire, Task>) {
+        let env = &mut self.env;
         match event {
             Event::Task(Task::MachineStart) => return self.start_machine(),
             Event::Task(Task::MachineSync) => {
-                if let Err(failure) = parts.machine.sync() {
-                    parts.report_bug(format!("the state machine's disk: {failure}"));
+                if let Err(failure) = env.machine.sync() {
+                    env.report_bug(format!("the state machine's disk: {failure}"));
                 }
-                return parts.host.after(2_000_000, Task::MachineSync);
+                return env.host.after(2_000_000, Task::MachineSync);
             }
             _ => {}
         }
         let is_repaired = match &mut self.daemon {
-            Daemon::Serving(process) => return process.happen(parts, event),
-            Daemon::Waiting(waiting) => return waiting.happen(parts, event),
-            Daemon::Repairing(repairing) => repairing.happen(parts, event),
+            Daemon::Serving(process) => return process.handle_event(env, event),
+            Daemon::Waiting(waiting) => return waiting.handle_event(env, event),
+            Daemon::Repairing(repairing) => repairing.handle_event(env, event),
             Daemon::None => false,
         };
         if is_repaired {
             match self.start() {
-                Ok(()) => self.parts.repaired = self.process().is_some(),
+                Ok(()) => self.env.repaired = self.process().is_some(),
                 // The process is started again, and then it reports this again.
-                Err(error) => self.parts.end(Ending::Failed(format!("{error:?}"))),
+                Err(error) => self.env.end(Ending::Failed(format!("{error:?}"))),
             }
         }
     }

@@ -22,9 +22,10 @@ use super::pulling::Pulling;
 use super::serving::{Reader, Reading, Serving};
 use super::storing::Storing;
 use super::{
-    Ending, Note, Parts, Power, StartError, Task, Told, address_of, date_at, snapshot_options,
+    Ending, InputSummary, NodeEnv, Note, Power, StartError, Task, address_of, date_at,
+    snapshot_options,
 };
-use crate::dice::Dice;
+use crate::rng::Rng;
 use crate::world::{Address, Event, Micros};
 
 /// How many bytes of entries are passed to the state machine from memory at once.
@@ -68,7 +69,7 @@ impl Callers for CallerTypes {
 }
 
 /// What [`Entries`] needs to know of the rest of the node.
-struct NodeView<'a>(&'a Applying, &'a Parts);
+struct NodeView<'a>(&'a Applying, &'a NodeEnv);
 
 impl Surroundings for NodeView<'_> {
     fn recorded(&self) -> Index {
@@ -149,16 +150,16 @@ impl Process {
     ///
     /// # Errors
     /// Why the node cannot start.
-    pub fn open(parts: &mut Parts) -> Result<Process, StartError> {
+    pub fn open(env: &mut NodeEnv) -> Result<Process, StartError> {
         let identity_error = |error: raft_disk::IdentityError| match error {
             raft_disk::IdentityError::Disk(failure) => StartError::Disk(failure.to_string()),
             other => StartError::Damaged(other.to_string()),
         };
-        let power = Power::on(&parts.disk);
+        let power = Power::on(&env.disk);
         let disk: Arc<dyn Disk> = Arc::new(power.clone());
         // The "witness" is a file on another disk that says how far this node has voted and acknowledged. It shows
         // whether the log is missing or older than that.
-        let old_witness = Witness::read(&parts.member);
+        let old_witness = Witness::read(&env.member);
         let old_witness = old_witness.map_err(|error| StartError::Damaged(error.to_string()))?;
         if let Some(lost) =
             witness::missing(&*disk, old_witness.as_ref()).map_err(identity_error)?
@@ -167,17 +168,17 @@ impl Process {
         }
         // Open identity, log and snapshots. If a recovery has left a saved state, a new cluster begins with it.
         let mut identity =
-            Identity::open_or_create(disk.clone(), Some(parts.id)).map_err(identity_error)?;
-        let restore = parts.restore(&identity, disk.clone())?;
+            Identity::open_or_create(disk.clone(), Some(env.id)).map_err(identity_error)?;
+        let restore = env.restore(&identity, disk.clone())?;
         let options = raft_disk::Options {
-            segment_bytes: parts.tuning.segment_bytes,
-            tail_cache_bytes: parts.tuning.options.log_cache_bytes,
+            segment_bytes: env.tuning.segment_bytes,
+            tail_cache_bytes: env.tuning.options.log_cache_bytes,
             lay_out_ahead: false,
         };
         let disk_error = |failure: raft_disk::Failure| StartError::Disk(failure.to_string());
         let (store, recovered) =
             LogStore::open_witnessed(disk.clone(), options, old_witness.as_ref())?;
-        if recovered.format > parts.tuning.options.format {
+        if recovered.format > env.tuning.options.format {
             return Err(StartError::Outdated);
         }
         let snapshots = SnapshotStore::open(disk, snapshot_options()).map_err(disk_error)?;
@@ -185,12 +186,12 @@ impl Process {
             .settle(recovered.cluster_id)
             .map_err(identity_error)?;
         if let Some(restore) = restore {
-            parts.restored(restore, &recovered)?;
+            env.restored(restore, &recovered)?;
         }
         // Count this start, and write the witness again.
         let boot = identity.next_boot().map_err(identity_error)?;
-        let folder = Arc::new(parts.member.clone());
-        let witness = WitnessKeeper::new(folder, parts.id, &store, old_witness);
+        let folder = Arc::new(env.member.clone());
+        let witness = WitnessKeeper::new(folder, env.id, &store, old_witness);
         witness.renew().map_err(disk_error)?;
         let start_note = Note::Began {
             recovered: Box::new(recovered.clone()),
@@ -200,26 +201,26 @@ impl Process {
         // secret is younger than the node, nobody can prove a loss to it, so it has to believe its leader alone.
         let (secret, secret_is_late) =
             raft_disk::receipts::secret(&power, boot).map_err(disk_error)?;
-        let receipts = match parts.keeps_receipts {
+        let receipts = match env.keeps_receipts {
             true => raft_disk::receipts::read(&power).map_err(disk_error)?,
             false => Book::default(),
         };
         // Make the Raft core.
-        let seed = parts.dice.roll();
-        let mut options = parts.tuning.options.clone();
+        let seed = env.rng.next_u64();
+        let mut options = env.tuning.options.clone();
         options.trusts_one = secret_is_late;
-        let (now, batch_bytes) = (parts.now(), options.max_batch_bytes);
-        let promised = parts.promised(recovered.cluster_id);
-        let mut raft = Raft::new(parts.id, boot, options, recovered, now, seed);
-        parts.note(start_note);
+        let (now, batch_bytes) = (env.now(), options.max_batch_bytes);
+        let promised = env.promised(recovered.cluster_id);
+        let mut raft = Raft::new(env.id, boot, options, recovered, now, seed);
+        env.note(start_note);
         if promised.is_some() {
             // The node has promised its log to a recovery, so it must neither vote nor acknowledge. The core is
             // new and has sent nothing yet, so this input has no effects to carry out.
             raft.step(now, Input::StandAside(true));
-            parts.step_begins(Told::Input(Input::StandAside(true)));
+            env.step_begins(InputSummary::Input(Input::StandAside(true)));
         }
-        parts.host.after(500_000, Task::Sweep);
-        parts.host.after(1_000, Task::Look);
+        env.host.after(500_000, Task::Sweep);
+        env.host.after(1_000, Task::Look);
         Ok(Process {
             reader: store.reader(),
             held: raft.durable_claim().unwrap_or_default(),
@@ -230,7 +231,7 @@ impl Process {
             snapshots,
             power,
             storing: Storing::default(),
-            applying: Applying::new(boot, &parts.tuning),
+            applying: Applying::new(boot, &env.tuning),
             links: Links::default(),
             pulling: Pulling::default(),
             serving: Serving::default(),
@@ -247,10 +248,10 @@ impl Process {
     }
 
     /// The process ends. The write that its disk was busy with may be complete, partial, or missing.
-    pub fn die(&mut self, parts: &mut Parts, dice: &mut Dice) {
-        self.power.off_after(dice.below(8));
-        self.write_snapshot_in_dying(parts);
-        self.write_in_dying(parts);
+    pub fn die(&mut self, env: &mut NodeEnv, rng: &mut Rng) {
+        self.power.off_after(rng.below(8));
+        self.write_snapshot_in_dying(env);
+        self.write_in_dying(env);
         self.power.off_after(0);
     }
 
@@ -274,63 +275,63 @@ impl Process {
     /// daemon's main loop does. `self.raft` wraps the Raft core: it is told when the round begins and ends, and
     /// at the end it appends the requests of clients as one batch. After that, committed entries go to the state
     /// machine, and the connections to the peers are adjusted.
-    pub fn happen(&mut self, parts: &mut Parts, event: Event<Wire, Task>) {
-        parts.step_begins(Told::Other); // The checkers learn the time on this node's clock.
-        let date_ms = date_at(parts.host.world_time());
-        parts.clock_ms = date_ms.saturating_add_signed(parts.clock_ahead_ms);
-        let view = NodeView(&self.applying, parts);
-        self.raft.begin_round(parts.now(), &view);
-        self.carry_out_all(parts);
+    pub fn handle_event(&mut self, env: &mut NodeEnv, event: Event<Wire, Task>) {
+        env.step_begins(InputSummary::Other); // The checkers learn the time on this node's clock.
+        let date_ms = date_at(env.host.world_time());
+        env.clock_ms = date_ms.saturating_add_signed(env.clock_ahead_ms);
+        let view = NodeView(&self.applying, env);
+        self.raft.begin_round(env.now(), &view);
+        self.carry_out_all(env);
         match event {
-            Event::Timer => self.step(parts, Input::Tick),
-            Event::Task(task) => self.run_task(parts, task),
+            Event::Timer => self.step(env, Input::Tick),
+            Event::Task(task) => self.run_task(env, task),
             Event::Received {
                 from,
                 lane,
                 message,
-            } => self.received(parts, from, lane, message),
+            } => self.received(env, from, lane, message),
             // A "call" is a single message outside of the streams. It is refused if no process listens.
-            Event::Called { from, message } => self.on_call(parts, from, message),
-            Event::Refused { message, .. } => self.refused(parts, message),
+            Event::Called { from, message } => self.on_call(env, from, message),
+            Event::Refused { message, .. } => self.refused(env, message),
             // A stream of this node has opened or closed, or one of a peer has ended.
-            Event::Opened { peer, lane } => self.opened(parts, peer, lane),
-            Event::Closed { peer, lane } => self.closed(parts, peer, lane),
-            Event::Ended { peer, lane } => self.ended(parts, peer, lane),
+            Event::Opened { peer, lane } => self.opened(env, peer, lane),
+            Event::Closed { peer, lane } => self.closed(env, peer, lane),
+            Event::Ended { peer, lane } => self.ended(env, peer, lane),
         }
-        let view = NodeView(&self.applying, parts);
-        self.raft.end_round(parts.now(), &view);
-        self.carry_out_all(parts);
-        self.digest_commits(parts);
-        self.act_on_changes(parts);
+        let view = NodeView(&self.applying, env);
+        self.raft.end_round(env.now(), &view);
+        self.carry_out_all(env);
+        self.digest_commits(env);
+        self.act_on_changes(env);
     }
 
     /// Handles a task that this process of a simulated node had scheduled for now. Tasks stand for what takes
     /// time in the real daemon: work of the disk, calls of the state machine, and timers.
-    fn run_task(&mut self, parts: &mut Parts, task: Task) {
+    fn run_task(&mut self, env: &mut NodeEnv, task: Task) {
         match task {
-            Task::Stored => self.stored(parts),
+            Task::Stored => self.stored(env),
             // If the log was idle since that write, it notes that all of it is on the disk.
             Task::Mark(written) => self.mark(written),
-            Task::Tell(input) => self.step(parts, input),
+            Task::Tell(input) => self.step(env, input),
             // Only wakes the node: the state machine is looked at after every event.
             Task::Look => self.applying.wake_at = Time(0),
             // A batch reaches the state machine, and its answer comes back.
-            Task::Execute { epoch, sent, floor } => self.execute(parts, epoch, sent, floor),
+            Task::Execute { epoch, sent, floor } => self.execute(env, epoch, sent, floor),
             Task::Executed {
                 epoch,
                 nonce,
                 outcomes,
-            } => self.executed(parts, epoch, nonce, outcomes),
+            } => self.executed(env, epoch, nonce, outcomes),
             Task::MachineGone(nonce) => self.machine_gone(nonce),
-            Task::Query(request) => self.query(parts, request),
-            Task::WriteSnapshot(taken) => self.write_snapshot(parts, &taken),
+            Task::Query(request) => self.query(env, request),
+            Task::WriteSnapshot(taken) => self.write_snapshot(env, &taken),
             // A peer has not sent a part of its snapshot in time.
-            Task::PullLate(serial) => self.pull_late(parts, serial),
-            Task::Open(peer, lane) => parts.host.open(address_of(peer), lane),
-            Task::Sweep => self.sweep(parts),
+            Task::PullLate(serial) => self.pull_late(env, serial),
+            Task::Open(peer, lane) => env.host.open(address_of(peer), lane),
+            Task::Sweep => self.sweep(env),
             // Entries were read for a peer that repairs its log.
             Task::AnswerLog(requester, question, entries) => {
-                self.answer_log(parts, requester, &question, entries);
+                self.answer_log(env, requester, &question, entries);
             }
             // These are for a node that does not serve, for its state machine, or for a client.
             Task::Repair(_)
@@ -343,38 +344,38 @@ impl Process {
     }
 
     /// Tells the core whether the state machine is connected.
-    pub fn report_machine_state(&mut self, parts: &mut Parts) {
-        let view = NodeView(&self.applying, parts);
-        self.raft.look_at_machine(parts.now(), &view);
-        self.carry_out_all(parts);
+    pub fn report_machine_state(&mut self, env: &mut NodeEnv) {
+        let view = NodeView(&self.applying, env);
+        self.raft.look_at_machine(env.now(), &view);
+        self.carry_out_all(env);
     }
 
     /// When the next [`Event::Timer`] is due.
-    pub fn deadline(&self, parts: &Parts) -> Micros {
-        self.raft.wake_at(&NodeView(&self.applying, parts)).0
+    pub fn deadline(&self, env: &NodeEnv) -> Micros {
+        self.raft.wake_at(&NodeView(&self.applying, env)).0
     }
 
     /// Work that is done regularly.
-    fn sweep(&mut self, parts: &mut Parts) {
-        parts.host.after(500_000, Task::Sweep);
+    fn sweep(&mut self, env: &mut NodeEnv) {
+        env.host.after(500_000, Task::Sweep);
         // If this fails, the next write will report it.
         let _ = self.witness.renew();
         self.write_receipts();
         if self.secret_is_late && !self.raft.trusts_one() {
             self.secret_is_late = raft_disk::receipts::accepted(&self.power, self.secret).is_err();
         }
-        self.sweep_commits(parts);
+        self.sweep_commits(env);
     }
 
     /// Gives the Raft core of this simulated node one input, after a note of it for the checkers, and carries out
     /// the actions that come back. `self.raft` wraps the core, and keeps track of requests that get an answer
     /// later: reads, leaves and stops. So those go through methods of their own, with their request id.
-    pub fn step(&mut self, parts: &mut Parts, input: Input) {
-        parts.step_begins(Told::of(&self.raft, &input));
-        let now = parts.now();
+    pub fn step(&mut self, env: &mut NodeEnv, input: Input) {
+        env.step_begins(InputSummary::of(&self.raft, &input));
+        let now = env.now();
         match input {
             Input::Members(hints) => {
-                parts.known.extend(hints.iter().map(|hint| hint.node));
+                env.known.extend(hints.iter().map(|hint| hint.node));
                 self.raft.step(now, Input::Members(hints));
             }
             Input::ReadIndex { request, deadline } => {
@@ -396,42 +397,42 @@ impl Process {
                 .stop(now, node, boot, grace, Numbered(request, ())),
             other => self.raft.step(now, other),
         }
-        self.carry_out_all(parts);
+        self.carry_out_all(env);
     }
 
     /// Asks the core for the index that the answer to this reader must include.
-    pub fn read(&mut self, parts: &mut Parts, deadline: Time, reader: Reader) {
+    pub fn read(&mut self, env: &mut NodeEnv, deadline: Time, reader: Reader) {
         self.next_request += 1;
         let request = self.next_request;
-        parts.step_begins(Told::Input(Input::ReadIndex { request, deadline }));
+        env.step_begins(InputSummary::Input(Input::ReadIndex { request, deadline }));
         self.raft
-            .read(parts.now(), deadline, Numbered(request, reader));
-        self.carry_out_all(parts);
+            .read(env.now(), deadline, Numbered(request, reader));
+        self.carry_out_all(env);
     }
 
-    fn carry_out_all(&mut self, parts: &mut Parts) {
+    fn carry_out_all(&mut self, env: &mut NodeEnv) {
         // This comes before any acknowledgement is sent: a later Hello must not say that the disk holds less
         // than was acknowledged (rule: rolled-back disk).
         self.held = self.raft.durable_claim().unwrap_or(self.held);
         while let Some(action) = self.raft.next_action() {
-            self.carry_out(parts, action);
+            self.carry_out(env, action);
         }
     }
 
     /// Carries out one action that `Entries`, the wrapper around the Raft core, asks of this simulated node:
-    /// answers a client, lets a request wait for its entry, or passes on what is committed. `parts.note` records
-    /// something for the checkers, and `parts.report_bug` fails the run.
-    fn carry_out(&mut self, parts: &mut Parts, action: Action<CallerTypes>) {
+    /// answers a client, lets a request wait for its entry, or passes on what is committed. `env.note` records
+    /// something for the checkers, and `env.report_bug` fails the run.
+    fn carry_out(&mut self, env: &mut NodeEnv, action: Action<CallerTypes>) {
         match action {
-            Action::Core(effect) => self.carry_out_effect(parts, effect),
+            Action::Core(effect) => self.carry_out_effect(env, effect),
             // The entry of a client was appended. The client waits until it is applied.
             Action::Wait {
                 position,
                 in_session,
                 caller,
             } => {
-                if caller.gave_up(parts.now()) || NodeView(&self.applying, parts).log_full() {
-                    parts.report_bug(format!(
+                if caller.gave_up(env.now()) || NodeView(&self.applying, env).log_full() {
+                    env.report_bug(format!(
                         "{position:?} is appended for nobody, or without room"
                     ));
                 }
@@ -444,11 +445,11 @@ impl Process {
             }
             // The entry was not appended.
             Action::Answer(Writer { sender, .. }, answer) => {
-                parts.say(|| format!("answers {sender:?}: {answer:?}"));
+                env.trace(|| format!("answers {sender:?}: {answer:?}"));
                 if answer == Answer::Unknown {
-                    parts.report_bug("a proposal was not answered at once");
+                    env.report_bug("a proposal was not answered at once");
                 }
-                self.answer(parts, sender, answer);
+                self.answer(env, sender, answer);
             }
             Action::Digested(_) => {} // Only for metrics.
             Action::Committed { mut entries, index } => {
@@ -457,31 +458,31 @@ impl Process {
                     let from = self.applying.committed + 1;
                     entries = self.entries(from.max(self.reader.first()), index);
                 }
-                parts.note(Note::Committed { index, entries });
+                env.note(Note::Committed { index, entries });
                 self.applying.committed = index;
             }
             // Clients that wait in a session for a later entry are told that its outcome is unknown, and may retry.
             Action::SteppedDown(answered) => {
                 let answered = answered.unwrap_or(self.recorded());
                 for Writer { sender, .. } in self.waiters.stepped_down(answered) {
-                    parts.reply(sender, Reply::Unknown);
+                    env.reply(sender, Reply::Unknown);
                 }
             }
             Action::Read(Numbered(request, reader), outcome) => {
                 let index = outcome.ok();
-                parts.note(Note::Read { request, index });
-                self.read_decided(parts, request, reader, index);
+                env.note(Note::Read { request, index });
+                self.read_decided(env, request, reader, index);
             }
             Action::LeaveDecided {
                 caller, removed, ..
             } => {
                 if let Some(Numbered(request, ())) = caller {
-                    parts.note(Note::LeaveDecided { request, removed });
+                    env.note(Note::LeaveDecided { request, removed });
                 }
             }
             Action::StopDecided { caller, .. } => {
                 if let Some(Numbered(request, ())) = caller {
-                    parts.note(Note::StopDecided(request));
+                    env.note(Note::StopDecided(request));
                 }
             }
             // Find out whether this node is still a member: a new stream begins with a Hello, which a node that has
@@ -490,11 +491,11 @@ impl Process {
                 let mut asked = self.raft.configuration().1.members();
                 if self.raft.refused_by().next().is_some() {
                     asked.extend(self.raft.named_by_refusals());
-                    asked.extend(parts.known.iter().copied());
+                    asked.extend(env.known.iter().copied());
                 }
                 for node in asked {
-                    if address_of(node) != parts.address {
-                        self.open_stream(parts, node, Lane::Small);
+                    if address_of(node) != env.address {
+                        self.open_stream(env, node, Lane::Small);
                     }
                 }
             }
@@ -502,17 +503,17 @@ impl Process {
     }
 
     /// Carries out one effect of the Raft core of this simulated node: writes to the disk, sends a message, reads
-    /// entries for a peer, fetches a snapshot, asks a peer a question, or ends the process. `parts.note` records
+    /// entries for a peer, fetches a snapshot, asks a peer a question, or ends the process. `env.note` records
     /// something for the checkers.
-    fn carry_out_effect(&mut self, parts: &mut Parts, effect: Effect) {
+    fn carry_out_effect(&mut self, env: &mut NodeEnv, effect: Effect) {
         match effect {
-            Effect::Persist(write) => self.submit(parts, write),
+            Effect::Persist(write) => self.submit(env, write),
             Effect::Send { to, message } => {
                 if is_promise(&message) {
                     let message = message.clone();
-                    parts.note(Note::Sent { to, message });
+                    env.note(Note::Sent { to, message });
                 }
-                self.send(parts, to, message);
+                self.send(env, to, message);
             }
             // Read old entries from the disk for a follower. The core gets them after a delay.
             Effect::Fetch {
@@ -522,47 +523,47 @@ impl Process {
                 max_bytes,
             } => {
                 let entries = self.reader.read(from, to, max_bytes).unwrap_or_default();
-                let wait = parts.draw(parts.tuning.sync);
+                let wait = env.draw(env.tuning.sync);
                 let fetched = Input::Fetched {
                     peer,
                     from,
                     entries,
                 };
-                parts.host.after(wait, Task::Tell(fetched));
+                env.host.after(wait, Task::Tell(fetched));
             }
-            Effect::PullSnapshot { from, position } => self.pull(parts, from, position),
-            Effect::SnapshotInstalled { snapshot } => parts.note(Note::Snapshot {
+            Effect::PullSnapshot { from, position } => self.pull(env, from, position),
+            Effect::SnapshotInstalled { snapshot } => env.note(Note::Snapshot {
                 meta: snapshot,
                 installed: true,
             }),
             // Ask the leader whether it still leads.
             Effect::Probe { peer, boot, term } => {
                 let leadership = (peer, boot, term);
-                parts.note(Note::Probe(leadership));
+                env.note(Note::Probe(leadership));
                 let question = Wire::Probe(leadership);
-                parts.host.call(address_of(peer), question);
+                env.host.call(address_of(peer), question);
             }
             // The disk of a peer may have lost data: ask it. One of the next two effects follows.
             Effect::Challenge { peer, number } => {
-                self.ask_disk(parts, peer, (number, self.raft.boot()));
-                parts.note(Note::Challenged(peer));
+                self.ask_disk(env, peer, (number, self.raft.boot()));
+                env.note(Note::Challenged(peer));
             }
             Effect::RolledBack { peer } => {
                 self.rolled_back.insert(peer);
-                parts.note(Note::RolledBack(peer));
-                self.refuse_outcasts(parts);
+                env.note(Note::RolledBack(peer));
+                self.refuse_outcasts(env);
             }
             Effect::TrustedAgain { peer } => {
                 self.rolled_back.remove(&peer);
-                parts.note(Note::Trusted(peer));
+                env.note(Note::Trusted(peer));
             }
             // This node's id must not be used any more: others refuse it, or it has left, or its cluster has ended.
-            Effect::Disowned { .. } => parts.end(Ending::Retired),
+            Effect::Disowned { .. } => env.end(Ending::Retired),
             Effect::Retired => {
-                parts.ended.extend(self.raft.ended());
-                parts.end(Ending::Retired);
+                env.ended.extend(self.raft.ended());
+                env.end(Ending::Retired);
             }
-            Effect::Event(event) => parts.note(Note::Event(event)),
+            Effect::Event(event) => env.note(Note::Event(event)),
             // `Entries` turns these effects into actions of their own.
             Effect::Committed { .. }
             | Effect::Accepted { .. }
@@ -593,16 +594,16 @@ impl Process {
     /// change of the configuration, streams from removed nodes are refused. A leader keeps a stream open to every
     /// member. And when the first entry of the log is on disk, the id of the cluster is stored, so that the node
     /// never joins another one.
-    fn act_on_changes(&mut self, parts: &mut Parts) {
+    fn act_on_changes(&mut self, env: &mut NodeEnv) {
         let (index, latest) = self.raft.configuration();
         let indexes = (index, self.raft.committed_configuration().0);
         if std::mem::replace(&mut self.configurations, indexes) != indexes {
-            parts.known.extend(latest.members());
-            self.refuse_outcasts(parts);
+            env.known.extend(latest.members());
+            self.refuse_outcasts(env);
         }
         if let Some(members) = self.raft.kept_open() {
             for peer in &members {
-                self.open_stream(parts, *peer, Lane::Bulk);
+                self.open_stream(env, *peer, Lane::Bulk);
             }
             self.links.streams.kept = members;
         }
@@ -615,10 +616,10 @@ impl Process {
         }
     }
 
-    pub fn goodbye(&mut self, parts: &mut Parts) {
+    pub fn goodbye(&mut self, env: &mut NodeEnv) {
         let _ = self.witness.renew();
         for (peer, lane, ()) in self.links.streams.all_open() {
-            parts.host.send(address_of(peer), lane, Wire::Goodbye);
+            env.host.send(address_of(peer), lane, Wire::Goodbye);
         }
         self.links.streams.kept.clear();
     }

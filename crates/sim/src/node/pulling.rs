@@ -8,7 +8,7 @@ use raft_node::commits::{Fetch, check_fetched};
 
 use super::message::Wire;
 use super::process::Process;
-use super::{Ending, Note, Parts, Task, address_of};
+use super::{Ending, NodeEnv, Note, Task, address_of};
 use crate::world::{Address, Micros};
 
 /// If the next part does not come within this time, the transfer ends.
@@ -36,30 +36,30 @@ struct Pull {
 impl Process {
     /// The leader has offered a snapshot. Fetches it, unless it is here already or another one is being
     /// fetched.
-    pub fn pull(&mut self, parts: &mut Parts, from: NodeId, position: Position) {
+    pub fn pull(&mut self, env: &mut NodeEnv, from: NodeId, position: Position) {
         let fetch = Fetch::offered(from, position);
         let newest = self.snapshots.newest();
         // This snapshot may have been received completely before a crash, and the core may not know it yet.
         match newest.filter(|newest| fetch.is_there(newest.meta.position)) {
             Some(newest) if self.pulling.now.is_none() => {
                 let snapshot = newest.meta;
-                self.step(parts, Input::SnapshotReceived { snapshot });
+                self.step(env, Input::SnapshotReceived { snapshot });
             }
-            _ => self.fetch(parts, fetch),
+            _ => self.fetch(env, fetch),
         }
     }
 
     /// Asks one voter after the other for a snapshot that includes this entry.
-    pub fn fetch_from_any_voter(&mut self, parts: &mut Parts, at_least: Index) {
+    pub fn fetch_from_any_voter(&mut self, env: &mut NodeEnv, at_least: Index) {
         let mut voters = self.raft.configuration().1.all_voters();
-        voters.remove(&parts.id);
-        self.fetch(parts, Fetch::from_any(voters, at_least));
+        voters.remove(&env.id);
+        self.fetch(env, Fetch::from_any(voters, at_least));
     }
 
     /// Begins to fetch a snapshot for this simulated node, unless a transfer is under way: takes the next of the
     /// peers that `fetch` lists, and asks it which snapshot it has. If an earlier transfer was broken off, the
     /// same snapshot is preferred, so that it can be continued. If no peer is left, nothing happens.
-    fn fetch(&mut self, parts: &mut Parts, mut fetch: Fetch) {
+    fn fetch(&mut self, env: &mut NodeEnv, mut fetch: Fetch) {
         if self.pulling.now.is_some() {
             return;
         }
@@ -78,33 +78,33 @@ impl Process {
             from,
             receiver: None,
         });
-        self.ask_peer(parts, from, question);
+        self.ask_peer(env, from, question);
     }
 
-    fn ask_peer(&mut self, parts: &mut Parts, peer: NodeId, question: Wire) {
+    fn ask_peer(&mut self, env: &mut NodeEnv, peer: NodeId, question: Wire) {
         self.pulling.serial += 1;
         let late = Task::PullLate(self.pulling.serial);
-        parts.host.after(PART_DEADLINE, late);
-        parts.host.call(address_of(peer), question);
+        env.host.after(PART_DEADLINE, late);
+        env.host.call(address_of(peer), question);
     }
 
-    pub fn pull_late(&mut self, parts: &mut Parts, serial: u64) {
+    pub fn pull_late(&mut self, env: &mut NodeEnv, serial: u64) {
         if self.pulling.serial == serial {
-            self.give_up_pull(parts, "no answer in time");
+            self.give_up_pull(env, "no answer in time");
         }
     }
 
     /// This peer does not send the snapshot: ends the transfer, and tries the next peer.
-    pub fn give_up_pull(&mut self, parts: &mut Parts, reason: &str) {
+    pub fn give_up_pull(&mut self, env: &mut NodeEnv, reason: &str) {
         if let Some(pull) = self.pulling.now.take() {
-            parts.say(|| format!("a snapshot cannot be fetched for now: {reason}"));
-            self.fetch(parts, pull.fetch);
+            env.trace(|| format!("a snapshot cannot be fetched for now: {reason}"));
+            self.fetch(env, pull.fetch);
         }
     }
 
     /// A peer has answered which snapshot it has. If it is useful, the transfer begins. Otherwise the next peer is
     /// asked.
-    pub fn offered(&mut self, parts: &mut Parts, from: Address, offer: Option<SnapshotOffer>) {
+    pub fn offered(&mut self, env: &mut NodeEnv, from: Address, offer: Option<SnapshotOffer>) {
         let Some(pull) = &self.pulling.now else {
             return;
         };
@@ -112,9 +112,9 @@ impl Process {
             return;
         }
         let begun = offer.ok_or_else(|| "there is none".to_owned());
-        match begun.and_then(|offer| self.receive(parts, &pull.fetch, offer)) {
-            Ok(receiver) => self.continue_pull(parts, receiver),
-            Err(reason) => self.give_up_pull(parts, &reason),
+        match begun.and_then(|offer| self.receive(env, &pull.fetch, offer)) {
+            Ok(receiver) => self.continue_pull(env, receiver),
+            Err(reason) => self.give_up_pull(env, &reason),
         }
     }
 
@@ -123,7 +123,7 @@ impl Process {
     /// cannot be received.
     fn receive(
         &self,
-        parts: &mut Parts,
+        env: &mut NodeEnv,
         fetch: &Fetch,
         offer: SnapshotOffer,
     ) -> Result<SnapshotReceiver, String> {
@@ -131,7 +131,7 @@ impl Process {
         fetch.check_offer(offer.position, committed, self.raft.term())?;
         // Unless the state machine needs it (`at_least`), a snapshot of what is committed here should have been refused.
         if fetch.at_least() == 0 && offer.position.index <= committed {
-            parts.report_bug("a snapshot is fetched that the core has no use for");
+            env.report_bug("a snapshot is fetched that the core has no use for");
         }
         // A new node knows its cluster only from the messages that it has heard.
         let cluster = self.raft.cluster_id().or(self.links.cluster_heard);
@@ -141,16 +141,16 @@ impl Process {
     }
 
     /// Asks for the next part, or completes the snapshot.
-    fn continue_pull(&mut self, parts: &mut Parts, receiver: SnapshotReceiver) {
+    fn continue_pull(&mut self, env: &mut NodeEnv, receiver: SnapshotReceiver) {
         let (offer, offset) = (*receiver.offer(), receiver.offset());
         if offset >= offer.file_bytes {
             self.pulling.now = None;
-            return self.finish_pull(parts, receiver);
+            return self.finish_pull(env, receiver);
         }
         if let Some(pull) = &mut self.pulling.now {
             let to = pull.from;
             pull.receiver = Some(receiver);
-            self.ask_peer(parts, to, Wire::AskPart { to, offer, offset });
+            self.ask_peer(env, to, Wire::AskPart { to, offer, offset });
         }
     }
 
@@ -160,7 +160,7 @@ impl Process {
     /// next peer is tried.
     pub fn receive_part(
         &mut self,
-        parts: &mut Parts,
+        env: &mut NodeEnv,
         from: Address,
         (offer, offset): (SnapshotOffer, u64),
         bytes: &[u8],
@@ -172,26 +172,26 @@ impl Process {
             return;
         };
         if bytes.is_empty() && offset < offer.file_bytes {
-            return self.give_up_pull(parts, "it is gone");
+            return self.give_up_pull(env, "it is gone");
         }
         match receiver.append(bytes) {
-            Ok(()) => self.continue_pull(parts, receiver),
-            Err(error) => self.give_up_pull(parts, &error.to_string()),
+            Ok(()) => self.continue_pull(env, receiver),
+            Err(error) => self.give_up_pull(env, &error.to_string()),
         }
     }
 
     /// All parts are here: gives the snapshot to the core.
-    fn finish_pull(&mut self, parts: &mut Parts, receiver: SnapshotReceiver) {
+    fn finish_pull(&mut self, env: &mut NodeEnv, receiver: SnapshotReceiver) {
         let term = self.raft.term();
         match receiver.finish(|meta, sessions| check_fetched(meta, sessions, term)) {
-            Ok(info) if !parts.reads(&info.meta.configuration) => parts.end(Ending::Outdated),
+            Ok(info) if !env.reads(&info.meta.configuration) => env.end(Ending::Outdated),
             Ok(info) => {
-                self.check_received(parts, info.meta.position);
+                self.check_received(env, info.meta.position);
                 let _ = self.snapshots.retain(&[]);
                 let snapshot = info.meta;
-                self.step(parts, Input::SnapshotReceived { snapshot });
+                self.step(env, Input::SnapshotReceived { snapshot });
             }
-            Err(error) => parts.say(|| format!("a snapshot was refused: {error}")),
+            Err(error) => env.trace(|| format!("a snapshot was refused: {error}")),
         }
     }
 
@@ -203,29 +203,29 @@ impl Process {
     }
 
     /// Reads a part of a snapshot for a peer. Returns no bytes if this node no longer has the snapshot, if its
-    /// file is not the one that was offered, or if the disk cannot read it. If [`Parts::garbles`] is set, changes
+    /// file is not the one that was offered, or if the disk cannot read it. If [`NodeEnv::garbles`] is set, changes
     /// one bit on purpose, once.
-    pub fn read_part(&self, parts: &mut Parts, offer: SnapshotOffer, offset: u64) -> Bytes {
+    pub fn read_part(&self, env: &mut NodeEnv, offer: SnapshotOffer, offset: u64) -> Bytes {
         let reader = self.snapshots.reader(offer.position).ok();
         let reader = reader.filter(|reader| reader.info().offer() == offer);
-        let read = reader.and_then(|it| it.read_raw(offset, parts.tuning.part_bytes).ok());
+        let read = reader.and_then(|it| it.read_raw(offset, env.tuning.part_bytes).ok());
         let read = read.unwrap_or_default();
-        if !parts.garbles || read.is_empty() {
+        if !env.garbles || read.is_empty() {
             return read;
         }
-        parts.garbles = false;
+        env.garbles = false;
         let mut garbled = read.to_vec();
-        let position = parts.draw((0, garbled.len() as u64 - 1));
+        let position = env.draw((0, garbled.len() as u64 - 1));
         garbled[usize::try_from(position).unwrap_or(0)] ^= 1;
         garbled.into()
     }
 
     /// Checks that a snapshot that was received can be read to its end (rule: one index per snapshot).
-    fn check_received(&self, parts: &mut Parts, position: Position) {
+    fn check_received(&self, env: &mut NodeEnv, position: Position) {
         let reader = self.snapshots.reader(position);
         let read = reader.and_then(|reader| reader.chunks().try_for_each(|chunk| chunk.map(drop)));
         if let Err(error) = read {
-            parts.report_bug(format!("a snapshot that was received: {error}"));
+            env.report_bug(format!("a snapshot that was received: {error}"));
         }
     }
 }

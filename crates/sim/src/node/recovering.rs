@@ -11,9 +11,9 @@ use raft_disk::restore::{RESTORE_FILE, Restore, RestoreError};
 use raft_disk::{Disk, Identity, SnapshotStore};
 
 use super::process::Process;
-use super::{Daemon, Parts, Server, StartError, TakenSnapshot, snapshot_options};
+use super::{Daemon, NodeEnv, Server, StartError, TakenSnapshot, snapshot_options};
 
-impl Parts {
+impl NodeEnv {
     /// The recovery to which this node has promised itself, if it belongs to this cluster.
     pub(super) fn promised(&self, cluster: Option<ClusterId>) -> Option<Recovery> {
         let written = Recovery::read(&self.data).ok().flatten();
@@ -58,14 +58,14 @@ impl Server {
     /// Asks the node to promise itself to this recovery. Returns whether it has: it refuses if it has
     /// promised itself to another one.
     pub fn promise(&mut self, recovery: &Recovery) -> bool {
-        let id = self.parts.id;
-        let held = self.parts.promised(Some(recovery.cluster_id));
+        let id = self.env.id;
+        let held = self.env.promised(Some(recovery.cluster_id));
         let may = may_promise(held.map(|held| held.successor), recovery.successor);
         let recovery = Recovery {
             node: id,
             ..recovery.clone()
         };
-        if !may || recovery.write(&self.parts.data).is_err() {
+        if !may || recovery.write(&self.env.data).is_err() {
             return false;
         }
         self.input(Input::StandAside(true));
@@ -78,7 +78,7 @@ impl Server {
         let Daemon::Serving(process) = &self.daemon else {
             return false;
         };
-        process.save_state(&mut self.parts).is_some()
+        process.save_state(&mut self.env).is_some()
     }
 }
 
@@ -86,7 +86,7 @@ impl Process {
     /// For a recovery, in which a new cluster begins with the log of this node: saves the state of its state
     /// machine and its sessions as a snapshot in the data directory, under the name at which the next start
     /// looks. `None` if the whole log is not applied yet, or if writing fails.
-    fn save_state(&self, parts: &mut Parts) -> Option<()> {
+    fn save_state(&self, env: &mut NodeEnv) -> Option<()> {
         let apply_state = &self.applying.commits.apply_state;
         let last = self.raft.last();
         let epoch = self.applying.epoch?; // The connection to the state machine.
@@ -94,13 +94,13 @@ impl Process {
         if !has_all_outcomes || epoch.applied != last.index {
             return None;
         }
-        let (position, chunks) = parts.machine.snapshot().ok()?;
+        let (position, chunks) = env.machine.snapshot().ok()?;
         let taken = TakenSnapshot {
             meta: self.raft.meta_of_state(position)?,
             sessions: apply_state.table.encode(),
             chunks,
         };
-        let data = Arc::new(parts.data.clone());
+        let data = Arc::new(env.data.clone());
         let store = SnapshotStore::open(data, snapshot_options()).ok()?;
         taken.write(&store).ok()?;
         store.take_out(position, Some(RESTORE_FILE)).ok().map(drop)

@@ -10,7 +10,7 @@ use raft_disk::{DamagedLog, RepairError};
 
 use super::message::Wire;
 use super::process::{Process, Sender};
-use super::{Ending, Note, Parts, Power, Task, address_of};
+use super::{Ending, NodeEnv, Note, Power, Task, address_of};
 use crate::world::{Event, Micros};
 
 /// If a peer does not answer within this time, the next one is asked.
@@ -41,23 +41,23 @@ pub(super) struct Repairing {
 }
 
 impl Repairing {
-    pub fn new(parts: &mut Parts, damaged_log: DamagedLog) -> Repairing {
-        parts.host.after(1_000, Task::Repair(0));
+    pub fn new(env: &mut NodeEnv, damaged_log: DamagedLog) -> Repairing {
+        env.host.after(1_000, Task::Repair(0));
         Repairing {
             damaged_log,
-            peers: parts.others(),
+            peers: env.others(),
             turn: 0,
             asked: None,
             questions: 0,
             number: 0,
-            since: parts.host.now(),
+            since: env.host.now(),
         }
     }
 
     /// Handles an event for a simulated node that asks its peers, one after the other, for the damaged entries of
     /// its log. Questions are numbered, and only the latest counts. It ends with an answer, a refused connection,
     /// or a timeout (`Task::Repair`); all other events are ignored. Returns whether the log is repaired.
-    pub fn happen(&mut self, parts: &mut Parts, event: Event<Wire, Task>) -> bool {
+    pub fn handle_event(&mut self, env: &mut NodeEnv, event: Event<Wire, Task>) -> bool {
         let (number, answer) = match event {
             Event::Task(Task::Repair(number)) => (number, None),
             Event::Refused {
@@ -73,30 +73,30 @@ impl Repairing {
         if number != self.number {
             return false;
         }
-        let is_repaired = answer.is_some_and(|answer| self.use_answer(parts, answer));
+        let is_repaired = answer.is_some_and(|answer| self.use_answer(env, answer));
         // Unless that has sent a further question to the same peer, the next peer is asked.
         if !is_repaired && self.number == number {
-            self.ask_next(parts);
+            self.ask_next(env);
         }
         is_repaired
     }
 
-    fn ask_next(&mut self, parts: &mut Parts) {
+    fn ask_next(&mut self, env: &mut NodeEnv) {
         self.number += 1;
         self.questions = 0;
         let Some(peer) = self.peers.get(self.turn).copied() else {
             self.asked = None;
             self.turn = 0;
-            return parts.host.after(PAUSE, Task::Repair(self.number));
+            return env.host.after(PAUSE, Task::Repair(self.number));
         };
         self.turn += 1;
-        parts.say(|| format!("asks {peer} for what its log lacks"));
+        env.trace(|| format!("asks {peer} for what its log lacks"));
         self.asked = Some((peer, Repair::new(self.damaged_log.lost().clone())));
-        self.ask(parts);
+        self.ask(env);
     }
 
     /// Sends the next question to the peer that is being asked.
-    fn ask(&mut self, parts: &mut Parts) {
+    fn ask(&mut self, env: &mut NodeEnv) {
         let Some((to, repair)) = &self.asked else {
             return;
         };
@@ -107,33 +107,33 @@ impl Repairing {
             number: self.number,
             question: repair.question(),
         };
-        parts.host.call(address_of(*to), ask);
-        parts.host.after(PATIENCE, Task::Repair(self.number));
+        env.host.call(address_of(*to), ask);
+        env.host.after(PATIENCE, Task::Repair(self.number));
     }
 
     /// Uses the answer of the peer that this node asks for the damaged entries of its log. If more is needed,
     /// asks the same peer the next question. Otherwise tries to repair the log on the disk with what the peer has
     /// sent; if the disk fails, the process ends. Returns whether the log is repaired.
-    fn use_answer(&mut self, parts: &mut Parts, answer: Answer) -> bool {
+    fn use_answer(&mut self, env: &mut NodeEnv, answer: Answer) -> bool {
         let Some((peer, repair)) = &mut self.asked else {
             return false;
         };
         let peer = *peer;
         let step = repair.take(answer);
         if matches!(step, Step::Ask) && self.questions < MAX_QUESTIONS {
-            self.ask(parts);
+            self.ask(env);
             return false;
         }
-        let disk = Arc::new(Power::on(&parts.disk));
+        let disk = Arc::new(Power::on(&env.disk));
         // The disk of `member` has the record of how far this node has voted and acknowledged.
-        let repaired = self.damaged_log.repair(disk, &parts.member, step);
+        let repaired = self.damaged_log.repair(disk, &env.member, step);
         match &repaired {
             Ok(what) => {
-                parts.say(|| format!("{peer} {what}"));
-                parts.note(Note::Repaired);
+                env.trace(|| format!("{peer} {what}"));
+                env.note(Note::Repaired);
             }
-            Err(RepairError::Invalid(why)) => parts.say(|| format!("{peer} cannot help: {why}")),
-            Err(error) => parts.end(Ending::Failed(error.to_string())),
+            Err(RepairError::Invalid(why)) => env.trace(|| format!("{peer} cannot help: {why}")),
+            Err(error) => env.end(Ending::Failed(error.to_string())),
         }
         repaired.is_ok()
     }
@@ -141,24 +141,24 @@ impl Repairing {
 
 impl Process {
     /// The log of a peer is damaged, and it asks for entries. Reads them from this node's disk.
-    pub fn read_log(&mut self, parts: &mut Parts, requester: Sender, question: Question) {
+    pub fn read_log(&mut self, env: &mut NodeEnv, requester: Sender, question: Question) {
         let first = question.previous.index.saturating_add(1);
         let read = self.reader.read(first, question.anchor.index, ANSWER_BYTES);
-        let wait = parts.draw(parts.tuning.sync);
+        let wait = env.draw(env.tuning.sync);
         let entries = read.unwrap_or_default();
         let task = Task::AnswerLog(requester, question, entries);
-        parts.host.after(wait, task);
+        env.host.after(wait, task);
     }
 
     /// The entries for the peer were read: sends the answer.
     pub fn answer_log(
         &self,
-        parts: &mut Parts,
+        env: &mut NodeEnv,
         (to, number): Sender,
         question: &Question,
         entries: Vec<Entry>,
     ) {
         let answer = Some(self.raft.answer(question, entries));
-        parts.host.call(to, Wire::LogRead { number, answer });
+        env.host.call(to, Wire::LogRead { number, answer });
     }
 }

@@ -10,7 +10,7 @@ use raft_disk::witness::Answer as LedAnswer;
 
 use super::message::{Ask, Greeting, Reply, Wire, probed};
 use super::process::{Process, Sender, Writer};
-use super::{Ending, Note, Parts, Task, address_of};
+use super::{Ending, NodeEnv, Note, Task, address_of};
 use crate::world::{Address, Micros};
 
 /// How many requests of one kind may wait at a node. More are refused.
@@ -48,7 +48,7 @@ pub(super) struct Serving {
     next: u64,
 }
 
-impl Parts {
+impl NodeEnv {
     pub(super) fn reply(&mut self, (client, number): Sender, reply: Reply) {
         if client != NOBODY {
             self.host.call(client, Wire::Reply { number, reply });
@@ -60,53 +60,53 @@ impl Process {
     /// Handles a single message to this simulated node that does not belong to a stream: a request of a client, a
     /// question of a peer, or an answer to one of this node's questions. A question names the id (`to`) for which
     /// it is meant; one for an earlier id of this node is not carried out.
-    pub fn on_call(&mut self, parts: &mut Parts, from: Address, message: Wire) {
+    pub fn on_call(&mut self, env: &mut NodeEnv, from: Address, message: Wire) {
         match message {
             Wire::Request {
                 number,
                 ask,
                 patience,
                 forwarded,
-            } => self.on_request(parts, (from, number), ask, patience, forwarded),
+            } => self.on_request(env, (from, number), ask, patience, forwarded),
             // The leader answers a request that this node has forwarded.
-            Wire::Reply { number, reply } => self.pass_back(parts, number, reply),
+            Wire::Reply { number, reply } => self.pass_back(env, number, reply),
             // A follower asks whether this start of this node still leads that term.
             Wire::Probe(leadership) => {
                 let leads =
-                    self.leads() && leadership == (parts.id, self.raft.boot(), self.raft.term());
-                parts.host.call(from, Wire::Probed(leadership, leads));
+                    self.leads() && leadership == (env.id, self.raft.boot(), self.raft.term());
+                env.host.call(from, Wire::Probed(leadership, leads));
             }
-            Wire::Probed(leadership, leads) => self.step(parts, probed(leadership, leads)),
+            Wire::Probed(leadership, leads) => self.step(env, probed(leadership, leads)),
             // A peer asks what this node's disk holds, and the answer of a peer to the same question.
-            Wire::Challenge { to, question, told } if to == parts.id => {
-                let greeting = self.greeting(parts);
-                parts.host.call(from, Wire::Challenged(question, greeting));
-                self.check_receipts(parts, &told, &greeting);
+            Wire::Challenge { to, question, told } if to == env.id => {
+                let greeting = self.greeting(env);
+                env.host.call(from, Wire::Challenged(question, greeting));
+                self.check_receipts(env, &told, &greeting);
             }
             Wire::Challenged((number, requester), greeting) if requester == self.raft.boot() => {
-                self.hello(parts, greeting, Some(number));
+                self.hello(env, greeting, Some(number));
             }
             // A peer orders this node to take a new id. The core decides whether to believe it.
             // An older program obeys at once.
-            Wire::TakeNewId { id, by, verdict } if id == parts.id => match parts.keeps_receipts {
-                true => self.step(parts, Input::Refused { by, verdict }),
-                false => parts.end(Ending::Retired),
+            Wire::TakeNewId { id, by, verdict } if id == env.id => match env.keeps_receipts {
+                true => self.step(env, Input::Refused { by, verdict }),
+                false => env.end(Ending::Retired),
             },
             // A node that has lost its log asks whether a majority follows a leader. A read finds that out.
-            Wire::IsLed { to, number } if to == parts.id => {
-                let deadline = Time(parts.host.now() + IS_LED_DEADLINE);
-                self.read(parts, deadline, Reader::Node((from, number)));
+            Wire::IsLed { to, number } if to == env.id => {
+                let deadline = Time(env.host.now() + IS_LED_DEADLINE);
+                self.read(env, deadline, Reader::Node((from, number)));
             }
             // A node with a damaged log asks for entries.
             Wire::ReadLog {
                 to,
                 number,
                 question,
-            } => match to == parts.id {
-                true => self.read_log(parts, (from, number), question),
+            } => match to == env.id {
+                true => self.read_log(env, (from, number), question),
                 false => {
                     let answer = None;
-                    parts.host.call(from, Wire::LogRead { number, answer });
+                    env.host.call(from, Wire::LogRead { number, answer });
                 }
             },
             // The transfer of a snapshot: which one there is (the "offer"), and then part by part.
@@ -114,61 +114,61 @@ impl Process {
                 to,
                 position,
                 at_least,
-            } if to == parts.id => {
-                parts.host.call(from, Wire::Offered(self.offer(position)));
+            } if to == env.id => {
+                env.host.call(from, Wire::Offered(self.offer(position)));
                 self.want_snapshot(at_least);
             }
-            Wire::Offered(offer) => self.offered(parts, from, offer),
-            Wire::AskPart { to, offer, offset } if to == parts.id => {
-                let bytes = self.read_part(parts, offer, offset);
+            Wire::Offered(offer) => self.offered(env, from, offer),
+            Wire::AskPart { to, offer, offset } if to == env.id => {
+                let bytes = self.read_part(env, offer, offset);
                 let part = Wire::Part {
                     offer,
                     offset,
                     bytes,
                 };
-                parts.host.call(from, part);
+                env.host.call(from, part);
             }
             Wire::Part {
                 offer,
                 offset,
                 bytes,
-            } => self.receive_part(parts, from, (offer, offset), &bytes),
+            } => self.receive_part(env, from, (offer, offset), &bytes),
             _ => {}
         }
     }
 
     /// A peer shows the receipts that this node once gave it. If they prove that the disk held more than it does now, the
     /// process writes that down and ends. A node that has promised its log to a recovery goes on.
-    fn check_receipts(&mut self, parts: &mut Parts, shown: &Receipts, now: &Greeting) {
-        let is_free = parts.promised(self.identity.cluster_id()).is_none();
-        if parts.keeps_receipts
+    fn check_receipts(&mut self, env: &mut NodeEnv, shown: &Receipts, now: &Greeting) {
+        let is_free = env.promised(self.identity.cluster_id()).is_none();
+        if env.keeps_receipts
             && is_free
             && let Some(lost) = self.secret.lost(shown, now.boot, now.held)
         {
-            parts.note(Note::HasLost(lost));
+            env.note(Note::HasLost(lost));
             self.witness.remember(lost);
             // If this fails, the others show it again after the next start.
             let _ = self.witness.renew();
-            parts.end(Ending::Again);
+            env.end(Ending::Again);
         }
     }
 
     /// No process listens at the receiver of this message, so the question was certainly not heard.
-    pub fn refused(&mut self, parts: &mut Parts, message: Wire) {
+    pub fn refused(&mut self, env: &mut NodeEnv, message: Wire) {
         match message {
-            Wire::Probe(leadership) => self.step(parts, probed(leadership, false)),
+            Wire::Probe(leadership) => self.step(env, probed(leadership, false)),
             Wire::AskOffer { .. } | Wire::AskPart { .. } => {
-                self.give_up_pull(parts, "nobody listens there");
+                self.give_up_pull(env, "nobody listens there");
             }
-            Wire::Request { number, .. } => self.pass_back(parts, number, Reply::NotDone),
+            Wire::Request { number, .. } => self.pass_back(env, number, Reply::NotDone),
             _ => {}
         }
     }
 
     /// Answers a client whose request was forwarded.
-    fn pass_back(&mut self, parts: &mut Parts, number: u64, reply: Reply) {
+    fn pass_back(&mut self, env: &mut NodeEnv, number: u64, reply: Reply) {
         if let Some((sender, _)) = self.serving.forwarded.remove(&number) {
-            parts.reply(sender, reply);
+            env.reply(sender, reply);
         }
     }
 
@@ -178,17 +178,17 @@ impl Process {
     /// goes, and `patience` how long the client waits for it.
     fn on_request(
         &mut self,
-        parts: &mut Parts,
+        env: &mut NodeEnv,
         sender: Sender,
         ask: Ask,
         patience: Micros,
         forwarded: bool,
     ) {
-        let now = parts.now();
+        let now = env.now();
         let deadline = Time(now.0 + patience);
         let payload = match ask {
             Ask::Query { query, stale } => {
-                return self.on_query(parts, sender, query, stale, deadline);
+                return self.on_query(env, sender, query, stale, deadline);
             }
             Ask::Put(payload) => payload,
         };
@@ -200,12 +200,12 @@ impl Process {
         serving.forwarded.retain(|_, (_, until)| *until > now);
         let leader = self.raft.leader().filter(|_| !forwarded && !is_full);
         let Some(leader) = leader.filter(|_| serving.forwarded.len() < MAX_WAITING) else {
-            return parts.reply(sender, Reply::NotDone);
+            return env.reply(sender, Reply::NotDone);
         };
         serving.next += 1;
         // After a restart this node must not use the same numbers again, or a late answer would go to the wrong client.
         // A node that lost its disk counts its starts from 1 again, so its id is a part of the number, too.
-        let id_bits = parts.id.0 as u64 & 0xffff;
+        let id_bits = env.id.0 as u64 & 0xffff;
         let number = (id_bits << 48) | (self.raft.boot() << 32) | serving.next;
         serving.forwarded.insert(number, (sender, deadline));
         let request = Wire::Request {
@@ -214,7 +214,7 @@ impl Process {
             patience,
             forwarded: true,
         };
-        parts.host.call(address_of(leader), request);
+        env.host.call(address_of(leader), request);
     }
 
     /// Adds the entry to the next batch.
@@ -228,7 +228,7 @@ impl Process {
     }
 
     /// Sends the client the answer to its entry.
-    pub fn answer(&self, parts: &mut Parts, sender: Sender, answer: Answer) {
+    pub fn answer(&self, env: &mut NodeEnv, sender: Sender, answer: Answer) {
         let reply = match answer {
             Answer::Outcome(position, outcome) => Reply::Outcome(position, outcome),
             Answer::Registered(position) | Answer::KeptAlive(position) => Reply::Session(position),
@@ -238,7 +238,7 @@ impl Process {
             Answer::Refused(_) | Answer::LogFull(_) | Answer::Replaced => Reply::NotDone,
             Answer::Unknown => Reply::Unknown,
         };
-        parts.reply(sender, reply);
+        env.reply(sender, reply);
     }
 
     // ---- queries ----
@@ -249,16 +249,16 @@ impl Process {
     /// is refused.
     fn on_query(
         &mut self,
-        parts: &mut Parts,
+        env: &mut NodeEnv,
         sender: Sender,
         query: Bytes,
         stale: bool,
         deadline: Time,
     ) {
-        let now = parts.now();
+        let now = env.now();
         self.reads.retain(|_, reading| reading.deadline > now);
         if self.reads.len() >= MAX_WAITING {
-            return parts.reply(sender, Reply::NoAnswer);
+            return env.reply(sender, Reply::NoAnswer);
         }
         let reading = Reading {
             sender,
@@ -270,9 +270,9 @@ impl Process {
         if stale {
             self.next_request += 1;
             self.reads.insert(self.next_request, reading);
-            self.serve_ready_reads(parts);
+            self.serve_ready_reads(env);
         } else {
-            self.read(parts, deadline, Reader::Query(reading));
+            self.read(env, deadline, Reader::Query(reading));
         }
     }
 
@@ -282,7 +282,7 @@ impl Process {
     /// leader, and is told so.
     pub fn read_decided(
         &mut self,
-        parts: &mut Parts,
+        env: &mut NodeEnv,
         request: RequestId,
         reader: Reader,
         index: Option<Index>,
@@ -291,31 +291,31 @@ impl Process {
             (Reader::Nobody, _) => {}
             (Reader::Query(reading), Some(index)) => {
                 self.reads.insert(request, Reading { index, ..reading });
-                self.serve_ready_reads(parts);
+                self.serve_ready_reads(env);
             }
-            (Reader::Query(reading), None) => parts.reply(reading.sender, Reply::NoAnswer),
+            (Reader::Query(reading), None) => env.reply(reading.sender, Reply::NoAnswer),
             (Reader::Node((to, number)), index) => {
                 let answer = LedAnswer {
                     cluster_id: self.raft.cluster_id(),
                     is_led: index.is_some(),
                     ..LedAnswer::default()
                 };
-                parts.host.call(to, Wire::Led { number, answer });
+                env.host.call(to, Wire::Led { number, answer });
             }
         }
     }
 
     /// Asks the state machine all queries for which it has applied enough entries in this epoch (rule: epoch
     /// of a state machine).
-    pub fn serve_ready_reads(&mut self, parts: &mut Parts) {
+    pub fn serve_ready_reads(&mut self, env: &mut NodeEnv) {
         let Some(epoch) = self.applying.epoch else {
             return;
         };
         for (request, reading) in &mut self.reads {
             if reading.index <= epoch.applied && reading.asked_in != Some(epoch.number) {
                 reading.asked_in = Some(epoch.number);
-                let wait = parts.draw(parts.tuning.execute);
-                parts.host.after(wait, Task::Query(*request));
+                let wait = env.draw(env.tuning.execute);
+                env.host.after(wait, Task::Query(*request));
             }
         }
     }
@@ -323,24 +323,24 @@ impl Process {
     /// The query with this id reaches the state machine of a simulated node, after its delay. Runs it and answers
     /// the client. If the connection ("epoch") or the process of the state machine (`nonce`) is another one than
     /// when the query was sent, nothing happens here: it is sent again on the next connection.
-    pub fn query(&mut self, parts: &mut Parts, request: RequestId) {
+    pub fn query(&mut self, env: &mut NodeEnv, request: RequestId) {
         let (Some(reading), Some(epoch)) = (self.reads.get(&request), self.applying.epoch) else {
             return;
         };
-        if reading.asked_in != Some(epoch.number) || parts.machine.nonce() != Some(epoch.nonce) {
+        if reading.asked_in != Some(epoch.number) || env.machine.nonce() != Some(epoch.nonce) {
             return; // If the epoch has ended, another event reports that.
         }
-        match parts.machine.query(&reading.query) {
+        match env.machine.query(&reading.query) {
             Ok((index, outcome)) => {
                 let reply = Reply::Answer {
                     index,
                     nonce: epoch.nonce,
                     outcome,
                 };
-                parts.reply(reading.sender, reply);
+                env.reply(reading.sender, reply);
                 self.reads.remove(&request);
             }
-            Err(reason) => parts.say(|| format!("a query failed: {reason}")),
+            Err(reason) => env.trace(|| format!("a query failed: {reason}")),
         }
     }
 }

@@ -8,7 +8,7 @@ use raft_core::{Input, Write};
 use raft_disk::WriteError;
 
 use super::process::Process;
-use super::{Ending, Note, Parts, Task};
+use super::{Ending, NodeEnv, Note, Task};
 use crate::world::Micros;
 
 /// How long the node waits before it tries a full disk again: `FULL_RETRY` in the daemon.
@@ -33,30 +33,30 @@ pub(super) struct Storing {
 }
 
 impl Process {
-    pub(super) fn submit(&mut self, parts: &mut Parts, write: Write) {
+    pub(super) fn submit(&mut self, env: &mut NodeEnv, write: Write) {
         self.storing.queue.push_back(write);
         if self.storing.group.is_empty() {
-            self.begin_group(parts, 0);
+            self.begin_group(env, 0);
         }
     }
 
     /// Begins the next group commit on the simulated disk: takes all writes that wait, or only one after the disk
     /// was full, and schedules the moment at which they are stored. That takes a random time, which is longer
     /// while a fault makes the disk slow or lets it hang, plus `extra_delay`.
-    fn begin_group(&mut self, parts: &mut Parts, extra_delay: Micros) {
+    fn begin_group(&mut self, env: &mut NodeEnv, extra_delay: Micros) {
         let storing = &mut self.storing;
         let max_writes = if storing.one_by_one { 1 } else { usize::MAX };
         let count = storing.queue.len().min(max_writes);
         storing.group.extend(storing.queue.drain(..count));
         if !storing.group.is_empty() {
-            let now = parts.host.world_time();
-            let hangs_for = parts.stalled_until.saturating_sub(now);
-            let sync = match now < parts.slow_until {
+            let now = env.host.world_time();
+            let hangs_for = env.stalled_until.saturating_sub(now);
+            let sync = match now < env.slow_until {
                 true => SLOW_SYNC,
-                false => parts.tuning.sync,
+                false => env.tuning.sync,
             };
-            let wait = parts.draw(sync) + extra_delay;
-            parts.host.after(wait + hangs_for, Task::Stored);
+            let wait = env.draw(sync) + extra_delay;
+            env.host.after(wait + hangs_for, Task::Stored);
         }
     }
 
@@ -64,43 +64,43 @@ impl Process {
     /// tells the Raft core what is on the disk now. While a fault lets the disk hang, this is put off. If the
     /// disk is full, the writes are tried again later, one by one. If the disk fails, the process ends.
     /// `Note::Doubtful` tells the checkers that the writes may be on the disk or not.
-    pub(super) fn stored(&mut self, parts: &mut Parts) {
-        let hangs_for = parts.stalled_until.saturating_sub(parts.host.world_time());
+    pub(super) fn stored(&mut self, env: &mut NodeEnv) {
+        let hangs_for = env.stalled_until.saturating_sub(env.host.world_time());
         if hangs_for > 0 {
-            return parts.host.after(hangs_for, Task::Stored);
+            return env.host.after(hangs_for, Task::Stored);
         }
         let group = std::mem::take(&mut self.storing.group);
         match self.store.write(&group) {
             Ok(report) => {
                 self.storing.written += 1;
                 self.storing.one_by_one = false;
-                parts.note(Note::Stored(group));
+                env.note(Note::Stored(group));
                 // The witness is a file on another disk by which a later start notices that this log is gone.
                 if let Err(failure) = self.witness.begin() {
-                    return parts.end(Ending::Failed(failure.to_string()));
+                    return env.end(Ending::Failed(failure.to_string()));
                 }
                 if self.storing.queue.is_empty() {
                     // If nothing follows for a while, the log notes that this group was written completely.
                     let written = self.storing.written;
-                    parts.host.after(IDLE_MARK, Task::Mark(written));
+                    env.host.after(IDLE_MARK, Task::Mark(written));
                 }
-                self.begin_group(parts, 0);
-                self.step(parts, Input::Persisted(report));
+                self.begin_group(env, 0);
+                self.step(env, Input::Persisted(report));
             }
             Err(WriteError::Full(_)) => {
-                parts.note(Note::Doubtful);
-                parts.say(|| "the disk is full".to_owned());
+                env.note(Note::Doubtful);
+                env.trace(|| "the disk is full".to_owned());
                 for write in group.into_iter().rev() {
                     self.storing.queue.push_front(write);
                 }
                 self.storing.one_by_one = true;
-                self.begin_group(parts, FULL_RETRY);
+                self.begin_group(env, FULL_RETRY);
             }
             Err(error @ WriteError::Poisoned(_)) => {
-                parts.note(Note::Doubtful);
-                parts.end(Ending::Failed(error.to_string()));
+                env.note(Note::Doubtful);
+                env.end(Ending::Failed(error.to_string()));
             }
-            Err(error) => parts.report_bug(error.to_string()),
+            Err(error) => env.report_bug(error.to_string()),
         }
     }
 
@@ -111,16 +111,16 @@ impl Process {
     }
 
     /// The power is about to fail during this write. It decides how much of the group reaches the disk.
-    pub(super) fn write_in_dying(&mut self, parts: &mut Parts) {
+    pub(super) fn write_in_dying(&mut self, env: &mut NodeEnv) {
         let mut group = std::mem::take(&mut self.storing.group);
         if group.is_empty() {
             return;
         }
         group.extend(self.storing.queue.drain(..));
         if self.store.write(&group).is_ok() {
-            parts.note(Note::Stored(group));
+            env.note(Note::Stored(group));
         } else {
-            parts.note(Note::Doubtful);
+            env.note(Note::Doubtful);
         }
     }
 }

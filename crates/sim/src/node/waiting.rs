@@ -8,7 +8,7 @@ use raft_core::{NodeId, most};
 use raft_disk::witness::{Answer, MemoryLost};
 
 use super::message::Wire;
-use super::{Ending, Parts, Task, address_of};
+use super::{Ending, NodeEnv, Task, address_of};
 use crate::world::{Address, Event, Micros};
 
 /// The pause between two rounds of questions: `MEMORY_PAUSE` in the daemon.
@@ -24,20 +24,20 @@ pub(super) struct Waiting {
 }
 
 impl Waiting {
-    pub fn new(parts: &mut Parts, lost: MemoryLost) -> Waiting {
-        parts.host.after(1_000, Task::AskLed);
+    pub fn new(env: &mut NodeEnv, lost: MemoryLost) -> Waiting {
+        env.host.after(1_000, Task::AskLed);
         Waiting {
             lost,
-            peers: parts.others(),
-            since: parts.host.now(),
+            peers: env.others(),
+            since: env.host.now(),
             asked: 0,
             answers: BTreeMap::new(),
         }
     }
 
-    pub fn happen(&mut self, parts: &mut Parts, event: Event<Wire, Task>) {
+    pub fn handle_event(&mut self, env: &mut NodeEnv, event: Event<Wire, Task>) {
         match event {
-            Event::Task(Task::AskLed) => self.ask(parts),
+            Event::Task(Task::AskLed) => self.ask(env),
             Event::Called {
                 from,
                 message: Wire::Led { number, answer },
@@ -53,9 +53,9 @@ impl Waiting {
     /// round show that, and the node has waited as long as a leader waits for a dead voter, the process ends for
     /// that purpose. Otherwise it asks all peers again whether a majority follows a leader, and schedules the
     /// next round.
-    fn ask(&mut self, parts: &mut Parts) {
-        let now = parts.host.now();
-        let min_wait = parts.tuning.options.dead_server_timeout.as_micros();
+    fn ask(&mut self, env: &mut NodeEnv) {
+        let now = env.host.now();
+        let min_wait = env.tuning.options.dead_server_timeout.as_micros();
         let is_too_early = u128::from(now.saturating_sub(self.since)) < min_wait;
         let answers = std::mem::take(&mut self.answers).into_values();
         // Only nodes of its own cluster count, and more than half of those that have answered must agree.
@@ -63,13 +63,13 @@ impl Waiting {
         let cluster_works = most(&answers, |it| self.lost.may_begin_anew(Some(it)));
         let needs_no_answer = self.lost.may_begin_anew(None);
         if (cluster_works || needs_no_answer) && !is_too_early {
-            return parts.end(Ending::Retired);
+            return env.end(Ending::Retired);
         }
         self.asked = now;
         for to in self.peers.iter().copied() {
             let number = now; // The time tells the answers of this round from older ones.
-            parts.host.call(address_of(to), Wire::IsLed { to, number });
+            env.host.call(address_of(to), Wire::IsLed { to, number });
         }
-        parts.host.after(PAUSE, Task::AskLed);
+        env.host.after(PAUSE, Task::AskLed);
     }
 }

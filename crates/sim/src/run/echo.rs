@@ -10,8 +10,8 @@ impl Run<'_> {
     /// messages again at the moment when they could do the most harm: the votes of earlier terms when the node
     /// campaigns in a new one, and an old "I no longer lead" when it has just asked a leader again whether that
     /// still leads (rule: lost leader).
-    pub(super) fn repeat_old_messages(&mut self, at: Address) {
-        let Some(raft) = self.raft(at) else {
+    pub(super) fn repeat_old_messages(&mut self, address: Address) {
+        let Some(raft) = self.raft(address) else {
             return;
         };
         let (id, term) = (raft.id(), raft.term());
@@ -24,7 +24,7 @@ impl Run<'_> {
         }
         old_messages.extend(self.checker.late_answer(id));
         for input in old_messages {
-            self.input(at, input);
+            self.input(address, input);
         }
     }
 }

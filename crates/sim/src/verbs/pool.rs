@@ -7,8 +7,8 @@ use std::time::Instant;
 
 use anyhow::bail;
 use clap::Args;
-use sim::faults::Kind;
-use sim::{Coverage, Failure, Settings};
+use sim::faults::FaultKind;
+use sim::{Coverage, FailedRun, Settings};
 
 /// What must have happened in at least one seed. Otherwise the pool proves less than it seems to.
 const MUST_HAPPEN: &[&str] = &[
@@ -93,7 +93,7 @@ struct Table {
     answered: u64,
     /// The fewest simulated seconds, operations and faults of any seed.
     fewest: Option<(u64, u64, u64)>,
-    failures: Vec<Failure>,
+    failures: Vec<FailedRun>,
 }
 
 impl Table {
@@ -147,7 +147,7 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
     if !table.failures.is_empty() {
         bail!("{} of {} seeds fail", table.failures.len(), table.seeds);
     }
-    let kinds = Kind::ALL.iter().map(|(_, name)| *name);
+    let kinds = FaultKind::ALL.iter().map(|(_, name)| *name);
     let missing: Vec<&str> = kinds
         .chain(MUST_HAPPEN.iter().copied())
         .filter(|kind| !table.kinds.contains_key(kind))

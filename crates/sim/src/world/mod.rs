@@ -18,7 +18,7 @@ mod network;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap, VecDeque};
 
-use crate::dice::Dice;
+use crate::rng::Rng;
 use clock::Clock;
 pub use clock::NORMAL_RATE;
 pub use network::Network;
@@ -60,7 +60,7 @@ pub trait Node: Sized {
     fn host(&mut self) -> &mut Host<Self::Message, Self::Task>;
 
     /// Handles one event.
-    fn happen(&mut self, event: Event<Self::Message, Self::Task>);
+    fn handle_event(&mut self, event: Event<Self::Message, Self::Task>);
 
     /// When the node wants its next [`Event::Timer`], by its own clock.
     fn deadline(&self) -> Micros;
@@ -228,7 +228,7 @@ pub struct World<N: Node> {
     links: BTreeMap<(Address, Address), Link>,
     streams: BTreeMap<StreamName, Stream<N::Message>>,
     network: Network,
-    dice: Dice,
+    rng: Rng,
     queue: BinaryHeap<Reverse<(Micros, u64, usize)>>,
     /// The events of the queue, by their places.
     waiting: Vec<Option<Scheduled<N>>>,
@@ -249,7 +249,7 @@ impl<N: Node> World<N> {
             links: BTreeMap::new(),
             streams: BTreeMap::new(),
             network,
-            dice: Dice::new(seed, "network"),
+            rng: Rng::new(seed, "network"),
             queue: BinaryHeap::new(),
             waiting: Vec::new(),
             free: Vec::new(),
@@ -284,39 +284,39 @@ impl<N: Node> World<N> {
     }
 
     /// The node at this address.
-    pub fn node(&self, at: Address) -> &N {
-        &self.slots[at].node
+    pub fn node(&self, address: Address) -> &N {
+        &self.slots[address].node
     }
 
     /// The node at this address, so that it can be changed from outside, for example to make its disk fail.
-    pub fn node_mut(&mut self, at: Address) -> &mut N {
-        &mut self.slots[at].node
+    pub fn node_mut(&mut self, address: Address) -> &mut N {
+        &mut self.slots[address].node
     }
 
     /// Whether its process exists, even if it is paused.
-    pub fn is_up(&self, at: Address) -> bool {
-        self.slots[at].up
+    pub fn is_up(&self, address: Address) -> bool {
+        self.slots[address].up
     }
 
     /// Whether its process exists and is paused.
-    pub fn is_paused(&self, at: Address) -> bool {
-        self.slots[at].paused_until.is_some()
+    pub fn is_paused(&self, address: Address) -> bool {
+        self.slots[address].paused_until.is_some()
     }
 
     /// Lets a node do something now, as if an event had arrived, and carries out what it wants to send or
     /// plan.
-    pub fn with<T>(&mut self, at: Address, work: impl FnOnce(&mut N) -> T) -> T {
-        let slot = &mut self.slots[at];
+    pub fn with<T>(&mut self, address: Address, work: impl FnOnce(&mut N) -> T) -> T {
+        let slot = &mut self.slots[address];
         let host = slot.node.host();
         (host.world_time, host.now) = (self.now, slot.clock.local(self.now));
         let done = work(&mut slot.node);
         slot.deadline = slot.clock.world(slot.node.deadline()).max(self.now);
         let mut outputs = std::mem::take(&mut slot.node.host().outputs);
         for output in outputs.drain(..) {
-            self.carry_out(at, output);
+            self.carry_out(address, output);
         }
         // The next event needs no new memory.
-        self.slots[at].node.host().outputs = outputs;
+        self.slots[address].node.host().outputs = outputs;
         done
     }
 
@@ -324,8 +324,8 @@ impl<N: Node> World<N> {
 
     /// Ends the process of a simulated node. Events that were scheduled for it are dropped, because they name an
     /// earlier `life`. All its streams are reset, and the other ends notice it when a message can reach them.
-    pub fn kill(&mut self, at: Address) {
-        let slot = &mut self.slots[at];
+    pub fn kill(&mut self, address: Address) {
+        let slot = &mut self.slots[address];
         slot.up = false;
         slot.life += 1;
         slot.deadline = NEVER;
@@ -334,7 +334,7 @@ impl<N: Node> World<N> {
         let its_streams: Vec<StreamName> = self
             .streams
             .keys()
-            .filter(|(from, to, _)| *from == at || *to == at)
+            .filter(|(from, to, _)| *from == address || *to == address)
             .copied()
             .collect();
         for stream in its_streams {
@@ -343,44 +343,44 @@ impl<N: Node> World<N> {
     }
 
     /// Starts a process. [`World::with`] must then tell the node.
-    pub fn start(&mut self, at: Address) {
-        let slot = &mut self.slots[at];
+    pub fn start(&mut self, address: Address) {
+        let slot = &mut self.slots[address];
         slot.up = true;
         slot.life += 1;
     }
 
     /// Pauses the process until this time. No event reaches it, its clock goes on, and its connections stay
     /// open.
-    pub fn pause(&mut self, at: Address, until: Micros) {
-        let slot = &mut self.slots[at];
+    pub fn pause(&mut self, address: Address, until: Micros) {
+        let slot = &mut self.slots[address];
         if slot.up && slot.paused_until.is_none() {
             slot.paused_until = Some(until);
-            let process = (at, slot.life);
+            let process = (address, slot.life);
             self.schedule(until, Scheduled::Resume(process));
         }
     }
 
     /// Moves the clock of a node forward.
-    pub fn jump_clock(&mut self, at: Address, by: Micros) {
+    pub fn jump_clock(&mut self, address: Address, by: Micros) {
         let now = self.now;
-        self.slots[at].clock.jump(now, by);
-        self.update_deadline(at);
+        self.slots[address].clock.jump(now, by);
+        self.update_deadline(address);
     }
 
     /// Sets the speed of a node's clock, in millionths of the right speed. 0: it stands still.
-    pub fn drift_clock(&mut self, at: Address, rate: u64) {
+    pub fn drift_clock(&mut self, address: Address, rate: u64) {
         let now = self.now;
-        self.slots[at].clock.drift(now, rate);
-        self.update_deadline(at);
+        self.slots[address].clock.drift(now, rate);
+        self.update_deadline(address);
     }
 
     /// Whether the clock of this node stands still.
-    pub fn clock_stands(&self, at: Address) -> bool {
-        self.slots[at].clock.stands()
+    pub fn clock_stands(&self, address: Address) -> bool {
+        self.slots[address].clock.stands()
     }
 
-    fn update_deadline(&mut self, at: Address) {
-        let slot = &mut self.slots[at];
+    fn update_deadline(&mut self, address: Address) {
+        let slot = &mut self.slots[address];
         if slot.up {
             slot.deadline = slot.clock.world(slot.node.deadline()).max(self.now);
         }
@@ -441,9 +441,9 @@ impl<N: Node> World<N> {
 
     fn next_timer(&self) -> (Micros, Address) {
         let mut first = (NEVER, 0);
-        for (at, slot) in self.slots.iter().enumerate() {
+        for (address, slot) in self.slots.iter().enumerate() {
             if slot.deadline < first.0 && slot.paused_until.is_none() {
-                first = (slot.deadline, at);
+                first = (slot.deadline, address);
             }
         }
         first
@@ -463,15 +463,15 @@ impl<N: Node> World<N> {
     /// event in the queue, which wins a tie. Returns the node that has handled an event, if any. The queue holds
     /// only positions in `self.waiting`, which are used again.
     pub fn step(&mut self) -> Option<Address> {
-        let (timer_time, at) = self.next_timer();
+        let (timer_time, address) = self.next_timer();
         let queued_time = self.queue.peek().map_or(NEVER, |Reverse((time, ..))| *time);
         if timer_time == NEVER && queued_time == NEVER {
             return None;
         }
         if timer_time < queued_time {
             self.now = self.now.max(timer_time);
-            self.deliver_event(at, Event::Timer);
-            return Some(at);
+            self.deliver_event(address, Event::Timer);
+            return Some(address);
         }
         let Reverse((then, _, position)) = self.queue.pop()?;
         self.now = self.now.max(then);
@@ -491,14 +491,23 @@ impl<N: Node> World<N> {
     }
 
     /// At that time, this will happen to the process that runs on the node now.
-    fn schedule_event(&mut self, then: Micros, at: Address, event: Event<N::Message, N::Task>) {
-        let process = (at, self.slots[at].life);
+    fn schedule_event(
+        &mut self,
+        then: Micros,
+        address: Address,
+        event: Event<N::Message, N::Task>,
+    ) {
+        let process = (address, self.slots[address].life);
         self.schedule(then, Scheduled::Event(process, event));
     }
 
     /// Gives an event to a node. If the process is paused, the event waits.
-    fn deliver_event(&mut self, at: Address, event: Event<N::Message, N::Task>) -> Option<Address> {
-        let slot = &mut self.slots[at];
+    fn deliver_event(
+        &mut self,
+        address: Address,
+        event: Event<N::Message, N::Task>,
+    ) -> Option<Address> {
+        let slot = &mut self.slots[address];
         if !slot.up {
             return None;
         }
@@ -506,12 +515,12 @@ impl<N: Node> World<N> {
             slot.held.push_back(event);
             return None;
         }
-        self.with(at, |node| node.happen(event));
-        Some(at)
+        self.with(address, |node| node.handle_event(event));
+        Some(address)
     }
 
-    fn is_alive(&self, (at, life): Process) -> bool {
-        self.slots[at].up && self.slots[at].life == life
+    fn is_alive(&self, (address, life): Process) -> bool {
+        self.slots[address].up && self.slots[address].life == life
     }
 
     /// Carries out an item of the world's queue whose time has come: an event for a node, the end of a pause, or
@@ -524,13 +533,13 @@ impl<N: Node> World<N> {
                 self.deliver_event(process.0, event)
             }
             Scheduled::Resume(process) if self.is_alive(process) => {
-                let (at, now) = (process.0, self.now);
-                self.slots[at].paused_until = None;
+                let (address, now) = (process.0, self.now);
+                self.slots[address].paused_until = None;
                 // What has arrived during the pause is delivered now.
-                for event in std::mem::take(&mut self.slots[at].held) {
-                    self.schedule_event(now, at, event);
+                for event in std::mem::take(&mut self.slots[address].held) {
+                    self.schedule_event(now, address, event);
                 }
-                self.update_deadline(at);
+                self.update_deadline(address);
                 None
             }
             Scheduled::Event(..) | Scheduled::Resume(_) => None,

@@ -76,10 +76,10 @@ impl<N: Node> World<N> {
     /// How long the next message between these nodes takes.
     fn delay(&mut self, from: Address, to: Address) -> Micros {
         let (least, most) = self.network.delay;
-        let mut delay = self.dice.between(least, most);
-        if self.network.straggling > 0 && self.dice.per_mille(self.network.straggling) {
+        let mut delay = self.rng.between(least, most);
+        if self.network.straggling > 0 && self.rng.per_mille(self.network.straggling) {
             self.counts.straggled += 1;
-            delay += self.dice.below(1_000_000);
+            delay += self.rng.below(1_000_000);
         }
         if !self.links.is_empty() {
             delay += self.links.get(&(from, to)).map_or(0, |link| link.slower_by);
@@ -122,9 +122,8 @@ impl<N: Node> World<N> {
     pub(super) fn connect(&mut self, id: StreamId, began: Micros) -> Option<Address> {
         self.stream(id)?;
         let (from, to, lane) = id.0;
-        let is_lost = self.is_cut(from, to)
-            || self.is_cut(to, from)
-            || self.dice.per_mille(self.network.loss);
+        let is_lost =
+            self.is_cut(from, to) || self.is_cut(to, from) || self.rng.per_mille(self.network.loss);
         let (retry_time, deadline) = (self.now + RETRANSMISSION, began + CONNECT_DEADLINE);
         if is_lost && retry_time < deadline {
             self.schedule(retry_time, Scheduled::Connect(id, began));
@@ -177,14 +176,14 @@ impl<N: Node> World<N> {
         let (from, to, _) = name;
         let is_raw = self.network.is_raw;
         let mut arrives = self.now + self.delay(from, to);
-        if self.network.loss > 0 && self.dice.per_mille(self.network.loss) {
+        if self.network.loss > 0 && self.rng.per_mille(self.network.loss) {
             self.counts.lost += 1;
             if is_raw {
                 return;
             }
             arrives += RETRANSMISSION;
         }
-        let doubled = is_raw && self.dice.per_mille(self.network.duplication);
+        let doubled = is_raw && self.rng.per_mille(self.network.duplication);
         let copy_arrives = self.now + self.delay(from, to);
         let Some(stream) = self.streams.get_mut(&name).filter(|s| s.open) else {
             return;
@@ -251,7 +250,7 @@ impl<N: Node> World<N> {
     /// Sends a single message on a connection of its own. If it is lost, it is sent again.
     fn send_call(&mut self, from: Address, to: Address, message: N::Message) {
         let mut then = self.now + self.delay(from, to);
-        if self.dice.per_mille(self.network.loss) {
+        if self.rng.per_mille(self.network.loss) {
             self.counts.lost += 1;
             then += RETRANSMISSION;
         }

@@ -13,8 +13,8 @@ use raft_core::{
 };
 
 use super::ledger::Ledger;
-use super::{Wrong, ensure, wrong};
-use crate::node::Told;
+use super::{CheckError, ensure, fail};
+use crate::node::InputSummary;
 use crate::node::message::{Leadership, probed};
 use crate::world::Micros;
 
@@ -56,16 +56,16 @@ const REASONS: [&str; 5] = [
 
 /// What is remembered of each node's running process.
 #[derive(Clone, Default)]
-pub(super) struct Manners {
-    nodes: BTreeMap<NodeId, Manner>,
+pub(super) struct BehaviorChecker {
+    nodes: BTreeMap<NodeId, ProcessRecord>,
 }
 
 /// What is remembered of one process.
 #[derive(Clone, Default)]
-struct Manner {
+struct ProcessRecord {
     /// The time on its clock at its last step. `None`: it has taken no step yet.
     now: Option<Micros>,
-    /// If a vote was asked for in that step: the term that this node led, and the token ([`Told::AsksVote`]).
+    /// If a vote was asked for in that step: the term that this node led, and the token ([`InputSummary::AsksVote`]).
     vote_request: Option<(Option<Term>, u64)>,
     /// When it last heard a leader.
     heard_leader_at: Option<Micros>,
@@ -144,12 +144,12 @@ struct Loss {
 /// The leader reads the clocks some milliseconds before it appends the calendar, and all times are rounded.
 const ROUNDED_MS: u64 = 20;
 
-impl Manners {
+impl BehaviorChecker {
     /// A process starts. Its program reads log formats up to `format`.
     pub fn begins(&mut self, id: NodeId, format: Format) {
-        let begins = Manner {
+        let begins = ProcessRecord {
             format,
-            ..Manner::default()
+            ..ProcessRecord::default()
         };
         self.nodes.insert(id, begins);
     }
@@ -157,15 +157,15 @@ impl Manners {
     /// Records an input that the core of node `id` is given at the time `now` of its own clock, so that later
     /// checks can judge what the node does: whether it may campaign, refuse a vote, or change the configuration.
     /// Checks nothing itself. `committed` is the commit index of the whole cluster at that moment.
-    pub fn record(&mut self, id: NodeId, now: Micros, told: Told, committed: Index) {
+    pub fn record(&mut self, id: NodeId, now: Micros, summary: InputSummary, committed: Index) {
         let node = self.nodes.entry(id).or_default();
         if node.now.is_none() {
             node.leaderless_since = now; // This is the first step of its process.
         }
         (node.now, node.vote_request) = (Some(now), None);
-        match told {
+        match summary {
             // A message of its leader. It may prove that both logs are equal up to an index.
-            Told::Leader {
+            InputSummary::Leader {
                 matches_up_to,
                 term,
             } => {
@@ -174,11 +174,11 @@ impl Manners {
                 (node.loss, node.probe) = (None, None);
                 node.note_match(term, matches_up_to.unwrap_or(0));
             }
-            Told::Snapshot { index, term } => node.note_match(term, index),
-            Told::AsksVote { leads, token } => node.vote_request = Some((leads, token)),
-            Told::Input(input) => node.record(now, input, committed),
+            InputSummary::Snapshot { index, term } => node.note_match(term, index),
+            InputSummary::AsksVote { leads, token } => node.vote_request = Some((leads, token)),
+            InputSummary::Input(input) => node.record(now, input, committed),
             // It leads, and a follower answers. Only some answers say how the follower is; the last report stays.
-            Told::Answer { from, report } => {
+            InputSummary::Answer { from, report } => {
                 let answers = node.answers.entry(from).or_insert(LastAnswer {
                     at: now,
                     health: Health::default(),
@@ -190,7 +190,7 @@ impl Manners {
                     (answers.health, answers.format, answers.reported_at) = (health, format, now);
                 }
             }
-            Told::Other => {}
+            InputSummary::Other => {}
         }
     }
 
@@ -214,7 +214,7 @@ impl Manners {
         id: NodeId,
         old: &Configuration,
         new: &Configuration,
-    ) -> Result<(), Wrong> {
+    ) -> Result<(), CheckError> {
         let Some(node) = self.nodes.get(&id) else {
             return Ok(());
         };
@@ -229,23 +229,23 @@ impl Manners {
         };
         // 1. The log format.
         let format = new.format();
-        let what = format_args!(
+        let error = format_args!(
             "{id} writes format {format}, which not all have announced to read (rule: programs of different versions)"
         );
         let is_not_new = format <= old.format();
         let all_read = |peer| can_read(peer, format);
-        ensure(is_not_new || enough(&all_read), "formats", what)?;
+        ensure(is_not_new || enough(&all_read), "formats", error)?;
         // 2. The version of the state machine.
         let version = new.version();
         let can_run = |peer: NodeId| {
             let answers = node.answers.get(&peer);
             peer == id || answers.is_some_and(|it| it.health.versions.include(version))
         };
-        let what = format_args!(
+        let error = format_args!(
             "{id} puts version {version} into force, which not all can run (rule: version in force)"
         );
         let is_not_new = version == old.version();
-        ensure(is_not_new || enough(&can_run), "versions", what)?;
+        ensure(is_not_new || enough(&can_run), "versions", error)?;
         // 3. Nodes that are removed by force.
         let mut known = old.members();
         known.extend(node.answers.keys());
@@ -255,10 +255,10 @@ impl Manners {
             let is_removed_now = new.removed.contains(who) && !old.removed.contains(who);
             can_mark && is_removed_now && !new.expelled.contains(who)
         });
-        let what = format_args!(
+        let error = format_args!(
             "{id} forgets that a person takes {forgotten:?} out (rule: an order names one node)"
         );
-        ensure(forgotten.is_none(), "configuration", what)
+        ensure(forgotten.is_none(), "configuration", error)
     }
 
     /// Checks the "calendar" of a configuration `new` that the leader `id` appends after `old`. The calendar
@@ -270,7 +270,7 @@ impl Manners {
         (id, raft): (NodeId, &Raft),
         old: &Configuration,
         new: &Configuration,
-    ) -> Result<(), Wrong> {
+    ) -> Result<(), CheckError> {
         let (Some(node), Some(log_time_ms)) = (self.nodes.get_mut(&id), raft.log_time_ms()) else {
             return Ok(());
         };
@@ -288,17 +288,17 @@ impl Manners {
         };
         let old_date_ms = old.calendar.date_ms(log_time_ms);
         let is_ordered = std::mem::take(&mut node.sets_date);
-        let what = if !old.is_quorum(has_reached_date) {
+        let error = if !old.is_quorum(has_reached_date) {
             "which most clocks have not reached"
         } else if new.calendar.earliest_ms < old_date_ms && !is_ordered {
             "which may go back, and nobody has ordered that"
         } else {
             return Ok(());
         };
-        let what = format_args!(
-            "{id} sets the date to {date_ms}, {what} (rule: dates): {new:?} behind {old:?}"
+        let error = format_args!(
+            "{id} sets the date to {date_ms}, {error} (rule: dates): {new:?} behind {old:?}"
         );
-        wrong("dates", what)
+        fail("dates", error)
     }
 
     /// The node asks its leader whether that still leads.
@@ -328,7 +328,7 @@ impl Manners {
     /// Whether that node has announced its stop to this leader, and the announcement still counts (rule: late
     /// news of a stop). `with_news`: also by what the leader has heard in the present event.
     pub fn stops(&self, id: NodeId, who: NodeId, with_news: bool) -> bool {
-        let stops = |node: &Manner| {
+        let stops = |node: &ProcessRecord| {
             let ((boot, until), now) = (node.stops.get(&who)?, node.now?);
             let heard = |(heard, at): &(Boot, Micros)| heard > boot && (with_news || *at < now);
             Some(!node.boots.get(&who).is_some_and(heard) && now < *until)
@@ -358,13 +358,13 @@ impl Manners {
         id: NodeId,
         request: RequestId,
         index: Option<Index>,
-    ) -> Result<(), Wrong> {
+    ) -> Result<(), CheckError> {
         let node = self.nodes.get_mut(&id);
         let committed = node.and_then(|node| node.reads.remove(&request));
-        let what = format_args!(
+        let error = format_args!(
             "{id} reads as of {index:?}, and {committed:?} was committed when it was asked (rule: confirmed reads)"
         );
-        ensure(index.is_none() || index >= committed, "reads", what)
+        ensure(index.is_none() || index >= committed, "reads", error)
     }
 
     /// Checks a message that node `id` sends to the node `to`.
@@ -381,30 +381,30 @@ impl Manners {
         message: &Message,
         can_check_log: bool,
         ledger: &Ledger,
-    ) -> Result<(), Wrong> {
+    ) -> Result<(), CheckError> {
         let Some(node) = self.nodes.get_mut(&id) else {
             return Ok(());
         };
-        let what = format_args!(
+        let error = format_args!(
             "{id} takes no part in its cluster, and says {message:?} (rule: promised to one recovery)"
         );
-        ensure(!node.stands_aside, "recovery", what)?;
+        ensure(!node.stands_aside, "recovery", error)?;
         match message {
             Message::AppendEntriesReply(reply) => match reply.outcome {
                 AppendOutcome::Durable { index } => {
                     let (acknowledged, matched) = ((reply.term, index), node.matched);
-                    let what = format_args!(
+                    let error = format_args!(
                         "{id} acknowledges {acknowledged:?}, and was shown {matched:?} (term, index)"
                     );
                     // An acknowledgement that had to wait for the disk may belong to an earlier term.
-                    ensure(acknowledged <= matched, "durable-promises", what)
+                    ensure(acknowledged <= matched, "durable-promises", error)
                 }
                 AppendOutcome::Conflict { .. } => Ok(()),
             },
             Message::TimeoutNow { term, token, .. } => {
                 // The successor shows this token when it asks this node for its vote.
                 node.token = Some((*term, *token));
-                let what = if can_check_log && !ledger.holds(to, raft.last()) {
+                let error = if can_check_log && !ledger.holds(to, raft.last()) {
                     "lacks entries"
                 } else if node.leaves.values().any(|(who, ..)| *who == to) {
                     "is leaving (rule: graceful leave)"
@@ -413,8 +413,8 @@ impl Manners {
                 } else {
                     return Ok(());
                 };
-                let what = format_args!("{id} hands over to {to}, which {what}");
-                wrong("hand-over", what)
+                let error = format_args!("{id} hands over to {to}, which {error}");
+                fail("hand-over", error)
             }
             _ => Ok(()),
         }
@@ -423,7 +423,12 @@ impl Manners {
     /// Checks an event that the core of node `id` reports, and records what later checks need of it. Campaigns,
     /// votes, the loss of a leader, and changes of the configuration must come neither too early nor without a
     /// reason. Each arm gives what is wrong, if anything. `raft` is the core, if the process still runs.
-    pub fn event(&mut self, id: NodeId, raft: Option<&Raft>, event: &Event) -> Result<(), Wrong> {
+    pub fn event(
+        &mut self,
+        id: NodeId,
+        raft: Option<&Raft>,
+        event: &Event,
+    ) -> Result<(), CheckError> {
         let Some(node) = self.nodes.get_mut(&id) else {
             return Ok(());
         };
@@ -486,7 +491,9 @@ impl Manners {
             } => node.check_change(now, reason),
             _ => None,
         };
-        finding.map_or(Ok(()), |what| wrong("manners", format_args!("{id} {what}")))
+        finding.map_or(Ok(()), |error| {
+            fail("manners", format_args!("{id} {error}"))
+        })
     }
 
     /// Checks node `id` after each step for things that it should have done by now, by its own clock. A voter
@@ -497,7 +504,7 @@ impl Manners {
         id: NodeId,
         raft: &Raft,
         is_voter: bool,
-    ) -> Result<(), Wrong> {
+    ) -> Result<(), CheckError> {
         let Some(node) = self.nodes.get_mut(&id) else {
             return Ok(());
         };
@@ -511,7 +518,7 @@ impl Manners {
         let sick_as_leader = node
             .sick_since
             .filter(|sick| node.leads_since.is_some_and(|since| *sick > since));
-        let what = if now > node.leaderless_since + SICK_FACTOR * ELECT_TIMEOUT_MAX {
+        let error = if now > node.leaderless_since + SICK_FACTOR * ELECT_TIMEOUT_MAX {
             let since = node.leaderless_since;
             format!("{id} has heard nobody since {since}, and does not campaign (rule: sick disk)")
         } else if let Some(since) = sick_as_leader
@@ -528,11 +535,11 @@ impl Manners {
         } else {
             return Ok(());
         };
-        wrong("manners", format_args!("at {now}: {what}"))
+        fail("manners", format_args!("at {now}: {error}"))
     }
 }
 
-impl Manner {
+impl ProcessRecord {
     /// Records an input of this node's core that is no message of a peer, for later checks: orders of an
     /// operator, the answer whether its leader still leads (`Probed`), requests that wait for an answer, and how
     /// often each peer has started (`boot`). `now` is the time on the node's clock, and `committed` the commit
@@ -607,8 +614,8 @@ impl Manner {
     /// often, and may not have granted a vote just before. Returns what is wrong, if anything.
     fn check_early_campaign(&mut self, now: Micros) -> Option<String> {
         let Some(loss) = &mut self.loss else {
-            let what = "campaigns as an heir, and no leader is lost (rule: lost leader)";
-            return Some(what.to_owned());
+            let error = "campaigns as an heir, and no leader is lost (rule: lost leader)";
+            return Some(error.to_owned());
         };
         loss.attempts += 1;
         if loss.attempts > EARLY_CAMPAIGNS {
@@ -646,7 +653,7 @@ impl Manner {
     /// requests. Returns what is wrong.
     fn check_change(&self, now: Micros, reason: &str) -> Option<String> {
         let has_waited = |since: &Micros| now >= since + GATHERING;
-        let what = if reason.contains(" stop:")
+        let error = if reason.contains(" stop:")
             && !self.open_stops.values().min().is_none_or(has_waited)
         {
             "carries out a stop before it has gathered others (rule: stops that shrink the voters)"
@@ -657,7 +664,7 @@ impl Manner {
         } else {
             return None;
         };
-        Some(what.to_owned())
+        Some(error.to_owned())
     }
 
     /// Checks this node's answer to a request for a vote or pre-vote, and records when it granted one. A leader
@@ -721,7 +728,7 @@ impl Manner {
             place,
             attempts: 0,
         });
-        let what = if !probe_failed {
+        let error = if !probe_failed {
             "and nobody has said so"
         } else if !followed_for_long {
             "which it has not followed for long"
@@ -731,7 +738,7 @@ impl Manner {
             return None;
         };
         Some(format!(
-            "loses {leader} at {now}, {what} (rule: lost leader)"
+            "loses {leader} at {now}, {error} (rule: lost leader)"
         ))
     }
 }
@@ -745,51 +752,59 @@ mod tests {
     const LEADER: NodeId = NodeId(2);
     const QUESTION: Leadership = (LEADER, 1, 1);
 
-    fn word() -> Told {
+    fn word() -> InputSummary {
         let (matches_up_to, term) = (None, 1);
-        Told::Leader {
+        InputSummary::Leader {
             matches_up_to,
             term,
         }
     }
 
     /// A node that has heard its leader at time 0 and has followed it since.
-    fn follower() -> Manners {
-        let mut manners = Manners::default();
-        manners.begins(ME, FORMAT);
-        manners.record(ME, 0, word(), 0);
+    fn follower() -> BehaviorChecker {
+        let mut behavior = BehaviorChecker::default();
+        behavior.begins(ME, FORMAT);
+        behavior.record(ME, 0, word(), 0);
         let leader = Some(LEADER);
         let follows = Event::BecameFollower { term: 1, leader };
-        manners.event(ME, None, &follows).unwrap();
-        manners
+        behavior.event(ME, None, &follows).unwrap();
+        behavior
     }
 
     /// The node asks its leader at time `now` whether it leads, and the answer is "no".
-    fn asks(manners: &mut Manners, now: Micros, of: Leadership) {
-        manners.record(ME, now, Told::Other, 0);
-        manners.probes(ME, QUESTION);
-        manners.record(ME, now, Told::Input(probed(of, false)), 0);
+    fn asks(behavior: &mut BehaviorChecker, now: Micros, of: Leadership) {
+        behavior.record(ME, now, InputSummary::Other, 0);
+        behavior.probes(ME, QUESTION);
+        behavior.record(ME, now, InputSummary::Input(probed(of, false)), 0);
     }
 
-    fn loses(manners: &mut Manners, place: usize) -> Result<(), Wrong> {
+    fn loses(behavior: &mut BehaviorChecker, place: usize) -> Result<(), CheckError> {
         let leader = LEADER;
-        manners.event(ME, None, &Event::LeaderLost { leader, place })
+        behavior.event(ME, None, &Event::LeaderLost { leader, place })
     }
 
-    fn campaigns(manners: &mut Manners, now: Micros, hinted: bool) -> Result<(), Wrong> {
-        manners.record(ME, now, Told::Other, 0);
+    fn campaigns(
+        behavior: &mut BehaviorChecker,
+        now: Micros,
+        hinted: bool,
+    ) -> Result<(), CheckError> {
+        behavior.record(ME, now, InputSummary::Other, 0);
         let (term, pre_vote) = (2, true);
         let election = Event::Election {
             term,
             pre_vote,
             hinted,
         };
-        manners.event(ME, None, &election)
+        behavior.event(ME, None, &election)
     }
 
-    fn answers(manners: &mut Manners, now: Micros, granted: bool) -> Result<(), Wrong> {
+    fn answers(
+        behavior: &mut BehaviorChecker,
+        now: Micros,
+        granted: bool,
+    ) -> Result<(), CheckError> {
         let (leads, token) = (None, 0);
-        manners.record(ME, now, Told::AsksVote { leads, token }, 0);
+        behavior.record(ME, now, InputSummary::AsksVote { leads, token }, 0);
         let reason = if granted { "up to date" } else { HEARS_LEADER };
         let vote = Event::Vote {
             candidate: NodeId(3),
@@ -798,25 +813,25 @@ mod tests {
             granted,
             reason,
         };
-        manners.event(ME, None, &vote)
+        behavior.event(ME, None, &vote)
     }
 
     #[test]
     fn a_leader_is_lost_when_it_says_so_and_has_led_for_long() {
-        let lost = |standing, of| {
-            let mut manners = follower();
-            asks(&mut manners, standing, of);
-            loses(&mut manners, 0)
+        let lost = |faults, of| {
+            let mut behavior = follower();
+            asks(&mut behavior, faults, of);
+            loses(&mut behavior, 0)
         };
         assert!(lost(ELECT_TIMEOUT_MAX, QUESTION).is_ok());
         assert!(lost(ELECT_TIMEOUT_MAX - 1, QUESTION).is_err());
         assert!(lost(ELECT_TIMEOUT_MAX, (LEADER, 2, 1)).is_err());
-        let mut manners = follower();
-        assert!(loses(&mut manners, 0).is_err(), "nobody was asked");
-        let mut manners = follower();
+        let mut behavior = follower();
+        assert!(loses(&mut behavior, 0).is_err(), "nobody was asked");
+        let mut behavior = follower();
         for (now, once) in [(2_000_000, true), (3_499_999, false), (5_000_000, true)] {
-            asks(&mut manners, now, QUESTION);
-            assert_eq!(loses(&mut manners, 0).is_ok(), once, "{now}");
+            asks(&mut behavior, now, QUESTION);
+            assert_eq!(loses(&mut behavior, 0).is_ok(), once, "{now}");
         }
     }
 
@@ -824,10 +839,10 @@ mod tests {
     fn heirs_wait_for_their_turn() {
         let lost = 2_000_000;
         let heir = |place| {
-            let mut manners = follower();
-            asks(&mut manners, lost, QUESTION);
-            loses(&mut manners, place).unwrap();
-            manners
+            let mut behavior = follower();
+            asks(&mut behavior, lost, QUESTION);
+            loses(&mut behavior, place).unwrap();
+            behavior
         };
         assert!(campaigns(&mut heir(2), lost + 39_999, true).is_err());
         let mut third = heir(2);
@@ -863,18 +878,18 @@ mod tests {
     #[test]
     fn a_read_misses_nothing_and_a_leave_waits_for_others() {
         for (index, held) in [(4, false), (5, true)] {
-            let mut manners = follower();
+            let mut behavior = follower();
             let (request, deadline) = (7, Time::NEVER);
             let read = Input::ReadIndex { request, deadline };
-            manners.record(ME, 1, Told::Input(read), 5);
-            assert_eq!(manners.reads(ME, 7, Some(index)).is_ok(), held);
+            behavior.record(ME, 1, InputSummary::Input(read), 5);
+            assert_eq!(behavior.reads(ME, 7, Some(index)).is_ok(), held);
         }
         for (waited, held) in [(GATHERING - 1, false), (GATHERING, true)] {
-            let mut manners = follower();
+            let mut behavior = follower();
             let (request, node) = (7, NodeId(3));
             let leave = Input::Leave { request, node };
-            manners.record(ME, 1, Told::Input(leave), 0);
-            manners.record(ME, 1 + waited, Told::Other, 0);
+            behavior.record(ME, 1, InputSummary::Input(leave), 0);
+            behavior.record(ME, 1 + waited, InputSummary::Other, 0);
             let appended = Event::ConfigurationAppended {
                 index: 9,
                 reason: "1 node(s) asked to leave".to_owned(),
@@ -882,28 +897,28 @@ mod tests {
                 voters: 3,
                 learners: 0,
             };
-            assert_eq!(manners.event(ME, None, &appended).is_ok(), held);
+            assert_eq!(behavior.event(ME, None, &appended).is_ok(), held);
         }
     }
 
     #[test]
     fn an_answer_counts_for_a_while_and_in_its_time_as_leader() {
-        let mut manners = follower();
+        let mut behavior = follower();
         let from = NodeId(3);
-        let answers = |manners: &mut Manners, now| {
+        let answers = |behavior: &mut BehaviorChecker, now| {
             let report = Some((Health::default(), FORMAT));
-            manners.record(ME, now, Told::Answer { from, report }, 0);
+            behavior.record(ME, now, InputSummary::Answer { from, report }, 0);
         };
-        assert!(!manners.hears(ME, from), "never");
-        answers(&mut manners, 10);
+        assert!(!behavior.hears(ME, from), "never");
+        answers(&mut behavior, 10);
         for (wait, heard) in [(ELECT_TIMEOUT_MAX - 1, true), (ELECT_TIMEOUT_MAX, false)] {
-            manners.record(ME, 10 + wait, Told::Other, 0);
-            assert_eq!(manners.hears(ME, from), heard, "{wait}");
+            behavior.record(ME, 10 + wait, InputSummary::Other, 0);
+            assert_eq!(behavior.hears(ME, from), heard, "{wait}");
         }
-        answers(&mut manners, 2_000_000);
+        answers(&mut behavior, 2_000_000);
         let leads = Event::BecameLeader { term: 9 };
-        manners.event(ME, None, &leads).unwrap();
-        assert!(!manners.hears(ME, from), "that was another leadership");
+        behavior.event(ME, None, &leads).unwrap();
+        assert!(!behavior.hears(ME, from), "that was another leadership");
     }
 
     #[test]
@@ -911,20 +926,20 @@ mod tests {
         let raft = Raft::new(ME, 1, Default::default(), Default::default(), Time(1), 1);
         let (term, token) = (1, 7);
         for (stopping, held) in [(false, true), (true, false)] {
-            let mut manners = follower();
+            let mut behavior = follower();
             let health = Health {
                 stopping,
                 ..Health::default()
             };
             let (from, report) = (LEADER, Some((health, FORMAT)));
-            manners.record(ME, 10, Told::Answer { from, report }, 0);
+            behavior.record(ME, 10, InputSummary::Answer { from, report }, 0);
             let word = Message::TimeoutNow {
                 term,
                 token,
                 hand_overs: Vec::new(),
             };
             let ledger = Ledger::default();
-            let said = manners.check_sent((ME, &raft), from, &word, false, &ledger);
+            let said = behavior.check_sent((ME, &raft), from, &word, false, &ledger);
             assert_eq!(said.is_ok(), held);
         }
     }

@@ -2,21 +2,21 @@
 
 /// SplitMix64 (Steele, Lea, Flood 2014).
 #[derive(Clone, Debug, Default)]
-pub struct Dice(u64);
+pub struct Rng(u64);
 
-impl Dice {
+impl Rng {
     /// Random numbers for the purpose `name`. Numbers that are drawn for one purpose do not change those of
     /// another.
-    pub fn new(seed: u64, name: &str) -> Dice {
-        let mut dice = Dice(seed);
+    pub fn new(seed: u64, name: &str) -> Rng {
+        let mut rng = Rng(seed);
         for byte in name.bytes() {
-            dice.0 = dice.roll() ^ u64::from(byte);
+            rng.0 = rng.next_u64() ^ u64::from(byte);
         }
-        dice
+        rng
     }
 
     /// 64 random bits.
-    pub fn roll(&mut self) -> u64 {
+    pub fn next_u64(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut z = self.0;
         z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -26,7 +26,7 @@ impl Dice {
 
     /// A number from 0 to `limit` - 1, or 0 if `limit` is 0.
     pub fn below(&mut self, limit: u64) -> u64 {
-        self.roll() % limit.max(1)
+        self.next_u64() % limit.max(1)
     }
 
     /// From `low` to `high`, both included.

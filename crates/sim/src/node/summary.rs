@@ -4,7 +4,7 @@ use raft_core::{Format, Health, Index, Input, Message, NodeId, Raft, RoleName, T
 
 /// One input.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Told {
+pub enum InputSummary {
     /// An input that the checkers do not need.
     Other,
     /// This input, which is no message and has no entries.
@@ -40,17 +40,17 @@ pub enum Told {
     },
 }
 
-impl Told {
+impl InputSummary {
     /// Reduces an input for the core to what the checkers need.
-    pub fn of(raft: &Raft, input: &Input) -> Told {
+    pub fn of(raft: &Raft, input: &Input) -> InputSummary {
         match input {
             Input::Message { from, message } => of_message(raft, *from, message),
-            Input::SnapshotReceived { snapshot } => Told::Snapshot {
+            Input::SnapshotReceived { snapshot } => InputSummary::Snapshot {
                 index: snapshot.position.index,
                 term: raft.term(),
             },
-            Input::PutEntries(_) | Input::Fetched { .. } | Input::Members(_) => Told::Other,
-            input => Told::Input(input.clone()),
+            Input::PutEntries(_) | Input::Fetched { .. } | Input::Members(_) => InputSummary::Other,
+            input => InputSummary::Input(input.clone()),
         }
     }
 }
@@ -58,11 +58,11 @@ impl Told {
 /// Reduces a message that the Raft core `raft` is about to get to what the checkers need to know: it asks for a
 /// vote, it answers this leader, it comes from a leader that this node must accept, or none of these. A message
 /// of a leader may also prove that both logs are equal up to an index (`matches_up_to`).
-fn of_message(raft: &Raft, from: NodeId, message: &Message) -> Told {
+fn of_message(raft: &Raft, from: NodeId, message: &Message) -> InputSummary {
     let matches_up_to = match message {
         Message::RequestVote(request) => {
             let leads = raft.role() == RoleName::Leader;
-            return Told::AsksVote {
+            return InputSummary::AsksVote {
                 leads: leads.then(|| raft.term()),
                 token: request.transfer_token,
             };
@@ -81,7 +81,7 @@ fn of_message(raft: &Raft, from: NodeId, message: &Message) -> Told {
         Message::HeartbeatReply(reply) => {
             return of_answer(raft, from, reply.term, Some((reply.health, reply.format)));
         }
-        _ => return Told::Other,
+        _ => return InputSummary::Other,
     };
     let (term, own_term) = (message.term(), raft.term());
     // There is only one leader in a term (§5.2). A node that leads this term, or follows another leader in
@@ -89,18 +89,23 @@ fn of_message(raft: &Raft, from: NodeId, message: &Message) -> Told {
     let may_follow_sender =
         raft.role() != RoleName::Leader && raft.leader().is_none_or(|leader| leader == from);
     if term > own_term || (term == own_term && may_follow_sender) {
-        Told::Leader {
+        InputSummary::Leader {
             matches_up_to,
             term,
         }
     } else {
-        Told::Other
+        InputSummary::Other
     }
 }
 
-fn of_answer(raft: &Raft, from: NodeId, term: Term, report: Option<(Health, Format)>) -> Told {
+fn of_answer(
+    raft: &Raft,
+    from: NodeId,
+    term: Term,
+    report: Option<(Health, Format)>,
+) -> InputSummary {
     match raft.role() {
-        RoleName::Leader if raft.term() == term => Told::Answer { from, report },
-        _ => Told::Other,
+        RoleName::Leader if raft.term() == term => InputSummary::Answer { from, report },
+        _ => InputSummary::Other,
     }
 }
