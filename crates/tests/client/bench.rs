@@ -51,13 +51,12 @@ async fn what_is_reported_is_what_the_node_has_counted() {
     let node = leader().await;
     // The first query, then the load.
     node.will(Step::Say(ResultKind::NotFound, b"no key"))
-        .will(Step::Refuse(refusal(ErrorKind::Overloaded, "too much")))
-        .will(Step::Refuse(refusal(ErrorKind::Overloaded, "too much")))
-        .will(Step::Refuse(refusal(ErrorKind::NoLeader, "an election")))
+        .will_refuse(ErrorKind::Overloaded, "too much")
+        .will_refuse(ErrorKind::Overloaded, "too much")
+        .will_refuse(ErrorKind::NoLeader, "an election")
         .will(Step::Say(ResultKind::Rejected, b"no such verb"))
         .will(Step::Refuse(Status::unavailable("broken")));
-    let endpoint = node.address.to_string();
-    let ran = run(&endpoint, &[&PUT[..], &["10", "--keys", "3"]].concat()).await;
+    let ran = node.run(&[&PUT[..], &["10", "--keys", "3"]].concat()).await;
     assert_eq!((ran.code, ran.stderr.as_str()), (0, ""));
     let report = json(&ran);
     let expected = [
@@ -119,8 +118,7 @@ async fn what_is_reported_is_what_the_node_has_counted() {
 #[tokio::test]
 async fn with_sessions_every_caller_counts_its_own() {
     let node = leader().await;
-    let endpoint = node.address.to_string();
-    let ran = run(&endpoint, &[&PUT[..], &["0", "--session"]].concat()).await;
+    let ran = node.run(&[&PUT[..], &["0", "--session"]].concat()).await;
     assert_eq!(ran.code, 0, "{}", ran.stderr);
     assert_eq!(json(&ran)["operations"], 500);
     assert_eq!(*node.node.registered.lock().unwrap(), 16);
@@ -138,13 +136,10 @@ async fn with_sessions_every_caller_counts_its_own() {
 async fn callers_of_the_library_share_a_stream_and_repeat_what_fails() {
     let node = leader().await;
     node.will(Step::Say(ResultKind::NotFound, b"no key"))
-        .will(Step::Refuse(refusal(ErrorKind::NoLeader, "an election")));
-    let endpoint = node.address.to_string();
-    let ran = run(
-        &endpoint,
-        &[&PUT[..], &["10", "--calls", "library"]].concat(),
-    )
-    .await;
+        .will_refuse(ErrorKind::NoLeader, "an election");
+    let ran = node
+        .run(&[&PUT[..], &["10", "--calls", "library"]].concat())
+        .await;
     assert_eq!(ran.code, 0, "{}", ran.stderr);
     let report = json(&ran);
     assert_eq!(
@@ -161,16 +156,15 @@ async fn callers_of_the_library_share_a_stream_and_repeat_what_fails() {
     assert_eq!(*node.node.streams.lock().unwrap(), 1);
 
     let words = [&PUT[..], &["10", "--calls", "library", "--through", "any"]];
-    assert_eq!(run(&endpoint, &words.concat()).await.code, 2);
+    assert_eq!(node.run(&words.concat()).await.code, 2);
 }
 
 #[tokio::test]
 async fn gets_ask_and_fill_puts_every_key_first() {
     let node = leader().await;
-    let endpoint = node.address.to_string();
     let words = "bench get --fill --keys 40 --operations 100 --warm-up 0 --json";
     let words: Vec<&str> = words.split(' ').collect();
-    let ran = run(&endpoint, &words).await;
+    let ran = node.run(&words).await;
     assert_eq!(ran.code, 0, "{}", ran.stderr);
     let report = json(&ran);
     assert_eq!(
@@ -201,7 +195,7 @@ async fn gets_ask_and_fill_puts_every_key_first() {
         "0",
         "--stale",
     ];
-    let ran = run(&endpoint, &words).await;
+    let ran = node.run(&words).await;
     let text = String::from_utf8(ran.stdout).unwrap();
     assert_eq!(ran.code, 0, "an answer is an answer: {text}");
     assert!(
@@ -265,7 +259,6 @@ async fn nothing_succeeds_and_the_exit_code_says_why() {
 
     let node = leader().await;
     let refuse = |kind| Step::Refuse(refusal(kind, "because"));
-    let endpoint = node.address.to_string();
     for (kind, code) in [
         (ErrorKind::LogFull, 13),
         (ErrorKind::NoQuorum, 9),
@@ -275,13 +268,11 @@ async fn nothing_succeeds_and_the_exit_code_says_why() {
         for _ in 0..5 {
             node.will(refuse(kind));
         }
-        let ran = run(
-            &endpoint,
-            &[&words[..], &["--warm-up", "0", "--json"]].concat(),
-        )
-        .await;
+        let ran = node
+            .run(&[&words[..], &["--warm-up", "0", "--json"]].concat())
+            .await;
         assert_eq!(ran.code, code, "{kind:?}: {}", ran.stderr);
-        assert!(ran.stderr.contains("because"), "{}", ran.stderr);
+        ran.assert_says("because");
         let report = json(&ran);
         assert_eq!(
             (&report["operations"], &report["latency_us"]),
@@ -295,9 +286,11 @@ async fn nothing_succeeds_and_the_exit_code_says_why() {
     for _ in 0..1000 {
         node.will(Step::Say(ResultKind::Rejected, b"PUT is no verb"));
     }
-    let ran = run(&endpoint, &[&words[..], &["--warm-up", "20ms"]].concat()).await;
+    let ran = node
+        .run(&[&words[..], &["--warm-up", "20ms"]].concat())
+        .await;
     assert_eq!(ran.code, 1, "{}", ran.stderr);
-    assert!(ran.stderr.contains("PUT is no verb"), "{}", ran.stderr);
+    ran.assert_says("PUT is no verb");
     let text = String::from_utf8(ran.stdout).unwrap();
     assert!(text.contains("nothing succeeded in the warm-up"), "{text}");
 }
@@ -307,7 +300,7 @@ async fn a_mixed_load_has_latencies_for_both_kinds() {
     let node = leader().await;
     let words = "bench mixed --reads 75% --operations 1000 --warm-up 0 --json";
     let words: Vec<&str> = words.split(' ').collect();
-    let report = json(&run(&node.address.to_string(), &words).await);
+    let report = json(&node.run(&words).await);
     // One comes before the load.
     let (gets, puts) = (
         node.node.queries.lock().unwrap().len() - 1,
@@ -326,11 +319,10 @@ async fn with_a_rate_a_call_that_hangs_shows_in_the_latencies_of_those_behind_it
     let node = leader().await;
     let words = "--timeout 500ms bench put --callers 1 --operations 100 --warm-up 0 --json";
     let words: Vec<&str> = words.split(' ').collect();
-    let endpoint = node.address.to_string();
     let mut reports = Vec::new();
     for rate in [&[][..], &["--rate", "100"]] {
         node.will(Step::Say(ResultKind::Ok, b"v")).will(Step::Hang);
-        reports.push(json(&run(&endpoint, &[&words[..], rate].concat()).await));
+        reports.push(json(&node.run(&[&words[..], rate].concat()).await));
     }
     for report in &reports {
         assert_eq!(errors(report)["no-answer"], 1, "{report}");
@@ -357,8 +349,7 @@ async fn the_report_says_where_the_leader_spent_the_time_of_a_put() {
     let ip = std::net::Ipv4Addr::new(127, 66, high, low.clamp(1, 254));
     let node = Fake::start_at((ip, 0).into()).await;
     leads(&node, &node);
-    let endpoint = node.address.to_string();
-    let report = json(&run(&endpoint, &[&PUT[..], &["10"]].concat()).await);
+    let report = json(&node.run(&[&PUT[..], &["10"]].concat()).await);
     assert_eq!(report["stages"], Value::Array(Vec::new()));
     let notes = report["notes"].to_string();
     assert!(
@@ -381,7 +372,7 @@ async fn the_report_says_where_the_leader_spent_the_time_of_a_put() {
             stream.write_all(page.as_bytes()).unwrap();
         }
     });
-    let report = json(&run(&endpoint, &[&PUT[..], &["10"]].concat()).await);
+    let report = json(&node.run(&[&PUT[..], &["10"]].concat()).await);
     let stages = report["stages"].as_array().unwrap();
     assert_eq!((stages.len(), &report["notes"]), (7, &Value::Array(vec![])));
     assert_eq!(stages[1]["stage"], "sync");
@@ -396,7 +387,7 @@ async fn progress_is_told_when_it_is_asked_for() {
     let node = leader().await;
     let words = "bench put --callers 1 --warm-up 0 --duration 1200ms --progress";
     let words: Vec<&str> = words.split(' ').collect();
-    let ran = run(&node.address.to_string(), &words).await;
+    let ran = node.run(&words).await;
     assert_eq!(ran.code, 0, "{}", ran.stderr);
     let line = ran.stderr.trim_end();
     assert!(

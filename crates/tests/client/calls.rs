@@ -1,39 +1,20 @@
 //! Tests the library with fake nodes that hang, break connections, redirect, or belong to another cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex};
+
 use std::time::{Duration, Instant};
 
 use crate::fake::{
-    self, Fake, NO_HOST, OTHER_CLUSTER, Step, black_hole, nobody, not_leader, reference, refusal,
+    self, Fake, OTHER_CLUSTER, Step, black_hole, client, client_of, nobody, not_leader, notices_of,
+    reference, refusal,
 };
 use bytes::Bytes;
-use raft_client::{Client, ClientError, Credentials, Notice, Options, parse_endpoints};
+use raft_client::{Client, ClientError, Notice};
 use tonic::Status;
 use wire::calls::REQUESTS_MAX;
 use wire::raft::{ErrorKind, NodeReference, NodeStatus, ResultKind, StatusReply};
 
 const ENTRY: Bytes = Bytes::from_static(b"PUT k v");
-
-fn client_of(endpoints: &str, timeout_ms: u64) -> Client {
-    Client::new(Options {
-        endpoints: parse_endpoints(endpoints).unwrap(),
-        timeout: Duration::from_millis(timeout_ms),
-        credentials: Credentials::default(),
-    })
-}
-
-fn client(nodes: &[&Fake], timeout_ms: u64) -> Client {
-    let endpoints: Vec<String> = nodes.iter().map(|node| node.address.to_string()).collect();
-    client_of(&endpoints.join(","), timeout_ms)
-}
-
-fn notices_of(client: &mut Client) -> Arc<Mutex<Vec<Notice>>> {
-    let notices = Arc::new(Mutex::new(Vec::new()));
-    let kept = notices.clone();
-    client.on_notice(move |notice| kept.lock().unwrap().push(notice));
-    notices
-}
 
 #[tokio::test]
 async fn one_session_and_ascending_sequences() {
@@ -58,14 +39,11 @@ async fn one_session_and_ascending_sequences() {
 #[tokio::test]
 async fn a_retry_keeps_session_and_sequence_whatever_went_wrong() {
     let node = Fake::start().await;
-    node.will(Step::Refuse(refusal(
-        ErrorKind::OutcomeUnknown,
-        "stepped down",
-    )))
-    .will(Step::Refuse(Status::unavailable("the connection broke")))
-    .will(Step::Refuse(refusal(ErrorKind::NoQuorum, "no majority")))
-    .will(Step::Refuse(refusal(ErrorKind::NoLeader, "no leader")))
-    .will(Step::Refuse(refusal(ErrorKind::StateMachineDown, "down")));
+    node.will_refuse(ErrorKind::OutcomeUnknown, "stepped down")
+        .will(Step::Refuse(Status::unavailable("the connection broke")))
+        .will_refuse(ErrorKind::NoQuorum, "no majority")
+        .will_refuse(ErrorKind::NoLeader, "no leader")
+        .will_refuse(ErrorKind::StateMachineDown, "down");
     let mut client = client(&[&node], 5000);
     assert_eq!(
         client.put_entry(ENTRY).await.unwrap().kind(),
@@ -126,18 +104,13 @@ async fn once_there_is_doubt_nothing_but_an_answer_ends_it() {
         let node = Fake::start().await;
         node.will(doubtful);
         // A later answer "nothing was appended" does not clear up the first attempt.
-        for _ in 0..100 {
-            node.will(Step::Refuse(refusal(ErrorKind::NoLeader, "no leader")));
-        }
+        node.will_keep_refusing(ErrorKind::NoLeader, "no leader");
         let error = client(&[&node], 2500).put_entry(ENTRY).await.unwrap_err();
         assert!(matches!(error, ClientError::OutcomeUnknown(_)), "{error}");
     }
     let node = Fake::start().await;
-    node.will(Step::Refuse(refusal(
-        ErrorKind::OutcomeUnknown,
-        "stepped down",
-    )))
-    .will(Step::Refuse(refusal(ErrorKind::SessionExpired, "gone")));
+    node.will_refuse(ErrorKind::OutcomeUnknown, "stepped down")
+        .will_refuse(ErrorKind::SessionExpired, "gone");
     let error = client(&[&node], 1000).put_entry(ENTRY).await.unwrap_err();
     assert!(matches!(error, ClientError::OutcomeUnknown(_)), "{error}");
 }
@@ -174,9 +147,7 @@ async fn a_kind_that_promises_nothing_was_appended_is_reported_as_it_is() {
     ];
     for (kind, again, check) in cases {
         let node = Fake::start().await;
-        for _ in 0..100 {
-            node.will(Step::Refuse(refusal(kind, "the daemon's sentence.")));
-        }
+        node.will_keep_refusing(kind, "the daemon's sentence.");
         let error = client(&[&node], 1000).put_entry(ENTRY).await.unwrap_err();
         assert!(check(&error), "{kind:?}: {error}");
         assert!(
@@ -191,9 +162,7 @@ async fn a_kind_that_promises_nothing_was_appended_is_reported_as_it_is() {
 async fn a_query_fails_with_what_the_nodes_say() {
     for (kind, number) in [(ErrorKind::NoQuorum, 5), (ErrorKind::StateMachineDown, 12)] {
         let node = Fake::start().await;
-        for _ in 0..100 {
-            node.will(Step::Refuse(refusal(kind, "so it is")));
-        }
+        node.will_keep_refusing(kind, "so it is");
         let error = client(&[&node], 1000)
             .query(ENTRY, false)
             .await
@@ -496,10 +465,8 @@ async fn a_late_answer_of_the_leader_revives_nobody() {
 #[tokio::test]
 async fn a_node_that_refuses_the_client_does_not_hide_what_another_says() {
     let (near, far) = (Fake::start().await, Fake::start().await);
-    for _ in 0..100 {
-        near.will(Step::Refuse(refusal(ErrorKind::NoLeader, "no leader")));
-        far.will(Step::Refuse(refusal(ErrorKind::Denied, "a stranger")));
-    }
+    near.will_keep_refusing(ErrorKind::NoLeader, "no leader");
+    far.will_keep_refusing(ErrorKind::Denied, "a stranger");
     let asked = client(&[&near, &far], 1000).query(ENTRY, false).await;
     let error = asked.unwrap_err();
     assert!(matches!(error, ClientError::NoLeader(_)), "{error}");
@@ -610,7 +577,7 @@ async fn an_idle_session_that_has_ended_is_replaced() {
     let node = Fake::start().await;
     let mut client = client(&[&node], 5000);
     client.put_entry(ENTRY).await.unwrap();
-    node.will(Step::Refuse(refusal(ErrorKind::SessionExpired, "idle")));
+    node.will_refuse(ErrorKind::SessionExpired, "idle");
     client.put_entry(ENTRY).await.unwrap();
     assert_eq!(node.sessions(), [(41, 1), (41, 2), (42, 1)]);
 }

@@ -32,7 +32,7 @@ async fn the_pizza() {
         "onn",
         "it",
     ];
-    let ran = run(&node.address.to_string(), &words).await;
+    let ran = node.run(&words).await;
     assert_eq!(ran.stdout, [PIZZA, b"\n"].concat());
     assert_eq!((ran.code, ran.stderr.as_str()), (0, ""));
     let entry = b"PUT pizzatoppings peporoni peppr cheddar anchoves onn it".to_vec();
@@ -86,7 +86,6 @@ async fn bytes_go_in_and_come_out_as_they_are() {
 #[tokio::test]
 async fn a_no_of_the_state_machine_is_exit_code_1_and_goes_to_standard_error() {
     let node = Fake::start().await;
-    let endpoint = node.address.to_string();
     node.will(Step::Say(ResultKind::NotFound, b"There is no \"k\""))
         .will(Step::Say(ResultKind::NotFound, b"There is no \"k\""))
         .will(Step::Say(ResultKind::Rejected, b"FROB is no verb"));
@@ -95,7 +94,7 @@ async fn a_no_of_the_state_machine_is_exit_code_1_and_goes_to_standard_error() {
         (["delete", "k"], "There is no \"k\"\n"),
         (["entry", "FROB"], "FROB is no verb\n"),
     ] {
-        let ran = run(&endpoint, &words).await;
+        let ran = node.run(&words).await;
         assert_eq!(
             (ran.code, ran.stdout.len(), ran.stderr.as_str()),
             (1, 0, sentence)
@@ -108,7 +107,7 @@ async fn a_no_of_the_state_machine_is_exit_code_1_and_goes_to_standard_error() {
 async fn a_stale_answer_says_of_when_it_is() {
     let node = Fake::start().await;
     node.will(Step::Say(ResultKind::Ok, b"v"));
-    let ran = run(&node.address.to_string(), &["GET", "k", "--stale"]).await;
+    let ran = node.run(&["GET", "k", "--stale"]).await;
     assert_eq!((ran.code, &ran.stdout[..]), (0, &b"v"[..]));
     assert_eq!(ran.stderr, "[STALE] as of index 17\n");
     assert!(node.node.queries.lock().unwrap()[0].stale);
@@ -128,7 +127,7 @@ async fn nobody_answers() {
     let ran = run(NO_HOST, &["status"]).await;
     assert_eq!(ran.code, 3);
     let sentence = format!("{NO_HOST}:6004 (the name does not resolve)");
-    assert!(ran.stderr.contains(&sentence), "{}", ran.stderr);
+    ran.assert_says(&sentence);
     assert!(begun.elapsed() < Duration::from_secs(10));
 }
 
@@ -136,7 +135,7 @@ async fn nobody_answers() {
 async fn one_redirect_is_announced() {
     let (follower, leader) = (Fake::start().await, Fake::start().await);
     follower.will(Step::Refuse(not_leader(leader.reference("raft-2"))));
-    let ran = run(&follower.address.to_string(), &["PUT", "k", "v"]).await;
+    let ran = follower.run(&["PUT", "k", "v"]).await;
     assert_eq!((ran.code, &ran.stdout[..]), (0, &b"done\n"[..]));
     assert_eq!(
         ran.stderr,
@@ -160,11 +159,9 @@ async fn every_kind_of_error_has_its_exit_code_and_sentence() {
     ];
     for (kind, code, sentence) in cases {
         let node = Fake::start().await;
-        for _ in 0..100 {
-            node.will(Step::Refuse(refusal(kind, "because\u{1b}[2J.")));
-        }
+        node.will_keep_refusing(kind, "because\u{1b}[2J.");
         let words = ["--timeout", "1s", "PUT", "k", "v"];
-        let ran = run(&node.address.to_string(), &words).await;
+        let ran = node.run(&words).await;
         assert_eq!(ran.code, code, "{kind:?}: {}", ran.stderr);
         assert!(ran.stderr.starts_with(sentence), "{kind:?}: {}", ran.stderr);
         assert!(ran.stderr.contains("because") && !ran.stderr.contains('\u{1b}'));
@@ -184,10 +181,8 @@ async fn every_kind_of_error_has_its_exit_code_and_sentence() {
         ),
     ] {
         let node = Fake::start().await;
-        for _ in 0..100 {
-            node.will(Step::Refuse(refusal(kind, "because")));
-        }
-        let ran = run(&node.address.to_string(), &["--timeout", "1s", "GET", "k"]).await;
+        node.will_keep_refusing(kind, "because");
+        let ran = node.run(&["--timeout", "1s", "GET", "k"]).await;
         assert_eq!(ran.code, code, "{kind:?}: {}", ran.stderr);
         assert!(ran.stderr.starts_with(sentence), "{kind:?}: {}", ran.stderr);
     }
@@ -202,7 +197,7 @@ async fn another_cluster_at_the_second_endpoint() {
     let endpoints = format!("{},{}", ours.address, other.address);
     let ran = run(&endpoints, &["PUT", "k", "v"]).await;
     assert_eq!(ran.code, 9, "{}", ran.stderr);
-    assert!(ran.stderr.contains("c2c2c2c2"), "{}", ran.stderr);
+    ran.assert_says("c2c2c2c2");
 }
 
 #[tokio::test]
@@ -210,11 +205,7 @@ async fn a_time_that_runs_out() {
     let node = Fake::start().await;
     node.will(Step::Hang);
     let begun = Instant::now();
-    let ran = run(
-        &node.address.to_string(),
-        &["--timeout", "500ms", "GET", "k"],
-    )
-    .await;
+    let ran = node.run(&["--timeout", "500ms", "GET", "k"]).await;
     assert_eq!(ran.code, 14, "{}", ran.stderr);
     assert!(begun.elapsed() < Duration::from_secs(3));
 }
@@ -255,7 +246,7 @@ async fn what_makes_no_sense_is_exit_code_2() {
 #[tokio::test]
 async fn health_is_serving_refused_or_no_raft_at_all() {
     let node = Fake::start().await;
-    let ran = run(&node.address.to_string(), &["health"]).await;
+    let ran = node.run(&["health"]).await;
     assert_eq!(ran.code, 0, "{}", ran.stderr);
     assert_eq!(
         ran.stdout,
@@ -303,7 +294,7 @@ async fn three_nodes() -> (Fake, Fake, String) {
 async fn status_shows_every_node_in_its_own_words() {
     let (leader, follower, dead) = three_nodes().await;
     // The client finds the other nodes through the follower.
-    let ran = run(&follower.address.to_string(), &["status"]).await;
+    let ran = follower.run(&["status"]).await;
     assert_eq!((ran.code, ran.stderr.as_str()), (0, ""));
     let text = String::from_utf8(ran.stdout).unwrap();
     let lines: Vec<Vec<&str>> = text
@@ -344,7 +335,7 @@ async fn status_shows_every_node_in_its_own_words() {
         "{text}"
     );
 
-    let ran = run(&follower.address.to_string(), &["status", "--json"]).await;
+    let ran = follower.run(&["status", "--json"]).await;
     let json: serde_json::Value = serde_json::from_slice(&ran.stdout).unwrap();
     assert_eq!(json["leader"], "anna");
     assert_eq!(json["nodes"].as_array().unwrap().len(), 3);
@@ -374,17 +365,16 @@ async fn who_was_killed_a_moment_ago_is_not_said_to_live() {
         }
     };
     heard(400);
-    let endpoint = follower.address.to_string();
     let later = async {
         tokio::time::sleep(Duration::from_millis(200)).await;
         heard(800);
     };
-    let (ran, ()) = tokio::join!(run(&endpoint, &["status"]), later);
+    let (ran, ()) = tokio::join!(follower.run(&["status"]), later);
     let text = String::from_utf8(ran.stdout).unwrap();
     assert!(text.contains("2 of 3 voters live"), "{text}");
     // It answers the leader all the time, at an address that only the nodes reach.
     heard(50);
-    let ran = run(&endpoint, &["status"]).await;
+    let ran = follower.run(&["status"]).await;
     let text = String::from_utf8(ran.stdout).unwrap();
     assert!(text.contains("3 of 3 voters live"), "{text}");
 }
@@ -398,23 +388,18 @@ async fn a_voter_that_stores_nothing_new_does_not_count() {
         (status.last_index, status.nodes[1].match_index) = (10_000, index);
     };
     stored(4);
-    let endpoint = follower.address.to_string();
-    let ran = run(&endpoint, &["status", "--exit-code"]).await;
+    let ran = follower.run(&["status", "--exit-code"]).await;
     let text = String::from_utf8(ran.stdout).unwrap();
     let line = "DOWN: 1 of 2 voters live, and 2 must. no write can count on bert, which stores no new entries";
     assert_eq!(ran.code, 23, "{text}");
     assert!(text.contains(line), "{text}");
     let votes = ["--timeout", "2s", "health", "--votes"];
-    let ran = run(&endpoint, &votes).await;
+    let ran = follower.run(&votes).await;
     assert_eq!(ran.code, 16, "{}", ran.stderr);
-    assert!(
-        ran.stderr.contains("has stored 4 of 12 entries"),
-        "{}",
-        ran.stderr
-    );
+    ran.assert_says("has stored 4 of 12 entries");
     // It is silent when the time is nearly up. What was found before still counts.
     *follower.node.statuses_left.lock().unwrap() = Some(2);
-    let ran = run(&endpoint, &votes).await;
+    let ran = follower.run(&votes).await;
     assert_eq!(ran.code, 16, "{}", ran.stderr);
     *follower.node.statuses_left.lock().unwrap() = None;
     // It was only behind.
@@ -425,13 +410,13 @@ async fn a_voter_that_stores_nothing_new_does_not_count() {
         }
     };
     let ran = tokio::select! {
-        ran = run(&endpoint, &["status"]) => ran,
+        ran = follower.run(&["status"]) => ran,
         () = stores => panic!("status takes too long"),
     };
     let text = String::from_utf8(ran.stdout).unwrap();
     assert!(text.contains("2 of 2 voters live"), "{text}");
     stored(12);
-    let ran = run(&endpoint, &votes).await;
+    let ran = follower.run(&votes).await;
     assert_eq!(ran.code, 0, "{}", ran.stderr);
 }
 
@@ -450,11 +435,7 @@ async fn status_works_without_a_leader_and_names_endpoints_that_are_silent() {
         text.contains(&silent.to_string()) && text.contains("refused"),
         "{text}"
     );
-    let ran = run(
-        &follower.address.to_string(),
-        &["--timeout", "1s", "leader"],
-    )
-    .await;
+    let ran = follower.run(&["--timeout", "1s", "leader"]).await;
     assert_eq!((ran.code, ran.stdout.len()), (4, 0), "{}", ran.stderr);
 }
 
@@ -465,15 +446,14 @@ async fn a_node_that_knew_no_leader_and_then_falls_silent_is_no_silent_cluster()
     follower.node.status.lock().unwrap().leader = None;
     follower.node.status.lock().unwrap().nodes.clear();
     *follower.node.statuses_left.lock().unwrap() = Some(1);
-    let endpoint = follower.address.to_string();
-    let ran = run(&endpoint, &["--timeout", "1s", "leader"]).await;
+    let ran = follower.run(&["--timeout", "1s", "leader"]).await;
     assert_eq!((ran.code, ran.stdout.len()), (4, 0), "{}", ran.stderr);
 }
 
 #[tokio::test]
 async fn leader_prints_the_name_alone() {
     let (_leader, follower, _) = three_nodes().await;
-    let ran = run(&follower.address.to_string(), &["leader"]).await;
+    let ran = follower.run(&["leader"]).await;
     assert_eq!(
         (ran.code, &ran.stdout[..], ran.stderr.as_str()),
         (0, &b"anna\n"[..], "")
@@ -497,8 +477,7 @@ async fn what_fits_two_nodes_is_refused_with_both_ids_and_their_health() {
     for node in [&leader.node, &follower.node] {
         node.status.lock().unwrap().nodes.push(successor.clone());
     }
-    let endpoint = follower.address.to_string();
-    let ran = run(&endpoint, &["leave", "carl"]).await;
+    let ran = follower.run(&["leave", "carl"]).await;
     assert_eq!(ran.code, 2);
     let line = |id: &str| {
         ran.stderr
@@ -508,7 +487,7 @@ async fn what_fits_two_nodes_is_refused_with_both_ids_and_their_health() {
     assert!(line("63").unwrap().contains("dead"), "{}", ran.stderr);
     assert!(line("64").unwrap().contains("alive"), "{}", ran.stderr);
     assert!(follower.node.left.lock().unwrap().is_empty());
-    let ran = run(&endpoint, &["leave", "646464"]).await;
+    let ran = follower.run(&["leave", "646464"]).await;
     assert_eq!(ran.code, 0, "{}", ran.stderr);
     let left = follower.node.left.lock().unwrap().pop().unwrap();
     assert_eq!(left.node_id, [b'd'; 16].as_slice());
@@ -519,7 +498,6 @@ async fn what_fits_two_nodes_is_refused_with_both_ids_and_their_health() {
 #[tokio::test]
 async fn a_node_has_the_name_that_any_other_node_knows() {
     let (leader, follower, _) = three_nodes().await;
-    let endpoint = follower.address.to_string();
     for newer in [&leader, &follower] {
         let known = newer.node.status.lock().unwrap().nodes[2].clone();
         let node = NodeReference {
@@ -527,9 +505,9 @@ async fn a_node_has_the_name_that_any_other_node_knows() {
             ..Default::default()
         };
         newer.node.status.lock().unwrap().nodes[2].node = Some(node);
-        let ran = run(&endpoint, &["leave", "carl"]).await;
+        let ran = follower.run(&["leave", "carl"]).await;
         assert_eq!(ran.code, 0, "{}", ran.stderr);
-        let ran = run(&endpoint, &["status"]).await;
+        let ran = follower.run(&["status"]).await;
         let text = String::from_utf8(ran.stdout).unwrap();
         assert!(text.contains("\ncarl "), "{text}");
         newer.node.status.lock().unwrap().nodes[2] = known;
@@ -547,7 +525,7 @@ async fn a_node_without_a_name_is_called_by_its_id_once() {
         ResultKind::Rejected,
         b"63636363636363636363636363636363 stays",
     ));
-    let ran = run(&follower.address.to_string(), &["leave", "636363"]).await;
+    let ran = follower.run(&["leave", "636363"]).await;
     assert_eq!((ran.code, &ran.stderr[..]), (1, "63636363 stays\n"));
 }
 
@@ -566,12 +544,7 @@ async fn leave_names_a_node_by_what_people_call_it() {
     let endpoint = follower.address.to_string();
     for word in ["carl", &dead, "636363"] {
         let ran = run(&endpoint, &["leave", word]).await;
-        assert_eq!(
-            (ran.code, &ran.stdout[..]),
-            (0, &b"done\n"[..]),
-            "{}",
-            ran.stderr
-        );
+        ran.assert_prints(0, b"done\n");
     }
     let asked = || follower.node.left.lock().unwrap().clone();
     assert!(
@@ -593,11 +566,7 @@ async fn leave_names_a_node_by_what_people_call_it() {
 
     let ran = run(&endpoint, &["leave", "dora"]).await;
     assert_eq!(ran.code, 2);
-    assert!(
-        ran.stderr.contains("there are anna, bert, carl"),
-        "{}",
-        ran.stderr
-    );
+    ran.assert_says("there are anna, bert, carl");
     let ran = run(&format!("{endpoint},{}", leader.address), &["leave"]).await;
     assert_eq!(
         ran.code, 2,
@@ -611,13 +580,8 @@ async fn leave_names_a_node_by_what_people_call_it() {
 async fn transfer_prints_the_new_leader() {
     let (_leader, follower, _) = three_nodes().await;
     *follower.node.leader.lock().unwrap() = Some(follower.reference("bert"));
-    let ran = run(&follower.address.to_string(), &["transfer", "bert"]).await;
-    assert_eq!(
-        (ran.code, &ran.stdout[..]),
-        (0, &b"bert\n"[..]),
-        "{}",
-        ran.stderr
-    );
+    let ran = follower.run(&["transfer", "bert"]).await;
+    ran.assert_prints(0, b"bert\n");
     let asked = follower.node.transfers.lock().unwrap();
     assert_eq!(asked[0].to, [b'b'; 16].as_slice());
 }
@@ -628,12 +592,7 @@ async fn skip_says_where_the_order_stands() {
     let endpoints = format!("{},{}", follower.address, leader.address);
     let ran = run(&endpoints, &["skip", "17"]).await;
     let said = b"The order not to run entry 17 stands at index 42\n";
-    assert_eq!(
-        (ran.code, &ran.stdout[..]),
-        (0, &said[..]),
-        "{}",
-        ran.stderr
-    );
+    ran.assert_prints(0, said);
     let asked = follower.node.skips.lock().unwrap().clone();
     assert_eq!(
         (asked.len(), asked[0].index, asked[0].forwarded),
@@ -645,10 +604,10 @@ async fn skip_says_where_the_order_stands() {
     for wrong in ["0", "-1", "x"] {
         assert_eq!(run(&endpoints, &["skip", wrong]).await.code, 2, "{wrong}");
     }
-    follower.will(Step::Refuse(refusal(ErrorKind::Invalid, "17 is no entry")));
+    follower.will_refuse(ErrorKind::Invalid, "17 is no entry");
     let ran = run(&endpoints, &["skip", "17"]).await;
     assert_eq!(ran.code, 15, "{}", ran.stderr);
-    assert!(ran.stderr.contains("17 is no entry"), "{}", ran.stderr);
+    ran.assert_says("17 is no entry");
     assert_eq!(follower.node.skips.lock().unwrap().len(), 2);
 
     // An index is not valid in another cluster.
@@ -662,14 +621,9 @@ async fn skip_says_where_the_order_stands() {
 #[tokio::test]
 async fn set_date_says_what_the_date_was_and_is() {
     let (_leader, follower, _) = three_nodes().await;
-    let ran = run(&follower.address.to_string(), &["set-date"]).await;
+    let ran = follower.run(&["set-date"]).await;
     let said = "The date was Fri, 02 Jan 1970 00:00:00 GMT. The entries behind 42 have Thu, 01 Jan 1970 00:00:01 GMT\n";
-    assert_eq!(
-        (ran.code, &ran.stdout[..]),
-        (0, said.as_bytes()),
-        "{}",
-        ran.stderr
-    );
+    ran.assert_prints(0, said.as_bytes());
 }
 
 #[tokio::test]
@@ -692,7 +646,6 @@ async fn a_credential_is_made_though_no_node_runs() {
 #[tokio::test]
 async fn credentials_are_listed_and_revoked() {
     let node = Fake::start().await;
-    let endpoint = node.address.to_string();
     let till = ListedCredential {
         name: "till".to_owned(),
         role: Role::Reader.into(),
@@ -700,14 +653,14 @@ async fn credentials_are_listed_and_revoked() {
         ..ListedCredential::default()
     };
     node.node.credentials.lock().unwrap().push(till);
-    let ran = run(&endpoint, &["credentials", "revoke", "shop"]).await;
+    let ran = node.run(&["credentials", "revoke", "shop"]).await;
     assert_eq!(ran.code, 0, "{}", ran.stderr);
-    assert!(ran.stderr.contains("was not on the list"), "{}", ran.stderr);
-    let ran = run(&endpoint, &["credentials", "list"]).await;
+    ran.assert_says("was not on the list");
+    let ran = node.run(&["credentials", "list"]).await;
     let said = "till  reader  ends Thu, 01 Jan 1970 00:00:01 GMT\nshop  revoked\n";
     assert_eq!(String::from_utf8(ran.stdout).unwrap(), said);
     // A script has an empty variable. The cluster would only list its tokens.
-    let ran = run(&endpoint, &["secure", "revoke-token", ""]).await;
+    let ran = node.run(&["secure", "revoke-token", ""]).await;
     assert_eq!(ran.code, 2, "{}", ran.stderr);
 }
 
@@ -716,11 +669,10 @@ async fn an_order_to_skip_without_an_answer_may_stand() {
     let (_leader, follower, _) = three_nodes().await;
     let unknown = || Step::Refuse(refusal(ErrorKind::OutcomeUnknown, "stepped down"));
     follower.will(unknown());
-    let endpoint = follower.address.to_string();
-    let ran = run(&endpoint, &["skip", "17"]).await;
+    let ran = follower.run(&["skip", "17"]).await;
     assert_eq!(ran.code, 0, "it is sent again: {}", ran.stderr);
     follower.will(Step::Hang);
-    let ran = run(&endpoint, &["--timeout", "500ms", "skip", "17"]).await;
+    let ran = follower.run(&["--timeout", "500ms", "skip", "17"]).await;
     assert_eq!(ran.code, 9, "{}", ran.stderr);
 }
 
@@ -730,16 +682,14 @@ async fn a_daemon_that_is_too_old_for_a_call_is_told_from_silence() {
     for _ in 0..100 {
         follower.will(Step::Refuse(tonic::Status::unimplemented("")));
     }
-    let endpoint = follower.address.to_string();
-    let ran = run(&endpoint, &["--timeout", "500ms", "skip", "17"]).await;
+    let ran = follower.run(&["--timeout", "500ms", "skip", "17"]).await;
     assert_eq!(ran.code, 15, "{}", ran.stderr);
-    assert!(ran.stderr.contains("not implemented"), "{}", ran.stderr);
+    ran.assert_says("not implemented");
 }
 
 #[tokio::test]
 async fn cas_incr_and_list_are_entries_and_queries() {
     let node = Fake::start().await;
-    let endpoint = node.address.to_string();
     node.will(Step::Say(
         ResultKind::Ok,
         b"Success! Set \"k\" to: \"two words\"",
@@ -763,7 +713,7 @@ async fn cas_incr_and_list_are_entries_and_queries() {
         (&["LIST", "none"], 0, "", ""),
     ];
     for (words, code, stdout, stderr) in lines {
-        let ran = run(&endpoint, words).await;
+        let ran = node.run(words).await;
         let said = (ran.code, &ran.stdout[..], ran.stderr.as_str());
         assert_eq!(said, (code, stdout.as_bytes(), stderr), "{words:?}");
     }
@@ -792,10 +742,7 @@ async fn cas_incr_and_list_are_entries_and_queries() {
 #[tokio::test]
 async fn a_large_value_reaches_the_daemon_which_knows_the_limit() {
     let node = Fake::start().await;
-    node.will(Step::Refuse(refusal(
-        ErrorKind::TooLarge,
-        "5242886 bytes; the limit is 4194304",
-    )));
+    node.will_refuse(ErrorKind::TooLarge, "5242886 bytes; the limit is 4194304");
     let mut child = raft_client(&node.address.to_string())
         .args(["put", "k", "--stdin"])
         .stdin(Stdio::piped())
@@ -834,19 +781,13 @@ async fn what_listens_may_be_no_raft() {
 #[tokio::test]
 async fn a_list_is_complete_or_exits_otherwise() {
     let node = Fake::start().await;
-    let endpoint = node.address.to_string();
     node.will(Step::Say(
         ResultKind::Ok,
         b"pi\npie\n-- more: LIST pi after pie",
     ))
     .will(Step::Say(ResultKind::Ok, b"pizza"));
-    let ran = run(&endpoint, &["LIST", "pi"]).await;
-    assert_eq!(
-        (ran.code, &ran.stdout[..]),
-        (0, &b"pi\npie\npizza\n"[..]),
-        "{}",
-        ran.stderr
-    );
+    let ran = node.run(&["LIST", "pi"]).await;
+    ran.assert_prints(0, b"pi\npie\npizza\n");
     let asked: Vec<String> = {
         let queries = node.node.queries.lock().unwrap();
         let asked = queries.iter().map(|query| query.query.to_vec());
@@ -857,10 +798,8 @@ async fn a_list_is_complete_or_exits_otherwise() {
     assert_eq!(asked, ["LIST pi", "LIST pi after pie"]);
 
     node.will(Step::Say(ResultKind::Ok, b"a\n-- more: LIST after a"));
-    for _ in 0..100 {
-        node.will(Step::Refuse(refusal(ErrorKind::NoLeader, "no leader")));
-    }
-    let ran = run(&endpoint, &["--timeout", "500ms", "LIST"]).await;
+    node.will_keep_refusing(ErrorKind::NoLeader, "no leader");
+    let ran = node.run(&["--timeout", "500ms", "LIST"]).await;
     assert_eq!((ran.code, &ran.stdout[..]), (4, &b"a\n"[..]));
 }
 
@@ -868,12 +807,11 @@ async fn a_list_is_complete_or_exits_otherwise() {
 async fn the_last_line_of_status_says_how_the_cluster_is_and_a_flag_makes_it_the_exit_code() {
     let (leader, follower, _) = three_nodes().await;
     follower.node.status.lock().unwrap().alarms.clear();
-    let endpoint = follower.address.to_string();
     let last_line = |ran: &Ran| {
         let text = String::from_utf8(ran.stdout.clone()).unwrap();
         text.lines().last().unwrap().to_owned()
     };
-    let ran = run(&endpoint, &["status", "--exit-code"]).await;
+    let ran = follower.run(&["status", "--exit-code"]).await;
     let line = last_line(&ran);
     assert_eq!(ran.code, 22, "{line}");
     assert!(
@@ -881,7 +819,7 @@ async fn the_last_line_of_status_says_how_the_cluster_is_and_a_flag_makes_it_the
         "{line}"
     );
     leader.node.status.lock().unwrap().alarms.clear();
-    let ran = run(&endpoint, &["status", "--exit-code"]).await;
+    let ran = follower.run(&["status", "--exit-code"]).await;
     assert_eq!(
         (ran.code, last_line(&ran).as_str()),
         (0, "OK: 2 of 2 voters live, none more may be lost.")
@@ -889,10 +827,10 @@ async fn the_last_line_of_status_says_how_the_cluster_is_and_a_flag_makes_it_the
     let not_serving = "it has applied 3 of 12 entries".to_owned();
     leader.node.status.lock().unwrap().not_serving = not_serving;
     for (flag, code) in [("--exit-code", 23), ("--json", 0)] {
-        let ran = run(&endpoint, &["status", flag]).await;
+        let ran = follower.run(&["status", flag]).await;
         assert_eq!(ran.code, code, "{}", last_line(&ran));
     }
-    let ran = run(&endpoint, &["top"]).await;
+    let ran = follower.run(&["top"]).await;
     let text = String::from_utf8(ran.stdout).unwrap();
     assert_eq!(ran.code, 0, "one round, since nobody looks at it");
     assert!(

@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use raft_client::{Client, Credentials, Notice, Options, parse_endpoints};
 use tokio::net::TcpListener;
 use tokio::process::Command;
 use tokio::sync::{mpsc, oneshot};
@@ -120,6 +121,22 @@ impl Fake {
     pub fn will(&self, step: Step) -> &Self {
         self.node.steps.lock().unwrap().push_back(step);
         self
+    }
+
+    pub fn will_refuse(&self, kind: ErrorKind, sentence: &str) -> &Self {
+        self.will(Step::Refuse(refusal(kind, sentence)))
+    }
+
+    /// Refuses more calls than a client makes before its time is up.
+    pub fn will_keep_refusing(&self, kind: ErrorKind, sentence: &str) {
+        for _ in 0..100 {
+            self.will_refuse(kind, sentence);
+        }
+    }
+
+    /// Runs the command line with this node as its only endpoint.
+    pub async fn run(&self, words: &[&str]) -> Ran {
+        run(&self.address.to_string(), words).await
     }
 
     /// Sets the replies to the next watch.
@@ -491,6 +508,29 @@ impl Raft for Service {
     }
 }
 
+/// A client of the library for these endpoints, with commas between them.
+pub fn client_of(endpoints: &str, timeout_ms: u64) -> Client {
+    Client::new(Options {
+        endpoints: parse_endpoints(endpoints).unwrap(),
+        timeout: Duration::from_millis(timeout_ms),
+        credentials: Credentials::default(),
+    })
+}
+
+/// A client of the library for these nodes.
+pub fn client(nodes: &[&Fake], timeout_ms: u64) -> Client {
+    let endpoints: Vec<String> = nodes.iter().map(|node| node.address.to_string()).collect();
+    client_of(&endpoints.join(","), timeout_ms)
+}
+
+/// Collects the notices of a client from now on.
+pub fn notices_of(client: &mut Client) -> Arc<Mutex<Vec<Notice>>> {
+    let notices = Arc::new(Mutex::new(Vec::new()));
+    let kept = notices.clone();
+    client.on_notice(move |notice| kept.lock().unwrap().push(notice));
+    notices
+}
+
 /// Starts the command line as a process.
 pub fn raft_client(endpoints: &str) -> Command {
     let mut command = Command::new(tests::program("raft-client"));
@@ -503,6 +543,21 @@ pub struct Ran {
     pub code: i32,
     pub stdout: Vec<u8>,
     pub stderr: String,
+}
+
+impl Ran {
+    /// Checks the exit code, and all of standard output.
+    #[track_caller]
+    pub fn assert_prints(&self, code: i32, stdout: &[u8]) {
+        let found = (self.code, &self.stdout[..]);
+        assert_eq!(found, (code, stdout), "{}", self.stderr);
+    }
+
+    /// Checks that standard error contains this text.
+    #[track_caller]
+    pub fn assert_says(&self, text: &str) {
+        assert!(self.stderr.contains(text), "{}", self.stderr);
+    }
 }
 
 impl From<Output> for Ran {

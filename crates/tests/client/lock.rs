@@ -26,8 +26,7 @@ async fn store() -> Fake {
 /// Runs a command of the shell under a lock, until nobody holds its output any more.
 async fn locked(node: &Fake, script: &str) -> Ran {
     let words = ["lock", "job", "--ttl", "2s", "--", "sh", "-c", script];
-    let endpoint = node.address.to_string();
-    timeout(PATIENCE, run(&endpoint, &words))
+    timeout(PATIENCE, node.run(&words))
         .await
         .expect("a part of the command lives on")
 }
@@ -46,7 +45,7 @@ async fn without_the_key_value_store_there_is_no_lock_and_nothing_is_written() {
         node.will(Step::Say(kind, answer));
         let ran = locked(&node, "echo it runs").await;
         assert_eq!((ran.code, ran.stdout.len()), (1, 0), "{kind:?} {answer:?}");
-        assert!(ran.stderr.contains("no locks here"), "{}", ran.stderr);
+        ran.assert_says("no locks here");
         assert!(node.entries().is_empty());
         assert_eq!(*node.node.registered.lock().unwrap(), 0);
     }

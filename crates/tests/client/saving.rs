@@ -145,7 +145,7 @@ async fn the_end_of_the_time_hides_no_reason() {
     let ran = save(&[&node], &file, &[]).await;
     assert_eq!(ran.code, i32::from(ExitCode::NoSnapshot.number()));
     assert_eq!(node.node.saved.lock().unwrap().len(), 2);
-    assert!(ran.stderr.contains("the disk is gone"), "{}", ran.stderr);
+    ran.assert_says("the disk is gone");
 }
 
 #[tokio::test]
@@ -161,8 +161,8 @@ async fn without_a_whole_one_nothing_is_saved() {
     let code = i32::from(ExitCode::NoSnapshot.number());
     assert_eq!(ran.code, code, "{}", ran.stderr);
     assert!(ran.stderr.starts_with("No snapshot: the transfer from "));
-    assert!(ran.stderr.contains("the disk is gone"), "{}", ran.stderr);
-    assert!(ran.stderr.contains("after 300 of "), "{}", ran.stderr);
+    ran.assert_says("the disk is gone");
+    ran.assert_says("after 300 of ");
     assert!(
         names(folder.path()).is_empty(),
         "{:?}",
@@ -173,7 +173,7 @@ async fn without_a_whole_one_nothing_is_saved() {
     // No node has a snapshot.
     let ran = save(&[&Fake::start().await], &file, &[]).await;
     assert_eq!(ran.code, code, "{}", ran.stderr);
-    assert!(ran.stderr.contains("there is none"), "{}", ran.stderr);
+    ran.assert_says("there is none");
 }
 
 #[tokio::test]
@@ -208,7 +208,7 @@ async fn who_cannot_save_is_not_asked_again() {
     node.node.saves.lock().unwrap().push_back(never);
     let ran = save(&[&node], &folder.path().join("saved"), &[]).await;
     assert_eq!(ran.code, 15, "{}", ran.stderr);
-    assert!(ran.stderr.contains("it has no snapshots"), "{}", ran.stderr);
+    ran.assert_says("it has no snapshots");
     assert_eq!(node.node.saved.lock().unwrap().len(), 1);
 }
 
@@ -224,7 +224,7 @@ async fn a_file_that_exists_is_replaced_only_when_that_was_said() {
     let ran = save(&[&node], &file, &[]).await;
     let code = i32::from(ExitCode::InTheWay.number());
     assert_eq!(ran.code, code, "{}", ran.stderr);
-    assert!(ran.stderr.contains("--force"), "{}", ran.stderr);
+    ran.assert_says("--force");
     assert!(
         node.node.saved.lock().unwrap().is_empty(),
         "nobody was asked"
@@ -277,11 +277,11 @@ async fn a_saved_file_is_shown_or_its_damage_is() {
         let ran = run("nobody.invalid", &["snapshot", "inspect", path]).await;
         let code = i32::from(ExitCode::Damaged.number());
         assert_eq!((ran.code, ran.stdout.len()), (code, 0), "{}", ran.stderr);
-        assert!(ran.stderr.contains("is damaged at byte "), "{}", ran.stderr);
-        assert!(ran.stderr.contains(path), "{}", ran.stderr);
+        ran.assert_says("is damaged at byte ");
+        ran.assert_says(path);
     }
     std::fs::remove_file(&file).unwrap();
     let ran = run("nobody.invalid", &["snapshot", "inspect", path]).await;
     assert_eq!(ran.code, 17, "{}", ran.stderr);
-    assert!(ran.stderr.contains(path), "{}", ran.stderr);
+    ran.assert_says(path);
 }

@@ -3,16 +3,16 @@
 
 use std::time::{Duration, Instant};
 
-use crate::fake::{CLUSTER, Fake, OTHER_CLUSTER, Step, nobody};
+use crate::fake::{CLUSTER, Fake, OTHER_CLUSTER, Step, client, nobody};
 use bytes::Bytes;
 use proptest::prelude::*;
-use raft_client::{Client, ClientError, Credentials, Options, parse_endpoints};
+use raft_client::ClientError;
 use tonic::{Code, Status};
 use wire::raft::{ErrorDetail, ErrorKind, NodeReference, ResultKind};
 use wire::status::kind_status;
 
 /// For one call.
-const TIMEOUT: Duration = Duration::from_millis(300);
+const TIMEOUT_MS: u64 = 300;
 
 /// A call that takes longer than this ignores its deadline.
 const PATIENCE: Duration = Duration::from_secs(10);
@@ -140,12 +140,7 @@ async fn holds(said: [Vec<Says>; 2], calls: Vec<Call>) {
             doubtful[at].push(doubt);
         }
     }
-    let endpoints = format!("{},{}", nodes[0].address, nodes[1].address);
-    let mut client = Client::new(Options {
-        endpoints: parse_endpoints(&endpoints).unwrap(),
-        timeout: TIMEOUT,
-        credentials: Credentials::default(),
-    });
+    let mut client = client(&[&nodes[0], &nodes[1]], TIMEOUT_MS);
     let only_puts = calls.iter().all(|call| matches!(call, Call::Put));
     for (number, call) in calls.into_iter().enumerate() {
         let entry = Bytes::from(format!("PUT k {number}"));

@@ -1,26 +1,18 @@
 //! Tests watches with fake nodes that die, repeat changes, or no longer keep them.
 
 use std::process::Stdio;
-use std::sync::{Arc, Mutex};
+
 use std::time::Duration;
 
-use crate::fake::{self, Fake, OTHER_CLUSTER, nobody, raft_client, refusal, refusal_at, run, told};
-use raft_client::{
-    Changes, Client, ClientError, Credentials, Notice, Options, Watch, parse_endpoints,
+use crate::fake::{
+    self, Fake, OTHER_CLUSTER, client, nobody, notices_of, raft_client, refusal, refusal_at, run,
+    told,
 };
+use raft_client::{Changes, ClientError, Notice, Watch};
 use tokio::io::{AsyncBufReadExt, BufReader};
 use wire::raft::{ErrorKind, WatchReply};
 
 const PATIENCE: Duration = Duration::from_secs(20);
-
-fn client(nodes: &[&Fake], timeout_ms: u64) -> Client {
-    let endpoints: Vec<String> = nodes.iter().map(|node| node.address.to_string()).collect();
-    Client::new(Options {
-        endpoints: parse_endpoints(&endpoints.join(",")).unwrap(),
-        timeout: Duration::from_millis(timeout_ms),
-        credentials: Credentials::default(),
-    })
-}
 
 async fn next(watch: &mut Watch<'_>) -> Result<Changes, ClientError> {
     tokio::time::timeout(PATIENCE, watch.next()).await.unwrap()
@@ -41,9 +33,7 @@ async fn it_goes_on_at_another_node_behind_what_was_told_last() {
     // The second node repeats changes; none may be delivered twice.
     second.will_tell(vec![told(12, &["b"]), told(15, &["?"]), told(17, &["c"])]);
     let mut client = client(&[&first, &second], 5000);
-    let notices = Arc::new(Mutex::new(Vec::new()));
-    let kept = notices.clone();
-    client.on_notice(move |notice| kept.lock().unwrap().push(notice));
+    let notices = notices_of(&mut client);
     let mut watch = client.watch("WATCH".into(), 0);
     assert_eq!(next(&mut watch).await.unwrap(), changes(9, &[]));
     assert_eq!(next(&mut watch).await.unwrap(), changes(12, &["a", "b"]));
@@ -241,16 +231,13 @@ async fn the_verb_prints_a_line_for_each_change_and_ends_at_the_count() {
         ]
     };
     node.will_tell(replies()).will_tell(replies());
-    let endpoint = node.address.to_string();
-    let ran = run(
-        &endpoint,
-        &["WATCH", "pizza", "--from", "7", "--count", "3"],
-    )
-    .await;
+    let ran = node
+        .run(&["WATCH", "pizza", "--from", "7", "--count", "3"])
+        .await;
     assert_eq!((ran.code, ran.stderr.as_str()), (0, ""));
     let lines = "7 PUT pizza ham and eggs\n7 DELETE pizza\n9 PUT pizza\\u{7f}s 1\\n2\n";
     assert_eq!(String::from_utf8(ran.stdout).unwrap(), lines);
-    let ran = run(&endpoint, &["watch", "--json", "--count", "1"]).await;
+    let ran = node.run(&["watch", "--json", "--count", "1"]).await;
     let line = "{\"index\":7,\"kind\":\"PUT\",\"key\":\"pizza\",\"value\":\"ham and eggs\"}\n";
     assert_eq!(
         (ran.code, String::from_utf8(ran.stdout).unwrap().as_str()),

@@ -122,15 +122,14 @@ impl Daemon {
             .into_inner()
     }
 
+    async fn watch(&self) -> tonic::Streaming<SelfReply> {
+        let watch = self.client().await.watch(WatchRequest {}).await;
+        watch.unwrap().into_inner()
+    }
+
     /// Waits until the daemon's own view fulfils the condition.
     async fn until(&self, what: &str, condition: impl Fn(&SelfReply) -> bool) -> SelfReply {
-        let mut watch = self
-            .client()
-            .await
-            .watch(WatchRequest {})
-            .await
-            .unwrap()
-            .into_inner();
+        let mut watch = self.watch().await;
         let wait = async {
             loop {
                 let reply = watch.message().await.unwrap().expect("the stream goes on");
@@ -143,6 +142,18 @@ impl Daemon {
             Ok(reply) => reply,
             Err(_) => panic!("not seen: {what}\n{}", self.story()),
         }
+    }
+
+    /// Waits until the daemon sees exactly so many members alive.
+    async fn until_alive(&self, members: usize) -> SelfReply {
+        let are_alive = |reply: &SelfReply| count(reply, MemberState::Alive) == members;
+        self.until(&format!("{members} alive"), are_alive).await
+    }
+
+    /// Waits until the daemon sees the member with this name in this state.
+    async fn until_state(&self, name: &str, state: MemberState) -> SelfReply {
+        let has_state = |reply: &SelfReply| state_of(reply, name) == Some(state);
+        self.until(&format!("{name} {state:?}"), has_state).await
     }
 
     async fn until_logged(&self, text: &str) {
@@ -270,8 +281,8 @@ async fn three_daemons_find_a_death_and_take_the_dead_one_back() {
 
     third.kill();
     let (died, died_too) = tokio::join!(
-        first.until("n3 dead", |r| state_of(r, "n3") == Some(MemberState::Dead)),
-        second.until("n3 dead", |r| state_of(r, "n3") == Some(MemberState::Dead)),
+        first.until_state("n3", MemberState::Dead),
+        second.until_state("n3", MemberState::Dead),
     );
     assert!(died.suspicion_map.is_empty() && died_too.suspicion_map.is_empty());
     for daemon in [&first, &second] {
@@ -282,15 +293,11 @@ async fn three_daemons_find_a_death_and_take_the_dead_one_back() {
 
     // The node returns without an introducer: it remembers the members of the previous run.
     let third = nodes.start(3, &["Introducers=127.61.1.250"]);
-    let reply = third
-        .until("3 alive", |r| count(r, MemberState::Alive) == 3)
-        .await;
+    let reply = third.until_alive(3).await;
     assert_eq!((reply.node_id, reply.boot_epoch), (third_id, 2));
     third.until("rejoin", |r| r.rejoin).await;
     for daemon in [&first, &second] {
-        daemon
-            .until("3 alive", |r| count(r, MemberState::Alive) == 3)
-            .await;
+        daemon.until_alive(3).await;
     }
     for name in [
         "[ONLINE]",
@@ -318,9 +325,7 @@ async fn nothing_that_arrives_ends_a_daemon() {
     let nodes = Nodes::new(2);
     let mut first = nodes.start(1, &[]);
     let second = nodes.start(2, &[]);
-    first
-        .until("2 alive", |r| count(r, MemberState::Alive) == 2)
-        .await;
+    first.until_alive(2).await;
 
     let socket = UdpSocket::bind("127.61.2.9:0").unwrap();
     let gossip: SocketAddr = format!("{}:{GOSSIP_PORT}", first.ip).parse().unwrap();
@@ -390,9 +395,7 @@ async fn a_daemon_without_free_descriptors_gossips_on_and_recovers() {
     let nodes = Nodes::new(12);
     let mut first = nodes.start(1, &[]);
     let second = nodes.start(2, &[]);
-    first
-        .until("2 alive", |r| count(r, MemberState::Alive) == 2)
-        .await;
+    first.until_alive(2).await;
     let pid = rustix::process::Pid::from_child(&first.child);
     let few = rustix::process::Rlimit {
         current: Some(30),
@@ -505,12 +508,8 @@ async fn a_leave_by_rpc_is_heard_and_ends_the_daemon() {
     let first = nodes.start(1, &[]);
     let second = nodes.start(2, &[]);
     let mut third = nodes.start(3, &[]);
-    first
-        .until("3 alive", |r| count(r, MemberState::Alive) == 3)
-        .await;
-    third
-        .until("3 alive", |r| count(r, MemberState::Alive) == 3)
-        .await;
+    first.until_alive(3).await;
+    third.until_alive(3).await;
     let reply = third
         .client()
         .await
@@ -521,9 +520,7 @@ async fn a_leave_by_rpc_is_heard_and_ends_the_daemon() {
     assert_eq!(reply.acknowledged, 2);
     assert_eq!(third.exit_code().await, Some(0));
     for daemon in [&first, &second] {
-        daemon
-            .until("n3 left", |r| state_of(r, "n3") == Some(MemberState::Left))
-            .await;
+        daemon.until_state("n3", MemberState::Left).await;
         assert!(daemon.log().contains("[MEMBER] [LEAVE] n3"));
         assert!(!daemon.log().contains("[FAILURE]"));
     }
@@ -536,19 +533,9 @@ async fn sigterm_is_quick_and_silent_unless_leaving_is_configured() {
     let mut silent = nodes.start(2, &[]);
     let mut polite = nodes.start(3, &["LeaveOnTerminate=true"]);
     // A watcher that does not read must not delay the daemon.
-    let mut watch = silent
-        .client()
-        .await
-        .watch(WatchRequest {})
-        .await
-        .unwrap()
-        .into_inner();
-    first
-        .until("3 alive", |r| count(r, MemberState::Alive) == 3)
-        .await;
-    polite
-        .until("3 alive", |r| count(r, MemberState::Alive) == 3)
-        .await;
+    let mut watch = silent.watch().await;
+    first.until_alive(3).await;
+    polite.until_alive(3).await;
     let begin = Instant::now();
     silent.terminate();
     assert_eq!(silent.exit_code().await, Some(0));
@@ -558,14 +545,10 @@ async fn sigterm_is_quick_and_silent_unless_leaving_is_configured() {
         begin.elapsed()
     );
     while let Ok(Some(_)) = watch.message().await {}
-    first
-        .until("n2 dead", |r| state_of(r, "n2") == Some(MemberState::Dead))
-        .await;
+    first.until_state("n2", MemberState::Dead).await;
     polite.terminate();
     assert_eq!(polite.exit_code().await, Some(0));
-    first
-        .until("n3 left", |r| state_of(r, "n3") == Some(MemberState::Left))
-        .await;
+    first.until_state("n3", MemberState::Left).await;
     first.until_logged("[ORPHANED]").await;
 }
 
@@ -574,9 +557,7 @@ async fn what_raft_announces_is_seen_by_the_others() {
     let nodes = Nodes::new(8);
     let first = nodes.start(1, &[]);
     let second = nodes.start(2, &[]);
-    first
-        .until("2 alive", |r| count(r, MemberState::Alive) == 2)
-        .await;
+    first.until_alive(2).await;
     let mut client = second.client().await;
     let announce = |raft_port, cluster_id: Vec<u8>| AnnounceRequest {
         raft_port,
@@ -614,9 +595,7 @@ async fn two_daemons_with_one_identity_raise_an_alarm() {
     let nodes = Nodes::new(9);
     let first = nodes.start(1, &[]);
     let mut second = nodes.start(2, &[]);
-    first
-        .until("2 alive", |r| count(r, MemberState::Alive) == 2)
-        .await;
+    first.until_alive(2).await;
     second.kill();
     let copy = nodes.data_dir(3).join("member");
     std::fs::create_dir_all(&copy).unwrap();
@@ -627,9 +606,7 @@ async fn two_daemons_with_one_identity_raise_an_alarm() {
     )
     .unwrap();
     let second = nodes.start(2, &[]);
-    second
-        .until("2 alive", |r| count(r, MemberState::Alive) == 2)
-        .await;
+    second.until_alive(2).await;
     let third = nodes.start(3, &[]);
     second.until_logged("[COLLISION] another process").await;
     third.until_logged("[COLLISION] another process").await;
@@ -679,9 +656,7 @@ async fn forged_claims_of_a_daemon_leave_it_an_identity_with_which_it_starts_aga
     let nodes = Nodes::new(13);
     let first = nodes.start(1, &[]);
     let mut second = nodes.start(2, &[]);
-    first
-        .until("2 alive", |r| count(r, MemberState::Alive) == 2)
-        .await;
+    first.until_alive(2).await;
     let node_id = second.myself().await.node_id;
     let socket = UdpSocket::bind("127.61.13.9:0").unwrap();
     let gossip: SocketAddr = format!("{}:{GOSSIP_PORT}", second.ip).parse().unwrap();
@@ -701,9 +676,7 @@ async fn forged_claims_of_a_daemon_leave_it_an_identity_with_which_it_starts_aga
     let durable = format!("\"boot_epoch\": {highest}");
     assert!(identity.contains(&durable), "{identity}");
     let second = nodes.start(2, &[]);
-    let reply = second
-        .until("2 alive", |r| count(r, MemberState::Alive) == 2)
-        .await;
+    let reply = second.until_alive(2).await;
     assert_eq!(reply.node_id, node_id);
     assert_eq!(reply.boot_epoch, u64::from(highest) + 1);
     first
@@ -753,9 +726,8 @@ async fn a_secure_cluster_believes_no_plain_text_once_all_members_seal() {
     let first = nodes.start(1, &[]);
     let mut second = nodes.start(2, &[&introducers]);
     assert_eq!(&receive(&listener), b"LR");
-    let all = |r: &SelfReply| count(r, MemberState::Alive) == 2;
-    let node_id = second.until("2 alive", all).await.node_id;
-    first.until("2 alive", all).await;
+    let node_id = second.until_alive(2).await.node_id;
+    first.until_alive(2).await;
     all_seal(&first).await;
     all_seal(&second).await;
 
@@ -816,9 +788,7 @@ async fn an_idle_daemon_uses_almost_no_cpu() {
     ];
     let daemons: Vec<Daemon> = (1..=5).map(|n| nodes.start(n, &settings)).collect();
     for daemon in &daemons {
-        daemon
-            .until("5 alive", |r| count(r, MemberState::Alive) == 5)
-            .await;
+        daemon.until_alive(5).await;
     }
     tokio::time::sleep(Duration::from_secs(2)).await;
     let before: Vec<Duration> = daemons.iter().map(Daemon::cpu).collect();

@@ -4,11 +4,14 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use crate::machines::{Counter, Ledger};
-use crate::served::{Client, PATIENCE, batch, data, execute, handshake, query, refused, started};
+use crate::served::{
+    BUSY, Client, OUT_OF_ORDER, PATIENCE, STALE_EPOCH, apply, batch, data, execute, handshake,
+    in_epoch, query, refused, started, with_limits,
+};
 use state_machine_sdk::{Limits, ServeError, Volatile};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Code, Status, Streaming};
+use tonic::{Status, Streaming};
 use wire::state_machine::{ExecuteReply, ExecuteRequest};
 
 struct Batches {
@@ -50,7 +53,7 @@ async fn each_is_answered_in_its_turn() {
     );
     assert_eq!(data(&reply), ["", "5"]);
     // A call and a stream change the same state.
-    execute(&mut client, batch(3, 3, &["1"])).await.unwrap();
+    apply(&mut client, 3, 3, &["1"]).await;
     let reply = batches
         .execute(batch(3, 2, &["5", "1", "2"]))
         .await
@@ -61,13 +64,12 @@ async fn each_is_answered_in_its_turn() {
 
 #[tokio::test]
 async fn the_epoch_of_each_is_checked() {
-    let (served, mut client) = started(Volatile::new(Counter::default()), Limits::default()).await;
-    handshake(&mut client, 3).await.unwrap();
+    let (served, mut client) = in_epoch(3, Volatile::new(Counter::default())).await;
     let mut batches = Batches::open(&mut client).await;
     batches.execute(batch(3, 1, &["5"])).await.unwrap();
     handshake(&mut client, 4).await.unwrap();
     let late = batches.execute(batch(3, 2, &["5"])).await;
-    refused(late, Code::Aborted, "STALE_EPOCH");
+    refused(late, STALE_EPOCH);
     let answer = query(&mut client, 4, 1).await.unwrap();
     assert_eq!((answer.applied_index, &answer.data[..]), (1, &b"5"[..]));
     served.stop().await.unwrap();
@@ -75,17 +77,12 @@ async fn the_epoch_of_each_is_checked() {
 
 #[tokio::test]
 async fn nothing_runs_behind_one_that_was_refused() {
-    let (served, mut client) = started(Volatile::new(Counter::default()), Limits::default()).await;
-    handshake(&mut client, 3).await.unwrap();
+    let (served, mut client) = in_epoch(3, Volatile::new(Counter::default())).await;
     let mut batches = Batches::open(&mut client).await;
     // A daemon waits for the first answer. If it does not, still no entry may run twice.
     batches.requests.send(batch(3, 2, &["5"])).await.unwrap();
     batches.requests.send(batch(3, 1, &["5"])).await.unwrap();
-    refused(
-        batches.reply().await,
-        Code::FailedPrecondition,
-        "OUT_OF_ORDER",
-    );
+    refused(batches.reply().await, OUT_OF_ORDER);
     assert_eq!(batches.reply().await.unwrap(), None, "the stream is over");
     let answer = query(&mut client, 3, 0).await.unwrap();
     assert_eq!(answer.applied_index, 0);
@@ -101,11 +98,10 @@ async fn batches_go_on_during_a_sync_and_wait_when_too_much_is_unsynced() {
         sync_after_entries: 2,
         ..Limits::default()
     };
-    let (served, mut client) = started(ledger.clone(), limits).await;
-    handshake(&mut client, 1).await.unwrap();
+    let (served, mut client) = with_limits(ledger.clone(), limits).await;
     let gate = ledger.sync_gate.lock().unwrap();
     for index in 1..=4 {
-        let reply = execute(&mut client, batch(1, index, &["1"])).await.unwrap();
+        let reply = apply(&mut client, 1, index, &["1"]).await;
         assert_eq!((reply.applied_index, reply.durable_index), (index, 0));
     }
     let mut other = client.clone();
@@ -138,20 +134,14 @@ async fn a_machine_tidies_after_the_start_and_after_a_sync_is_reported() {
         sync_after: Duration::ZERO,
         ..Limits::default()
     };
-    let (served, mut client) = started(ledger.clone(), limits).await;
-    handshake(&mut client, 1).await.unwrap();
+    let (served, mut client) = with_limits(ledger.clone(), limits).await;
     // The last run had left something.
     tidied().await;
     ledger.untidy.store(3, Ordering::Relaxed);
     let gate = ledger.tidy_gate.lock().unwrap();
-    execute(&mut client, batch(1, 1, &["1"])).await.unwrap();
+    apply(&mut client, 1, 1, &["1"]).await;
     // An empty batch only asks for the indices.
-    while execute(&mut client, batch(1, 2, &[]))
-        .await
-        .unwrap()
-        .durable_index
-        < 1
-    {
+    while apply(&mut client, 1, 2, &[]).await.durable_index < 1 {
         assert!(Instant::now() < deadline, "it is not reported");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
@@ -171,15 +161,14 @@ async fn one_that_waits_for_a_slow_disk_is_told_so_before_the_daemon_gives_it_up
         sync_after_entries: 1,
         ..Limits::default()
     };
-    let (served, mut client) = started(ledger.clone(), limits).await;
-    handshake(&mut client, 1).await.unwrap();
+    let (served, mut client) = with_limits(ledger.clone(), limits).await;
     let gate = ledger.sync_gate.lock().unwrap();
     for index in 1..=2 {
-        execute(&mut client, batch(1, index, &["1"])).await.unwrap();
+        apply(&mut client, 1, index, &["1"]).await;
     }
     let began = Instant::now();
     let third = execute(&mut client, batch(1, 3, &["1"])).await;
-    refused(third, Code::Unavailable, "BUSY");
+    refused(third, BUSY);
     assert!(began.elapsed() < EXECUTE_DEADLINE * 3 / 4);
     drop(gate);
     served.stop().await.unwrap();
@@ -193,12 +182,11 @@ async fn a_sync_that_waits_for_one_that_fails_writes_nothing() {
         sync_after: Duration::ZERO,
         ..Limits::default()
     };
-    let (served, mut client) = started(ledger.clone(), limits).await;
-    handshake(&mut client, 1).await.unwrap();
+    let (served, mut client) = with_limits(ledger.clone(), limits).await;
     let synced = ledger.syncs();
     let gate = ledger.sync_gate.lock().unwrap();
     ledger.fail_next_sync();
-    execute(&mut client, batch(1, 1, &["1"])).await.unwrap();
+    apply(&mut client, 1, 1, &["1"]).await;
     let deadline = Instant::now() + PATIENCE;
     let wait = async |goes_on: &dyn Fn() -> bool| {
         while goes_on() {
@@ -207,7 +195,7 @@ async fn a_sync_that_waits_for_one_that_fails_writes_nothing() {
         }
     };
     wait(&|| ledger.will_fail_a_sync()).await;
-    execute(&mut client, batch(1, 2, &["1"])).await.unwrap();
+    apply(&mut client, 1, 2, &["1"]).await;
     // The server removes its socket just before its last sync.
     let socket = served.socket.clone();
     let stopped = tokio::spawn(served.stop());
@@ -220,8 +208,7 @@ async fn a_sync_that_waits_for_one_that_fails_writes_nothing() {
 
 #[tokio::test]
 async fn one_that_waits_does_not_hold_up_the_end() {
-    let (served, mut client) = started(Volatile::new(Counter::default()), Limits::default()).await;
-    handshake(&mut client, 3).await.unwrap();
+    let (served, mut client) = in_epoch(3, Volatile::new(Counter::default())).await;
     let mut batches = Batches::open(&mut client).await;
     batches.execute(batch(3, 1, &["5"])).await.unwrap();
     let stopped = tokio::spawn(served.stop());

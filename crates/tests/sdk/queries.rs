@@ -2,12 +2,14 @@
 
 use std::sync::{Arc, Mutex};
 
-use crate::served::{Client, PATIENCE, handshake, refused, started};
+use crate::served::{
+    Client, OVERLOADED, PANICKED, PATIENCE, STALE_EPOCH, handshake, in_epoch, refused, started,
+};
 use state_machine_sdk::{
     ANSWERS_BYTES, Entry, Limits, MAX_WAITING_QUERIES, Outcome, StateMachine, Volatile,
 };
 use tokio::time::timeout;
-use tonic::{Code, Status, Streaming};
+use tonic::{Status, Streaming};
 use wire::state_machine::{OutcomeKind, QueryManyReply, QueryManyRequest, QueryReply};
 
 /// Repeats each query, with a few exceptions.
@@ -92,22 +94,21 @@ async fn a_slow_query_keeps_no_other_of_its_call_waiting() {
 async fn a_query_that_fails_is_refused_when_the_others_are_answered() {
     let (served, mut client) = started(Volatile::new(Echo::default()), Limits::default()).await;
     let early = ask(&mut client, 1, &["a"]).await;
-    refused(early, Code::Aborted, "STALE_EPOCH");
+    refused(early, STALE_EPOCH);
     handshake(&mut client, 1).await.unwrap();
     let mut replies = ask(&mut client, 1, &["panic", "a"]).await.unwrap();
     let answered = next(&mut replies).await.unwrap();
     assert_eq!((answered.len(), answered[0].number), (1, 1));
-    refused(next(&mut replies).await, Code::Internal, "PANICKED");
+    refused(next(&mut replies).await, PANICKED);
     let too_many = vec!["a"; MAX_WAITING_QUERIES + 1];
     let too_many = ask(&mut client, 1, &too_many).await;
-    refused(too_many, Code::ResourceExhausted, "OVERLOADED");
+    refused(too_many, OVERLOADED);
     served.stop().await.unwrap();
 }
 
 #[tokio::test]
 async fn large_answers_are_not_all_in_memory_at_once() {
-    let (served, mut client) = started(Volatile::new(Echo::default()), Limits::default()).await;
-    handshake(&mut client, 1).await.unwrap();
+    let (served, mut client) = in_epoch(1, Volatile::new(Echo::default())).await;
     let mut replies = ask(&mut client, 1, &["large"; 9]).await.unwrap();
     let mut answered = 0;
     while answered < 9 {

@@ -59,6 +59,26 @@ pub async fn started(machine: impl DurableStateMachine, limits: Limits) -> (Serv
     )
 }
 
+/// Serves a machine with the default limits, and opens this epoch.
+pub async fn in_epoch(epoch: u64, machine: impl DurableStateMachine) -> (Served, Client) {
+    let (served, mut client) = started(machine, Limits::default()).await;
+    handshake(&mut client, epoch).await.unwrap();
+    (served, client)
+}
+
+/// Serves a machine with these limits, and opens epoch 1.
+pub async fn with_limits(machine: impl DurableStateMachine, limits: Limits) -> (Served, Client) {
+    let (served, mut client) = started(machine, limits).await;
+    handshake(&mut client, 1).await.unwrap();
+    (served, client)
+}
+
+/// Checks that a call does not end within this time.
+pub async fn still_waits_after(millis: u64, call: impl Future<Output: std::fmt::Debug>) {
+    let ended = tokio::time::timeout(Duration::from_millis(millis), call).await;
+    ended.unwrap_err();
+}
+
 pub async fn channel(socket: &Path) -> Channel {
     let endpoint = Endpoint::from_shared(format!("unix:{}", socket.display())).unwrap();
     let deadline = Instant::now() + PATIENCE;
@@ -119,6 +139,12 @@ pub async fn execute(client: &mut Client, batch: ExecuteRequest) -> Result<Execu
     client.execute(batch).await.map(tonic::Response::into_inner)
 }
 
+/// Executes a batch that must be accepted.
+pub async fn apply(client: &mut Client, epoch: u64, first: u64, commands: &[&str]) -> ExecuteReply {
+    let reply = execute(client, batch(epoch, first, commands)).await;
+    reply.unwrap()
+}
+
 pub async fn query(client: &mut Client, epoch: u64, min_index: u64) -> Result<QueryReply, Status> {
     ask(client, epoch, min_index, "").await
 }
@@ -146,8 +172,35 @@ pub fn data(reply: &ExecuteReply) -> Vec<&str> {
         .collect()
 }
 
+/// The code of a refusal, and the reason in its header.
+pub type Refusal = (Code, &'static str);
+
+pub const AHEAD: Refusal = (Code::FailedPrecondition, "AHEAD");
+pub const BAD_SNAPSHOT: Refusal = (Code::DataLoss, "BAD_SNAPSHOT");
+pub const BAD_WATCH: Refusal = (Code::InvalidArgument, "BAD_WATCH");
+pub const BEHIND: Refusal = (Code::Unavailable, "BEHIND");
+pub const BUSY: Refusal = (Code::Unavailable, "BUSY");
+pub const EPOCH_NOT_LARGER: Refusal = (Code::Aborted, "EPOCH_NOT_LARGER");
+pub const FORMAT: Refusal = (Code::FailedPrecondition, "FORMAT");
+pub const MALFORMED: Refusal = (Code::InvalidArgument, "MALFORMED");
+pub const NO_SNAPSHOTS: Refusal = (Code::Unimplemented, "NO_SNAPSHOTS");
+pub const NO_WATCHES: Refusal = (Code::Unimplemented, "NO_WATCHES");
+pub const OTHER_CLUSTER: Refusal = (Code::FailedPrecondition, "OTHER_CLUSTER");
+pub const OTHER_HISTORY: Refusal = (Code::FailedPrecondition, "OTHER_HISTORY");
+pub const OTHER_NODE: Refusal = (Code::FailedPrecondition, "OTHER_NODE");
+pub const OUT_OF_ORDER: Refusal = (Code::FailedPrecondition, "OUT_OF_ORDER");
+pub const OVERLOADED: Refusal = (Code::ResourceExhausted, "OVERLOADED");
+pub const PANICKED: Refusal = (Code::Internal, "PANICKED");
+pub const PROTOCOL: Refusal = (Code::FailedPrecondition, "PROTOCOL");
+pub const SLOW: Refusal = (Code::DeadlineExceeded, "SLOW");
+pub const SNAPSHOT_UNDER_WAY: Refusal = (Code::Unavailable, "SNAPSHOT_UNDER_WAY");
+pub const STALE_EPOCH: Refusal = (Code::Aborted, "STALE_EPOCH");
+pub const STOPPING: Refusal = (Code::Unavailable, "STOPPING");
+pub const TOO_LARGE: Refusal = (Code::ResourceExhausted, "TOO_LARGE");
+
+/// Checks that a call was refused in this way, and returns the sentence.
 #[track_caller]
-pub fn refused<T: std::fmt::Debug>(result: Result<T, Status>, code: Code, reason: &str) -> String {
+pub fn refused<T: std::fmt::Debug>(result: Result<T, Status>, (code, reason): Refusal) -> String {
     let status = result.unwrap_err();
     let found = status
         .metadata()

@@ -7,13 +7,14 @@ use std::time::{Duration, Instant};
 
 use crate::machines::{Counter, FORMAT, Ledger, OLD_FORMAT, Plain};
 use crate::served::{
-    Client, PATIENCE, ask, batch, channel, data, entry, execute, handshake, hello, query, refused,
-    started,
+    BEHIND, Client, EPOCH_NOT_LARGER, FORMAT, MALFORMED, NO_SNAPSHOTS, OTHER_CLUSTER, OTHER_NODE,
+    OUT_OF_ORDER, PANICKED, PATIENCE, PROTOCOL, STALE_EPOCH, STOPPING, TOO_LARGE, apply, ask,
+    batch, channel, data, entry, execute, handshake, hello, in_epoch, query, refused, started,
+    still_waits_after, with_limits,
 };
 use state_machine_sdk::{Limits, Listen, QUERY_WAIT, ServeError, Volatile, serve};
 use tokio::io::AsyncWriteExt;
 use tokio::net::UnixStream;
-use tonic::Code;
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_client::HealthClient;
 use wire::state_machine::{
@@ -35,9 +36,7 @@ async fn handshake_execute_query() {
     assert_eq!(hello.snapshot_formats, [FORMAT, OLD_FORMAT]);
     assert!(hello.max_batch_bytes > 0 && hello.max_batch_entries > 0);
 
-    let reply = execute(&mut client, batch(3, 1, &["", "5", "?"]))
-        .await
-        .unwrap();
+    let reply = apply(&mut client, 3, 1, &["", "5", "?"]).await;
     assert_eq!(
         (reply.epoch, reply.nonce, reply.applied_index),
         (3, hello.nonce, 3)
@@ -76,7 +75,7 @@ async fn handshake_execute_query() {
 async fn a_machine_in_memory_starts_at_0_with_each_process() {
     let (served, mut client) = started(Volatile::new(Counter::default()), Limits::default()).await;
     let first = handshake(&mut client, 7).await.unwrap();
-    execute(&mut client, batch(7, 1, &["5"])).await.unwrap();
+    apply(&mut client, 7, 1, &["5"]).await;
     served.stop().await.unwrap();
 
     let (served, mut client) = started(Volatile::new(Counter::default()), Limits::default()).await;
@@ -84,9 +83,7 @@ async fn a_machine_in_memory_starts_at_0_with_each_process() {
     let second = handshake(&mut client, 1).await.unwrap();
     assert_eq!(second.applied_index, 0);
     assert_ne!(first.nonce, second.nonce);
-    let replay = execute(&mut client, batch(1, 1, &["5", "1"]))
-        .await
-        .unwrap();
+    let replay = apply(&mut client, 1, 1, &["5", "1"]).await;
     assert_eq!(data(&replay), ["5", "6"]);
     served.stop().await.unwrap();
 }
@@ -106,38 +103,22 @@ async fn malformed_calls_are_errors_and_harm_nobody() {
             cluster_id: cluster_id.clone(),
             ..hello(1)
         };
-        let sentence = refused(
-            client.handshake(call).await,
-            Code::InvalidArgument,
-            "MALFORMED",
-        );
+        let sentence = refused(client.handshake(call).await, MALFORMED);
         assert!(sentence.contains("cluster_id"), "{sentence}");
         let call = HandshakeRequest {
             node_id: cluster_id,
             ..hello(1)
         };
-        let sentence = refused(
-            client.handshake(call).await,
-            Code::InvalidArgument,
-            "MALFORMED",
-        );
+        let sentence = refused(client.handshake(call).await, MALFORMED);
         assert!(sentence.contains("node_id"), "{sentence}");
     }
-    refused(
-        client.handshake(hello(0)).await,
-        Code::Aborted,
-        "EPOCH_NOT_LARGER",
-    );
+    refused(client.handshake(hello(0)).await, EPOCH_NOT_LARGER);
     let call = HandshakeRequest {
         protocol_min: 2,
         protocol_max: 9,
         ..hello(1)
     };
-    refused(
-        client.handshake(call).await,
-        Code::FailedPrecondition,
-        "PROTOCOL",
-    );
+    refused(client.handshake(call).await, PROTOCOL);
     handshake(&mut client, 1).await.unwrap();
 
     let bad: [&[Entry]; 7] = [
@@ -158,35 +139,19 @@ async fn malformed_calls_are_errors_and_harm_nobody() {
             results_floor: 0,
             entries: entries.to_vec(),
         };
-        refused(
-            client.execute(call).await,
-            Code::InvalidArgument,
-            "MALFORMED",
-        );
+        refused(client.execute(call).await, MALFORMED);
     }
     let many = batch(1, 1, &["1"; 4]);
-    refused(
-        client.execute(many).await,
-        Code::ResourceExhausted,
-        "TOO_LARGE",
-    );
+    refused(client.execute(many).await, TOO_LARGE);
     let large = batch(1, 1, &["1", &"2".repeat(100)]);
-    refused(
-        client.execute(large).await,
-        Code::ResourceExhausted,
-        "TOO_LARGE",
-    );
+    refused(client.execute(large).await, TOO_LARGE);
     // Larger than the largest message.
     let huge = batch(1, 1, &[&"2".repeat(2 << 20)]);
     assert!(client.execute(huge).await.is_err());
     let far = batch(1, u64::MAX - 1, &["1"]);
-    refused(
-        client.execute(far).await,
-        Code::FailedPrecondition,
-        "OUT_OF_ORDER",
-    );
+    refused(client.execute(far).await, OUT_OF_ORDER);
 
-    let reply = execute(&mut client, batch(1, 1, &["1"])).await.unwrap();
+    let reply = apply(&mut client, 1, 1, &["1"]).await;
     assert_eq!(data(&reply), ["1"]);
     served.stop().await.unwrap();
 }
@@ -197,33 +162,24 @@ async fn a_machine_without_snapshots_says_so() {
     let hello = handshake(&mut client, 1).await.unwrap();
     assert!(hello.snapshot_formats.is_empty());
     let restore = tokio_stream::once(RestoreChunk::default());
-    refused(
-        client.restore(restore).await,
-        Code::Unimplemented,
-        "NO_SNAPSHOTS",
-    );
+    refused(client.restore(restore).await, NO_SNAPSHOTS);
     let snapshot = client
         .snapshot(SnapshotRequest::default())
         .await
         .map(|_| ());
-    refused(snapshot, Code::Unimplemented, "NO_SNAPSHOTS");
-    execute(&mut client, batch(1, 1, &["1"])).await.unwrap();
+    refused(snapshot, NO_SNAPSHOTS);
+    apply(&mut client, 1, 1, &["1"]).await;
     served.stop().await.unwrap();
 }
 
 #[tokio::test]
 async fn another_cluster_is_refused_with_both_ids() {
-    let (served, mut client) = started(Ledger::default(), Limits::default()).await;
-    handshake(&mut client, 1).await.unwrap();
+    let (served, mut client) = in_epoch(1, Ledger::default()).await;
     let call = HandshakeRequest {
         cluster_id: wire::id_bytes(0xc2),
         ..hello(2)
     };
-    let sentence = refused(
-        client.handshake(call).await,
-        Code::FailedPrecondition,
-        "OTHER_CLUSTER",
-    );
+    let sentence = refused(client.handshake(call).await, OTHER_CLUSTER);
     for id in [0xc1, 0xc2] {
         assert!(sentence.contains(&format!("{id:032x}")), "{sentence}");
     }
@@ -231,12 +187,8 @@ async fn another_cluster_is_refused_with_both_ids() {
         node_id: wire::id_bytes(0xa2),
         ..hello(2)
     };
-    refused(
-        client.handshake(call).await,
-        Code::FailedPrecondition,
-        "OTHER_NODE",
-    );
-    execute(&mut client, batch(1, 1, &["1"])).await.unwrap();
+    refused(client.handshake(call).await, OTHER_NODE);
+    apply(&mut client, 1, 1, &["1"]).await;
     served.stop().await.unwrap();
 }
 
@@ -245,23 +197,18 @@ async fn another_cluster_is_refused_with_both_ids() {
 #[tokio::test]
 async fn a_batch_that_was_given_up_is_run_once_and_before_the_next_epoch() {
     let ledger = Ledger::default();
-    let (served, mut client) = started(ledger.clone(), Limits::default()).await;
-    handshake(&mut client, 1).await.unwrap();
+    let (served, mut client) = in_epoch(1, ledger.clone()).await;
 
     let gate = ledger.gate.lock().unwrap();
     let mut other = Client::new(channel(&served.socket).await);
     let mut hanging = tokio::spawn(async move { execute(&mut other, batch(1, 1, &["5"])).await });
     // The call must be in progress; the gate holds it, so this timeout must expire.
-    tokio::time::timeout(Duration::from_millis(200), &mut hanging)
-        .await
-        .unwrap_err();
+    still_waits_after(200, &mut hanging).await;
     hanging.abort();
 
     let mut new = Client::new(channel(&served.socket).await);
     let mut shaking = tokio::spawn(async move { (handshake(&mut new, 2).await, new) });
-    tokio::time::timeout(Duration::from_millis(200), &mut shaking)
-        .await
-        .unwrap_err();
+    still_waits_after(200, &mut shaking).await;
     drop(gate);
     let (hello, mut new) = shaking.await.unwrap();
     assert_eq!(
@@ -270,13 +217,9 @@ async fn a_batch_that_was_given_up_is_run_once_and_before_the_next_epoch() {
         "the batch that hung is applied"
     );
 
-    refused(
-        execute(&mut client, batch(1, 2, &["5"])).await,
-        Code::Aborted,
-        "STALE_EPOCH",
-    );
-    refused(query(&mut client, 1, 0).await, Code::Aborted, "STALE_EPOCH");
-    let replay = execute(&mut new, batch(2, 1, &["5", "1"])).await.unwrap();
+    refused(execute(&mut client, batch(1, 2, &["5"])).await, STALE_EPOCH);
+    refused(query(&mut client, 1, 0).await, STALE_EPOCH);
+    let replay = apply(&mut new, 2, 1, &["5", "1"]).await;
     assert_eq!(data(&replay), ["5", "6"]);
     assert_eq!(ledger.state().counter, Counter(6));
     served.stop().await.unwrap();
@@ -286,30 +229,23 @@ async fn a_batch_that_was_given_up_is_run_once_and_before_the_next_epoch() {
 #[tokio::test]
 async fn a_waiting_batch_of_an_ended_epoch_is_refused_when_its_turn_comes() {
     let ledger = Ledger::default();
-    let (served, mut client) = started(ledger.clone(), Limits::default()).await;
-    handshake(&mut client, 1).await.unwrap();
+    let (served, mut client) = in_epoch(1, ledger.clone()).await;
     let gate = ledger.gate.lock().unwrap();
     let call = |batch: ExecuteRequest| {
         let mut client = client.clone();
         tokio::spawn(async move { execute(&mut client, batch).await })
     };
     let mut first = call(batch(1, 1, &["1"]));
-    tokio::time::timeout(Duration::from_millis(100), &mut first)
-        .await
-        .unwrap_err();
+    still_waits_after(100, &mut first).await;
     let mut shaker = client.clone();
     let mut shaking = tokio::spawn(async move { handshake(&mut shaker, 2).await });
-    tokio::time::timeout(Duration::from_millis(100), &mut shaking)
-        .await
-        .unwrap_err();
+    still_waits_after(100, &mut shaking).await;
     let mut late = call(batch(1, 2, &["1"]));
-    tokio::time::timeout(Duration::from_millis(100), &mut late)
-        .await
-        .unwrap_err();
+    still_waits_after(100, &mut late).await;
     drop(gate);
     assert_eq!(first.await.unwrap().unwrap().applied_index, 1);
     assert_eq!(shaking.await.unwrap().unwrap().applied_index, 1);
-    refused(late.await.unwrap(), Code::Aborted, "STALE_EPOCH");
+    refused(late.await.unwrap(), STALE_EPOCH);
     assert_eq!(ledger.state().counter, Counter(1));
     served.stop().await.unwrap();
 }
@@ -318,18 +254,16 @@ async fn a_waiting_batch_of_an_ended_epoch_is_refused_when_its_turn_comes() {
 async fn queries_run_beside_a_batch_and_wait_for_their_index() {
     let ledger = Ledger::default();
     let (served, mut client) = started(ledger.clone(), Limits::default()).await;
-    refused(query(&mut client, 0, 0).await, Code::Aborted, "STALE_EPOCH");
+    refused(query(&mut client, 0, 0).await, STALE_EPOCH);
     handshake(&mut client, 1).await.unwrap();
-    execute(&mut client, batch(1, 1, &["1"])).await.unwrap();
+    apply(&mut client, 1, 1, &["1"]).await;
 
     let gate = ledger.gate.lock().unwrap();
     let mut other = client.clone();
     let executing = tokio::spawn(async move { execute(&mut other, batch(1, 2, &["1"])).await });
     let mut other = client.clone();
     let mut waiting = tokio::spawn(async move { query(&mut other, 1, 2).await });
-    tokio::time::timeout(Duration::from_millis(100), &mut waiting)
-        .await
-        .unwrap_err();
+    still_waits_after(100, &mut waiting).await;
     // The query for a lower index is answered from the earlier state, while the batch hangs.
     let answer = query(&mut client, 1, 1).await.unwrap();
     assert_eq!((answer.applied_index, &answer.data[..]), (1, &b"1"[..]));
@@ -338,7 +272,7 @@ async fn queries_run_beside_a_batch_and_wait_for_their_index() {
     assert_eq!((answer.applied_index, &answer.data[..]), (2, &b"2"[..]));
     executing.await.unwrap().unwrap();
 
-    let sentence = refused(query(&mut client, 1, 3).await, Code::Unavailable, "BEHIND");
+    let sentence = refused(query(&mut client, 1, 3).await, BEHIND);
     assert!(
         sentence.contains("entry 3 is not applied yet"),
         "{sentence}"
@@ -346,42 +280,34 @@ async fn queries_run_beside_a_batch_and_wait_for_their_index() {
     // A waiting query is refused at once when its epoch ends.
     let mut other = client.clone();
     let mut waiting = tokio::spawn(async move { query(&mut other, 1, 3).await });
-    tokio::time::timeout(Duration::from_millis(100), &mut waiting)
-        .await
-        .unwrap_err();
+    still_waits_after(100, &mut waiting).await;
     handshake(&mut client, 2).await.unwrap();
     let answer = tokio::time::timeout(QUERY_WAIT / 2, waiting).await.unwrap();
-    refused(answer.unwrap(), Code::Aborted, "STALE_EPOCH");
+    refused(answer.unwrap(), STALE_EPOCH);
     served.stop().await.unwrap();
 }
 
 #[tokio::test]
 async fn a_panic_of_a_durable_machine_is_reported_and_rolled_back() {
-    let (served, mut client) = started(Ledger::default(), Limits::default()).await;
-    handshake(&mut client, 1).await.unwrap();
+    let (served, mut client) = in_epoch(1, Ledger::default()).await;
     let result = execute(&mut client, batch(1, 1, &["1", "panic"])).await;
-    let sentence = refused(result, Code::Internal, "PANICKED");
+    let sentence = refused(result, PANICKED);
     assert!(
         sentence.contains("entry 2: a bug in the author's code"),
         "{sentence}"
     );
-    refused(
-        ask(&mut client, 1, 0, "panic").await,
-        Code::Internal,
-        "PANICKED",
-    );
+    refused(ask(&mut client, 1, 0, "panic").await, PANICKED);
     assert_eq!(&query(&mut client, 1, 0).await.unwrap().data[..], b"0");
-    let reply = execute(&mut client, batch(1, 1, &["1", ""])).await.unwrap();
+    let reply = apply(&mut client, 1, 1, &["1", ""]).await;
     assert_eq!(data(&reply), ["1", ""]);
     served.stop().await.unwrap();
 }
 
 #[tokio::test]
 async fn a_panic_of_a_machine_in_memory_ends_it() {
-    let (served, mut client) = started(Volatile::new(Counter::default()), Limits::default()).await;
-    handshake(&mut client, 1).await.unwrap();
+    let (served, mut client) = in_epoch(1, Volatile::new(Counter::default())).await;
     let result = execute(&mut client, batch(1, 1, &["panic"])).await;
-    let sentence = refused(result, Code::Unavailable, "STOPPING");
+    let sentence = refused(result, STOPPING);
     assert!(sentence.contains("panicked at entry 1"), "{sentence}");
     let ended = tokio::time::timeout(PATIENCE, served.ended)
         .await
@@ -393,11 +319,10 @@ async fn a_panic_of_a_machine_in_memory_ends_it() {
 #[tokio::test]
 async fn a_failed_commit_is_not_acknowledged_and_ends_the_machine() {
     let ledger = Ledger::default();
-    let (served, mut client) = started(ledger.clone(), Limits::default()).await;
-    handshake(&mut client, 1).await.unwrap();
+    let (served, mut client) = in_epoch(1, ledger.clone()).await;
     ledger.fail_next_commit();
     let result = execute(&mut client, batch(1, 1, &["1"])).await;
-    let sentence = refused(result, Code::Unavailable, "STOPPING");
+    let sentence = refused(result, STOPPING);
     assert!(sentence.contains("no space left"), "{sentence}");
     let ended = tokio::time::timeout(PATIENCE, served.ended)
         .await
@@ -414,10 +339,9 @@ async fn lazy_commits_are_synced_a_moment_later_and_at_the_end() {
         sync_after: Duration::from_millis(50),
         ..Limits::default()
     };
-    let (served, mut client) = started(ledger.clone(), limits).await;
-    handshake(&mut client, 1).await.unwrap();
+    let (served, mut client) = with_limits(ledger.clone(), limits).await;
     let binding = ledger.syncs();
-    let reply = execute(&mut client, batch(1, 1, &["1"])).await.unwrap();
+    let reply = apply(&mut client, 1, 1, &["1"]).await;
     assert_eq!(reply.durable_index, 0);
     let deadline = Instant::now() + PATIENCE;
     while ledger.syncs() == binding {
@@ -425,13 +349,13 @@ async fn lazy_commits_are_synced_a_moment_later_and_at_the_end() {
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
     // An empty batch only asks for the indices.
-    let reply = execute(&mut client, batch(1, 2, &[])).await.unwrap();
+    let reply = apply(&mut client, 1, 2, &[]).await;
     assert_eq!(reply.durable_index, 1);
     served.stop().await.unwrap();
 
     let (served, mut client) = started(ledger.clone(), Limits::default()).await;
     assert_eq!(handshake(&mut client, 1).await.unwrap().applied_index, 1);
-    execute(&mut client, batch(1, 2, &["1"])).await.unwrap();
+    apply(&mut client, 1, 2, &["1"]).await;
     served.stop().await.unwrap();
     ledger.crash();
     assert_eq!(
@@ -444,13 +368,10 @@ async fn lazy_commits_are_synced_a_moment_later_and_at_the_end() {
 #[tokio::test]
 async fn a_command_that_hangs_does_not_keep_the_server_from_ending() {
     let ledger = Ledger::default();
-    let (served, mut client) = started(ledger.clone(), Limits::default()).await;
-    handshake(&mut client, 1).await.unwrap();
+    let (served, mut client) = in_epoch(1, ledger.clone()).await;
     let gate = ledger.gate.lock().unwrap();
     let mut hanging = tokio::spawn(async move { execute(&mut client, batch(1, 1, &["5"])).await });
-    tokio::time::timeout(Duration::from_millis(100), &mut hanging)
-        .await
-        .unwrap_err();
+    still_waits_after(100, &mut hanging).await;
     assert!(matches!(served.stop().await, Err(ServeError::StillBusy)));
     // At this point a real process would end, and close its connections.
     hanging.abort();
@@ -478,8 +399,7 @@ async fn health_is_the_standard_one() {
 
 #[tokio::test]
 async fn bytes_that_mean_nothing_close_their_connection_and_no_other() {
-    let (served, mut client) = started(Ledger::default(), Limits::default()).await;
-    handshake(&mut client, 1).await.unwrap();
+    let (served, mut client) = in_epoch(1, Ledger::default()).await;
     let junk: Vec<u8> = (0..5000_u32)
         .map(|n| (n.wrapping_mul(2_654_435_761) >> 24) as u8)
         .collect();
@@ -493,7 +413,7 @@ async fn bytes_that_mean_nothing_close_their_connection_and_no_other() {
         // The server may close the connection before it has read everything.
         let _ = stream.write_all(&junk).await;
     }
-    execute(&mut client, batch(1, 1, &["1"])).await.unwrap();
+    apply(&mut client, 1, 1, &["1"]).await;
     served.stop().await.unwrap();
 }
 

@@ -8,7 +8,9 @@ use std::time::{Duration, Instant};
 
 use crate::machines::{Counter, FORMAT, LEDGER_FORMAT, Ledger, OLD_FORMAT};
 use crate::served::{
-    Client, PATIENCE, batch, channel, data, execute, handshake, hello, query, refused, started,
+    AHEAD, BAD_SNAPSHOT, Client, FORMAT, MALFORMED, OTHER_HISTORY, PATIENCE, SLOW,
+    SNAPSHOT_UNDER_WAY, STALE_EPOCH, STOPPING, TOO_LARGE, apply, batch, channel, data, execute,
+    handshake, in_epoch, query, refused, started, still_waits_after, with_limits,
 };
 use bytes::Bytes;
 use state_machine_sdk::{
@@ -35,6 +37,13 @@ fn impatient() -> Limits {
         chunk_wait: Duration::from_secs(1),
         ..Limits::default()
     }
+}
+
+/// A ledger whose snapshots are [`LARGE`].
+fn large_ledger() -> Ledger {
+    let ledger = Ledger::default();
+    ledger.padding.store(LARGE, Ordering::Relaxed);
+    ledger
 }
 
 async fn snapshot(
@@ -143,7 +152,7 @@ async fn what_one_machine_writes_another_one_reads_and_goes_on_with() {
     let formats = handshake(&mut from, 1).await.unwrap().snapshot_formats;
     assert_eq!(formats, [FORMAT, OLD_FORMAT]);
     let commands = ["5", "", "2"];
-    execute(&mut from, batch(1, 1, &commands)).await.unwrap();
+    apply(&mut from, 1, 1, &commands).await;
     let chunks = whole(&mut from, 1, FORMAT).await;
     for (number, chunk) in (0..).zip(&chunks) {
         assert_eq!((chunk.index, chunk.term, chunk.chunk), (3, 1, number));
@@ -176,7 +185,7 @@ async fn what_one_machine_writes_another_one_reads_and_goes_on_with() {
         (3, 1, 3)
     );
     assert_eq!(hello.nonce, nonce);
-    let reply = execute(&mut to, batch(2, 4, &["1"])).await.unwrap();
+    let reply = apply(&mut to, 2, 4, &["1"]).await;
     assert_eq!(data(&reply), ["8"]);
     source.stop().await.unwrap();
     target.stop().await.unwrap();
@@ -184,11 +193,9 @@ async fn what_one_machine_writes_another_one_reads_and_goes_on_with() {
 
 #[tokio::test]
 async fn commands_and_queries_go_on_beside_a_snapshot_which_stays_as_of_its_index() {
-    let ledger = Ledger::default();
-    ledger.padding.store(LARGE, Ordering::Relaxed);
-    let (served, mut client) = started(ledger.clone(), Limits::default()).await;
-    handshake(&mut client, 1).await.unwrap();
-    execute(&mut client, batch(1, 1, &["5"])).await.unwrap();
+    let ledger = large_ledger();
+    let (served, mut client) = in_epoch(1, ledger.clone()).await;
+    apply(&mut client, 1, 1, &["5"]).await;
     // The first chunk arrives even before the state is read.
     let gate = ledger.export_gate.lock().unwrap();
     let mut stream = snapshot(&mut client, 1, LEDGER_FORMAT).await.unwrap();
@@ -223,15 +230,12 @@ async fn commands_and_queries_go_on_beside_a_snapshot_which_stays_as_of_its_inde
 
 #[tokio::test]
 async fn one_snapshot_is_sent_at_a_time_and_one_that_is_given_up_makes_room() {
-    let ledger = Ledger::default();
-    ledger.padding.store(LARGE, Ordering::Relaxed);
-    let (served, mut client) = started(ledger.clone(), Limits::default()).await;
-    handshake(&mut client, 1).await.unwrap();
+    let (served, mut client) = in_epoch(1, large_ledger()).await;
     let mut running = snapshot(&mut client, 1, LEDGER_FORMAT).await.unwrap();
     next(&mut running).await.unwrap().unwrap();
     for _ in 0..2 {
         let second = snapshot(&mut client, 1, LEDGER_FORMAT).await;
-        refused(second.map(|_| ()), Code::Unavailable, "SNAPSHOT_UNDER_WAY");
+        refused(second.map(|_| ()), SNAPSHOT_UNDER_WAY);
     }
     // The first snapshot is not disturbed.
     next(&mut running).await.unwrap().unwrap();
@@ -244,10 +248,7 @@ async fn one_snapshot_is_sent_at_a_time_and_one_that_is_given_up_makes_room() {
 
 #[tokio::test]
 async fn a_reader_that_does_not_read_is_given_up() {
-    let ledger = Ledger::default();
-    ledger.padding.store(LARGE, Ordering::Relaxed);
-    let (served, mut client) = started(ledger.clone(), impatient()).await;
-    handshake(&mut client, 1).await.unwrap();
+    let (served, mut client) = with_limits(large_ledger(), impatient()).await;
     let mut slow = snapshot(&mut client, 1, LEDGER_FORMAT).await.unwrap();
     next(&mut slow).await.unwrap().unwrap();
     // The next snapshot can begin only after the first one was given up.
@@ -261,24 +262,21 @@ async fn a_reader_that_does_not_read_is_given_up() {
     };
     let mut fast = timeout(PATIENCE, begin).await.unwrap();
     assert_eq!(content(&rest(&mut fast).await.unwrap()).len(), 2 + LARGE);
-    let sentence = refused(rest(&mut slow).await, Code::DeadlineExceeded, "SLOW");
+    let sentence = refused(rest(&mut slow).await, SLOW);
     assert!(sentence.contains("for 1 s"), "{sentence}");
     served.stop().await.unwrap();
 }
 
 #[tokio::test]
 async fn a_new_epoch_ends_a_snapshot_and_may_have_its_own_at_once() {
-    let ledger = Ledger::default();
-    ledger.padding.store(LARGE, Ordering::Relaxed);
-    let (served, mut client) = started(ledger.clone(), Limits::default()).await;
-    handshake(&mut client, 1).await.unwrap();
+    let (served, mut client) = in_epoch(1, large_ledger()).await;
     let mut old = snapshot(&mut client, 1, LEDGER_FORMAT).await.unwrap();
     next(&mut old).await.unwrap().unwrap();
     let mut other = Client::new(channel(&served.socket).await);
     handshake(&mut other, 2).await.unwrap();
     let new = whole(&mut other, 2, LEDGER_FORMAT).await;
     assert_eq!(content(&new).len(), 2 + LARGE);
-    refused(rest(&mut old).await, Code::Aborted, "STALE_EPOCH");
+    refused(rest(&mut old).await, STALE_EPOCH);
     served.stop().await.unwrap();
 }
 
@@ -287,74 +285,53 @@ async fn calls_that_make_no_sense_are_refused_and_harm_nobody() {
     let ledger = Ledger::default();
     let (served, mut client) = started(ledger.clone(), impatient()).await;
     let early = snapshot(&mut client, 0, LEDGER_FORMAT).await.map(|_| ());
-    refused(early, Code::Aborted, "STALE_EPOCH");
+    refused(early, STALE_EPOCH);
     handshake(&mut client, 2).await.unwrap();
-    execute(&mut client, batch(2, 1, &["5", "2"]))
-        .await
-        .unwrap();
+    apply(&mut client, 2, 1, &["5", "2"]).await;
     let state = ledger.state();
     for epoch in [0, 1, 3] {
         let stale = snapshot(&mut client, epoch, LEDGER_FORMAT)
             .await
             .map(|_| ());
-        refused(stale, Code::Aborted, "STALE_EPOCH");
+        refused(stale, STALE_EPOCH);
         let stale = vec![first(epoch, LEDGER_FORMAT, 9, b"8\n"), chunk(1, b"", true)];
-        refused(
-            restore(&mut client, stale).await,
-            Code::Aborted,
-            "STALE_EPOCH",
-        );
+        refused(restore(&mut client, stale).await, STALE_EPOCH);
     }
     for format in ["", FORMAT] {
         let foreign = snapshot(&mut client, 2, format).await.map(|_| ());
-        refused(foreign, Code::FailedPrecondition, "FORMAT");
+        refused(foreign, FORMAT);
         let foreign = vec![first(2, format, 9, b"8\n"), chunk(1, b"", true)];
-        let sentence = refused(
-            restore(&mut client, foreign).await,
-            Code::FailedPrecondition,
-            "FORMAT",
-        );
+        let sentence = refused(restore(&mut client, foreign).await, FORMAT);
         assert!(sentence.contains(LEDGER_FORMAT), "{sentence}");
     }
     let begin = || first(2, LEDGER_FORMAT, 9, b"8\n");
     let large = vec![b'.'; SNAPSHOT_CHUNK_BYTES + 1];
     let cases = [
-        (vec![], Code::DataLoss, "BAD_SNAPSHOT"),
-        (vec![begin()], Code::DataLoss, "BAD_SNAPSHOT"),
-        (vec![begin(), begin()], Code::DataLoss, "BAD_SNAPSHOT"),
-        (
-            vec![begin(), chunk(1, &large, true)],
-            Code::ResourceExhausted,
-            "TOO_LARGE",
-        ),
+        (vec![], BAD_SNAPSHOT),
+        (vec![begin()], BAD_SNAPSHOT),
+        (vec![begin(), begin()], BAD_SNAPSHOT),
+        (vec![begin(), chunk(1, &large, true)], TOO_LARGE),
         (
             vec![RestoreChunk {
                 index: 0,
                 ..begin()
             }],
-            Code::InvalidArgument,
-            "MALFORMED",
+            MALFORMED,
         ),
-        (
-            vec![RestoreChunk { term: 0, ..begin() }],
-            Code::InvalidArgument,
-            "MALFORMED",
-        ),
+        (vec![RestoreChunk { term: 0, ..begin() }], MALFORMED),
         (
             vec![RestoreChunk {
                 index: 1,
                 ..begin()
             }],
-            Code::FailedPrecondition,
-            "AHEAD",
+            AHEAD,
         ),
         (
             vec![RestoreChunk {
                 index: 2,
                 ..begin()
             }],
-            Code::FailedPrecondition,
-            "OTHER_HISTORY",
+            OTHER_HISTORY,
         ),
         (
             vec![
@@ -364,8 +341,7 @@ async fn calls_that_make_no_sense_are_refused_and_harm_nobody() {
                     ..chunk(1, b"", true)
                 },
             ],
-            Code::Aborted,
-            "STALE_EPOCH",
+            STALE_EPOCH,
         ),
         (
             vec![
@@ -375,8 +351,7 @@ async fn calls_that_make_no_sense_are_refused_and_harm_nobody() {
                     ..chunk(1, b"", true)
                 },
             ],
-            Code::DataLoss,
-            "BAD_SNAPSHOT",
+            BAD_SNAPSHOT,
         ),
         (
             vec![
@@ -386,12 +361,11 @@ async fn calls_that_make_no_sense_are_refused_and_harm_nobody() {
                     ..chunk(1, b"", true)
                 },
             ],
-            Code::DataLoss,
-            "BAD_SNAPSHOT",
+            BAD_SNAPSHOT,
         ),
     ];
-    for (chunks, code, reason) in cases {
-        refused(restore(&mut client, chunks).await, code, reason);
+    for (chunks, refusal) in cases {
+        refused(restore(&mut client, chunks).await, refusal);
         assert_eq!(ledger.state(), state);
     }
     // A sender that stops after its first chunk locks the engine for a while. A sender without a first chunk locks
@@ -402,12 +376,10 @@ async fn calls_that_make_no_sense_are_refused_and_harm_nobody() {
             sender.send(chunk).await.unwrap();
         }
         let call = timeout(PROMPT, client.restore(ReceiverStream::new(receiver)));
-        refused(call.await.unwrap(), Code::DeadlineExceeded, "SLOW");
+        refused(call.await.unwrap(), SLOW);
         drop(sender);
     }
-    let reply = execute(&mut client, batch(2, 1, &["5", "2", "1"]))
-        .await
-        .unwrap();
+    let reply = apply(&mut client, 2, 1, &["5", "2", "1"]).await;
     assert_eq!(data(&reply), ["5", "7", "8"]);
     served.stop().await.unwrap();
 }
@@ -415,9 +387,8 @@ async fn calls_that_make_no_sense_are_refused_and_harm_nobody() {
 #[tokio::test]
 async fn the_index_that_is_there_already_is_a_success_that_changes_nothing() {
     let ledger = Ledger::default();
-    let (served, mut client) = started(ledger.clone(), Limits::default()).await;
-    handshake(&mut client, 1).await.unwrap();
-    execute(&mut client, batch(1, 1, &["5"])).await.unwrap();
+    let (served, mut client) = in_epoch(1, ledger.clone()).await;
+    apply(&mut client, 1, 1, &["5"]).await;
     let state = ledger.state();
     let mut same = vec![RestoreChunk {
         term: 1,
@@ -430,9 +401,7 @@ async fn the_index_that_is_there_already_is_a_success_that_changes_nothing() {
     let reply = restore(&mut client, same).await.unwrap();
     assert_eq!(reply.applied_index, 1);
     assert_eq!(ledger.state(), state);
-    let reply = execute(&mut client, batch(1, 1, &["5", "1"]))
-        .await
-        .unwrap();
+    let reply = apply(&mut client, 1, 1, &["5", "1"]).await;
     assert_eq!(data(&reply), ["5", "6"], "the outcomes are kept");
     served.stop().await.unwrap();
 }
@@ -440,8 +409,7 @@ async fn the_index_that_is_there_already_is_a_success_that_changes_nothing() {
 #[tokio::test]
 async fn a_restore_larger_than_any_window_is_taken_whole() {
     let ledger = Ledger::default();
-    let (served, mut client) = started(ledger.clone(), Limits::default()).await;
-    handshake(&mut client, 1).await.unwrap();
+    let (served, mut client) = in_epoch(1, ledger.clone()).await;
     let mut chunks = vec![first(1, LEDGER_FORMAT, 9, b"8\n")];
     let piece = vec![b'.'; SNAPSHOT_CHUNK_BYTES];
     let many = (LARGE / SNAPSHOT_CHUNK_BYTES) as u64;
@@ -456,9 +424,8 @@ async fn a_restore_larger_than_any_window_is_taken_whole() {
 #[tokio::test]
 async fn a_handshake_ends_a_restore_that_is_under_way_and_finds_the_old_state() {
     let ledger = Ledger::default();
-    let (served, mut client) = started(ledger.clone(), Limits::default()).await;
-    handshake(&mut client, 1).await.unwrap();
-    execute(&mut client, batch(1, 1, &["5"])).await.unwrap();
+    let (served, mut client) = in_epoch(1, ledger.clone()).await;
+    apply(&mut client, 1, 1, &["5"]).await;
     let state = ledger.state();
     let (_sender, call) = restoring(&client).await;
     lock_taken(&client).await;
@@ -468,9 +435,9 @@ async fn a_handshake_ends_a_restore_that_is_under_way_and_finds_the_old_state() 
     let mut other = Client::new(channel(&served.socket).await);
     let hello = timeout(PROMPT, handshake(&mut other, 2)).await.unwrap();
     assert_eq!(hello.unwrap().applied_index, 1);
-    refused(call.await.unwrap(), Code::Aborted, "STALE_EPOCH");
+    refused(call.await.unwrap(), STALE_EPOCH);
     assert_eq!(ledger.state(), state);
-    let reply = execute(&mut other, batch(2, 1, &["5", "2"])).await.unwrap();
+    let reply = apply(&mut other, 2, 1, &["5", "2"]).await;
     assert_eq!(data(&reply), ["5", "7"]);
     served.stop().await.unwrap();
 }
@@ -478,8 +445,7 @@ async fn a_handshake_ends_a_restore_that_is_under_way_and_finds_the_old_state() 
 #[tokio::test]
 async fn a_handshake_that_is_refused_ends_no_restore() {
     let ledger = Ledger::default();
-    let (served, mut client) = started(ledger.clone(), Limits::default()).await;
-    handshake(&mut client, 1).await.unwrap();
+    let (served, mut client) = in_epoch(1, ledger.clone()).await;
     let (sender, call) = restoring(&client).await;
     lock_taken(&client).await;
     let foreign = |cluster, epoch, protocol_min| HandshakeRequest {
@@ -496,9 +462,7 @@ async fn a_handshake_that_is_refused_ends_no_restore() {
         let mut other = client.clone();
         let shaking = tokio::spawn(async move { other.handshake(call).await });
         // The handshake waits for the lock, and will then be refused.
-        timeout(Duration::from_millis(200), shaking)
-            .await
-            .unwrap_err();
+        still_waits_after(200, shaking).await;
     }
     sender.send(chunk(2, b".", true)).await.unwrap();
     let reply = timeout(PROMPT, call).await.unwrap().unwrap();
@@ -527,11 +491,9 @@ async fn a_restore_whose_sender_hangs_up_lets_go_of_the_lock() {
 
 #[tokio::test]
 async fn a_stop_ends_what_is_under_way() {
-    let ledger = Ledger::default();
-    ledger.padding.store(LARGE, Ordering::Relaxed);
-    let (served, mut client) = started(ledger.clone(), Limits::default()).await;
-    handshake(&mut client, 1).await.unwrap();
-    execute(&mut client, batch(1, 1, &["5"])).await.unwrap();
+    let ledger = large_ledger();
+    let (served, mut client) = in_epoch(1, ledger.clone()).await;
+    apply(&mut client, 1, 1, &["5"]).await;
     let mut stream = snapshot(&mut client, 1, LEDGER_FORMAT).await.unwrap();
     next(&mut stream).await.unwrap().unwrap();
     let (_sender, call) = restoring(&client).await;
@@ -539,7 +501,7 @@ async fn a_stop_ends_what_is_under_way() {
     let stopping = tokio::spawn(served.stop());
     // The connection may close before the reason arrives.
     let told = |status: Status| match status.code() {
-        Code::Unavailable => _ = refused::<()>(Err(status), Code::Unavailable, "STOPPING"),
+        Code::Unavailable => _ = refused::<()>(Err(status), STOPPING),
         _ => assert!(std::error::Error::source(&status).is_some(), "{status}"),
     };
     told(rest(&mut stream).await.unwrap_err());
@@ -592,11 +554,8 @@ async fn a_last_sync_that_is_refused_is_no_silent_success() {
         ledger: ledger.clone(),
         full: full.clone(),
     };
-    let (served, mut client) = started(machine, Limits::default()).await;
-    handshake(&mut client, 1).await.unwrap();
-    execute(&mut client, batch(1, 1, &["5", "2"]))
-        .await
-        .unwrap();
+    let (served, mut client) = in_epoch(1, machine).await;
+    apply(&mut client, 1, 1, &["5", "2"]).await;
     full.store(true, Ordering::Relaxed);
     let ended = served.stop().await.unwrap_err();
     let ServeError::NotSynced {

@@ -4,7 +4,8 @@ use std::time::{Duration, Instant};
 
 use crate::machines::{Ledger, Plain};
 use crate::served::{
-    Client, PATIENCE, Served, batch, channel, execute, handshake, query, refused, started,
+    BAD_WATCH, Client, NO_WATCHES, OVERLOADED, PANICKED, PATIENCE, STALE_EPOCH, Served, apply,
+    batch, channel, execute, handshake, in_epoch, query, refused, started, with_limits,
 };
 use state_machine_sdk::{
     Entry, Event, Filter, INDEX_HEADER, Limits, MAX_WATCHES, Outcome, REASON_HEADER, StateMachine,
@@ -69,9 +70,7 @@ impl StateMachine for Journal {
 }
 
 async fn journal(limits: Limits) -> (Served, Client) {
-    let (served, mut client) = started(Volatile::new(Journal::default()), limits).await;
-    handshake(&mut client, 1).await.unwrap();
-    (served, client)
+    with_limits(Volatile::new(Journal::default()), limits).await
 }
 
 async fn watch(
@@ -110,7 +109,7 @@ fn ended<T: std::fmt::Debug>(result: Result<T, Status>, reason: &str) -> u64 {
 async fn each_entry_is_told_once_in_order_and_whole() {
     let (_served, mut client) = journal(Limits::default()).await;
     let commands = ["", "say a one", "no"];
-    execute(&mut client, batch(1, 1, &commands)).await.unwrap();
+    apply(&mut client, 1, 1, &commands).await;
     // This watch begins now, and gets no earlier changes.
     let mut now = watch(&mut client, "a", 0).await.unwrap();
     assert_eq!(next(&mut now).await.unwrap(), told(3, &[]));
@@ -121,7 +120,7 @@ async fn each_entry_is_told_once_in_order_and_whole() {
     let mut future = watch(&mut client, "a", 6).await.unwrap();
     assert_eq!(next(&mut future).await.unwrap(), told(5, &[]));
     let commands = ["twice a two", "say b three", "say a four"];
-    execute(&mut client, batch(1, 4, &commands)).await.unwrap();
+    apply(&mut client, 1, 4, &commands).await;
     for watch in [&mut now, &mut past] {
         assert_eq!(next(watch).await.unwrap(), told(4, &["two", "two'"]));
         assert_eq!(next(watch).await.unwrap(), told(6, &["four"]));
@@ -140,17 +139,9 @@ async fn the_first_reply_names_the_instance() {
 #[tokio::test]
 async fn who_asks_for_something_strange_is_refused() {
     let (_served, mut client) = journal(Limits::default()).await;
-    let sentence = refused(
-        watch(&mut client, "", 0).await,
-        Code::InvalidArgument,
-        "BAD_WATCH",
-    );
+    let sentence = refused(watch(&mut client, "", 0).await, BAD_WATCH);
     assert_eq!(sentence, "name a topic");
-    refused(
-        watch(&mut client, "panic", 0).await,
-        Code::Internal,
-        "PANICKED",
-    );
+    refused(watch(&mut client, "panic", 0).await, PANICKED);
     let mut later = watch(&mut client, "later", 0).await.unwrap();
     next(&mut later).await.unwrap();
     let stale = WatchRequest {
@@ -158,21 +149,14 @@ async fn who_asks_for_something_strange_is_refused() {
         query: "a".into(),
         ..WatchRequest::default()
     };
-    refused(client.watch(stale).await, Code::Aborted, "STALE_EPOCH");
-    execute(&mut client, batch(1, 1, &["say a x"]))
-        .await
-        .unwrap();
+    refused(client.watch(stale).await, STALE_EPOCH);
+    apply(&mut client, 1, 1, &["say a x"]).await;
     // A panic in a filter ends only its own watch.
     assert_eq!(ended(next(&mut later).await, "WATCH_ENDED"), 1);
     query(&mut client, 1, 1).await.unwrap();
 
-    let (_served, mut client) = started(Volatile::new(Plain), Limits::default()).await;
-    handshake(&mut client, 1).await.unwrap();
-    refused(
-        watch(&mut client, "a", 0).await,
-        Code::Unimplemented,
-        "NO_WATCHES",
-    );
+    let (_served, mut client) = in_epoch(1, Volatile::new(Plain)).await;
+    refused(watch(&mut client, "a", 0).await, NO_WATCHES);
 }
 
 #[tokio::test]
@@ -183,7 +167,7 @@ async fn what_is_no_longer_kept_is_refused_with_the_first_index_that_is() {
     };
     let (_served, mut client) = journal(limits).await;
     let commands = ["say a 1", "say a 2", "", "say a 4"];
-    execute(&mut client, batch(1, 1, &commands)).await.unwrap();
+    apply(&mut client, 1, 1, &commands).await;
     let refusal = watch(&mut client, "a", 1).await;
     let sentence = refusal.as_ref().unwrap_err().message().to_owned();
     assert!(
@@ -201,9 +185,7 @@ async fn what_is_no_longer_kept_is_refused_with_the_first_index_that_is() {
 #[tokio::test]
 async fn a_restore_is_a_new_beginning_for_those_who_watch_as_well() {
     let (_served, mut client) = journal(Limits::default()).await;
-    execute(&mut client, batch(1, 1, &["say a 1"]))
-        .await
-        .unwrap();
+    apply(&mut client, 1, 1, &["say a 1"]).await;
     let mut before = watch(&mut client, "a", 1).await.unwrap();
     next(&mut before).await.unwrap();
     assert_eq!(next(&mut before).await.unwrap(), told(1, &["1"]));
@@ -224,9 +206,7 @@ async fn a_restore_is_a_new_beginning_for_those_who_watch_as_well() {
     assert_eq!(ended(watch(&mut client, "a", 10).await, "COMPACTED"), 11);
     let mut after = watch(&mut client, "a", 11).await.unwrap();
     next(&mut after).await.unwrap();
-    execute(&mut client, batch(1, 11, &["say a 11"]))
-        .await
-        .unwrap();
+    apply(&mut client, 1, 11, &["say a 11"]).await;
     assert_eq!(next(&mut after).await.unwrap(), told(11, &["11"]));
 }
 
@@ -236,10 +216,8 @@ async fn a_mark_tells_how_far_the_state_is_when_nothing_that_is_watched_changes(
     let mut watch = watch(&mut client, "a", 0).await.unwrap();
     assert_eq!(next(&mut watch).await.unwrap(), told(0, &[]));
     let begun = Instant::now();
-    execute(&mut client, batch(1, 1, &["", "say b 2"]))
-        .await
-        .unwrap();
-    execute(&mut client, batch(1, 3, &[""])).await.unwrap();
+    apply(&mut client, 1, 1, &["", "say b 2"]).await;
+    apply(&mut client, 1, 3, &[""]).await;
     assert_eq!(
         next(&mut watch).await.unwrap(),
         told(3, &[]),
@@ -257,9 +235,7 @@ async fn a_new_epoch_ends_a_watch_and_names_the_index_to_go_on_from() {
     let (served, mut client) = journal(Limits::default()).await;
     let mut first = watch(&mut client, "a", 0).await.unwrap();
     next(&mut first).await.unwrap();
-    execute(&mut client, batch(1, 1, &["", "say a 2"]))
-        .await
-        .unwrap();
+    apply(&mut client, 1, 1, &["", "say a 2"]).await;
     assert_eq!(next(&mut first).await.unwrap(), told(2, &["2"]));
     let mut other = Client::new(channel(&served.socket).await);
     handshake(&mut other, 2).await.unwrap();
@@ -335,9 +311,7 @@ async fn who_is_overtaken_by_the_history_is_told_so_too() {
     next(&mut slow).await.unwrap();
     let command = format!("say a {}", "x".repeat(1 << 20));
     for index in 1..=24 {
-        execute(&mut client, batch(1, index, &[&command]))
-            .await
-            .unwrap();
+        apply(&mut client, 1, index, &[&command]).await;
     }
     let mut expected = 1;
     let error = loop {
@@ -361,36 +335,27 @@ async fn who_is_overtaken_by_the_history_is_told_so_too() {
 
 #[tokio::test]
 async fn what_was_rolled_back_is_never_told() {
-    let (_served, mut client) = started(Ledger::default(), Limits::default()).await;
-    handshake(&mut client, 1).await.unwrap();
+    let (_served, mut client) = in_epoch(1, Ledger::default()).await;
     let mut watch = watch(&mut client, "", 0).await.unwrap();
     next(&mut watch).await.unwrap();
     let failed = execute(&mut client, batch(1, 1, &["5", "panic"])).await;
-    refused(failed, Code::Internal, "PANICKED");
-    execute(&mut client, batch(1, 1, &["7", "?", "2"]))
-        .await
-        .unwrap();
+    refused(failed, PANICKED);
+    apply(&mut client, 1, 1, &["7", "?", "2"]).await;
     assert_eq!(next(&mut watch).await.unwrap(), told(1, &["7"]));
     assert_eq!(next(&mut watch).await.unwrap(), told(3, &["9"]));
     // Entries that are sent again cause no second event.
-    execute(&mut client, batch(1, 2, &["?", "2", "1"]))
-        .await
-        .unwrap();
+    apply(&mut client, 1, 2, &["?", "2", "1"]).await;
     assert_eq!(next(&mut watch).await.unwrap(), told(4, &["10"]));
 }
 
 #[tokio::test]
 async fn a_durable_machine_remembers_nothing_of_before_its_start() {
     let ledger = Ledger::default();
-    let (served, mut client) = started(ledger.clone(), Limits::default()).await;
-    handshake(&mut client, 1).await.unwrap();
-    execute(&mut client, batch(1, 1, &["5", "6"]))
-        .await
-        .unwrap();
+    let (served, mut client) = in_epoch(1, ledger.clone()).await;
+    apply(&mut client, 1, 1, &["5", "6"]).await;
     drop(client);
     served.stop().await.unwrap();
-    let (_served, mut client) = started(ledger, Limits::default()).await;
-    handshake(&mut client, 1).await.unwrap();
+    let (_served, mut client) = in_epoch(1, ledger).await;
     assert_eq!(ended(watch(&mut client, "", 2).await, "COMPACTED"), 3);
     watch(&mut client, "", 3).await.unwrap();
 }
@@ -402,11 +367,7 @@ async fn watches_have_a_limit_and_free_their_places() {
     for _ in 0..MAX_WATCHES {
         open.push(watch(&mut client, "a", 0).await.unwrap());
     }
-    refused(
-        watch(&mut client, "a", 0).await,
-        Code::ResourceExhausted,
-        "OVERLOADED",
-    );
+    refused(watch(&mut client, "a", 0).await, OVERLOADED);
     drop(open);
     let begun = Instant::now();
     while watch(&mut client, "a", 0).await.is_err() {

@@ -16,8 +16,8 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use node::{
-    NODE, PATIENCE, assert_failed, batch, execute, handshake, hello, junk, on_a_disk_of, outcomes,
-    own_address, program, query, start, start_command, synced,
+    NODE, PATIENCE, apply, assert_failed, execute, handshake, junk, on_a_disk_of, outcomes,
+    own_address, program, query, start, start_command, start_in_epoch_1, synced,
 };
 use tonic::Code;
 use wire::state_machine::{ExecuteRequest, HandshakeRequest, Outcome, OutcomeKind};
@@ -35,7 +35,7 @@ async fn the_pizza_is_set_and_read_back() {
     );
     let put = &b"PUT pizzatoppings peporoni peppr cheddar anchoves onn it"[..];
     let commands = [b"", put, b"DELETE nothing", b"DANCE"];
-    let reply = execute(&mut client, 1, 1, &commands).await.unwrap();
+    let reply = apply(&mut client, 1, 1, &commands).await;
     let found = outcomes(&reply);
     assert_eq!(found[0], (OK, ""));
     assert_eq!(found[1], (OK, "Success!"));
@@ -61,12 +61,11 @@ async fn the_pizza_is_set_and_read_back() {
 #[tokio::test]
 async fn the_largest_entry_of_a_daemon_with_its_defaults_goes_in_and_comes_out() {
     let data = tempfile::tempdir().unwrap();
-    let (_process, mut client) = start(data.path(), own_address()).await;
-    handshake(&mut client, 1).await;
+    let (_process, mut client) = start_in_epoch_1(data.path(), own_address()).await;
     let value = vec![b'v'; (4 << 20) - b"PUT k ".len()];
     let entry = [b"PUT k ", &value[..]].concat();
     assert_eq!(entry.len(), 4 << 20);
-    execute(&mut client, 1, 1, &[&entry]).await.unwrap();
+    apply(&mut client, 1, 1, &[&entry]).await;
     assert_eq!(query(&mut client, 1, b"GET k").await.data, value);
 }
 
@@ -78,7 +77,7 @@ async fn outcomes_outlive_kill_9_and_are_the_original_ones() {
     let commands: [&[u8]; 4] = [b"PUT k 1", b"DELETE k", b"DELETE k", b"PUT k 2"];
     let (process, mut client) = start(data.path(), address).await;
     let first_hello = handshake(&mut client, 1).await;
-    let first = execute(&mut client, 1, 1, &commands).await.unwrap();
+    let first = apply(&mut client, 1, 1, &commands).await;
     let expected = outcomes(&first);
     assert_eq!(expected[1], (OK, r#"Success! Deleted "k""#));
     assert_eq!(expected[2].0, OutcomeKind::NotFound);
@@ -89,7 +88,7 @@ async fn outcomes_outlive_kill_9_and_are_the_original_ones() {
     let hello = handshake(&mut client, 1).await;
     assert_eq!((hello.applied_index, hello.applied_term), (4, 1));
     assert_ne!(hello.nonce, first_hello.nonce);
-    let replay = execute(&mut client, 1, 1, &commands).await.unwrap();
+    let replay = apply(&mut client, 1, 1, &commands).await;
     assert_eq!(outcomes(&replay), expected);
     // The entries came in one batch. Each outcome must be found alone and together with others.
     for (from, first) in (0..4).zip(1..) {
@@ -111,7 +110,7 @@ async fn outcomes_outlive_kill_9_and_are_the_original_ones() {
     let (_process, mut client) = start(data.path(), address).await;
     let hello = handshake(&mut client, 1).await;
     assert_eq!((hello.applied_index, hello.results_floor), (5, 3));
-    let replay = execute(&mut client, 1, 1, &commands).await.unwrap();
+    let replay = apply(&mut client, 1, 1, &commands).await;
     let kinds = replay
         .outcomes
         .iter()
@@ -135,14 +134,12 @@ async fn large_outcomes_outlive_kill_9_as_well() {
         "DELETE k".to_owned(),
     ];
     let commands = entries.each_ref().map(String::as_bytes);
-    let (process, mut client) = start(data.path(), address).await;
-    handshake(&mut client, 1).await;
-    let first = execute(&mut client, 1, 1, &commands).await.unwrap();
+    let (process, mut client) = start_in_epoch_1(data.path(), address).await;
+    let first = apply(&mut client, 1, 1, &commands).await;
     assert!(outcomes(&first).iter().all(|(kind, _)| *kind == OK));
     synced(&mut client, 1, 5).await;
     process.kill_9();
-    let (_process, mut client) = start(data.path(), address).await;
-    handshake(&mut client, 1).await;
+    let (_process, mut client) = start_in_epoch_1(data.path(), address).await;
     for (from, index) in (0..5).zip(1..) {
         let again = execute(&mut client, 1, index, &commands[from..]).await;
         assert!(
@@ -156,11 +153,8 @@ async fn large_outcomes_outlive_kill_9_as_well() {
 async fn sigterm_syncs_and_exits_0() {
     let data = tempfile::tempdir().unwrap();
     let address = own_address();
-    let (process, mut client) = start(data.path(), address).await;
-    handshake(&mut client, 1).await;
-    let reply = execute(&mut client, 1, 1, &[b"PUT k 1", b"PUT k 2"])
-        .await
-        .unwrap();
+    let (process, mut client) = start_in_epoch_1(data.path(), address).await;
+    let reply = apply(&mut client, 1, 1, &[b"PUT k 1", b"PUT k 2"]).await;
     assert_eq!(
         reply.durable_index, 0,
         "the commit is lazy, or this test shows nothing"
@@ -232,7 +226,7 @@ async fn kill_9_among_writes_leaves_a_prefix() {
             let command = |index: u64| format!("PUT k{} {index}", index % KEYS).into_bytes();
             let commands = (next..next + 20).map(command).collect::<Vec<_>>();
             let commands = commands.iter().map(Vec::as_slice).collect::<Vec<_>>();
-            let reply = execute(&mut client, round, next, &commands).await.unwrap();
+            let reply = apply(&mut client, round, next, &commands).await;
             for outcome in &reply.outcomes {
                 let earlier = expected.insert(outcome.index, outcome.data.clone());
                 assert!(earlier.is_none_or(|earlier| earlier == outcome.data));
@@ -265,9 +259,8 @@ async fn a_second_process_on_the_same_data_is_refused() {
 async fn the_state_of_a_retired_node_is_moved_aside() {
     let data = tempfile::tempdir().unwrap();
     let address = own_address();
-    let (process, mut client) = start(data.path(), address).await;
-    handshake(&mut client, 1).await;
-    execute(&mut client, 1, 1, &[b"PUT k 1"]).await.unwrap();
+    let (process, mut client) = start_in_epoch_1(data.path(), address).await;
+    apply(&mut client, 1, 1, &[b"PUT k 1"]).await;
     assert!(process.terminate().success());
 
     // A marker that names another node changes nothing.
@@ -323,12 +316,11 @@ fn a_store_that_is_no_store_is_one_sentence_and_is_left_as_it_is() {
 async fn a_damaged_store_is_one_sentence_or_the_state_as_it_was() {
     let data = tempfile::tempdir().unwrap();
     let address = own_address();
-    let (process, mut client) = start(data.path(), address).await;
-    handshake(&mut client, 1).await;
+    let (process, mut client) = start_in_epoch_1(data.path(), address).await;
     let value = junk(3000);
     for index in 1..=50 {
         let put = [format!("PUT k{index} ").as_bytes(), &value].concat();
-        execute(&mut client, 1, index, &[&put]).await.unwrap();
+        apply(&mut client, 1, index, &[&put]).await;
     }
     assert!(process.terminate().success());
     let file = data.path().join("state-machine/state/part-1");
@@ -371,8 +363,7 @@ fn an_address_in_use_is_one_sentence() {
 async fn junk_harms_nobody_on_the_port_in_an_entry_and_in_a_query() {
     let data = tempfile::tempdir().unwrap();
     let address = own_address();
-    let (_process, mut client) = start(data.path(), address).await;
-    handshake(&mut client, 1).await;
+    let (_process, mut client) = start_in_epoch_1(data.path(), address).await;
     let junk = junk(100_000);
     for prefix in [
         &b""[..],
@@ -384,9 +375,7 @@ async fn junk_harms_nobody_on_the_port_in_an_entry_and_in_a_query() {
         // The process may close the connection early.
         let _ = stream.write_all(&junk);
     }
-    let reply = execute(&mut client, 1, 1, &[b"PUT k v", &junk])
-        .await
-        .unwrap();
+    let reply = apply(&mut client, 1, 1, &[b"PUT k v", &junk]).await;
     assert_eq!(reply.outcomes[1].kind(), OutcomeKind::Rejected);
     assert_eq!(&query(&mut client, 1, b"GET k").await.data[..], b"v");
     assert_eq!(
@@ -406,9 +395,7 @@ async fn a_full_disk_refuses_the_batch_until_there_is_room() {
     };
     let (process, mut client) = start_command(command, address).await;
     handshake(&mut client, 1).await;
-    execute(&mut client, 1, 1, &[b"PUT k before"])
-        .await
-        .unwrap();
+    apply(&mut client, 1, 1, &[b"PUT k before"]).await;
 
     let disk = format!("/proc/{}/root{}", process.0.id(), data.path().display());
     let others = Path::new(&disk).join("others");
@@ -426,7 +413,7 @@ async fn a_full_disk_refuses_the_batch_until_there_is_room() {
         assert_eq!(&query(&mut client, 1, b"GET k").await.data[..], b"before");
     }
     fs::remove_file(&others).unwrap();
-    let reply = execute(&mut client, 1, 2, &[&put]).await.unwrap();
+    let reply = apply(&mut client, 1, 2, &[&put]).await;
     assert_eq!(reply.applied_index, 2);
     assert_eq!(query(&mut client, 1, b"GET k").await.data.len(), 1 << 20);
     synced(&mut client, 1, 2).await;
@@ -438,9 +425,8 @@ async fn an_idle_process_sleeps() {
     /// Much longer than the interval at which a process with unsynced data wakes up.
     const WATCHED: Duration = Duration::from_secs(6);
     let data = tempfile::tempdir().unwrap();
-    let (process, mut client) = start(data.path(), own_address()).await;
-    handshake(&mut client, 1).await;
-    execute(&mut client, 1, 1, &[b"PUT k v"]).await.unwrap();
+    let (process, mut client) = start_in_epoch_1(data.path(), own_address()).await;
+    apply(&mut client, 1, 1, &[b"PUT k v"]).await;
     synced(&mut client, 1, 1).await;
     let before = wakes(process.0.id());
     tokio::time::sleep(WATCHED).await;

@@ -8,13 +8,13 @@ use std::process::{Child, Command, ExitStatus, Output, Stdio};
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::time::{Duration, Instant};
 
-use tonic::Status;
 use tonic::transport::Channel;
+use tonic::{Status, Streaming};
 use wire::state_machine::entry::Payload;
 use wire::state_machine::state_machine_client::StateMachineClient;
 use wire::state_machine::{
     Empty, Entry, ExecuteReply, ExecuteRequest, HandshakeReply, HandshakeRequest, OutcomeKind,
-    QueryReply, QueryRequest,
+    QueryReply, QueryRequest, SnapshotChunk, SnapshotRequest,
 };
 
 pub const PATIENCE: Duration = Duration::from_secs(30);
@@ -120,6 +120,13 @@ pub async fn start(data: &Path, address: SocketAddr) -> (Process, Client) {
     start_command(program(data, address), address).await
 }
 
+/// Starts the program, and opens epoch 1.
+pub async fn start_in_epoch_1(data: &Path, address: SocketAddr) -> (Process, Client) {
+    let (process, mut client) = start(data, address).await;
+    handshake(&mut client, 1).await;
+    (process, client)
+}
+
 pub async fn start_command(mut command: Command, address: SocketAddr) -> (Process, Client) {
     let child = command
         .stdout(Stdio::null())
@@ -192,6 +199,11 @@ pub async fn execute(
         .map(tonic::Response::into_inner)
 }
 
+/// Executes a batch that must be accepted.
+pub async fn apply(client: &mut Client, epoch: u64, first: u64, batch: &[&[u8]]) -> ExecuteReply {
+    execute(client, epoch, first, batch).await.unwrap()
+}
+
 pub async fn query(client: &mut Client, epoch: u64, query: &[u8]) -> QueryReply {
     let call = QueryRequest {
         epoch,
@@ -201,16 +213,22 @@ pub async fn query(client: &mut Client, epoch: u64, query: &[u8]) -> QueryReply 
     client.query(call).await.unwrap().into_inner()
 }
 
+/// Asks for a snapshot, and returns the stream of its chunks.
+pub async fn open_snapshot(
+    client: &mut Client,
+    epoch: u64,
+    format: &str,
+) -> Streaming<SnapshotChunk> {
+    let format = format.to_owned();
+    let call = client.snapshot(SnapshotRequest { epoch, format });
+    call.await.unwrap().into_inner()
+}
+
 /// Waits until the process reports that everything up to `index` is on disk.
 pub async fn synced(client: &mut Client, epoch: u64, index: u64) {
     let deadline = Instant::now() + PATIENCE;
     // An empty batch changes nothing, and its answer has the durable index.
-    while execute(client, epoch, index + 1, &[])
-        .await
-        .unwrap()
-        .durable_index
-        < index
-    {
+    while apply(client, epoch, index + 1, &[]).await.durable_index < index {
         assert!(Instant::now() < deadline, "never synced");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }

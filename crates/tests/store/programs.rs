@@ -8,13 +8,14 @@ use std::sync::mpsc;
 use std::thread;
 
 use tempfile::TempDir;
-use wire::state_machine::{OutcomeKind, RestoreChunk, SnapshotRequest};
+use wire::state_machine::{OutcomeKind, RestoreChunk};
 
 use crate::node::{
-    Client, PATIENCE, Process, assert_failed, batch, execute, handshake, outcomes, own_address,
-    query, start_command, store,
+    Client, PATIENCE, Process, apply, assert_failed, batch, execute, handshake, open_snapshot,
+    outcomes, own_address, query, start_command, store,
 };
 
+const FORMAT: &str = "leeky-lines-1";
 const OK: OutcomeKind = OutcomeKind::Ok;
 const REJECTED: OutcomeKind = OutcomeKind::Rejected;
 
@@ -59,7 +60,7 @@ impl Running {
     }
 
     async fn execute(&mut self, first: u64, commands: &[&[u8]]) -> Vec<(OutcomeKind, String)> {
-        let reply = execute(&mut self.client, 1, first, commands).await.unwrap();
+        let reply = apply(&mut self.client, 1, first, commands).await;
         let found = outcomes(&reply).into_iter();
         found.map(|(kind, text)| (kind, text.to_owned())).collect()
     }
@@ -223,7 +224,7 @@ async fn answers_that_are_cut_or_too_long_are_no_failures() {
         done"#;
     let mut running = Running::start("", script).await;
     let commands: [&[u8]; 5] = [b"cut", b"refused", b"17000000", b"110000000", b"3"];
-    let reply = execute(&mut running.client, 1, 1, &commands).await.unwrap();
+    let reply = apply(&mut running.client, 1, 1, &commands).await;
     let [cut, refused, long, longer, after] = &reply.outcomes[..] else {
         panic!("{} outcomes", reply.outcomes.len());
     };
@@ -334,9 +335,7 @@ async fn a_snapshot_may_be_large_and_its_restore_may_take_long() {
 
 /// The whole snapshot in one text, or why there is none.
 async fn text_of_snapshot(running: &mut Running) -> Result<String, String> {
-    let format = "leeky-lines-1".to_owned();
-    let call = SnapshotRequest { epoch: 1, format };
-    let mut stream = running.client.snapshot(call).await.unwrap().into_inner();
+    let mut stream = open_snapshot(&mut running.client, 1, FORMAT).await;
     let mut text = String::new();
     loop {
         match stream.message().await {
@@ -381,21 +380,12 @@ async fn a_snapshot_with_half_a_character_is_none() {
 async fn replaced_by_snapshot(script: &str) -> Running {
     let mut old = Running::start("--snapshots", script).await;
     old.execute(1, &[b"x", b"x", b"x"]).await;
-    let format = "leeky-lines-1".to_owned();
-    let mut stream = old
-        .client
-        .snapshot(SnapshotRequest {
-            epoch: 1,
-            format: format.clone(),
-        })
-        .await
-        .unwrap()
-        .into_inner();
+    let mut stream = open_snapshot(&mut old.client, 1, FORMAT).await;
     let mut chunks = Vec::new();
     while let Some(chunk) = stream.message().await.unwrap() {
         chunks.push(RestoreChunk {
             epoch: 1,
-            format: format.clone(),
+            format: FORMAT.to_owned(),
             index: chunk.index,
             term: chunk.term,
             chunk: chunk.chunk,

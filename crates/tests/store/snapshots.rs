@@ -8,13 +8,11 @@ use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status};
-use wire::state_machine::{
-    OutcomeKind, RestoreChunk, RestoreReply, SnapshotChunk, SnapshotRequest,
-};
+use wire::state_machine::{OutcomeKind, RestoreChunk, RestoreReply, SnapshotChunk};
 
 use crate::node::{
-    Client, PATIENCE, batch, execute, handshake, on_a_disk_of, outcomes, own_address, query, start,
-    start_command, synced,
+    Client, PATIENCE, apply, batch, handshake, on_a_disk_of, open_snapshot, outcomes, own_address,
+    query, start, start_command, start_in_epoch_1, synced,
 };
 
 const FORMAT: &str = "leeky-kv-1";
@@ -22,9 +20,7 @@ const CHUNK: usize = 1 << 20;
 const VALUE: usize = 1000;
 
 async fn snapshot(client: &mut Client, epoch: u64) -> Vec<SnapshotChunk> {
-    let format = FORMAT.to_owned();
-    let call = client.snapshot(SnapshotRequest { epoch, format });
-    let mut stream = call.await.unwrap().into_inner();
+    let mut stream = open_snapshot(client, epoch, FORMAT).await;
     let mut chunks = Vec::new();
     while let Some(chunk) = stream.message().await.unwrap() {
         chunks.push(chunk);
@@ -154,7 +150,7 @@ async fn a_store_moves_from_one_process_to_another_to_the_byte() {
         b"PUT gone x",
         b"DELETE gone",
     ];
-    execute(&mut from, 1, 1, &commands).await.unwrap();
+    apply(&mut from, 1, 1, &commands).await;
     let chunks = snapshot(&mut from, 1).await;
     assert!(
         chunks
@@ -163,12 +159,9 @@ async fn a_store_moves_from_one_process_to_another_to_the_byte() {
     );
 
     let address = own_address();
-    let (target, mut to) = start(there.path(), address).await;
-    handshake(&mut to, 1).await;
+    let (target, mut to) = start_in_epoch_1(there.path(), address).await;
     // The old state and its outcomes are gone.
-    execute(&mut to, 1, 1, &[b"PUT other 1", b"PUT k 2"])
-        .await
-        .unwrap();
+    apply(&mut to, 1, 1, &[b"PUT other 1", b"PUT k 2"]).await;
     let mut sender = Sender::begin(&to, 1, 60);
     for chunk in &chunks {
         assert!(sender.chunk(chunk.data.to_vec(), chunk.last).await);
@@ -201,16 +194,13 @@ async fn a_store_moves_from_one_process_to_another_to_the_byte() {
 async fn a_snapshot_is_as_of_its_index_while_writes_go_on() {
     const PAIRS: u64 = 20_000;
     let data = tempfile::tempdir().unwrap();
-    let (_process, mut client) = start(data.path(), own_address()).await;
-    handshake(&mut client, 1).await;
+    let (_process, mut client) = start_in_epoch_1(data.path(), own_address()).await;
     let mut sender = Sender::begin(&client, 1, 10);
     assert!(sender.pairs(PAIRS).await);
     sender.finish_pairs(PAIRS).await.unwrap();
     let before = content(&snapshot(&mut client, 1).await);
 
-    let format = FORMAT.to_owned();
-    let call = client.snapshot(SnapshotRequest { epoch: 1, format });
-    let mut stream = call.await.unwrap().into_inner();
+    let mut stream = open_snapshot(&mut client, 1, FORMAT).await;
     let mut chunks = vec![stream.message().await.unwrap().unwrap()];
     assert_eq!((chunks[0].index, chunks[0].data.len()), (10, 0));
     let mut index = 10;
@@ -240,18 +230,15 @@ async fn a_large_state_is_restored_and_read_without_being_held_in_memory() {
     /// some for everything else. The state is larger.
     const LIMIT_KILOBYTES: u64 = 330 << 10;
     let data = tempfile::tempdir().unwrap();
-    let (process, mut client) = start(data.path(), own_address()).await;
-    handshake(&mut client, 1).await;
+    let (process, mut client) = start_in_epoch_1(data.path(), own_address()).await;
     let began = Instant::now();
     let mut sender = Sender::begin(&client, 1, 10);
     assert!(sender.pairs(PAIRS).await);
     sender.finish_pairs(PAIRS).await.unwrap();
     let restored = began.elapsed();
     let memory = kilobytes(process.0.id(), "VmHWM");
-    let format = FORMAT.to_owned();
     let began = Instant::now();
-    let call = client.snapshot(SnapshotRequest { epoch: 1, format });
-    let mut stream = call.await.unwrap().into_inner();
+    let mut stream = open_snapshot(&mut client, 1, FORMAT).await;
     let mut length = 0;
     while let Some(chunk) = stream.message().await.unwrap() {
         length += chunk.data.len();
@@ -363,9 +350,8 @@ async fn kill_9_within_a_restore_leaves_the_old_state_or_the_new() {
 #[tokio::test]
 async fn a_snapshot_that_is_none_is_refused_and_the_store_goes_on() {
     let data = tempfile::tempdir().unwrap();
-    let (_process, mut client) = start(data.path(), own_address()).await;
-    handshake(&mut client, 1).await;
-    execute(&mut client, 1, 1, &[b"PUT k v"]).await.unwrap();
+    let (_process, mut client) = start_in_epoch_1(data.path(), own_address()).await;
+    apply(&mut client, 1, 1, &[b"PUT k v"]).await;
     let good = content(&snapshot(&mut client, 1).await);
     let bad = [
         b"".to_vec(),
@@ -384,9 +370,7 @@ async fn a_snapshot_that_is_none_is_refused_and_the_store_goes_on() {
         assert_eq!(&query(&mut client, 1, b"GET k").await.data[..], b"v");
     }
     // The old outcomes are still there, and the next entry can be applied.
-    let reply = execute(&mut client, 1, 1, &[b"PUT k v", b"DELETE k"])
-        .await
-        .unwrap();
+    let reply = apply(&mut client, 1, 1, &[b"PUT k v", b"DELETE k"]).await;
     assert_eq!(outcomes(&reply)[1].1, r#"Success! Deleted "k""#);
 }
 
@@ -405,9 +389,7 @@ async fn a_restore_that_the_disk_has_no_room_for_is_refused_and_a_smaller_one_is
     };
     let (_process, mut client) = start_command(command, address).await;
     handshake(&mut client, 1).await;
-    execute(&mut client, 1, 1, &[b"PUT k before"])
-        .await
-        .unwrap();
+    apply(&mut client, 1, 1, &[b"PUT k before"]).await;
     for _ in 0..2 {
         let mut sender = Sender::begin(&client, 1, 10);
         assert!(!sender.pairs(PAIRS).await, "all of it was taken");

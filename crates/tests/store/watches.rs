@@ -5,7 +5,9 @@ use std::time::Duration;
 use tonic::{Code, Status, Streaming};
 use wire::state_machine::{WatchReply, WatchRequest};
 
-use crate::node::{Client, PATIENCE, execute, handshake, own_address, start, synced};
+use crate::node::{
+    Client, PATIENCE, apply, handshake, own_address, start, start_in_epoch_1, synced,
+};
 
 async fn watch(
     client: &mut Client,
@@ -34,8 +36,7 @@ fn told(index: u64, event: &str) -> (u64, Vec<String>) {
 #[tokio::test]
 async fn what_changes_a_key_is_told_and_what_changes_none_is_not() {
     let data = tempfile::tempdir().unwrap();
-    let (_process, mut client) = start(data.path(), own_address()).await;
-    handshake(&mut client, 1).await;
+    let (_process, mut client) = start_in_epoch_1(data.path(), own_address()).await;
     let mut all = watch(&mut client, "WATCH", 0).await.unwrap();
     assert_eq!(next(&mut all).await, (0, vec![]));
     let mut of_a = watch(&mut client, "WATCH a", 4).await.unwrap();
@@ -53,7 +54,7 @@ async fn what_changes_a_key_is_told_and_what_changes_none_is_not() {
         b"DANCE",
         b"PUT b two  words",
     ];
-    execute(&mut client, 1, 1, &commands).await.unwrap();
+    apply(&mut client, 1, 1, &commands).await;
     for expected in [
         told(1, "PUT a 1"),
         told(3, "PUT a a b"),
@@ -78,14 +79,11 @@ async fn what_changes_a_key_is_told_and_what_changes_none_is_not() {
 async fn the_history_begins_with_the_process_and_keeps_what_is_applied_again() {
     let data = tempfile::tempdir().unwrap();
     let address = own_address();
-    let (process, mut client) = start(data.path(), address).await;
-    handshake(&mut client, 1).await;
-    execute(&mut client, 1, 1, &[b"PUT k 1", b"PUT k 2"])
-        .await
-        .unwrap();
+    let (process, mut client) = start_in_epoch_1(data.path(), address).await;
+    apply(&mut client, 1, 1, &[b"PUT k 1", b"PUT k 2"]).await;
     synced(&mut client, 1, 2).await;
     // This entry was not synced when the process died, so the log sends it again.
-    execute(&mut client, 1, 3, &[b"PUT k 3"]).await.unwrap();
+    apply(&mut client, 1, 3, &[b"PUT k 3"]).await;
     process.kill_9();
     let (_process, mut client) = start(data.path(), address).await;
     let applied = handshake(&mut client, 1).await.applied_index;
@@ -98,7 +96,7 @@ async fn the_history_begins_with_the_process_and_keeps_what_is_applied_again() {
     );
     let mut again = watch(&mut client, "WATCH", 3).await.unwrap();
     assert_eq!(next(&mut again).await, (2, vec![]));
-    execute(&mut client, 1, 3, &[b"PUT k 3"]).await.unwrap();
+    apply(&mut client, 1, 3, &[b"PUT k 3"]).await;
     assert_eq!(next(&mut again).await, told(3, "PUT k 3"));
     let silence = tokio::time::timeout(Duration::from_millis(1200), again.message()).await;
     assert!(silence.is_err(), "told once: {silence:?}");
