@@ -18,9 +18,9 @@ mod succession;
 mod tests;
 
 use raft_core::message::RequestVoteReply;
-use raft_core::{Input, Message, NodeId, Term, Time};
+use raft_core::{Input, Message, NodeId, Raft, Term, Time};
 
-use crate::check::{CheckError, PROBE_PATIENCE, ensure, fail};
+use crate::check::{CheckResult, PROBE_PATIENCE, ensure, fail};
 use crate::courses::{ELECTION_WITHIN, put};
 use crate::node::message::{Ask, Wire};
 use crate::run::Run;
@@ -49,14 +49,14 @@ const POLL_STEP: Micros = 10_000;
 const FIRST_REQUEST_ID: u64 = 1 << 60;
 
 /// One scripted test.
-type Course<'a> = fn(&mut Run<'a>) -> Result<(), CheckError>;
+type Course<'a> = fn(&mut Run<'a>) -> CheckResult;
 
 impl<'a> Run<'a> {
     /// Runs the scripted tests ("courses") of this module, one after the other, on a simulated cluster in which
     /// all nodes have the same state and no random faults happen. Each course disturbs the cluster in one way and
     /// checks the reaction, for example that no leader is replaced without need. After each course all nodes must
     /// reach the same state again. The names appear in the trace and in error messages.
-    pub(crate) fn prove_calm(&mut self) -> Result<(), CheckError> {
+    pub(crate) fn prove_calm(&mut self) -> CheckResult {
         let courses: [(&str, Course<'a>); 16] = [
             ("all faults", Run::check_disks_healthy),
             ("words that were said again", Run::repeat_snapshot_message),
@@ -87,23 +87,18 @@ impl<'a> Run<'a> {
     }
 
     /// Rule: sick disk. When a slow disk is fast again, its node must count as healthy again.
-    fn check_disks_healthy(&mut self) -> Result<(), CheckError> {
+    fn check_disks_healthy(&mut self) -> CheckResult {
         for address in self.started() {
-            let is_sick = self
-                .raft(address)
-                .is_some_and(|raft| raft.health().disk_sick);
-            ensure(
-                !is_sick,
-                "calm",
-                format!("node {address} calls its disk sick"),
-            )?;
+            let is_sick = |raft: &Raft| raft.health().disk_sick;
+            let error = format!("node {address} calls its disk sick");
+            ensure(!self.raft(address).is_some_and(is_sick), "calm", error)?;
         }
         Ok(())
     }
 
     /// Rule: installed snapshot. The message that a snapshot is complete may arrive twice, and late. It must
     /// do no harm.
-    fn repeat_snapshot_message(&mut self) -> Result<(), CheckError> {
+    fn repeat_snapshot_message(&mut self) -> CheckResult {
         for address in self.started() {
             if let Some(snapshot) = self.raft(address).and_then(|raft| raft.snapshot().cloned()) {
                 self.input_and_check(address, |_| Input::SnapshotReceived { snapshot })?;
@@ -115,7 +110,7 @@ impl<'a> Run<'a> {
     /// A scripted test of the simulator: a node that is not in the configuration sends the leader three kinds of
     /// messages with a higher term. The leader must ignore that term and go on leading (rule: leader still
     /// heard).
-    fn messages_from_outside(&mut self) -> Result<(), CheckError> {
+    fn messages_from_outside(&mut self) -> CheckResult {
         let (leader, term) = self.require_leader()?;
         let from = self.unknown_node_id();
         let higher_term = term + 3;
@@ -143,7 +138,7 @@ impl<'a> Run<'a> {
     /// A scripted test of the simulator: all connections between the leader and the other voters are reset
     /// several times, while its process keeps running. A follower whose connection ends asks the leader whether
     /// it still leads (a "probe"). The leader answers, so no follower may replace it (rule: lost leader).
-    fn reset_leader_streams(&mut self) -> Result<(), CheckError> {
+    fn reset_leader_streams(&mut self) -> CheckResult {
         // If a round trip can take longer than a follower waits for its probe, the followers are right to replace
         // the leader.
         let (_, max_delay) = self.plan.network.delay;
@@ -165,13 +160,10 @@ impl<'a> Run<'a> {
 
     /// Rule: leader still heard. One voter no longer hears the leader and campaigns. The others still hear
     /// the leader, so they must refuse (§9.6).
-    fn deaf_voter(&mut self) -> Result<(), CheckError> {
+    fn deaf_voter(&mut self) -> CheckResult {
         let (leader, term) = self.require_leader()?;
-        let others = self.other_voters(leader);
-        let Some(deaf) = others
-            .into_iter()
-            .find(|address| self.has_majority_without(*address))
-        else {
+        let mut others = self.other_voters(leader).into_iter();
+        let Some(deaf) = others.find(|voter| self.has_majority_without(*voter)) else {
             return Ok(());
         };
         self.coverage.event("deaf voter");
@@ -185,7 +177,7 @@ impl<'a> Run<'a> {
     // ---- helpers of the courses ----
 
     /// The address and the term of the leader. It is an error if no node leads.
-    pub(crate) fn require_leader(&self) -> Result<(Address, Term), CheckError> {
+    pub(crate) fn require_leader(&self) -> CheckResult<(Address, Term)> {
         let nobody = || fail("calm", "nobody leads");
         self.leader_and_term().map_or_else(nobody, Ok)
     }
@@ -204,20 +196,11 @@ impl<'a> Run<'a> {
         };
         let voters = raft.configuration().1.all_voters();
         let is_voter = |address: &Address| voters.contains(&self.id(*address));
-        let others = self
-            .started()
-            .into_iter()
-            .filter(|address| *address != leader);
-        others.filter(is_voter).collect()
+        self.all_but(leader).into_iter().filter(is_voter).collect()
     }
 
     /// Checks that this node still leads this term. `after` says in the error message what happened to it.
-    fn check_still_leads(
-        &self,
-        leader: Address,
-        term: Term,
-        after: &str,
-    ) -> Result<(), CheckError> {
+    fn check_still_leads(&self, leader: Address, term: Term, after: &str) -> CheckResult {
         let now = self.leader_and_term();
         let error =
             format!("node {leader} led term {term}, {after}, and now (node, term) lead: {now:?}");
@@ -226,11 +209,7 @@ impl<'a> Run<'a> {
 
     /// Waits until a node leads a later term than `term`, and returns it. It is an error if that takes more
     /// than a few failed elections. `after` says in the error message what happened to the old leader.
-    fn wait_for_new_leader(
-        &mut self,
-        term: Term,
-        after: &str,
-    ) -> Result<(Address, Term), CheckError> {
+    fn wait_for_new_leader(&mut self, term: Term, after: &str) -> CheckResult<(Address, Term)> {
         let new_leader = |run: &Run<'_>| run.leader_and_term().filter(|(_, now)| *now > term);
         self.wait_for(ELECTION_WITHIN, POLL_STEP, |run| new_leader(run).is_some())?;
         let nobody = || fail("calm", format!("nobody succeeds in term {term}: {after}"));
@@ -244,7 +223,7 @@ impl<'a> Run<'a> {
         timeout: Micros,
         step: Micros,
         holds: impl Fn(&Run<'_>) -> bool,
-    ) -> Result<bool, CheckError> {
+    ) -> CheckResult<bool> {
         let until = self.world.now() + timeout;
         while !holds(self) && self.world.now() < until {
             self.run_for(step)?;
@@ -254,14 +233,14 @@ impl<'a> Run<'a> {
 
     /// Cuts the network so that no message from other nodes reaches this node.
     fn cut_incoming(&mut self, address: Address) {
-        for other in self.started().into_iter().filter(|other| *other != address) {
+        for other in self.all_but(address) {
             self.world.cut(other, address);
         }
     }
 
     /// Cuts the network between this node and all others, in both directions.
     pub(crate) fn isolate(&mut self, address: Address) {
-        for other in self.started().into_iter().filter(|other| *other != address) {
+        for other in self.all_but(address) {
             self.world.cut_both_ways(other, address);
         }
     }
@@ -271,7 +250,7 @@ impl<'a> Run<'a> {
         &mut self,
         address: Address,
         input: impl FnOnce(Time) -> Input,
-    ) -> Result<(), CheckError> {
+    ) -> CheckResult {
         self.with_server(address, |server| {
             let now = Time(server.env.host.now());
             server.input(input(now));
@@ -285,7 +264,7 @@ impl<'a> Run<'a> {
     }
 
     /// Asks a node to append `count` entries, like a client without a session that never retries.
-    fn request_appends(&mut self, address: Address, count: u64) -> Result<(), CheckError> {
+    fn request_appends(&mut self, address: Address, count: u64) -> CheckResult {
         let Some(from) = self.clients.first().copied() else {
             return Ok(());
         };
@@ -299,7 +278,7 @@ impl<'a> Run<'a> {
     }
 
     /// Asks the core of a node for the index of a linearizable read. Only the checkers look at the answer.
-    fn request_read(&mut self, address: Address) -> Result<(), CheckError> {
+    fn request_read(&mut self, address: Address) -> CheckResult {
         let request = self.next_request_id();
         self.input_and_check(address, |now| {
             let deadline = Time(now.0 + CUT_TIME);

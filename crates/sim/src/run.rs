@@ -13,7 +13,7 @@ use raft_core::dates::DATE_TOLERANCE_MS;
 use raft_core::{ClusterId, Configuration, Index, Input, NodeId, Raft, RoleName, Term};
 use raft_disk::SimDisk;
 
-use crate::check::{self, CheckError, Checker};
+use crate::check::{self, CheckError, CheckResult, Checker};
 use crate::client::Client;
 use crate::coverage::Coverage;
 use crate::faults::Chore;
@@ -284,7 +284,7 @@ impl<'a> Run<'a> {
     /// All phases of one run of the simulator: the cluster forms, clients work while random faults happen, the
     /// faults end, all nodes must reach the same state, scripted tests run, and the last checks look at the
     /// history of the whole run.
-    fn run_all_phases(&mut self) -> Result<(), CheckError> {
+    fn run_all_phases(&mut self) -> CheckResult {
         self.form()?;
         // Each of these three goes on by scheduling itself again: requests, images of disks, and faults.
         self.with_clients(|client| client.host.after(1_000, Task::Think(0)));
@@ -302,9 +302,7 @@ impl<'a> Run<'a> {
         // If a scripted recovery has lost entries, the clients forget what they saw of them.
         let lost = self.lost.clone();
         self.with_clients(|client| client.lose(&lost));
-        let nodes: Vec<&Server> = (0..self.servers)
-            .map(|address| self.server(address))
-            .collect();
+        let nodes: Vec<&Server> = (0..self.servers).map(|node| self.server(node)).collect();
         let clients: Vec<&Client> = self.all_clients().collect();
         check::at_end(&self.checker, &nodes, &clients)
     }
@@ -312,7 +310,7 @@ impl<'a> Run<'a> {
     /// The first phase of a run: forms the simulated cluster. Starts the nodes, and lets gossip tell each of the
     /// others. Node 0 founds the cluster, unless the scripted false start of some runs has done that, and the
     /// others join. Waits until the committed configuration has the expected number of voters.
-    pub(crate) fn form(&mut self) -> Result<(), CheckError> {
+    pub(crate) fn form(&mut self) -> CheckResult {
         self.start_falsely()?;
         for address in 0..self.plan.nodes {
             self.begun.insert(address);
@@ -391,7 +389,7 @@ impl<'a> Run<'a> {
 
     /// The last phase of a run: ends the random faults, and checks that all nodes reach the same state in time. Then
     /// runs the scripted tests: all those that need a calm cluster, and one scripted fault that is chosen by chance.
-    fn end_run(&mut self) -> Result<(), CheckError> {
+    fn end_run(&mut self) -> CheckResult {
         self.end_faults();
         // A node may need a new entry or the next snapshot to catch up, so the clients go on for a while.
         self.run_for(CLIENTS_GO_ON)?;
@@ -420,7 +418,7 @@ impl<'a> Run<'a> {
 
     /// Waits until all nodes have the same state again. `tried` says in the error message what happened
     /// before.
-    pub fn converge_after(&mut self, tried: &str) -> Result<(), CheckError> {
+    pub fn converge_after(&mut self, tried: &str) -> CheckResult {
         let until = self.world.now() + CONVERGED_WITHIN;
         let settled = self.run_until(until, |run| run.why_not_converged().is_none())?;
         let reason = self.why_not_converged().unwrap_or_default();
@@ -429,7 +427,7 @@ impl<'a> Run<'a> {
     }
 
     /// Lets this much simulated time pass, with everything that happens in it.
-    pub fn run_for(&mut self, time: Micros) -> Result<(), CheckError> {
+    pub fn run_for(&mut self, time: Micros) -> CheckResult {
         let until = self.world.now() + time;
         self.run_until(until, |_| false).map(|_| ())
     }
@@ -509,7 +507,7 @@ impl<'a> Run<'a> {
         &mut self,
         until: Micros,
         done: impl Fn(&Run<'_>) -> bool,
-    ) -> Result<bool, CheckError> {
+    ) -> CheckResult<bool> {
         let mut steps = 0;
         loop {
             let first_chore = self.agenda.first_key_value();
@@ -540,7 +538,7 @@ impl<'a> Run<'a> {
         }
     }
 
-    fn check_all_nodes(&mut self) -> Result<(), CheckError> {
+    fn check_all_nodes(&mut self) -> CheckResult {
         for address in 0..self.servers {
             self.check_step(address)?;
         }
@@ -553,7 +551,7 @@ impl<'a> Run<'a> {
     /// Called after each step of the simulated node or client at this address. Adds the step to the hash of the
     /// run, by which two runs of a seed are compared. For a node, it also runs the checkers on what the node has
     /// reported, and schedules a restart if its process has decided to end.
-    pub fn check_step(&mut self, address: Address) -> Result<(), CheckError> {
+    pub fn check_step(&mut self, address: Address) -> CheckResult {
         let now = self.world.now();
         let tracing = self.settings.trace;
         let (trace, checker, coverage) = (&mut self.trace, &mut self.checker, &mut self.coverage);
@@ -655,6 +653,12 @@ impl<'a> Run<'a> {
         self.begun.iter().copied().collect()
     }
 
+    /// Nodes that have ever started, without this one.
+    pub fn all_but(&self, address: Address) -> Vec<Address> {
+        let others = self.begun.iter().filter(|other| **other != address);
+        others.copied().collect()
+    }
+
     /// The id of the node at this address.
     pub fn id(&self, address: Address) -> NodeId {
         self.server(address).env.id
@@ -673,11 +677,8 @@ impl<'a> Run<'a> {
             (raft.role() == RoleName::Leader && !self.world.is_paused(*address))
                 .then_some((raft.term(), *address))
         };
-        self.begun
-            .iter()
-            .filter_map(leads)
-            .max()
-            .map(|(_, address)| address)
+        let (_term, address) = self.begun.iter().filter_map(leads).max()?;
+        Some(address)
     }
 
     /// The core of the node that leads the highest term.

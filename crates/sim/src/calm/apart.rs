@@ -1,7 +1,7 @@
 //! Courses in which a leader is cut off from all others, or a node is told to take over while nobody hears
 //! it.
 
-use raft_core::{MemberHint, Raft, RoleName};
+use raft_core::{MemberHint, RoleName};
 use raft_disk::sim::{Fault, Operation};
 
 use super::*;
@@ -32,7 +32,7 @@ impl Run<'_> {
     /// never be committed. It must step down (rule: leader still heard). When the network is back, its log must
     /// be replaced by that of the new leader (§5.3), even if it is longer (§5.4.1) and holds a newer
     /// configuration (§6). The checkers that run after every step compare the logs.
-    pub(super) fn isolated_leader(&mut self) -> Result<(), CheckError> {
+    pub(super) fn isolated_leader(&mut self) -> CheckResult {
         let (leader, _) = self.require_leader()?;
         if self.other_voters(leader).len() < 2 {
             return Ok(());
@@ -87,7 +87,7 @@ impl Run<'_> {
     /// `term`. Cuts its power at the moment when the snapshot is on its disk and the old log has not been replaced yet,
     /// and starts it again. The checkers see whether it starts correctly (rule: installed snapshot). If that moment
     /// does not come, nothing is tested.
-    fn crash_during_install(&mut self, address: Address, term: Term) -> Result<(), CheckError> {
+    fn crash_during_install(&mut self, address: Address, term: Term) -> CheckResult {
         let has_stored_term = |run: &Run<'_>| {
             let on_disk = run.raft(address).and_then(Raft::durable_claim);
             on_disk.is_some_and(|(stored_term, _)| stored_term >= term)
@@ -127,7 +127,7 @@ impl Run<'_> {
     /// The follower campaigns, and is left with a higher term than the others. The leader must go on leading
     /// meanwhile (rule: leader still heard). When the network is back, that follower and the other voters must
     /// end up in the term of one leader again.
-    pub(super) fn unheard_successor(&mut self) -> Result<(), CheckError> {
+    pub(super) fn unheard_successor(&mut self) -> CheckResult {
         let (leader, term) = self.require_leader()?;
         let mut others = self.other_voters(leader);
         others.retain(|address| self.has_majority_without(*address));
@@ -137,8 +137,8 @@ impl Run<'_> {
         let to = self.id(successor);
         self.coverage.event("unheard heir");
         let all = self.started();
-        for address in all.iter().filter(|address| **address != successor) {
-            self.world.cut(successor, *address);
+        for other in self.all_but(successor) {
+            self.world.cut(successor, other);
         }
         self.input_and_check(leader, |_| Input::Transfer { to: Some(to) })?;
         self.run_for(LONG_LEADERSHIP)?;

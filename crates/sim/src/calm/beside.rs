@@ -36,7 +36,7 @@ impl Run<'_> {
     ///
     /// They get the time for three messages (the entry, its acknowledgement, and the notice of the commit), and
     /// for two writes of a disk, which may be busy with an earlier write.
-    pub(super) fn commit_of_last_entry(&mut self) -> Result<(), CheckError> {
+    pub(super) fn commit_of_last_entry(&mut self) -> CheckResult {
         let (leader, _) = self.require_leader()?;
         let others = self.other_voters(leader);
         let last_index = |run: &Run<'_>| run.raft(leader).map_or(0, |raft| raft.last().index);
@@ -50,10 +50,7 @@ impl Run<'_> {
             // cannot show the case.
             return Ok(());
         }
-        let knows_commit = |address: Address| {
-            self.raft(address)
-                .is_none_or(|raft| raft.commit_index() >= last)
-        };
+        let knows_commit = |node| self.raft(node).is_none_or(|it| it.commit_index() >= last);
         let all_know = !knows_commit(leader) || others.into_iter().all(knows_commit);
         let error = format!("a node was not told that entry {last} is committed");
         ensure(all_know, "calm", error)
@@ -63,7 +60,7 @@ impl Run<'_> {
     /// with a write after every few reads. The reads come faster than a message travels, so the leader is still
     /// confirming its leadership for one read when the next arrives. This function checks nothing itself: the
     /// checkers that run after every step notice a read that misses a committed entry (rule: confirmed reads).
-    pub(super) fn reads_beside_writes(&mut self) -> Result<(), CheckError> {
+    pub(super) fn reads_beside_writes(&mut self) -> CheckResult {
         let (leader, _) = self.require_leader()?;
         let follower = self.other_voters(leader).first().copied();
         let (_, max_delay) = self.plan.network.delay;
@@ -81,7 +78,7 @@ impl Run<'_> {
 
     /// The leader hands over (§3.10) while clients go on writing, so that its successor first has to catch
     /// up. A node that is leaving must not be chosen.
-    pub(super) fn hand_over_beside_writes(&mut self) -> Result<(), CheckError> {
+    pub(super) fn hand_over_beside_writes(&mut self) -> CheckResult {
         let (leader, _) = self.require_leader()?;
         let others = self.other_voters(leader);
         let heir = others.last().copied();
@@ -100,7 +97,7 @@ impl Run<'_> {
     /// It must wait longer than a healthy node before it campaigns, but not for ever. When the disk works again,
     /// the node must count as healthy again (rule: sick disk). The checkers that run after every step judge when
     /// it campaigns. The test ends with the same cut for a follower that is about to stop.
-    pub(super) fn sick_follower(&mut self) -> Result<(), CheckError> {
+    pub(super) fn sick_follower(&mut self) -> CheckResult {
         let (leader, _) = self.require_leader()?;
         let Some(sick) = self.other_voters(leader).first().copied() else {
             return Ok(());
@@ -120,7 +117,7 @@ impl Run<'_> {
     }
 
     /// A follower that is about to stop no longer hears its leader. It must not campaign at all.
-    fn stopping_follower(&mut self, leader: Address) -> Result<(), CheckError> {
+    fn stopping_follower(&mut self, leader: Address) -> CheckResult {
         let Some(stopping) = self.other_voters(leader).last().copied() else {
             return Ok(());
         };
@@ -137,7 +134,7 @@ impl Run<'_> {
     /// one after the other. With five or more voters, half of the others are sometimes killed first, and only the
     /// rest asks. This function checks nothing itself: the checkers that run after every step judge each change
     /// of the configuration that the leader makes (rules: graceful leave; dead voter).
-    pub(super) fn all_followers_leave(&mut self) -> Result<(), CheckError> {
+    pub(super) fn all_followers_leave(&mut self) -> CheckResult {
         let (leader, _) = self.require_leader()?;
         let mut leavers = self.other_voters(leader);
         let dead = if leavers.len() >= 4 && self.rng.per_mille(500) {
@@ -166,13 +163,9 @@ impl Run<'_> {
     /// Each announces its stop to the leader, and its process ends when the leader has answered. The leader must
     /// answer all in time, become the only voter, and go on leading (rule: stops that shrink the voters). At the
     /// end the others start again with their old ids.
-    pub(super) fn all_followers_stop(&mut self) -> Result<(), CheckError> {
+    pub(super) fn all_followers_stop(&mut self) -> CheckResult {
         let (leader, term) = self.require_leader()?;
-        let others = self
-            .started()
-            .into_iter()
-            .filter(|address| *address != leader);
-        let others: Vec<Address> = others.collect();
+        let others = self.all_but(leader);
         let gap = self.rng.between(0, BETWEEN_STOPS);
         // The nodes that wait for the answer of the leader, each with the id of its request.
         let mut waiting = Vec::new();
@@ -210,7 +203,7 @@ impl Run<'_> {
         }
     }
 
-    fn request_leave(&mut self, leader: Address, address: Address) -> Result<(), CheckError> {
+    fn request_leave(&mut self, leader: Address, address: Address) -> CheckResult {
         let (node, request) = (self.id(address), self.next_request_id());
         self.input_and_check(leader, |_| Input::Leave { request, node })
     }

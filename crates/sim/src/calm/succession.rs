@@ -23,7 +23,7 @@ impl Run<'_> {
     /// afterwards that second leader is killed and restarted, too. Each time a new leader must be elected soon:
     /// first by the followers that the old leader had named as its successors, then by the ordinary election
     /// timers (rules: order of succession; lost leader).
-    pub(super) fn leaders_die(&mut self) -> Result<(), CheckError> {
+    pub(super) fn leaders_die(&mut self) -> CheckResult {
         // Followers only give up early on a leader that they have followed for some time.
         self.run_for(LONG_LEADERSHIP)?;
         let (first, first_term) = self.require_leader()?;
@@ -51,7 +51,7 @@ impl Run<'_> {
     /// Rules: lost leader; leader still heard. All streams of the leader end, and for a moment nobody can ask
     /// it whether it still leads. The others may elect a new leader. The old one is alive, and must follow
     /// when it sees the higher term.
-    pub(super) fn flapping(&mut self) -> Result<(), CheckError> {
+    pub(super) fn flapping(&mut self) -> CheckResult {
         self.run_for(LONG_LEADERSHIP)?;
         let (leader, _) = self.require_leader()?;
         for address in self.other_voters(leader) {
@@ -69,7 +69,7 @@ impl Run<'_> {
     ///
     /// Each node also gets a pre-vote request from a node that its configuration does not name, as if that one
     /// had joined while this node was down. The checkers that run after every step judge the answer.
-    pub(super) fn cold_start(&mut self) -> Result<(), CheckError> {
+    pub(super) fn cold_start(&mut self) -> CheckResult {
         let (_, term) = self.require_leader()?;
         let all = self.started();
         for address in &all {
@@ -79,9 +79,7 @@ impl Run<'_> {
         let from = self.unknown_node_id();
         for address in &all {
             self.start(*address);
-            let last = self
-                .raft(*address)
-                .map_or(Position::ZERO, |raft| raft.last());
+            let last = self.raft(*address).map_or(Position::ZERO, Raft::last);
             let request = RequestVote {
                 term: term + 1,
                 pre_vote: true,

@@ -13,7 +13,7 @@ use raft_core::{
 };
 
 use super::ledger::Ledger;
-use super::{CheckError, ensure, fail};
+use super::{CheckResult, ensure, fail};
 use crate::node::InputSummary;
 use crate::node::message::{Leadership, probed};
 use crate::world::Micros;
@@ -214,7 +214,7 @@ impl BehaviorChecker {
         id: NodeId,
         old: &Configuration,
         new: &Configuration,
-    ) -> Result<(), CheckError> {
+    ) -> CheckResult {
         let Some(node) = self.nodes.get(&id) else {
             return Ok(());
         };
@@ -270,7 +270,7 @@ impl BehaviorChecker {
         (id, raft): (NodeId, &Raft),
         old: &Configuration,
         new: &Configuration,
-    ) -> Result<(), CheckError> {
+    ) -> CheckResult {
         let (Some(node), Some(log_time_ms)) = (self.nodes.get_mut(&id), raft.log_time_ms()) else {
             return Ok(());
         };
@@ -353,12 +353,7 @@ impl BehaviorChecker {
     /// Checks a read that the node answers with the state at `index`: everything that was committed when the
     /// read arrived must be in it (rule: confirmed reads). `None` means that the read fails, which is always
     /// allowed.
-    pub fn reads(
-        &mut self,
-        id: NodeId,
-        request: RequestId,
-        index: Option<Index>,
-    ) -> Result<(), CheckError> {
+    pub fn reads(&mut self, id: NodeId, request: RequestId, index: Option<Index>) -> CheckResult {
         let node = self.nodes.get_mut(&id);
         let committed = node.and_then(|node| node.reads.remove(&request));
         let error = format_args!(
@@ -381,7 +376,7 @@ impl BehaviorChecker {
         message: &Message,
         can_check_log: bool,
         ledger: &Ledger,
-    ) -> Result<(), CheckError> {
+    ) -> CheckResult {
         let Some(node) = self.nodes.get_mut(&id) else {
             return Ok(());
         };
@@ -423,12 +418,7 @@ impl BehaviorChecker {
     /// Checks an event that the core of node `id` reports, and records what later checks need of it. Campaigns,
     /// votes, the loss of a leader, and changes of the configuration must come neither too early nor without a
     /// reason. Each arm gives what is wrong, if anything. `raft` is the core, if the process still runs.
-    pub fn event(
-        &mut self,
-        id: NodeId,
-        raft: Option<&Raft>,
-        event: &Event,
-    ) -> Result<(), CheckError> {
+    pub fn event(&mut self, id: NodeId, raft: Option<&Raft>, event: &Event) -> CheckResult {
         let Some(node) = self.nodes.get_mut(&id) else {
             return Ok(());
         };
@@ -499,12 +489,7 @@ impl BehaviorChecker {
     /// Checks node `id` after each step for things that it should have done by now, by its own clock. A voter
     /// that hears no leader must campaign at last, also with a hanging ("sick") disk. A leader whose disk began
     /// to hang while it leads must step down. A leader that hands over must take no new entries.
-    pub fn check_deadlines(
-        &mut self,
-        id: NodeId,
-        raft: &Raft,
-        is_voter: bool,
-    ) -> Result<(), CheckError> {
+    pub fn check_deadlines(&mut self, id: NodeId, raft: &Raft, is_voter: bool) -> CheckResult {
         let Some(node) = self.nodes.get_mut(&id) else {
             return Ok(());
         };
@@ -778,16 +763,12 @@ mod tests {
         behavior.record(ME, now, InputSummary::Input(probed(of, false)), 0);
     }
 
-    fn loses(behavior: &mut BehaviorChecker, place: usize) -> Result<(), CheckError> {
+    fn loses(behavior: &mut BehaviorChecker, place: usize) -> CheckResult {
         let leader = LEADER;
         behavior.event(ME, None, &Event::LeaderLost { leader, place })
     }
 
-    fn campaigns(
-        behavior: &mut BehaviorChecker,
-        now: Micros,
-        hinted: bool,
-    ) -> Result<(), CheckError> {
+    fn campaigns(behavior: &mut BehaviorChecker, now: Micros, hinted: bool) -> CheckResult {
         behavior.record(ME, now, InputSummary::Other, 0);
         let (term, pre_vote) = (2, true);
         let election = Event::Election {
@@ -798,11 +779,7 @@ mod tests {
         behavior.event(ME, None, &election)
     }
 
-    fn answers(
-        behavior: &mut BehaviorChecker,
-        now: Micros,
-        granted: bool,
-    ) -> Result<(), CheckError> {
+    fn answers(behavior: &mut BehaviorChecker, now: Micros, granted: bool) -> CheckResult {
         let (leads, token) = (None, 0);
         behavior.record(ME, now, InputSummary::AsksVote { leads, token }, 0);
         let reason = if granted { "up to date" } else { HEARS_LEADER };

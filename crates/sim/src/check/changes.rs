@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use raft_core::{Configuration, Index, NodeId, Raft, RoleName};
 
-use super::{CheckError, fail};
+use super::{CheckResult, fail};
 use crate::world::Micros;
 
 /// The reason of a change contains this if nodes are stopping.
@@ -29,7 +29,7 @@ pub(super) fn check_committed(
     before: &Configuration,
     next: &Configuration,
     index: Index,
-) -> Result<(), CheckError> {
+) -> CheckResult {
     // The entry that ends a joint configuration must change nothing else.
     let has_same_members = next.voters == before.voters
         && next.learners == before.learners
@@ -64,7 +64,7 @@ pub(super) fn check_committed(
 /// Checks the node `id` after each step against its latest configuration: that entry is within its log, and the
 /// node does not lead if a committed configuration no longer lets it vote. Also checks that a node which was a
 /// follower about to stop before this step (`was_stopping`) has not begun to campaign.
-pub(super) fn check_node(id: NodeId, raft: &Raft, was_stopping: bool) -> Result<(), CheckError> {
+pub(super) fn check_node(id: NodeId, raft: &Raft, was_stopping: bool) -> CheckResult {
     let (index, latest) = raft.configuration();
     let last = raft.last().index;
     let error = if index > last {
@@ -94,7 +94,7 @@ pub(super) fn check_timing(
     raft: &Raft,
     (old_index, old): &(Index, Arc<Configuration>),
     (index, new): &(Index, Arc<Configuration>),
-) -> Result<(), CheckError> {
+) -> CheckResult {
     let commit_index = raft.commit_index();
     let peers = raft.peers();
     // Whether this node would become a voter without having acknowledged anything.
@@ -128,7 +128,7 @@ pub(super) fn check_contact(
     answers: impl Fn(NodeId) -> bool,
     old: &Configuration,
     (index, new): &(Index, Arc<Configuration>),
-) -> Result<(), CheckError> {
+) -> CheckResult {
     // The founder of a cluster has nobody to ask. A joint configuration may always be ended.
     if *index == 1 || old.is_joint() {
         return Ok(());
@@ -170,7 +170,7 @@ pub(super) fn check_shrinking(
     is_stopping: impl Fn(NodeId) -> bool,
     old: &Configuration,
     (index, new): &(Index, Arc<Configuration>),
-) -> Result<(), CheckError> {
+) -> CheckResult {
     if !new.reason.contains(STOPS) || old.is_joint() {
         return Ok(());
     }

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use raft_core::{Index, Payload};
 
 use super::model::Model;
-use super::{CheckError, Checker, ensure, fail, sessions};
+use super::{CheckResult, Checker, ensure, fail, sessions};
 use crate::client::{Client, StaleRead};
 use crate::history::{self, Action, Answer, Operation, Outcome, Verdict};
 use crate::node::Server;
@@ -20,11 +20,7 @@ const CONFIGURATIONS: usize = 200_000;
 ///
 /// # Errors
 /// The first check that fails.
-pub fn at_end(
-    checker: &Checker,
-    servers: &[&Server],
-    clients: &[&Client],
-) -> Result<(), CheckError> {
+pub fn at_end(checker: &Checker, servers: &[&Server], clients: &[&Client]) -> CheckResult {
     check_ran_once(checker)?;
     sessions::check_what_ran(checker)?;
     let reads: Vec<&[StaleRead]> = clients.iter().map(|client| &client.stale[..]).collect();
@@ -44,7 +40,7 @@ pub fn at_end(
 /// Checks, at the end of a run, that no request of a client session was run twice by the state machines. A retry
 /// may be in the log again, but must not be run. `checker.ledger` records every committed entry, and for each
 /// applied one the `command` that was run, if any. Session 0 means that the command has no session.
-pub(super) fn check_ran_once(checker: &Checker) -> Result<(), CheckError> {
+pub(super) fn check_ran_once(checker: &Checker) -> CheckResult {
     let mut first_run_at = BTreeMap::new();
     for (index, applied) in &checker.ledger.applied {
         let entry = checker.ledger.entry(*index).map(|entry| &entry.payload);
@@ -71,7 +67,7 @@ pub(super) fn check_states(
     checker: &Checker,
     servers: &[&Server],
     reads_by_client: &[&[StaleRead]],
-) -> Result<(), CheckError> {
+) -> CheckResult {
     let mut reads_by_index: BTreeMap<Index, Vec<&StaleRead>> = BTreeMap::new();
     for client_reads in reads_by_client {
         never_go_back(client_reads)?;
@@ -120,7 +116,7 @@ pub(super) fn check_states(
 
 /// Checks that the stale reads of one client never see an older state than before, as long as the same instance of
 /// a state machine answers.
-fn never_go_back(reads: &[StaleRead]) -> Result<(), CheckError> {
+fn never_go_back(reads: &[StaleRead]) -> CheckResult {
     let mut last_by_instance = BTreeMap::new();
     for read in reads {
         let last = last_by_instance.insert(read.nonce, read.index).unwrap_or(0);
@@ -133,7 +129,7 @@ fn never_go_back(reads: &[StaleRead]) -> Result<(), CheckError> {
 /// Checks, at the end of a run, that every PUT that was reported to a client as done is among the committed
 /// entries that were run. Each PUT of the simulated clients has a value of its own, so the bytes of the command
 /// identify it.
-pub(super) fn check_writes(checker: &Checker, operations: &[Operation]) -> Result<(), CheckError> {
+pub(super) fn check_writes(checker: &Checker, operations: &[Operation]) -> CheckResult {
     let applied = checker.ledger.applied.values();
     let commands: BTreeSet<&Bytes> = applied
         .filter_map(|applied| applied.command.as_ref())
@@ -155,7 +151,7 @@ pub(super) fn check_writes(checker: &Checker, operations: &[Operation]) -> Resul
     Ok(())
 }
 
-fn check_linearizable(operations: &[Operation]) -> Result<(), CheckError> {
+fn check_linearizable(operations: &[Operation]) -> CheckResult {
     match history::check_within(operations, CONFIGURATIONS) {
         Verdict::Linearizable => Ok(()),
         Verdict::Violated(violation) => fail("linearizability", violation.to_string()),

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use raft_core::{Index, NodeId, Payload, Write};
 
 use super::ledger::DiskRecord;
-use super::{CheckError, fail};
+use super::{CheckResult, fail};
 
 /// What was ever stored, on any disk of the cluster.
 #[derive(Debug, Default)]
@@ -52,12 +52,7 @@ impl Founding {
     /// - No entry of a client comes before the cluster has a second node, unless it was founded to be `alone`.
     /// - A node stores no Dissolve entry if its log has content: entries of clients, an agreement, or a snapshot.
     /// - Only no-ops and further Dissolve entries follow a Dissolve entry.
-    pub fn check_write(
-        &mut self,
-        id: NodeId,
-        disk: &DiskRecord,
-        write: &Write,
-    ) -> Result<(), CheckError> {
+    pub fn check_write(&mut self, id: NodeId, disk: &DiskRecord, write: &Write) -> CheckResult {
         if write.truncate_from.is_some_and(|from| from <= 1) && disk.last().index >= 1 {
             let error = format!("{id} takes its founding entry back (rule: bound to a cluster)");
             return fail("founding", error);

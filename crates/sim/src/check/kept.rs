@@ -4,7 +4,7 @@ use raft_core::message::AppendOutcome;
 use raft_core::{Entry, HardState, Message, NodeId, Position, Raft};
 
 use super::ledger::DiskRecord;
-use super::{CheckError, ensure};
+use super::{CheckResult, ensure};
 
 /// A Raft node may send a message only when what it promises is on its disk. Given the term and vote on the
 /// sender's `disk`, the `last` entry there, and a message for the node `to`: returns the kind of promise that the
@@ -51,7 +51,7 @@ pub(super) fn on_disk(
     before: &DiskRecord,
     now: &DiskRecord,
     in_doubt: bool,
-) -> Result<(), CheckError> {
+) -> CheckResult {
     remembers(id, &before.hard_state, &now.hard_state)?;
     let last = before.last();
     let has_last = last.index <= now.base.index || now.term_at(last.index) == Some(last.term);
@@ -77,7 +77,7 @@ pub(super) fn through_repair<'a>(
     before: &DiskRecord,
     now: &DiskRecord,
     committed: impl Iterator<Item = &'a Entry>,
-) -> Result<(), CheckError> {
+) -> CheckResult {
     remembers(id, &before.hard_state, &now.hard_state)?;
     for entry in committed {
         let had = before.term_at(entry.index) == Some(entry.term);
@@ -89,11 +89,11 @@ pub(super) fn through_repair<'a>(
 }
 
 /// Checks that a node that has started uses the term and the vote that its disk holds.
-pub(super) fn in_mind(id: NodeId, raft: &Raft, disk: &HardState) -> Result<(), CheckError> {
+pub(super) fn in_mind(id: NodeId, raft: &Raft, disk: &HardState) -> CheckResult {
     remembers(id, disk, raft.hard_state())
 }
 
-fn remembers(id: NodeId, before: &HardState, now: &HardState) -> Result<(), CheckError> {
+fn remembers(id: NodeId, before: &HardState, now: &HardState) -> CheckResult {
     let forgets_peer = before.peers.iter().any(|(peer, (boot, term))| {
         now.peers
             .get(peer)

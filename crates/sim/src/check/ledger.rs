@@ -10,7 +10,7 @@ use raft_core::{
     Recovered, SnapshotMeta, Term, Write,
 };
 
-use super::{CheckError, ensure, fail, kept};
+use super::{CheckResult, ensure, fail, kept};
 
 /// What the disk of one node holds, as far as the checkers compare it.
 #[derive(Clone, Debug, Default)]
@@ -123,7 +123,7 @@ impl Ledger {
         recovered: &Recovered,
         boot: Boot,
         faults: DiskFaults,
-    ) -> Result<(), CheckError> {
+    ) -> CheckResult {
         // After a recovery, the first start of a node of the new cluster shows at which index that cluster begins.
         let is_in_new_cluster = self.successor.is_some() && self.successor == recovered.cluster_id;
         if is_in_new_cluster && self.jump.is_none() {
@@ -154,7 +154,7 @@ impl Ledger {
 
     /// Checks log matching (§5.3) for a whole log: wherever an entry of the same index and term was stored,
     /// the entry before it must have had the same term.
-    fn check_log_matching(&self, id: NodeId, log: &DiskRecord) -> Result<(), CheckError> {
+    fn check_log_matching(&self, id: NodeId, log: &DiskRecord) -> CheckResult {
         let mut before = log.base;
         for (index, term) in (log.base.index + 1..).zip(&log.terms) {
             if let Some((known, _)) = self.entries.get(&(index, *term)) {
@@ -204,7 +204,7 @@ impl Ledger {
         id: NodeId,
         raft: &Raft,
         (index, configuration): &(Index, Arc<Configuration>),
-    ) -> Result<(), CheckError> {
+    ) -> CheckResult {
         let uncommitted = *index > raft.commit_index();
         let term = raft.term_at(*index).filter(|_| uncommitted);
         let stored = term.and_then(|term| self.entries.get(&(*index, term)));
@@ -308,7 +308,7 @@ impl Ledger {
     /// not continue those of the old log: they jump ahead. Records that jump and the first configuration, and
     /// checks that the new cluster begins above every index that any node of the old one has stored (rule: no
     /// number given twice).
-    fn record_jump(&mut self, recovered: &Recovered) -> Result<(), CheckError> {
+    fn record_jump(&mut self, recovered: &Recovered) -> CheckResult {
         let Some((_, configuration)) = recovered.configurations.first().cloned() else {
             return Ok(());
         };
@@ -344,7 +344,7 @@ impl Ledger {
     /// never falls, that a vote is not changed within a term (§5.2), and that the log has no gap. Also checks log
     /// matching (§5.3): `self.entries` has every entry that any disk ever stored, with the term of the entry
     /// before it, and an entry of the same index and term must be equal in both.
-    pub fn stored(&mut self, id: NodeId, write: Write) -> Result<(), CheckError> {
+    pub fn stored(&mut self, id: NodeId, write: Write) -> CheckResult {
         let disk = self.disks.entry(id).or_default();
         if let Some(hard_state) = write.hard_state {
             let before = &disk.hard_state;
@@ -387,7 +387,7 @@ impl Ledger {
         id: NodeId,
         term: Term,
         entry: Entry,
-    ) -> Result<Option<(Index, Arc<Configuration>)>, CheckError> {
+    ) -> CheckResult<Option<(Index, Arc<Configuration>)>> {
         if let Some(known) = self.entry(entry.index) {
             let error = format_args!("{id} has {entry:?} committed, and {known:?} was");
             ensure(*known == entry, "state-machine-safety", error)?;
@@ -431,7 +431,7 @@ impl Ledger {
 
     /// Checks the description `meta` of a snapshot that node `id` has taken or received (§7): its last entry must
     /// be the one that was committed at that index, and its configuration the one that was in force there.
-    pub fn check_snapshot(&self, id: NodeId, meta: &SnapshotMeta) -> Result<(), CheckError> {
+    pub fn check_snapshot(&self, id: NodeId, meta: &SnapshotMeta) -> CheckResult {
         let index = meta.position.index;
         // A cluster that a recovery has made begins with a snapshot at a position that has no entry.
         let cluster_start = self.jump.as_ref().map(|jump| jump.to);
@@ -455,7 +455,7 @@ impl Ledger {
         position: Position,
         command: Option<Bytes>,
         outcome: Outcome,
-    ) -> Result<(), CheckError> {
+    ) -> CheckResult {
         let index = position.index;
         let committed = self.entry(index).map(Entry::position);
         let is_committed = committed == Some(position);

@@ -75,7 +75,11 @@ pub struct CheckError {
     pub sentence: String,
 }
 
-pub(crate) fn fail<T>(checker: &'static str, sentence: impl Display) -> Result<T, CheckError> {
+/// The result of a check, or of anything during which checks run.
+pub type CheckResult<T = ()> = Result<T, CheckError>;
+
+/// Returns an error of this checker.
+pub(crate) fn fail<T>(checker: &'static str, sentence: impl Display) -> CheckResult<T> {
     Err(CheckError {
         checker,
         sentence: sentence.to_string(),
@@ -83,11 +87,7 @@ pub(crate) fn fail<T>(checker: &'static str, sentence: impl Display) -> Result<T
 }
 
 /// Returns an error of this checker, unless the property `holds`.
-pub(crate) fn ensure(
-    holds: bool,
-    checker: &'static str,
-    otherwise: impl Display,
-) -> Result<(), CheckError> {
+pub(crate) fn ensure(holds: bool, checker: &'static str, otherwise: impl Display) -> CheckResult {
     match holds {
         true => Ok(()),
         false => fail(checker, otherwise),
@@ -206,7 +206,7 @@ impl Checker {
         server: &mut Server,
         coverage: &mut Coverage,
         trace: &mut dyn FnMut(String),
-    ) -> Result<(), CheckError> {
+    ) -> CheckResult {
         let id = server.env.id;
         let mut notes = std::mem::take(&mut server.env.notes);
         for note in notes.drain(..) {
@@ -223,7 +223,7 @@ impl Checker {
     /// Checks the Raft core of node `id` after a step, by comparing it with what was seen of it after its last step. Its
     /// term and commit index must not fall, and the leader that it follows must be the one that was elected. If it has
     /// become leader, has committed as leader, or has a new configuration, that is checked, too.
-    fn check_core(&mut self, id: NodeId, raft: &Raft) -> Result<(), CheckError> {
+    fn check_core(&mut self, id: NodeId, raft: &Raft) -> CheckResult {
         let seen = self.seen.entry(id).or_default();
         let (term, commit_index) = (raft.term(), raft.commit_index());
         let grows = term >= seen.term && commit_index >= seen.commit_index;
@@ -278,7 +278,7 @@ impl Checker {
         id: NodeId,
         raft: &Raft,
         old: &(Index, Arc<Configuration>),
-    ) -> Result<(), CheckError> {
+    ) -> CheckResult {
         let new = raft.configuration();
         changes::check_timing(id, raft, old, &new)?;
         let now = self.behavior.clock(id);
@@ -297,7 +297,7 @@ impl Checker {
     }
 
     /// Checks that the latest configuration of this node has no member that was removed for good before.
-    fn check_nobody_returns(&self, raft: &Raft) -> Result<(), CheckError> {
+    fn check_nobody_returns(&self, raft: &Raft) -> CheckResult {
         let (index, configuration) = raft.configuration();
         for member in configuration.members() {
             // A leader that is cut off may not have the removal in its log. Its entry will never be committed.
@@ -319,7 +319,7 @@ impl Checker {
     /// Checks the node `id`, which has just become leader: it is the only leader of its term (§5.2), a majority
     /// was seen to vote for it, and its log or its snapshot holds everything that was committed in earlier terms
     /// (§5.4).
-    fn check_new_leader(&mut self, id: NodeId, raft: &Raft) -> Result<(), CheckError> {
+    fn check_new_leader(&mut self, id: NodeId, raft: &Raft) -> CheckResult {
         let term = raft.term();
         let known = *self.leaders.entry(term).or_insert(id);
         let error = format_args!("{known} and {id} lead term {term}");
@@ -357,7 +357,7 @@ impl Checker {
         raft: &Raft,
         commit_index: Index,
         in_force: [&Arc<Configuration>; 2],
-    ) -> Result<(), CheckError> {
+    ) -> CheckResult {
         let (term, entry_term) = (raft.term(), raft.term_at(commit_index));
         let error = format_args!(
             "{id} leads term {term} and commits {commit_index} of term {entry_term:?}"
@@ -393,7 +393,7 @@ impl Checker {
         note: Note,
         coverage: &mut Coverage,
         trace: &mut dyn FnMut(String),
-    ) -> Result<(), CheckError> {
+    ) -> CheckResult {
         match note {
             Note::Began { recovered, boot } => {
                 trace(format!("starts, boot {boot}, last {:?}", recovered.last));
@@ -512,12 +512,7 @@ impl Checker {
     /// The process of a node has started, for the `boot`-th time, and has read `recovered` from its disk. Checks that
     /// the disk has kept what was stored, and that the core uses it. What was seen of the last process is forgotten,
     /// except the last term that it led.
-    fn check_start(
-        &mut self,
-        server: &Server,
-        recovered: &Recovered,
-        boot: Boot,
-    ) -> Result<(), CheckError> {
+    fn check_start(&mut self, server: &Server, recovered: &Recovered, boot: Boot) -> CheckResult {
         let id = server.env.id;
         self.behavior.begins(id, server.env.tuning.options.format);
         let faults = DiskFaults {
@@ -541,12 +536,7 @@ impl Checker {
     /// The disk of node `id` has completed these writes. Counts truncations and compactions for the statistics,
     /// checks each write against the rules for founding and dissolving a cluster, and adds it to the `ledger`,
     /// the record of all disks, which checks terms, votes and log matching.
-    fn stored(
-        &mut self,
-        id: NodeId,
-        writes: Vec<Write>,
-        coverage: &mut Coverage,
-    ) -> Result<(), CheckError> {
+    fn stored(&mut self, id: NodeId, writes: Vec<Write>, coverage: &mut Coverage) -> CheckResult {
         for write in writes {
             if write.truncate_from.is_some() {
                 coverage.event("truncation");
@@ -566,7 +556,7 @@ impl Checker {
     /// only what the sender's disk already holds. The sender votes only once in a term; a candidate votes for
     /// itself. And a follower must not acknowledge an index at which its leader, which is still in that term, has
     /// another entry.
-    fn sent(&mut self, id: NodeId, to: NodeId, message: &Message) -> Result<(), CheckError> {
+    fn sent(&mut self, id: NodeId, to: NodeId, message: &Message) -> CheckResult {
         let Some(disk) = self.ledger.disk_of(id) else {
             return Ok(());
         };
@@ -604,7 +594,7 @@ impl Checker {
         disk.is_some_and(|disk| disk.hard_state.current_term == term)
     }
 
-    fn vote(&mut self, id: NodeId, term: Term, candidate: NodeId) -> Result<(), CheckError> {
+    fn vote(&mut self, id: NodeId, term: Term, candidate: NodeId) -> CheckResult {
         let known = *self.votes.entry((id, term)).or_insert(candidate);
         let error = format_args!("{id} votes for {known} and for {candidate} in term {term}");
         ensure(known == candidate, "durable-promises", error)
@@ -620,7 +610,7 @@ impl Checker {
         server: &Server,
         index: Index,
         entries: Vec<Entry>,
-    ) -> Result<(), CheckError> {
+    ) -> CheckResult {
         let term = server.raft().map_or(0, Raft::term);
         let disk = self.ledger.disk_of(id);
         let durable = disk.map_or(0, |disk| disk.last().index);

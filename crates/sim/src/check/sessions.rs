@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use raft_core::sessions::SESSION_WINDOW;
 use raft_core::{Entry, Index, Payload};
 
-use super::{CheckError, Checker, fail};
+use super::{CheckResult, Checker, fail};
 
 #[derive(Default)]
 struct Session {
@@ -90,7 +90,7 @@ impl Table {
 /// Checks, at the end of a run, that the state machines ran exactly those committed entries that a simple model
 /// of the session table would run: a command when it was new, and not when it was a retry, came after the end of
 /// its session, or was named by an operator's Skip entry.
-pub(super) fn check_what_ran(checker: &Checker) -> Result<(), CheckError> {
+pub(super) fn check_what_ran(checker: &Checker) -> CheckResult {
     let entries = checker.ledger.committed_entries();
     let skipped: BTreeSet<Index> = entries.filter_map(skipped_index).collect();
     let mut table = Table::default();

@@ -10,7 +10,7 @@ use raft_core::*;
 
 use super::finally;
 use super::ledger::DiskRecord;
-use super::{CheckError, Checker};
+use super::{CheckResult, Checker};
 use crate::client::StaleRead;
 use crate::history::{Action, Answer, Operation, Outcome};
 
@@ -22,7 +22,7 @@ fn at(index: Index, term: Term) -> Position {
     Position { index, term }
 }
 
-fn caught(result: Result<(), CheckError>) -> &'static str {
+fn caught(result: CheckResult) -> &'static str {
     result.expect_err("nobody noticed").checker
 }
 

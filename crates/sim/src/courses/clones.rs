@@ -5,7 +5,7 @@
 use raft_core::{Input, Raft};
 
 use super::{ROUND_TIME, Run, put};
-use crate::check::{CheckError, ensure};
+use crate::check::{CheckResult, ensure};
 use crate::node::Server;
 use crate::run::Image;
 use crate::world::{Address, Micros};
@@ -31,7 +31,7 @@ impl Run<'_> {
     ///
     /// Nodes notice it by "receipts": sealed statements about a node's disk, which the other nodes keep and show
     /// to it later. In half of the runs the leader acts as an older program that keeps none.
-    pub(super) fn put_back(&mut self) -> Result<(), CheckError> {
+    pub(super) fn put_back(&mut self) -> CheckResult {
         let (leader, _) = self.require_leader()?;
         let voters = self.running_voters();
         let Some(victim) = voters.iter().copied().find(|address| *address != leader) else {
@@ -66,7 +66,7 @@ impl Run<'_> {
         victim: Address,
         image: &Image,
         voters: &[Address],
-    ) -> Result<(), CheckError> {
+    ) -> CheckResult {
         let leader_before = self.leader_and_term();
         // Whether all voters keep receipts (proofs of what a disk held), and none obeys its leader without such a
         // proof. If not, the victim gives up its id as soon as the leader says so.
@@ -118,11 +118,7 @@ impl Run<'_> {
     /// again, while entries are written. After each one the follower's acknowledgements do not count until it has
     /// answered a question about its disk. Other voters are down, so there is no majority without it: the writes
     /// must wait, and then go on.
-    fn raise_false_suspicion(
-        &mut self,
-        leader: Address,
-        suspect: Address,
-    ) -> Result<(), CheckError> {
+    fn raise_false_suspicion(&mut self, leader: Address, suspect: Address) -> CheckResult {
         let stopped = self.spare_voters(leader, suspect);
         let peer = self.id(suspect);
         for address in &stopped {

@@ -3,7 +3,7 @@
 //! id for that, because no majority would be left (rule: receipts).
 
 use super::{ELECTION_WITHIN, ROUND_TIME, Run};
-use crate::check::{CheckError, ensure};
+use crate::check::{CheckResult, ensure};
 use crate::run::Image;
 use crate::world::Address;
 
@@ -16,7 +16,7 @@ impl Run<'_> {
     /// written. Then all voters lose their power, and the followers go back to their images. Only the old leader
     /// has the whole log, so it must lead again. No follower may give up its id because of its loss, since then
     /// no majority would be left (rule: receipts).
-    pub(super) fn cut_all(&mut self) -> Result<(), CheckError> {
+    pub(super) fn cut_all(&mut self) -> CheckResult {
         let (leader, term) = self.require_leader()?;
         let mut images: Vec<(Address, Image)> = Vec::new();
         for address in self.running_voters() {
@@ -52,9 +52,7 @@ impl Run<'_> {
             self.start(*address);
         }
         self.converge_after("all had lost the ends of their logs")?;
-        let all_stay = images
-            .iter()
-            .all(|(address, image)| self.id(*address) == image.id);
+        let all_stay = images.iter().all(|(node, old)| self.id(*node) == old.id);
         let error = "a node gives up its id, as others might (rule: receipts)";
         ensure(all_stay, "rollback", error)
     }

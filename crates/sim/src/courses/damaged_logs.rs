@@ -1,7 +1,7 @@
 //! The log of a node is damaged at a place where another node has a different entry (rule: damaged log).
 
 use super::Run;
-use crate::check::{CheckError, ensure};
+use crate::check::{CheckResult, ensure};
 use crate::world::{Address, Micros};
 
 /// How many entries each of the two leaders appends: enough for the damage to lie after the entries that
@@ -22,11 +22,8 @@ impl Run<'_> {
     ///
     /// It must run again in time, and the checkers see whether it got the committed entries. It may drop its log
     /// and take a new id only if a repair is not certain to be possible.
-    pub(super) fn damage_a_log(&mut self) -> Result<(), CheckError> {
-        let Some(old) = self
-            .leader()
-            .filter(|leader| self.has_majority_without(*leader))
-        else {
+    pub(super) fn damage_a_log(&mut self) -> CheckResult {
+        let Some(old) = self.replaceable_leader() else {
             return Ok(());
         };
         let last_common = self.checker.ledger.len();
@@ -35,10 +32,8 @@ impl Run<'_> {
             return Ok(());
         };
         self.propose_slowly(new, ENTRIES)?;
-        let followers = self.running_voters();
-        let follower = followers
-            .into_iter()
-            .find(|address| *address != old && *address != new);
+        let mut voters = self.running_voters().into_iter();
+        let follower = voters.find(|voter| *voter != old && *voter != new);
         // In half of the runs, a follower's log is damaged, and it can ask only the old leader, which has the
         // wrong entries.
         let asks_old_leader = self.rng.per_mille(500);
@@ -56,11 +51,9 @@ impl Run<'_> {
         let id = self.id(victim);
         if victim != old {
             // At first the follower and the old leader reach only each other.
-            for address in self.started() {
-                if address != victim && address != old {
-                    self.world.cut_both_ways(address, victim);
-                    self.world.cut_both_ways(address, old);
-                }
+            for other in self.all_but(victim).into_iter().filter(|it| *it != old) {
+                self.world.cut_both_ways(other, victim);
+                self.world.cut_both_ways(other, old);
             }
         }
         self.start(victim);

@@ -9,7 +9,7 @@ use raft_core::{ClusterId, Input, Raft, RoleName};
 
 use super::false_start::{FOUNDING_TIME, RIVAL};
 use super::put;
-use crate::check::{CheckError, ensure, fail};
+use crate::check::{CheckResult, ensure, fail};
 use crate::run::{CLUSTER, Run};
 use crate::world::Address;
 
@@ -31,7 +31,7 @@ impl Run<'_> {
     /// other: the second one if the first holds an entry of a client, and otherwise the one with the larger id.
     ///
     /// The ids are chosen so that `CLUSTER`, which is smaller than `RIVAL`, is always the one that must remain.
-    pub(super) fn empty_the_founder(&mut self) -> Result<(), CheckError> {
+    pub(super) fn empty_the_founder(&mut self) -> CheckResult {
         self.coverage.event("emptied founder");
         let has_content = self.rng.per_mille(600);
         let (first, second) = match has_content || self.rng.per_mille(500) {

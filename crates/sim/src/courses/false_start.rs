@@ -10,7 +10,7 @@ use raft_core::{
 };
 
 use super::put;
-use crate::check::{CheckError, Checker, ensure};
+use crate::check::{CheckResult, Checker, ensure};
 use crate::run::{CLUSTER, Run};
 use crate::world::{Address, Micros};
 
@@ -40,7 +40,7 @@ impl Run<'_> {
     ///
     /// A cluster that is founded `alone` is meant for one node and takes entries at once. Any other one waits for
     /// a second node first.
-    pub(crate) fn start_falsely(&mut self) -> Result<(), CheckError> {
+    pub(crate) fn start_falsely(&mut self) -> CheckResult {
         if !self.rng.per_mille(FALSE_STARTS) {
             return Ok(());
         }
@@ -90,7 +90,7 @@ impl Run<'_> {
     /// of them (`sleeper`) is down meanwhile. When it is back, it must not believe the report of a single node
     /// that its cluster has ended, but it must take a new id when it has the reports of all (rule: when a cluster
     /// may dissolve).
-    fn end_with_members(&mut self) -> Result<(), CheckError> {
+    fn end_with_members(&mut self) -> CheckResult {
         self.coverage.event("false start with members");
         let sleeper = JOINERS[1];
         let members = [SECOND, JOINERS[0], sleeper];
@@ -146,7 +146,7 @@ impl Run<'_> {
         cluster_id: ClusterId,
         nodes: &[Address],
         voters: usize,
-    ) -> Result<(), CheckError> {
+    ) -> CheckResult {
         let ids: BTreeSet<NodeId> = nodes.iter().map(|address| self.id(*address)).collect();
         if cluster_id == RIVAL {
             // The second cluster of a run has a log of its own, so it needs checkers of its own.
@@ -179,9 +179,7 @@ impl Run<'_> {
 
     /// What these nodes have recorded about clusters that have ended.
     pub(super) fn ended_clusters(&self, nodes: &[Address]) -> Vec<Ended> {
-        let records = nodes
-            .iter()
-            .flat_map(|address| &self.server(*address).env.ended);
+        let records = nodes.iter().flat_map(|node| &self.server(*node).env.ended);
         records.cloned().collect()
     }
 
@@ -198,10 +196,8 @@ impl Run<'_> {
     }
 
     fn propose_client_entries(&mut self, address: Address) {
-        self.propose(
-            address,
-            vec![put("PUT false start"), Payload::RegisterSession],
-        );
+        let entries = vec![put("PUT false start"), Payload::RegisterSession];
+        self.propose(address, entries);
     }
 
     /// Part of a scripted test with two clusters of one node each. The founder of the second cluster restarts,
@@ -209,7 +205,7 @@ impl Run<'_> {
     /// cluster. It does not know yet that its own first entry is committed, and must still refuse (rule: bound to
     /// a cluster). The checkers notice if it does not. The daemon would drop such a message earlier; the core
     /// must be safe without that.
-    fn forge_first_entry(&mut self) -> Result<(), CheckError> {
+    fn forge_first_entry(&mut self) -> CheckResult {
         let founder = self.id(FIRST);
         let founding = Entry {
             index: 1,
@@ -242,7 +238,7 @@ impl Run<'_> {
     /// leads, and tells it five times to dissolve its cluster in favour of the first ("give way"). Each time,
     /// unless the node has taken a new id already, checks that it appends nothing after its Dissolve entry (rule:
     /// giving way).
-    fn give_way(&mut self) -> Result<(), CheckError> {
+    fn give_way(&mut self) -> CheckResult {
         let leads = |run: &Run<'_>| run.raft(SECOND).map(Raft::role) == Some(RoleName::Leader);
         // As long as the two founders hear each other, each replaces the other as leader. So they are kept
         // apart.
@@ -264,10 +260,7 @@ impl Run<'_> {
 
     /// Checks that nothing is appended after a Dissolve entry. `before` is where the log ended, and what was
     /// committed, before the node was told to give way.
-    fn check_nothing_follows_dissolve(
-        &mut self,
-        before: Option<(Index, Index)>,
-    ) -> Result<(), CheckError> {
+    fn check_nothing_follows_dissolve(&mut self, before: Option<(Index, Index)>) -> CheckResult {
         let (Some(before), Some((last, _))) = (before, self.last_and_committed(SECOND)) else {
             return Ok(());
         };

@@ -4,7 +4,7 @@
 use raft_disk::SimDisk;
 
 use super::Run;
-use crate::check::{CheckError, ensure};
+use crate::check::{CheckResult, ensure};
 use crate::world::Micros;
 
 /// Longer than any leader waits before it counts a node as dead.
@@ -15,7 +15,7 @@ impl Run<'_> {
     /// with its log were mounted late, and gets the real disk back after a long time. A node that has lost its
     /// log normally takes a new id. Here none may do that, because the cluster has no majority without the old
     /// ids (rule: lost memory).
-    pub(super) fn mount_late(&mut self) -> Result<(), CheckError> {
+    pub(super) fn mount_late(&mut self) -> CheckResult {
         let voters = self.running_voters();
         let majority = voters.len() / 2 + 1;
         let mut unmounted = Vec::new();

@@ -6,7 +6,7 @@ use raft_core::receipts::{Receipt, Receipts};
 use raft_core::{Entry, IdRefusal, Input, Message, NodeId, Payload, Term};
 
 use super::{ROUND_TIME, Run, put};
-use crate::check::{CheckError, ensure};
+use crate::check::{CheckResult, ensure};
 use crate::node::message::Wire;
 use crate::world::{Address, Event};
 
@@ -18,7 +18,7 @@ impl Run<'_> {
     /// forged AppendEntries in the name of the leader. It holds a committed Dissolve entry, which ends a cluster
     /// and makes its nodes drop their data and take new ids. A cluster with entries of clients must never end so:
     /// the follower must refuse, and keep its id.
-    pub(super) fn forge_an_end(&mut self) -> Result<(), CheckError> {
+    pub(super) fn forge_an_end(&mut self) -> CheckResult {
         let (leader, _) = self.require_leader()?;
         self.propose(leader, vec![put("PUT course content")]);
         self.run_for(ROUND_TIME)?;
@@ -59,12 +59,7 @@ impl Run<'_> {
     /// and the id `by`. The first orders it to take a new id. The second shows it "receipts" (statements about
     /// its own disk that a node seals with a secret) which claim that its disk has lost data, and whose seal is
     /// wrong. The victim must believe neither, and keep its id.
-    fn forge_refusals(
-        &mut self,
-        victim: Address,
-        from: Address,
-        by: NodeId,
-    ) -> Result<(), CheckError> {
+    fn forge_refusals(&mut self, victim: Address, from: Address, by: NodeId) -> CheckResult {
         let id = self.id(victim);
         let forged = Receipt {
             says: (u64::from(u32::MAX), 1), // Far more than its disk has ever held.

@@ -30,7 +30,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use raft_core::{Command, Index, Input, NodeId, Payload, Proposal};
 
-use crate::check::{CheckError, ensure};
+use crate::check::{CheckResult, ensure};
 use crate::run::Run;
 use crate::world::{Address, Micros};
 
@@ -42,7 +42,7 @@ pub(crate) const ELECTION_WITHIN: Micros = 15_000_000;
 
 impl Run<'_> {
     /// Chooses a course by chance and runs it, on a cluster that has converged.
-    pub(crate) fn take_course(&mut self) -> Result<(), CheckError> {
+    pub(crate) fn take_course(&mut self) -> CheckResult {
         match self.rng.below(10) {
             0 | 1 => self.damage_a_log(),
             2 => self.skip_a_poison(),
@@ -64,7 +64,7 @@ impl Run<'_> {
     }
 
     /// Has the leader append `count` entries one by one, so that each is a batch of its own.
-    fn propose_slowly(&mut self, address: Address, count: u64) -> Result<(), CheckError> {
+    fn propose_slowly(&mut self, address: Address, count: u64) -> CheckResult {
         for number in 0..count {
             self.propose(address, vec![put(format!("PUT course v{number}"))]);
             self.run_for(ROUND_TIME / 2)?;
@@ -74,7 +74,7 @@ impl Run<'_> {
 
     /// Cuts the leader off, has it append `count` entries that are never committed, and waits until the other nodes
     /// have elected a new leader.
-    fn replace_leader(&mut self, old: Address, count: u64) -> Result<(), CheckError> {
+    fn replace_leader(&mut self, old: Address, count: u64) -> CheckResult {
         self.isolate(old);
         self.propose_slowly(old, count)?;
         let is_replaced = |run: &Run<'_>| run.leader().is_some_and(|leader| leader != old);
@@ -108,6 +108,11 @@ impl Run<'_> {
         })
     }
 
+    /// The leader, if the other voters could elect a new one without it.
+    fn replaceable_leader(&self) -> Option<Address> {
+        self.leader().filter(|it| self.has_majority_without(*it))
+    }
+
     /// The index of the last committed entry whose payload satisfies the condition.
     fn last_committed(&self, is: impl Fn(&Payload) -> bool) -> Option<Index> {
         let mut entries = self.checker.ledger.committed_entries().rev();
@@ -122,7 +127,7 @@ impl Run<'_> {
         timeout: Micros,
         error: &str,
         done: impl Fn(&Run<'_>) -> bool,
-    ) -> Result<(), CheckError> {
+    ) -> CheckResult {
         let until = self.world.now() + timeout;
         ensure(self.run_until(until, done)?, "course", error)
     }

@@ -3,7 +3,7 @@
 use raft_core::Payload;
 
 use super::{Run, put};
-use crate::check::CheckError;
+use crate::check::CheckResult;
 use crate::node::machine::POISON;
 use crate::world::Micros;
 
@@ -17,7 +17,7 @@ impl Run<'_> {
     /// A scripted test of the simulator: commits an entry that crashes every state machine (`POISON`), so that no
     /// node can apply the entries after it. Then an operator proposes a Skip entry that names it. All nodes must
     /// go on with the next entry and reach the same state, also after a restart (rule: skipped entry).
-    pub(super) fn skip_a_poison(&mut self) -> Result<(), CheckError> {
+    pub(super) fn skip_a_poison(&mut self) -> CheckResult {
         let (leader, _) = self.require_leader()?;
         let entries = vec![
             put("PUT course before"),

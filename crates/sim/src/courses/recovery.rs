@@ -9,7 +9,7 @@ use raft_core::{ClusterId, Input, NodeId, Raft};
 use raft_disk::recovery::{Recovery, Stage};
 
 use super::{ROUND_TIME, Run};
-use crate::check::{CheckError, ensure, fail};
+use crate::check::{CheckResult, ensure, fail};
 use crate::client::Client;
 use crate::faults::Chore;
 use crate::node::{Server, address_of};
@@ -43,11 +43,8 @@ impl Run<'_> {
     /// "recovers" the cluster, that is, begins a new one with the best log among the survivors. That log must
     /// hold every entry that the logs of the survivors show to be committed. If no majority can be lost at this
     /// moment, nothing is tested.
-    pub(super) fn recover(&mut self) -> Result<(), CheckError> {
-        let Some(old_leader) = self
-            .leader()
-            .filter(|leader| self.has_majority_without(*leader))
-        else {
+    pub(super) fn recover(&mut self) -> CheckResult {
+        let Some(old_leader) = self.replaceable_leader() else {
             return Ok(());
         };
         self.with_clients(Client::resume);
@@ -79,7 +76,7 @@ impl Run<'_> {
 
     /// Cuts the power of these voters, which are exactly a majority, one after the other. Checks that a recovery is
     /// refused as long as a majority still runs.
-    fn lose_voters(&mut self, lost: &[Address]) -> Result<(), CheckError> {
+    fn lose_voters(&mut self, lost: &[Address]) -> CheckResult {
         let (voters, majority) = (self.running_voters().len(), lost.len());
         for (gone, address) in lost.iter().enumerate() {
             let survivors = self.survivors();
@@ -98,7 +95,7 @@ impl Run<'_> {
     ///
     /// The lost nodes in `returned` start again with their old disks, before or after the new cluster begins. The old
     /// cluster must not elect a leader with their help.
-    fn replace_cluster(&mut self, source: NodeId, returned: &[Address]) -> Result<(), CheckError> {
+    fn replace_cluster(&mut self, source: NodeId, returned: &[Address]) -> CheckResult {
         let return_early = self.rng.per_mille(500);
         if return_early {
             self.restart_lost(returned);
@@ -114,11 +111,7 @@ impl Run<'_> {
             self.run_for(CAMPAIGNS_WITHIN)?;
         }
         // The operator empties the disks of all other nodes, so that they join the new cluster.
-        for address in self
-            .started()
-            .into_iter()
-            .filter(|address| *address != founder)
-        {
+        for address in self.all_but(founder) {
             self.kill(address);
             self.wipe(address);
             self.start(address);
@@ -169,7 +162,7 @@ impl Run<'_> {
     /// Asks all survivors to promise themselves to a recovery from the best log, and returns the node with
     /// that log. After this promise no log grows, so the second comparison of the logs is final. A second
     /// operator then tries another recovery, and must be refused.
-    fn collect_promises(&mut self) -> Result<NodeId, CheckError> {
+    fn collect_promises(&mut self) -> CheckResult<NodeId> {
         for _ in 0..ATTEMPTS {
             let Some(source) = best(&self.survivors(), None) else {
                 break;
@@ -192,7 +185,7 @@ impl Run<'_> {
         successor: ClusterId,
         source: NodeId,
         must_agree: bool,
-    ) -> Result<(), CheckError> {
+    ) -> CheckResult {
         let recovery = Recovery {
             node: source,
             cluster_id: CLUSTER,
@@ -216,12 +209,12 @@ impl Run<'_> {
     /// cluster with its log. It applies the whole log, also what is not committed, and saves its state as a
     /// snapshot; its power sometimes fails on the way. Then it starts with a new id and an empty log, finds that
     /// snapshot, and must become the leader of the new cluster.
-    fn begin_new_cluster(&mut self, address: Address, source: NodeId) -> Result<(), CheckError> {
+    fn begin_new_cluster(&mut self, address: Address, source: NodeId) -> CheckResult {
         // The new cluster gets new checkers. The old ones go on watching all other nodes.
         let new_checker = self.checker.succeeded_by(SUCCESSOR, source);
         let last_kept = self.checker.ledger.kept_by(&new_checker.ledger);
         let old_checker = std::mem::replace(&mut self.checker, new_checker);
-        let others = self.started().into_iter().filter(|other| *other != address);
+        let others = self.all_but(address).into_iter();
         let others: BTreeSet<NodeId> = others.map(|other| self.id(other)).collect();
         self.other_cluster = Some((others, old_checker));
         let until = self.world.now() + BEGINS_WITHIN;

@@ -5,7 +5,7 @@ use raft_core::sessions::SESSION_WINDOW;
 use raft_core::{Index, Payload};
 
 use super::{ROUND_TIME, Run, in_session};
-use crate::check::CheckError;
+use crate::check::CheckResult;
 
 /// Of 1,000 runs this many send more requests than the session keeps outcomes for.
 const OVERFLOWS: u64 = 300;
@@ -17,7 +17,7 @@ impl Run<'_> {
     /// A scripted test of the simulator: opens a client session and proposes its requests out of order, more than
     /// once, and after the session has ended. This function checks nothing itself: at the end of the run the
     /// checkers compare which requests were run with a session table of their own (rule: exactly once).
-    pub(super) fn try_sessions(&mut self) -> Result<(), CheckError> {
+    pub(super) fn try_sessions(&mut self) -> CheckResult {
         self.propose_and_wait(vec![Payload::RegisterSession])?;
         let registers = |payload: &Payload| matches!(payload, Payload::RegisterSession);
         let Some(session) = self.last_committed(registers) else {
@@ -59,7 +59,7 @@ impl Run<'_> {
         self.propose_and_wait(vec![expire(Index::MAX), request(9, 8), request(1_000, 8)])
     }
 
-    fn propose_and_wait(&mut self, payloads: Vec<Payload>) -> Result<(), CheckError> {
+    fn propose_and_wait(&mut self, payloads: Vec<Payload>) -> CheckResult {
         if let Some(leader) = self.leader() {
             self.propose(leader, payloads);
         }

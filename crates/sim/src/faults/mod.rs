@@ -300,8 +300,8 @@ impl Run<'_> {
 
     fn cut_one_way(&mut self, address: Address) {
         let outward = self.rng.per_mille(500);
-        for other in self.started() {
-            if other != address && self.rng.per_mille(600) {
+        for other in self.all_but(address) {
+            if self.rng.per_mille(600) {
                 if outward {
                     self.world.cut(address, other);
                 } else {
@@ -313,8 +313,8 @@ impl Run<'_> {
     }
 
     fn slow_down(&mut self, address: Address) {
-        for other in self.started() {
-            if other != address && self.rng.per_mille(600) {
+        for other in self.all_but(address) {
+            if self.rng.per_mille(600) {
                 let by = self.rng.millis(5, 900);
                 self.world.slow_down(address, other, by);
                 if self.rng.per_mille(500) {
@@ -331,8 +331,8 @@ impl Run<'_> {
 
     fn reset(&mut self, address: Address) -> bool {
         let mut any = false;
-        for other in self.started() {
-            if other != address && self.rng.per_mille(500) {
+        for other in self.all_but(address) {
+            if self.rng.per_mille(500) {
                 any |= self.world.reset(address, other);
             }
         }

@@ -27,8 +27,8 @@ impl Run<'_> {
         let mut stopped = vec![address];
         if self.rng.per_mille(500) {
             let share = self.rng.between(300, 1_000);
-            for other in self.started() {
-                if other != address && self.world.is_up(other) && self.rng.per_mille(share) {
+            for other in self.all_but(address) {
+                if self.world.is_up(other) && self.rng.per_mille(share) {
                     let position = self.rng.between(0, stopped.len() as u64);
                     stopped.insert(position as usize, other);
                 }

@@ -32,8 +32,8 @@ pub fn check(history: &[Operation]) -> Vec<String> {
         }
         tell(wrong_sums(&operations));
     }
-    wrong.extend(indices_that_go_back(history).into_iter().take(REPORTED_MAX));
-    wrong
+    errors.extend(indices_that_go_back(history).into_iter().take(REPORTED_MAX));
+    errors
 }
 
 /// Checks stale reads. Each must return a value that was written, and that was not certainly overwritten at

@@ -34,15 +34,10 @@ impl Run<'_> {
         }
         // A leader whose clock stands still does not notice that a node is dead, and may make it a voter
         // (rule: dead voter).
-        if self
-            .begun
-            .iter()
-            .any(|address| self.world.clock_stands(*address))
-        {
+        if self.begun.iter().any(|node| self.world.clock_stands(*node)) {
             return false;
         }
-        let existing: BTreeSet<NodeId> =
-            self.begun.iter().map(|address| self.id(*address)).collect();
+        let existing: BTreeSet<NodeId> = self.begun.iter().map(|node| self.id(*node)).collect();
         let keeps_data =
             |id: NodeId| id != lost && existing.contains(&id) && !self.at_risk.contains(&id);
         self.configurations().iter().all(|configuration| {

@@ -41,7 +41,7 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
             let (name, value) = change
                 .split_once('=')
                 .ok_or_else(|| anyhow!("{change}: a bound is changed as in campaigns=3"))?;
-            bounds = bounds.with(name, value).map_err(|wrong| anyhow!(wrong))?;
+            bounds = bounds.with(name, value).map_err(|error| anyhow!(error))?;
         }
         let report = explore(&bounds);
         println!("{report}");
