@@ -167,11 +167,11 @@ impl Client {
     pub fn handle_event(&mut self, event: Event<Wire, Task>) {
         match event {
             // Only the latest pause counts. After it, the open request is repeated, or a new one begins.
-            Event::Task(Task::Think(number)) if number == self.last_pause => match self.open {
+            Event::Task(Task::PauseOver(number)) if number == self.last_pause => match self.open {
                 Some(_) => self.send(),
                 None => self.begin_request(),
             },
-            Event::Task(Task::Late(number)) => self.on_timeout(number),
+            Event::Task(Task::Timeout(number)) => self.on_timeout(number),
             Event::Called {
                 message: Wire::Reply { number, reply },
                 ..
@@ -336,7 +336,7 @@ impl Client {
             forwarded: false,
         };
         self.host.call(server, request);
-        self.host.after(patience, Task::Late(number));
+        self.host.after(patience, Task::Timeout(number));
     }
 
     /// Whether the request may be sent again although a node may have received it before.
@@ -405,7 +405,7 @@ impl Client {
     /// set.
     fn wake_after(&mut self, wait: Micros) {
         self.last_pause += 1;
-        self.host.after(wait, Task::Think(self.last_pause));
+        self.host.after(wait, Task::PauseOver(self.last_pause));
     }
 
     /// Handles the answer to the message with this `number` for a simulated client. A request may have been sent
@@ -484,7 +484,7 @@ impl Client {
             RequestKind::Operation(slot) => {
                 let operation = &self.history[slot];
                 let answer = answer_to(&operation.action, outcome);
-                if let (Some(value), Answer::Done) = (operation.action.sets(), &answer) {
+                if let (Some(value), Answer::Done) = (operation.action.value_to_write(), &answer) {
                     self.last_values
                         .insert(operation.key.clone(), value.clone());
                 }

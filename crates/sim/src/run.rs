@@ -125,7 +125,7 @@ pub fn run_traced(
         sentence: error.sentence,
         trace: run.trace,
         coverage: run.coverage,
-        lost: run.former.len(),
+        lost: run.lost_ids.len(),
     }))
 }
 
@@ -168,7 +168,7 @@ pub(crate) struct Run<'a> {
     /// The latest configurations of processes that do not run.
     pub last_configurations: BTreeMap<Address, Arc<Configuration>>,
     /// Ids that no node has any more.
-    pub former: BTreeSet<NodeId>,
+    pub lost_ids: BTreeSet<NodeId>,
     /// When the last of them was lost.
     pub lost_at: Option<Micros>,
     /// Ids whose disks are damaged or were put back to an older state. Their nodes may lose their data at any
@@ -181,11 +181,11 @@ pub(crate) struct Run<'a> {
     /// Indexes of the log that a recovery has lost.
     pub lost: Range<Index>,
     /// Nodes that say goodbye before they end.
-    pub goodbyes: BTreeSet<Address>,
+    pub stopping_nodes: BTreeSet<Address>,
     /// After this time no announcement of a stop is valid any more.
     pub stops_until: Micros,
     /// For each node, the last term in which old votes were sent to it again.
-    echoed: BTreeMap<NodeId, Term>,
+    votes_repeated_in: BTreeMap<NodeId, Term>,
     pub requests: u64,
     pub failed: Option<(&'static str, String)>,
 }
@@ -236,15 +236,15 @@ impl<'a> Run<'a> {
             faults_enabled: false,
             images: BTreeMap::new(),
             last_configurations: BTreeMap::new(),
-            former: BTreeSet::new(),
+            lost_ids: BTreeSet::new(),
             lost_at: None,
             at_risk: BTreeSet::new(),
             damaged_logs: BTreeSet::new(),
             other_cluster: None,
             lost: 0..0,
-            goodbyes: BTreeSet::new(),
+            stopping_nodes: BTreeSet::new(),
             stops_until: 0,
-            echoed: BTreeMap::new(),
+            votes_repeated_in: BTreeMap::new(),
             requests: 0,
             failed: None,
         }
@@ -266,7 +266,6 @@ impl<'a> Run<'a> {
             coverage.operations += client.history.len() as u64;
             let answered = client.history.iter().filter(|o| o.answer().is_some());
             coverage.answered += answered.count() as u64;
-
             events.extend([
                 ("session opened", client.sessions_opened),
                 ("session expired", client.sessions_expired),
@@ -287,9 +286,9 @@ impl<'a> Run<'a> {
     fn run_all_phases(&mut self) -> CheckResult {
         self.form()?;
         // Each of these three goes on by scheduling itself again: requests, images of disks, and faults.
-        self.with_clients(|client| client.host.after(1_000, Task::Think(0)));
+        self.with_clients(|client| client.host.after(1_000, Task::PauseOver(0)));
         self.faults_enabled = true;
-        self.schedule(1_000_000, Chore::Image);
+        self.schedule(1_000_000, Chore::MakeImage);
         self.schedule(1_500_000, Chore::Fault);
         let began = self.world.now();
         self.run_for(self.settings.seconds * 1_000_000)?;
@@ -315,11 +314,11 @@ impl<'a> Run<'a> {
         for address in 0..self.plan.nodes {
             self.begun.insert(address);
             self.start(address);
-            self.schedule(10_000, Chore::Hints(address));
+            self.schedule(10_000, Chore::Gossip(address));
         }
         // Spare nodes do not start yet. They may join later.
         for address in self.plan.nodes..self.servers {
-            self.schedule(10_000, Chore::Hints(address));
+            self.schedule(10_000, Chore::Gossip(address));
         }
         let found = Input::Found {
             cluster_id: CLUSTER,
@@ -371,16 +370,16 @@ impl<'a> Run<'a> {
         self.agenda.retain(|_, chore| {
             !matches!(
                 chore,
-                Chore::Gone(_)
-                    | Chore::SaysStop(..)
+                Chore::EndProcess(_)
+                    | Chore::AnnounceStop(..)
                     | Chore::Fault
-                    | Chore::Image
-                    | Chore::CalmNetwork
+                    | Chore::MakeImage
+                    | Chore::RestoreNetwork
             )
         });
         // Nodes that were in the middle of such a stop restart now.
         for address in self.started() {
-            if self.goodbyes.contains(&address) {
+            if self.stopping_nodes.contains(&address) {
                 self.kill(address);
                 self.schedule(100_000, Chore::Start(address));
             }

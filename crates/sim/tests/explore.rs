@@ -95,7 +95,7 @@ fn the_same_bounds_find_the_same() {
 #[test]
 fn a_bound_is_changed_by_its_name() {
     let bounds = Bounds::figure_8().with("campaigns", "2").unwrap();
-    assert_eq!(bounds.most.campaigns, 2);
+    assert_eq!(bounds.budget.campaigns, 2);
     let fewer = explore(&bounds).states;
     assert!(fewer < 100_000, "{fewer} states with two campaigns");
     for (name, value) in [

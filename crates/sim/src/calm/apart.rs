@@ -154,10 +154,7 @@ impl Run<'_> {
             leader_term.is_some() && others.iter().all(|address| term_of(address) == leader_term)
         };
         let error = format!("node {successor} is left behind in a term of its own");
-        ensure(
-            self.wait_for(ELECTION_WITHIN, POLL_STEP, have_same_term)?,
-            "calm",
-            error,
-        )
+        let has_caught_up = self.wait_for(ELECTION_WITHIN, POLL_STEP, have_same_term)?;
+        ensure(has_caught_up, "calm", error)
     }
 }

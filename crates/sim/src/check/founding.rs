@@ -65,11 +65,8 @@ impl Founding {
             // Whether the entry at the index `known` exists, and comes before this one.
             let is_earlier = |known: Option<Index>| known.is_some_and(|known| known < index);
             // The write replaces the log from this index on.
-            if self
-                .first_content
-                .get(&id)
-                .is_some_and(|first| *first >= index)
-            {
+            let first_content = self.first_content.get(&id);
+            if first_content.is_some_and(|first| *first >= index) {
                 self.first_content.remove(&id);
             }
             if is_of_client(payload) && !is_earlier(self.second_node_at) {
@@ -89,24 +86,28 @@ impl Founding {
                 let error = format!("{id} stores {entry:?} behind a Dissolve (rule: giving way)");
                 return fail("founding", error);
             }
-            let mut is_content = is_of_client(payload);
-            match payload {
-                Payload::Founding { alone: true, .. } => {
-                    keep_lowest(&mut self.second_node_at, index)
-                }
-                Payload::Configuration(next) => {
-                    is_content = next.agreement.number > 0;
-                    if next.members().len() > 1 {
-                        keep_lowest(&mut self.second_node_at, index);
-                    }
-                }
-                Payload::Dissolve => keep_lowest(&mut self.dissolved_at, index),
-                _ => {}
-            }
-            if is_content {
-                self.first_content.entry(id).or_insert(index);
-            }
+            self.record(id, index, payload);
         }
         Ok(())
+    }
+
+    /// Remembers the index of an entry in the log of node `id`, if it is the first one that gives the cluster a second
+    /// node (a cluster that is founded `alone` needs none), that dissolves the cluster, or that is content which a
+    /// dissolution would lose: an entry of a client, or a value that the nodes have agreed on.
+    fn record(&mut self, id: NodeId, index: Index, payload: &Payload) {
+        let (has_grown, is_content) = match payload {
+            Payload::Founding { alone, .. } => (*alone, false),
+            Payload::Configuration(next) => (next.members().len() > 1, next.agreement.number > 0),
+            other => (false, is_of_client(other)),
+        };
+        if has_grown {
+            keep_lowest(&mut self.second_node_at, index);
+        }
+        if matches!(payload, Payload::Dissolve) {
+            keep_lowest(&mut self.dissolved_at, index);
+        }
+        if is_content {
+            self.first_content.entry(id).or_insert(index);
+        }
     }
 }

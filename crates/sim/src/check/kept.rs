@@ -63,11 +63,8 @@ pub(super) fn on_disk(
             .is_some_and(|term| term < now.base.term);
     let end = now.last();
     let error = format_args!("{id} had stored {last:?}, and its log ends at {end:?}");
-    ensure(
-        has_last || is_replaced_by_snapshot || in_doubt,
-        "promises-are-kept",
-        error,
-    )
+    let is_fine = has_last || is_replaced_by_snapshot || in_doubt;
+    ensure(is_fine, "promises-are-kept", error)
 }
 
 /// Checks a node whose damaged log (`before`) was repaired from other nodes (rule: damaged log). Term and

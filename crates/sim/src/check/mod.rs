@@ -373,7 +373,7 @@ impl Checker {
             let holds = |voter: &&NodeId| self.ledger.holds(**voter, position) && !suspect(voter);
             voters.is_empty() || voters.iter().filter(holds).count() * 2 > voters.len()
         };
-        let enough = |c: &Arc<Configuration>| majority(&c.voters) && majority(&c.outgoing);
+        let enough = |it: &Arc<Configuration>| majority(&it.voters) && majority(&it.outgoing);
         let error = format_args!(
             "{id} commits entry {commit_index} of term {term}, and no majority of {:?} has it on disk",
             in_force[0]
@@ -395,7 +395,7 @@ impl Checker {
         trace: &mut dyn FnMut(String),
     ) -> CheckResult {
         match note {
-            Note::Began { recovered, boot } => {
+            Note::Started { recovered, boot } => {
                 trace(format!("starts, boot {boot}, last {:?}", recovered.last));
                 self.check_start(server, &recovered, boot)?;
             }
@@ -403,7 +403,8 @@ impl Checker {
                 let committed = self.ledger.len();
                 self.behavior.record(id, now, summary, committed);
             }
-            Note::Probe(of) => self.behavior.probes(id, of),
+            // The node asks its leader whether that still leads.
+            Note::Probe(leadership) => self.behavior.probes(id, leadership),
             Note::Read { request, index } => self.behavior.reads(id, request, index)?,
             Note::Repaired => {
                 coverage.event("log repaired");
@@ -418,27 +419,16 @@ impl Checker {
                 self.seen.entry(id).or_default().suspects.remove(&peer);
             }
             // A client may be told that an outcome is lost only if some state machine has said so.
-            Note::Forgotten(position) => {
+            Note::OutcomeLost(position) => {
                 let error = format_args!("{id} answers {position:?}, whose outcome is not known");
                 ensure(self.forgotten, "sessions", error)?;
             }
             // A write may have reached the disk or not.
-            Note::Doubtful => self.ledger.doubt(id),
+            Note::WriteInDoubt => self.ledger.doubt(id),
             Note::Stored(writes) => self.stored(id, writes, coverage)?,
             Note::Sent { to, message } => {
                 if let Some(raft) = server.raft() {
-                    // The log of the receiver proves nothing if a fault may have cut it, or if a later leader may have.
-                    let theirs = self.ledger.disk_of(to);
-                    let moved_on =
-                        theirs.is_some_and(|it| it.hard_state.current_term > raft.term());
-                    let can_check_log = !self.excused.contains(&to) && !moved_on;
-                    self.behavior.check_sent(
-                        (id, raft),
-                        to,
-                        &message,
-                        can_check_log,
-                        &self.ledger,
-                    )?;
+                    self.check_sender((id, raft), to, &message)?;
                 }
                 self.sent(id, to, &message)?;
             }
@@ -504,7 +494,7 @@ impl Checker {
                 coverage.event("stop decided");
             }
             Note::Bug(sentence) => return fail("node", format_args!("{id}: {sentence}")),
-            Note::Say(sentence) => trace(sentence),
+            Note::Trace(sentence) => trace(sentence),
         }
         Ok(())
     }
@@ -531,6 +521,22 @@ impl Checker {
             ..LastSeen::default()
         };
         Ok(())
+    }
+
+    /// Checks that a node in this state may send this message.
+    fn check_sender(
+        &mut self,
+        sender: (NodeId, &Raft),
+        to: NodeId,
+        message: &Message,
+    ) -> CheckResult {
+        let (_, raft) = sender;
+        // The log of the receiver proves nothing if a fault may have cut it, or if a later leader may have.
+        let theirs = self.ledger.disk_of(to);
+        let moved_on = theirs.is_some_and(|it| it.hard_state.current_term > raft.term());
+        let can_check_log = !self.excused.contains(&to) && !moved_on;
+        self.behavior
+            .check_sent(sender, to, message, can_check_log, &self.ledger)
     }
 
     /// The disk of node `id` has completed these writes. Counts truncations and compactions for the statistics,
@@ -560,10 +566,10 @@ impl Checker {
         let Some(disk) = self.ledger.disk_of(id) else {
             return Ok(());
         };
-        let (hard_state, last) = (&disk.hard_state, disk.last());
-        if let Some(error) = unbacked_promise(hard_state, last, to, message) {
+        let (stored, last) = (&disk.hard_state, disk.last());
+        if let Some(promise) = unbacked_promise(stored, last, to, message) {
             let error = format!(
-                "{id} sends {error}, and its disk holds {hard_state:?} up to {last:?}: {message:?}"
+                "{id} sends {promise}, and its disk holds {stored:?} up to {last:?}: {message:?}"
             );
             return fail("durable-promises", error);
         }

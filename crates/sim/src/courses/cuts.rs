@@ -38,8 +38,8 @@ impl Run<'_> {
             self.cut_power(*address);
             self.put_image(*address, image);
         }
-        // Half of the followers start first. They are a majority only with
-        // the old leader, which votes for nobody with a shorter log.
+        // Half of the followers start first. They are a majority only with the old leader, which votes
+        // for nobody with a shorter log.
         let (first, others) = images.split_at(images.len().div_ceil(2));
         self.start(leader);
         for (address, _) in first {

@@ -73,10 +73,8 @@ impl Run<'_> {
                 return Ok(());
             }
         }
-        fail(
-            "founding",
-            "two clusters do not become one (rule: to whom a cluster gives way)",
-        )
+        let error = "two clusters do not become one (rule: to whom a cluster gives way)";
+        fail("founding", error)
     }
 
     /// The clusters to which the running nodes belong.

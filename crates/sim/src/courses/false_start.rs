@@ -122,11 +122,8 @@ impl Run<'_> {
         self.input(sleeper, Input::Ended(reports[..1].to_vec()));
         self.run_for(FOUNDING_TIME)?;
         let error = "a node goes because a single one says so (rule: when a cluster may dissolve)";
-        ensure(
-            one_is_majority || self.id(sleeper) == old_id,
-            "founding",
-            error,
-        )?;
+        let keeps_id = self.id(sleeper) == old_id;
+        ensure(one_is_majority || keeps_id, "founding", error)?;
         // The other joiner may have been down, too, with the Dissolve entry in its log. Both hear all reports
         // now.
         for address in [JOINERS[0], sleeper] {
@@ -170,11 +167,8 @@ impl Run<'_> {
                 is_final && configuration.members() == ids && configuration.voters.len() == voters
             })
         };
-        self.require_within(
-            FOUNDING_TIME * 10,
-            "nobody joins a founder",
-            all_have_joined,
-        )
+        let error = "nobody joins a founder";
+        self.require_within(FOUNDING_TIME * 10, error, all_have_joined)
     }
 
     /// What these nodes have recorded about clusters that have ended.

@@ -224,7 +224,7 @@ impl Run<'_> {
                 self.cut_power(address);
                 self.start(address);
             }
-            self.input(address, Input::TakeWhole);
+            self.input(address, Input::TakeWhole); // Count the whole log as committed.
             self.run_for(ROUND_TIME)?;
             is_saved = self.with_server(address, Server::save_state_for_recovery) == Some(true);
         }

@@ -30,12 +30,7 @@ impl Run<'_> {
             in_session(session, sequence, acked_below, command)
         };
         // Request 7 is committed before request 6, and both are repeated before they are answered.
-        self.propose_and_wait(vec![
-            request(7, 1),
-            request(6, 1),
-            request(7, 1),
-            request(6, 1),
-        ])?;
+        self.propose_and_wait([7, 6, 7, 6].map(|sequence| request(sequence, 1)).to_vec())?;
         self.propose_and_wait(vec![request(8, 8)])?;
         // The client has acknowledged the outcome of request 6, and repeats it all the same.
         self.propose_and_wait(vec![request(6, 1)])?;

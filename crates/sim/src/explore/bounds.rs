@@ -58,7 +58,7 @@ pub struct Bounds {
     /// leader.
     pub terms: Term,
     /// How often each kind of event may happen.
-    pub most: EventBudget,
+    pub budget: EventBudget,
     /// How many messages may be delayed at the same time, at most [`MAX_IN_FLIGHT`]. The others are lost, or
     /// arrive in the order in which they were sent.
     pub in_flight: usize,
@@ -83,7 +83,7 @@ impl Bounds {
             nodes: 3,
             start: Start::AllVote,
             terms: 3,
-            most: EventBudget {
+            budget: EventBudget {
                 campaigns: 2,
                 crashes: 1,
                 ..EventBudget::default()
@@ -100,7 +100,7 @@ impl Bounds {
         Bounds {
             name: "figure-8",
             terms: 5,
-            most: EventBudget {
+            budget: EventBudget {
                 campaigns: 4,
                 silences: 2,
                 ..EventBudget::default()
@@ -116,7 +116,7 @@ impl Bounds {
         Bounds {
             name: "delays",
             terms: 3,
-            most: EventBudget {
+            budget: EventBudget {
                 campaigns: 2,
                 duplicates: 1,
                 ..EventBudget::default()
@@ -129,7 +129,7 @@ impl Bounds {
     /// For an entry of a client, slow disks, and a crash in the middle of a write.
     pub fn replication() -> Bounds {
         let mut bounds = Bounds::elections();
-        bounds.most.entries = 1;
+        bounds.budget.entries = 1;
         Bounds {
             name: "replication",
             pre_votes: false,
@@ -143,7 +143,7 @@ impl Bounds {
         Bounds {
             name: "shrinking",
             terms: 3,
-            most: EventBudget {
+            budget: EventBudget {
                 campaigns: 4,
                 leaves: 1,
                 ..EventBudget::default()
@@ -158,7 +158,7 @@ impl Bounds {
             name: "growing",
             start: Start::OneVotes,
             terms: 3,
-            most: EventBudget {
+            budget: EventBudget {
                 campaigns: 2,
                 silences: 1,
                 ..EventBudget::default()
@@ -171,7 +171,7 @@ impl Bounds {
     /// For a linearizable read on any node while the leader changes.
     pub fn reading() -> Bounds {
         let mut bounds = Bounds::growing();
-        bounds.most.reads = 1;
+        bounds.budget.reads = 1;
         Bounds {
             name: "reading",
             start: Start::AllVote,
@@ -183,7 +183,7 @@ impl Bounds {
     pub fn handing_over() -> Bounds {
         Bounds {
             name: "handing-over",
-            most: EventBudget {
+            budget: EventBudget {
                 campaigns: 2,
                 transfers: 1,
                 ..EventBudget::default()
@@ -217,19 +217,19 @@ impl Bounds {
             .parse()
             .map_err(|_| format!("{name} takes a number, and {value:?} is none"))?;
         let small = u8::try_from(number).map_err(|_| format!("{name} goes to {}", u8::MAX))?;
-        let most = &mut self.most;
+        let budget = &mut self.budget;
         match name {
             "nodes" if (1..=MAX_NODES).contains(&number) => self.nodes = number,
             "terms" => self.terms = small.into(),
-            "campaigns" => most.campaigns = small,
-            "silences" => most.silences = small,
-            "entries" => most.entries = small,
-            "crashes" => most.crashes = small,
-            "duplicates" => most.duplicates = small,
+            "campaigns" => budget.campaigns = small,
+            "silences" => budget.silences = small,
+            "entries" => budget.entries = small,
+            "crashes" => budget.crashes = small,
+            "duplicates" => budget.duplicates = small,
             "in-flight" if number <= MAX_IN_FLIGHT => self.in_flight = number,
-            "leaves" => most.leaves = small,
-            "transfers" => most.transfers = small,
-            "reads" => most.reads = small,
+            "leaves" => budget.leaves = small,
+            "transfers" => budget.transfers = small,
+            "reads" => budget.reads = small,
             "pre-votes" => self.pre_votes = number > 0,
             "heartbeats" => self.heartbeats = number > 0,
             "disks-at-once" => self.disks_at_once = number > 0,
@@ -311,7 +311,7 @@ impl fmt::Display for Report {
             bounds.start,
             bounds.terms,
             bounds.in_flight,
-            bounds.most,
+            bounds.budget,
             self.beyond,
             self.overflowed
         )?;

@@ -54,7 +54,7 @@ pub(super) struct History {
     /// become leader in or before it any more.
     pub committed: Vec<(EntryNumber, Term)>,
     /// For each node with an open read: how many entries were committed when the read was asked for.
-    pub floors: [Option<usize>; MAX_NODES],
+    pub read_floors: [Option<usize>; MAX_NODES],
 }
 
 /// The entries behind the numbers, and the configuration with which the exploration begins.
@@ -64,10 +64,6 @@ pub(super) struct EntryTable<'a> {
 }
 
 impl EntryTable<'_> {
-    fn term(&self, entry: EntryNumber) -> Term {
-        self.entries.get(entry).term
-    }
-
     fn configuration(&self, entry: EntryNumber) -> Option<&Configuration> {
         match &self.entries.get(entry).payload {
             Payload::Configuration(configuration) => Some(configuration),
@@ -151,11 +147,8 @@ impl History {
             .find_map(|(entry, _)| entries.configuration(*entry))
             .unwrap_or(entries.first_configuration);
         for (offset, (entry, _)) in self.committed.iter().enumerate() {
-            let holds = |node: &NodeId| {
-                nodes
-                    .get(number(*node))
-                    .is_some_and(|node| node.disk.get(offset) == Some(entry))
-            };
+            let has_entry = |node: &&NodeFacts| node.disk.get(offset) == Some(entry);
+            let holds = |voter: &NodeId| nodes.get(number(*voter)).is_some_and(has_entry);
             for voters in [&configuration.voters, &configuration.outgoing] {
                 let holders = voters.iter().filter(|voter| holds(voter)).count();
                 if !voters.is_empty() && holders * 2 <= voters.len() {
@@ -172,7 +165,7 @@ impl History {
 
     /// Node `actor` is asked for a read.
     pub fn ask(&mut self, actor: usize) {
-        self.floors[actor] = Some(self.committed.len());
+        self.read_floors[actor] = Some(self.committed.len());
     }
 
     /// The read of node `actor` is answered as of `index`, or fails.
@@ -180,7 +173,7 @@ impl History {
     /// # Errors
     /// The answer misses an entry that was committed before the read was asked for.
     pub fn answer(&mut self, actor: usize, index: Option<Index>) -> Result<(), String> {
-        let floor = self.floors[actor].take().unwrap_or(0) as Index + 1;
+        let floor = self.read_floors[actor].take().unwrap_or(0) as Index + 1;
         match index {
             Some(index) if index < floor => Err(format!(
                 "linearizable reads: node {} reads as of {index}, and {floor} was committed when it was asked",
@@ -199,10 +192,10 @@ impl History {
 pub(super) fn logs_match(
     one: &[EntryNumber],
     other: &[EntryNumber],
-    entries: &EntryTable<'_>,
+    entries: &Interner<Entry>,
 ) -> Result<(), String> {
     let mut both = one.iter().zip(other);
-    let same_term = both.rposition(|(a, b)| entries.term(*a) == entries.term(*b));
+    let same_term = both.rposition(|(a, b)| entries.get(*a).term == entries.get(*b).term);
     match same_term {
         Some(last) if one[..=last] != other[..=last] => Err(format!(
             "log matching: two logs agree in the term of entry {}, and not up to there",

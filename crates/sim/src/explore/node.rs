@@ -114,7 +114,7 @@ impl Node {
     ///
     /// # Errors
     /// The rule that this step breaks, if the node alone can show it.
-    pub fn take(
+    pub fn after(
         &self,
         step: Step,
         delivered: Option<&Envelope>,
@@ -130,7 +130,7 @@ impl Node {
             node.disk.crash(parts.into());
             // The boot number only matters to reads (rule: confirmed reads). In all other explorations it
             // stays the same, so that there are fewer states.
-            node.boot += Boot::from(bounds.most.reads > 0);
+            node.boot += Boot::from(bounds.budget.reads > 0);
             node.raft = start(node.id, node.boot, &node.disk);
         } else {
             let (now, input) = outcome.node.input(step, delivered);

@@ -11,7 +11,7 @@ use raft_core::{Configuration, Entry, Message, Payload, RoleName};
 use super::bounds::{Bounds, MAX_IN_FLIGHT, MAX_NODES, Report, Start, Violation};
 use super::history::{EntryNumber, EntryTable, History, NodeFacts, logs_match};
 use super::intern::{Folding, Interner};
-use super::node::{Node, log, number};
+use super::node::{Node, Outcome, log, number};
 use super::state::{ClusterState, Envelope, MAX_FRESH, NONE, Step, WRITE, fixed, listed, writer};
 use super::trace;
 
@@ -88,7 +88,7 @@ impl Search {
             fresh: [NONE; MAX_FRESH],
             delayed: [NONE; MAX_IN_FLIGHT],
             history: self.histories.number(History::default()).0,
-            left: self.bounds.most,
+            left: self.bounds.budget,
         }
     }
 
@@ -285,7 +285,7 @@ impl Search {
             history.answer(actor, index)?;
         }
         if matches!(step, Step::Crash { .. }) {
-            history.floors[actor] = None;
+            history.read_floors[actor] = None;
         }
         let facts: Vec<&NodeFacts> = after.nodes[..self.bounds.nodes]
             .iter()
@@ -296,22 +296,30 @@ impl Search {
             first_configuration: &self.first_configuration,
         };
         history.check_step(actor, &facts, &entries)?;
-        // Log matching, between this node and each other one, in memory and on disk. A pair is compared only once.
-        for (other, node) in after.nodes[..self.bounds.nodes].iter().enumerate() {
-            let pair = (result.node.min(*node), result.node.max(*node));
-            if other != actor && !self.matched.contains(&pair) {
-                let (one, other) = (facts[actor], facts[other]);
-                for one in [&one.log, &one.disk] {
-                    logs_match(one, &other.log, &entries)?;
-                    logs_match(one, &other.disk, &entries)?;
+        if history != **known {
+            after.history = self.histories.number(history).0;
+        }
+        self.check_logs_match(&after, actor)?;
+        Ok(Some((after, result)))
+    }
+
+    /// Checks log matching (§5.3) between the node with the number `actor` and each other node of this state of the
+    /// search, for their logs in memory and on disk. A state holds numbers that stand for nodes, and a pair of those
+    /// that was compared before (`matched`) is not compared again.
+    fn check_logs_match(&mut self, state: &ClusterState, actor: usize) -> Result<(), String> {
+        let own = state.nodes[actor];
+        for (position, other) in state.nodes[..self.bounds.nodes].iter().enumerate() {
+            let pair = (own.min(*other), own.max(*other));
+            if position != actor && !self.matched.contains(&pair) {
+                let (ours, theirs) = (&self.facts[own as usize], &self.facts[*other as usize]);
+                for log in [&ours.log, &ours.disk] {
+                    logs_match(log, &theirs.log, &self.entries)?;
+                    logs_match(log, &theirs.disk, &self.entries)?;
                 }
                 self.matched.insert(pair);
             }
         }
-        if history != **known {
-            after.history = self.histories.number(history).0;
-        }
-        Ok(Some((after, result)))
+        Ok(())
     }
 
     /// The result of a step of one node in the search: the node afterwards, and the messages that it sends. Nodes
@@ -330,27 +338,24 @@ impl Search {
             Step::Deliver { message, .. } => Some(&**self.envelopes.get(message)),
             _ => None,
         };
-        let result = self
-            .nodes
-            .get(node)
-            .take(step, delivered, &self.bounds)
-            .map(|outcome| {
-                let from = number(outcome.node.id);
-                let sent = outcome.sent.into_iter();
-                let sent = sent.map(|(to, message)| {
-                    let to = number(to);
-                    let envelope = Envelope { from, to, message };
-                    self.envelopes.number(envelope).0
-                });
-                let sent = sent.collect();
-                Arc::new(StepResult {
-                    node: self.number_node(outcome.node),
-                    sent,
-                    read: outcome.read,
-                })
-            });
+        let outcome = self.nodes.get(node).after(step, delivered, &self.bounds);
+        let result = outcome.map(|outcome| Arc::new(self.number_outcome(outcome)));
         self.results.insert((node, key), result.clone());
         result
+    }
+
+    /// Replaces the node and the messages in the result of a step by their numbers.
+    fn number_outcome(&mut self, outcome: Outcome) -> StepResult {
+        let from = number(outcome.node.id);
+        let sent = outcome.sent.into_iter().map(|(to, message)| {
+            let to = number(to);
+            self.envelopes.number(Envelope { from, to, message }).0
+        });
+        StepResult {
+            sent: sent.collect(),
+            node: self.number_node(outcome.node),
+            read: outcome.read,
+        }
     }
 
     fn number_node(&mut self, node: Node) -> u32 {
@@ -458,10 +463,7 @@ impl Search {
     fn count_events(&mut self, before: &ClusterState, after: &ClusterState) {
         let mut count = |what: &'static str| *self.report.reached.entry(what).or_default() += 1;
         let pairs = before.nodes.iter().zip(&after.nodes);
-        for (old, new) in pairs
-            .take(self.bounds.nodes)
-            .filter(|(old, new)| old != new)
-        {
+        for (old, new) in pairs.filter(|(old, new)| old != new) {
             let (old, new) = (&self.facts[*old as usize], &self.facts[*new as usize]);
             if old.role != RoleName::Leader && new.role == RoleName::Leader {
                 count("elections won");
@@ -487,7 +489,7 @@ impl Search {
             }
         }
         // A node has a "floor" while a read is open there.
-        let mut reads = old.floors.iter().zip(&new.floors);
+        let mut reads = old.read_floors.iter().zip(&new.read_floors);
         if reads.any(|(old, new)| old.is_some() && new.is_none()) {
             count("reads answered or lost");
         }

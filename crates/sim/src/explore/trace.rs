@@ -112,10 +112,10 @@ pub(super) fn step(actor: usize, step: Step, envelopes: &Interner<Envelope>) -> 
     let name = actor + 1;
     match step {
         Step::Deliver {
-            message: one,
+            message: number,
             again,
         } => {
-            let envelope = envelopes.get(one);
+            let envelope = envelopes.get(number);
             let twice = if again { ", and will come again" } else { "" };
             format!(
                 "node {name} hears from {}: {}{twice}",

@@ -30,7 +30,7 @@ impl Run<'_> {
                 let free_bytes = self.rng.below(3_000);
                 let disk = &self.env(address).disk;
                 disk.set_capacity(Some(disk.used() + free_bytes));
-                self.schedule_ms(500, 6_000, Chore::RoomAgain(address));
+                self.schedule_ms(500, 6_000, Chore::FreeDiskSpace(address));
             }
             FaultKind::DiskError => {
                 let operations = [
@@ -142,7 +142,7 @@ impl Run<'_> {
     }
 
     pub(super) fn make_image(&mut self) {
-        self.schedule_ms(1_000, 8_000, Chore::Image);
+        self.schedule_ms(1_000, 8_000, Chore::MakeImage);
         let address = self.choose_victim();
         let image = self.image_of(address);
         self.images.insert(address, image);

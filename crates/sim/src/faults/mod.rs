@@ -94,25 +94,25 @@ pub(crate) enum Chore {
     /// Make the next fault.
     Fault,
     /// Tell this node what the member map shows.
-    Hints(Address),
+    Gossip(Address),
     /// Start the process of this node.
     Start(Address),
     /// Tell the leader that this start of a node is about to end.
-    SaysStop(NodeId, Boot),
+    AnnounceStop(NodeId, Boot),
     /// End a process that was told to stop.
-    Gone(Address),
+    EndProcess(Address),
     /// Let all messages through again.
     HealNetwork,
     /// Set the network back to its usual quality.
-    CalmNetwork,
+    RestoreNetwork,
     /// Give the disk of this node free space again.
-    RoomAgain(Address),
+    FreeDiskSpace(Address),
     /// Let the clock of this node run at the right speed again.
-    ClockRight(Address),
+    ResetClockRate(Address),
     /// Let all clocks show the right date again.
-    DatesRight,
+    ResetDates,
     /// Make an image of a machine.
-    Image,
+    MakeImage,
 }
 
 impl Run<'_> {
@@ -121,18 +121,18 @@ impl Run<'_> {
     pub(crate) fn run_chore(&mut self, chore: Chore) {
         match chore {
             Chore::Fault => self.next_fault(),
-            Chore::Hints(address) => self.gossip_to(address),
+            Chore::Gossip(address) => self.gossip_to(address),
             Chore::Start(address) => self.start(address),
-            Chore::SaysStop(node, boot) => {
+            Chore::AnnounceStop(node, boot) => {
                 self.announce_stop(node, boot, operators::STOP_GRACE);
             }
-            Chore::Gone(address) => self.kill(address),
+            Chore::EndProcess(address) => self.kill(address),
             Chore::HealNetwork => self.world.heal(),
-            Chore::CalmNetwork => *self.world.network() = self.plan.network.clone(),
-            Chore::RoomAgain(address) => self.env(address).disk.set_capacity(None),
-            Chore::ClockRight(address) => self.world.drift_clock(address, NORMAL_RATE),
-            Chore::DatesRight => self.set_clocks(&self.started(), 0),
-            Chore::Image => self.make_image(),
+            Chore::RestoreNetwork => *self.world.network() = self.plan.network.clone(),
+            Chore::FreeDiskSpace(address) => self.env(address).disk.set_capacity(None),
+            Chore::ResetClockRate(address) => self.world.drift_clock(address, NORMAL_RATE),
+            Chore::ResetDates => self.set_clocks(&self.started(), 0),
+            Chore::MakeImage => self.make_image(),
         }
     }
 
@@ -175,7 +175,6 @@ impl Run<'_> {
     /// false if the fault is not possible or not allowed at this moment, for example because the node is down.
     fn inject(&mut self, kind: FaultKind, address: Address) -> bool {
         let is_up = self.world.is_up(address);
-
         match kind {
             FaultKind::Kill | FaultKind::PowerCut if !is_up => return false,
             FaultKind::Kill | FaultKind::PowerCut => {
@@ -233,7 +232,7 @@ impl Run<'_> {
                 let until = self.world.now() + self.rng.millis(500, 4_000);
                 self.env(address).machine_hangs_until = until;
             }
-            FaultKind::GarbledPart => self.env(address).garbles = true,
+            FaultKind::GarbledPart => self.env(address).corrupts_next_part = true,
             _ => return self.inject_on_disk(kind, address),
         }
         true
@@ -245,13 +244,13 @@ impl Run<'_> {
         network.loss = self.rng.between(50, 300);
         network.duplication = self.rng.below(300);
         network.straggling = 50;
-        self.schedule_ms(1_000, 6_000, Chore::CalmNetwork);
+        self.schedule_ms(1_000, 6_000, Chore::RestoreNetwork);
     }
 
     /// For a while the clock of this node runs at this speed, in millionths of the right one.
     fn change_clock_rate(&mut self, address: Address, rate: u64) {
         self.world.drift_clock(address, rate);
-        self.schedule_ms(500, 8_000, Chore::ClockRight(address));
+        self.schedule_ms(500, 8_000, Chore::ResetClockRate(address));
     }
 
     /// For a while the clock of this node shows a date that is wrong by seconds or by months. Sometimes all clocks do,
@@ -262,7 +261,7 @@ impl Run<'_> {
         let ahead_ms = self.rng.either(500, error_ms, -error_ms);
         let nodes = self.rng.either(300, self.started(), vec![address]);
         self.set_clocks(&nodes, ahead_ms);
-        self.schedule_ms(500, 20_000, Chore::DatesRight);
+        self.schedule_ms(500, 20_000, Chore::ResetDates);
     }
 
     /// Whether a node has lost its data so recently that the leader may not know it yet.

@@ -48,13 +48,13 @@ impl Run<'_> {
         if let Some((node, boot)) = self.raft(address).map(|raft| (raft.id(), raft.boot())) {
             let most = self.rng.either(800, 50_000, STOP_DELAY);
             let late = self.rng.between(0, most);
-            self.schedule(late, Chore::SaysStop(node, boot));
+            self.schedule(late, Chore::AnnounceStop(node, boot));
             let void = self.world.now() + late + STOP_GRACE;
             self.stops_until = self.stops_until.max(void);
         }
         let wait = self.rng.millis(50, 1_200);
-        self.goodbyes.insert(address);
-        self.schedule(wait, Chore::Gone(address));
+        self.stopping_nodes.insert(address);
+        self.schedule(wait, Chore::EndProcess(address));
         let back = wait + self.rng.millis(50, 5_000);
         self.schedule(back, Chore::Start(address));
     }
@@ -147,7 +147,7 @@ impl Run<'_> {
     /// ever heard of the cluster (an "orphan").
     pub(crate) fn gossip_to(&mut self, address: Address) {
         let wait = self.rng.between(self.plan.hint_gap / 2, self.plan.hint_gap);
-        self.schedule(wait, Chore::Hints(address));
+        self.schedule(wait, Chore::Gossip(address));
         if self.give_up_repair(address) {
             return;
         }
@@ -176,7 +176,7 @@ impl Run<'_> {
         }
         // Sometimes the map still has an id that its node no longer uses.
         if self.faults_enabled && self.rng.per_mille(self.plan.wrong_hints) {
-            hints.extend(self.former.iter().next_back().map(|node| MemberHint {
+            hints.extend(self.lost_ids.iter().next_back().map(|node| MemberHint {
                 node: *node,
                 joinable: self.in_ledger(*node),
             }));

@@ -27,7 +27,7 @@ impl Run<'_> {
         if !self.world.is_up(address) {
             return;
         }
-        if self.goodbyes.remove(&address) {
+        if self.stopping_nodes.remove(&address) {
             self.with_server(address, Server::goodbye);
         }
         if let Some(raft) = self.raft(address) {
@@ -72,7 +72,7 @@ impl Run<'_> {
         self.last_configurations.remove(&address);
         let id = self.id(address);
         self.world.node_mut(address).server_mut().wipe();
-        self.former.insert(id);
+        self.lost_ids.insert(id);
         self.lost_at = Some(self.world.now());
         self.at_risk.remove(&id);
         self.damaged_logs.remove(&id);

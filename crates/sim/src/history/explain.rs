@@ -50,24 +50,25 @@ pub(super) fn explain(key: &Bytes, operations: &[&Operation], limit: usize) -> V
     }
 }
 
-/// The history up to the earliest moment at which it was already contradictory.
+/// The operations on one key are not linearizable. Finds by binary search the earliest answer at which that was
+/// already so, and returns the history as it was known at that moment.
 fn shortest(
     operations: &[&Operation],
     is_contradictory: impl Fn(&[Operation]) -> bool,
 ) -> Vec<Operation> {
     let mut moments: Vec<Time> = operations.iter().filter_map(|one| one.returned()).collect();
     moments.sort_unstable();
-    let at = |moment: Time| until(operations, moment);
+    let known_at = |moment: Time| until(operations, moment);
     let (mut low, mut high) = (0, moments.len() - 1);
     while low < high {
         let middle = (low + high) / 2;
-        if is_contradictory(&at(moments[middle])) {
+        if is_contradictory(&known_at(moments[middle])) {
             high = middle;
         } else {
             low = middle + 1;
         }
     }
-    at(moments[high])
+    known_at(moments[high])
 }
 
 /// The history as it was known at this moment: operations without an answer yet have an unknown outcome.
@@ -132,7 +133,7 @@ fn possible_starts(window: &[Operation]) -> Vec<KeyState> {
         Bytes::from_static(b"0"),
     ];
     for operation in window {
-        values.extend(operation.action.sets().cloned());
+        values.extend(operation.action.value_to_write().cloned());
         if let super::Action::CompareAndSwap { old, .. } = &operation.action {
             values.push(old.clone());
         }
@@ -154,7 +155,7 @@ fn possible_starts(window: &[Operation]) -> Vec<KeyState> {
 
 /// Shrinks a history of one key that is not linearizable, from its last operation to its first. Each answered
 /// operation is taken out on trial, and put back unless the rest is still contradictory. One that changed nothing
-/// (it only "observes") is removed completely. Of one that may have changed the key only the answer is forgotten.
+/// (a read, or a write that failed) is removed completely. Of one that may have changed the key only the answer is forgotten.
 fn thin_out(window: &mut Vec<Operation>, is_contradictory: impl Fn(&[Operation]) -> bool) {
     window.retain(|operation| operation.outcome != Outcome::Refused);
     for position in (0..window.len()).rev() {
@@ -162,7 +163,7 @@ fn thin_out(window: &mut Vec<Operation>, is_contradictory: impl Fn(&[Operation])
         let Some(answer) = operation.answer() else {
             continue;
         };
-        if operation.action.observes(answer) {
+        if operation.action.changed_nothing(answer) {
             window.remove(position);
             if !is_contradictory(window) {
                 window.insert(position, operation);

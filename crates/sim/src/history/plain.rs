@@ -25,12 +25,10 @@ pub fn check(history: &[Operation]) -> Vec<String> {
         };
         report(unwritten_values(&operations, &operations));
         if let Some(found) = zones::contradiction(&operations) {
-            report(vec![format!(
-                "these cannot be reconciled:{}",
-                listed(&found)
-            )]);
+            let found = listed(&found);
+            report(vec![format!("these cannot be reconciled:{found}")]);
         }
-        tell(wrong_sums(&operations));
+        report(wrong_sums(&operations));
     }
     errors.extend(indices_that_go_back(history).into_iter().take(REPORTED_MAX));
     errors
@@ -72,9 +70,9 @@ fn unwritten_values(operations: &[&Operation], reads: &[&Operation]) -> Vec<Stri
             continue;
         }
         has_increments |= matches!(operation.action, Action::Increment(_));
-        if let Some(value) = operation.action.sets() {
-            let first_written = first_written.entry(value).or_insert(operation.invoked);
-            *first_written = operation.invoked.min(*first_written);
+        if let Some(value) = operation.action.value_to_write() {
+            let first = first_written.entry(value).or_insert(operation.invoked);
+            *first = operation.invoked.min(*first);
         }
     }
     let errors = reads.iter().filter_map(|operation| {
@@ -82,11 +80,8 @@ fn unwritten_values(operations: &[&Operation], reads: &[&Operation]) -> Vec<Stri
         else {
             return None;
         };
-        let was_written = first_written.get(value).is_some_and(|time| {
-            operation
-                .returned()
-                .is_some_and(|returned| *time <= returned)
-        });
+        let returned = operation.returned()?;
+        let was_written = first_written.get(value).is_some_and(|it| *it <= returned);
         let may_be_sum = has_increments && number(value).is_some();
         (!was_written && !may_be_sum)
             .then(|| format!("nobody had written what this read:\n  {operation}"))
@@ -103,7 +98,7 @@ fn writers<'a>(operations: &[&'a Operation]) -> HashMap<&'a Bytes, Vec<&'a Opera
         if matches!(operation.action, Action::Increment(_)) {
             return HashMap::new();
         }
-        if let Some(value) = operation.action.sets()
+        if let Some(value) = operation.action.value_to_write()
             && operation.outcome != Outcome::Refused
             && !matches!(
                 operation.answer(),
@@ -132,16 +127,7 @@ fn wrong_sums(operations: &[&Operation]) -> Vec<String> {
         }
     }
     additions.retain(|(operation, _)| operation.outcome != Outcome::Refused);
-    let mut found = Vec::new();
-    let mut sums: BTreeMap<i128, &Operation> = BTreeMap::new();
-    for (operation, _) in &additions {
-        if let Some(Answer::Value(sum)) = operation.answer()
-            && let Some(sum) = number(sum)
-            && let Some(other) = sums.insert(sum.into(), operation)
-        {
-            found.push(format!("two have the same sum:\n  {other}\n  {operation}"));
-        }
-    }
+    let mut found = equal_sums(&additions);
     // For each moment: the sum of the increments that were called until then, and of those that were answered.
     let mut by_call: Vec<(u64, i128)> = Vec::new();
     let mut by_answer: Vec<(u64, i128)> = Vec::new();
@@ -165,6 +151,21 @@ fn wrong_sums(operations: &[&Operation]) -> Vec<String> {
             found.push(format!(
                 "{least} was acknowledged before this read, and {most} was asked for by its end:\n  {read}"
             ));
+        }
+    }
+    found
+}
+
+/// Finds increments that have returned the same sum.
+fn equal_sums(additions: &[(&Operation, i128)]) -> Vec<String> {
+    let mut found = Vec::new();
+    let mut by_sum = BTreeMap::new();
+    for (operation, _) in additions {
+        if let Some(Answer::Value(sum)) = operation.answer()
+            && let Some(sum) = number(sum)
+            && let Some(other) = by_sum.insert(sum, operation)
+        {
+            found.push(format!("two have the same sum:\n  {other}\n  {operation}"));
         }
     }
     found
@@ -246,7 +247,7 @@ fn overwritten_values(operations: &[&Operation], reads: &[&Operation]) -> Vec<St
     // The stale reads, as (index, the write whose value it returned, read).
     let mut checked: Vec<(u64, &Operation, &Operation)> = Vec::new();
     for operation in operations {
-        if let (Some(_), Some(index)) = (operation.action.sets(), operation.index())
+        if let (Some(_), Some(index)) = (operation.action.value_to_write(), operation.index())
             && operation.answer() == Some(&Answer::Done)
         {
             executed.push((index, operation, operation));

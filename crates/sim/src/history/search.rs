@@ -105,6 +105,27 @@ struct Value {
     may_be_set_by: Vec<usize>,
 }
 
+/// For each value of the key: the operations that are only possible with it, and those that can write it. They are
+/// given by their positions in the two lists.
+fn by_value(answered: &[Answered<'_>], unknown: &[Unknown<'_>]) -> HashMap<KeyState, Value> {
+    let mut values: HashMap<KeyState, Value> = HashMap::new();
+    for (number, one) in answered.iter().enumerate() {
+        if let Some(needed) = one.action.value_before(one.answer) {
+            values.entry(needed).or_default().needed_by.push(number);
+        }
+        if let Some(set) = one.action.value_after(one.answer) {
+            values.entry(set).or_default().set_by.push(number);
+        }
+    }
+    for (number, one) in unknown.iter().enumerate() {
+        // If an operation with an unknown outcome has any effect, it has succeeded.
+        if let Some(set) = one.action.value_after(&Answer::Done) {
+            values.entry(set).or_default().may_be_set_by.push(number);
+        }
+    }
+    values
+}
+
 impl<'a> Search<'a> {
     /// Prepares the search for a linearizable order of the operations on one key. Sorts them by their calls into
     /// those with an answer and those whose outcome is unknown; refused operations and reads without an answer
@@ -127,6 +148,7 @@ impl<'a> Search<'a> {
                     answer,
                 }),
                 super::Outcome::Unknown if !action.reads() => {
+                    // An earlier operation with an unknown outcome that does exactly the same.
                     let same_before = unknown.iter().rposition(|other| other.action == action);
                     unknown.push(Unknown {
                         invoked,
@@ -137,32 +159,18 @@ impl<'a> Search<'a> {
                 super::Outcome::Unknown | super::Outcome::Refused => {}
             }
         }
-        let mut values: HashMap<KeyState, Value> = HashMap::new();
-        for (number, one) in answered.iter().enumerate() {
-            if let Some(needed) = one.action.needs(one.answer) {
-                values.entry(needed).or_default().needed_by.push(number);
-            }
-            if let Some(set) = one.action.leaves(one.answer) {
-                values.entry(set).or_default().set_by.push(number);
-            }
-        }
-        for (number, one) in unknown.iter().enumerate() {
-            if let Some(set) = one.action.leaves(&Answer::Done) {
-                values.entry(set).or_default().may_be_set_by.push(number);
-            }
-        }
         let increments = |one: &Unknown<'_>| matches!(one.action, Action::Increment(_));
         Search {
             unknown_increments: unknown.iter().any(increments),
+            values: by_value(&answered, &unknown),
             answered,
             unknown,
-            values,
         }
     }
 
     /// Whether the key may change from this value: no answered operation that is still to be placed needs
     /// this value, or another operation can set it again.
-    fn may_leave(&self, state: &KeyState, placed: &Placed, used: &Used) -> bool {
+    fn may_overwrite(&self, state: &KeyState, placed: &Placed, used: &Used) -> bool {
         let Some(value) = self.values.get(state) else {
             return true;
         };
@@ -204,7 +212,7 @@ impl<'a> Search<'a> {
             let (candidates, _) = self.candidates(&prefix.placed);
             let fitting = candidates.into_iter().filter(|number| {
                 let Answered { action, answer, .. } = self.answered[*number];
-                action.observes(answer) && execute(&prefix.state, action).1 == *answer
+                action.changed_nothing(answer) && execute(&prefix.state, action).1 == *answer
             });
             let fitting: Vec<usize> = fitting.collect();
             if fitting.is_empty() {
@@ -220,7 +228,7 @@ impl<'a> Search<'a> {
     /// Adds to `found` every way to extend this beginning of a linearization by one operation. First come the
     /// answered operations that may be next and whose answer fits the present value (`state`) of the key.
     /// Operations with an unknown outcome are tried only if some answer does not fit, because only then can one
-    /// of them be needed. `may_leave` drops paths that overwrite a value which is still needed.
+    /// of them be needed. `may_overwrite` drops paths that overwrite a value which is still needed.
     fn successors(&self, prefix: &Prefix, found: &mut Vec<Prefix>) {
         let (mut candidates, first_return) = self.candidates(&prefix.placed);
         candidates.sort_by_key(|number| self.answered[*number].returned);
@@ -235,7 +243,7 @@ impl<'a> Search<'a> {
             let mut placed = prefix.placed.clone();
             placed.insert(number);
             // Another operation still has to see the present value, and nobody could set it again.
-            if state != prefix.state && !self.may_leave(&prefix.state, &placed, &prefix.used) {
+            if state != prefix.state && !self.may_overwrite(&prefix.state, &placed, &prefix.used) {
                 continue;
             }
             found.push(Prefix {
@@ -246,7 +254,7 @@ impl<'a> Search<'a> {
             });
         }
         let Prefix { placed, used, .. } = prefix;
-        if !one_does_not_fit || !self.may_leave(&prefix.state, placed, used) {
+        if !one_does_not_fit || !self.may_overwrite(&prefix.state, placed, used) {
             return;
         }
         for (number, unknown) in self.unknown.iter().enumerate() {

@@ -88,13 +88,13 @@ impl Action {
     }
 
     /// Whether an operation with this answer has changed nothing.
-    pub(super) fn observes(&self, answer: &Answer) -> bool {
+    pub(super) fn changed_nothing(&self, answer: &Answer) -> bool {
         self.reads() || matches!(answer, Answer::NotFound | Answer::Rejected)
     }
 
     /// The value that the key must have had for this answer, if only one is possible. (A number can be
     /// written in several ways, so a sum does not tell the value before it.)
-    pub(super) fn needs(&self, answer: &Answer) -> Option<KeyState> {
+    pub(super) fn value_before(&self, answer: &Answer) -> Option<KeyState> {
         match (self, answer) {
             (_, Answer::NotFound) => Some(None),
             (Action::Get, Answer::Value(value)) => Some(Some(value.clone())),
@@ -104,7 +104,7 @@ impl Action {
     }
 
     /// The value that the operation has set, if it has set one.
-    pub(super) fn leaves(&self, answer: &Answer) -> Option<KeyState> {
+    pub(super) fn value_after(&self, answer: &Answer) -> Option<KeyState> {
         match (self, answer) {
             (_, Answer::NotFound | Answer::Rejected) | (Action::Get | Action::Exists, _) => None,
             (Action::Put(value) | Action::CompareAndSwap { new: value, .. }, _) => {
@@ -132,7 +132,7 @@ impl Action {
     }
 
     /// The value that the operation itself names and sets.
-    pub(crate) fn sets(&self) -> Option<&Bytes> {
+    pub(crate) fn value_to_write(&self) -> Option<&Bytes> {
         match self {
             Action::Put(value) | Action::CompareAndSwap { new: value, .. } => Some(value),
             Action::Delete | Action::Increment(_) | Action::Get | Action::Exists => None,

@@ -556,7 +556,13 @@ fn read_late(history: &mut [Operation], before: Time) {
     };
     let values: Vec<(Time, Bytes)> = history
         .iter()
-        .filter_map(|one| Some((one.returned()?, one.action.sets()?.clone(), one.answer()?)))
+        .filter_map(|one| {
+            Some((
+                one.returned()?,
+                one.action.value_to_write()?.clone(),
+                one.answer()?,
+            ))
+        })
         .filter(|(.., answer)| **answer == Done)
         .map(|(at, value, _)| (at, value))
         .collect();

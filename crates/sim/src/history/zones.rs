@@ -78,7 +78,7 @@ impl<'a> Zone<'a> {
     }
 }
 
-/// Groups the answered operations on one key by the value that they wrote (`leaves`) or saw (`needs`). Each group
+/// Groups the answered operations on one key by the value that they wrote (`value_after`) or saw (`value_before`). Each group
 /// is a "zone", which keeps the operation that was answered first and the one that was called last. Only values
 /// that exactly one operation can have written get a zone, because only those are held during a single interval.
 /// The key can be absent many times, so each operation that deletes it or finds it absent is a zone of its own.
@@ -88,8 +88,8 @@ fn zones<'a>(operations: &[&'a Operation]) -> Vec<Zone<'a>> {
     for operation in operations {
         let written = match &operation.outcome {
             Outcome::Refused => None,
-            Outcome::Unknown => operation.action.leaves(&Answer::Done),
-            Outcome::Done { answer, .. } => operation.action.leaves(answer),
+            Outcome::Unknown => operation.action.value_after(&Answer::Done),
+            Outcome::Done { answer, .. } => operation.action.value_after(answer),
         };
         if let Some(written) = written {
             setters.entry(written).or_default().push(operation);
@@ -108,8 +108,8 @@ fn zones<'a>(operations: &[&'a Operation]) -> Vec<Zone<'a>> {
             continue;
         };
         let (seen, written) = (
-            operation.action.needs(answer),
-            operation.action.leaves(answer),
+            operation.action.value_before(answer),
+            operation.action.value_after(answer),
         );
         for state in [&seen, &written].into_iter().flatten() {
             let Some(value) = state else {

@@ -114,7 +114,7 @@ impl Process {
     /// unless one is set for that time already.
     pub fn digest_commits(&mut self, env: &mut NodeEnv) {
         if self.identity.cluster_id().is_none() {
-            return;
+            return; // A node that belongs to no cluster yet has nothing to apply.
         }
         let now = env.now();
         loop {
@@ -127,7 +127,7 @@ impl Process {
                 Next::Wait { until, .. } => {
                     if until != Time::NEVER && until != applying.wake_at {
                         applying.wake_at = until;
-                        env.host.after(until.0 - now.0, Task::Look);
+                        env.host.after(until.0 - now.0, Task::WakeUp);
                     }
                     return;
                 }
@@ -364,30 +364,7 @@ impl Process {
             }
         };
         let applied = env.machine.applied().unwrap_or(epoch.applied);
-        let mut answers = Vec::new();
-        let waiters = &mut self.waiters;
-        let commits = &mut self.applying.commits;
-        commits.applied(applied, outcomes, |_, position, answer| {
-            if let Answer::Outcome(_, outcome) = &answer
-                && outcome.kind == OutcomeKind::AlreadyApplied
-            {
-                env.note(Note::Forgotten(position));
-            }
-            let collect = |who, answer| answers.push((who, answer));
-            waiters.wake(position, || answer, collect);
-        });
-        for (requester, answer) in answers {
-            // A client without a session must get the outcome of exactly the entry that was appended for it.
-            if let (Some(expected), Answer::Outcome(position, _)) =
-                (requester.entry_position, &answer)
-                && expected != *position
-            {
-                env.report_bug(format!(
-                    "who waits for {expected:?} is answered for {position:?} (rule: answered by position)"
-                ));
-            }
-            self.answer(env, requester.sender, answer);
-        }
+        self.answer_writers(env, applied, outcomes);
         // The state machine may want an entry at a certain time, for example to expire a key. The core must know.
         let timer_ms = env.machine.timer_ms();
         self.applying.epoch = Some(Epoch {
@@ -399,6 +376,33 @@ impl Process {
             self.report_machine_state(env);
         }
         self.serve_ready_reads(env);
+    }
+
+    /// The state machine of this simulated node has applied the log up to `applied`, with these outcomes. Records them
+    /// in the session table, and answers the clients that wait for these entries. A client without a session must get
+    /// the outcome of exactly the entry that was appended for it; otherwise the run fails.
+    fn answer_writers(&mut self, env: &mut NodeEnv, applied: Index, outcomes: Vec<Outcome>) {
+        let mut answers = Vec::new();
+        let (commits, waiters) = (&mut self.applying.commits, &mut self.waiters);
+        commits.applied(applied, outcomes, |_, position, answer| {
+            if let Answer::Outcome(_, outcome) = &answer
+                && outcome.kind == OutcomeKind::AlreadyApplied
+            {
+                env.note(Note::OutcomeLost(position)); // The entry ran before, and its outcome is lost.
+            }
+            let collect = |writer, answer| answers.push((writer, answer));
+            waiters.wake(position, || answer, collect);
+        });
+        for (writer, answer) in answers {
+            if let (Some(expected), Answer::Outcome(position, _)) = (writer.entry_position, &answer)
+                && expected != *position
+            {
+                env.report_bug(format!(
+                    "who waits for {expected:?} is answered for {position:?} (rule: answered by position)"
+                ));
+            }
+            self.answer(env, writer.sender, answer);
+        }
     }
 
     /// Regular work: sessions that are idle, and calls that take too long.

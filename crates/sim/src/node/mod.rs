@@ -43,7 +43,9 @@ use raft_core::{
     Time, Write,
 };
 use raft_disk::witness::MemoryLost;
-use raft_disk::{DamagedLog, OpenError, SimDisk, SnapshotError, SnapshotOptions, SnapshotStore};
+use raft_disk::{
+    DamagedLog, IdentityError, OpenError, SimDisk, SnapshotError, SnapshotOptions, SnapshotStore,
+};
 use state_machine::key_value::FORMAT;
 
 use crate::party::Host;
@@ -86,11 +88,11 @@ pub enum Task {
     /// The group of writes is on disk.
     Stored,
     /// If nothing was written since this group, note in the log that everything is durable.
-    Mark(u64),
+    MarkDurable(u64),
     /// The core gets this: entries that were read from the disk.
-    Tell(Input),
+    Input(Input),
     /// Look whether the state machine has something to do.
-    Look,
+    WakeUp,
     /// A batch arrives at the state machine.
     Execute {
         /// The epoch in which it was sent.
@@ -120,7 +122,7 @@ pub enum Task {
     /// A snapshot is written to disk.
     WriteSnapshot(Box<TakenSnapshot>),
     /// The peer has not sent the next part of a snapshot in time.
-    PullLate(u64),
+    PullTimeout(u64),
     /// A stream is opened.
     Open(NodeId, Lane),
     /// Ask the next peer for what is missing in the log, unless this question was answered.
@@ -132,9 +134,9 @@ pub enum Task {
     /// Regular work: idle sessions, questions to members, and requests that wait for too long.
     Sweep,
     /// The client begins its next request. The number shows whether this plan is still valid.
-    Think(u64),
+    PauseOver(u64),
     /// The client's request was not answered in time.
-    Late(u64),
+    Timeout(u64),
 }
 
 /// A snapshot that was taken and will now be written.
@@ -160,14 +162,14 @@ impl TakenSnapshot {
 #[derive(Debug)]
 pub enum Note {
     /// A process has started.
-    Began {
+    Started {
         /// What it has read from its disk.
         recovered: Box<Recovered>,
         /// Its boot number.
         boot: Boot,
     },
     /// Writes failed, or the power went while they were written: they may be on the disk or not.
-    Doubtful,
+    WriteInDoubt,
     /// The core is about to get an input.
     Step {
         /// The time on the node's clock.
@@ -222,7 +224,7 @@ pub enum Note {
     /// The peer has answered that its disk has lost nothing.
     Trusted(NodeId),
     /// A request was answered: it was applied before, but its outcome is no longer known.
-    Forgotten(Position),
+    OutcomeLost(Position),
     /// An event that the core reports.
     Event(CoreEvent),
     /// The disk of this peer has lost votes or acknowledgements.
@@ -250,7 +252,7 @@ pub enum Note {
     /// The node itself has found something that must never happen.
     Bug(String),
     /// A line for the trace.
-    Say(String),
+    Trace(String),
 }
 
 /// Why a process ends by itself.
@@ -319,7 +321,7 @@ pub struct NodeEnv {
     /// The state machine does not answer before this time.
     pub machine_hangs_until: Micros,
     /// Whether the next part of a snapshot that is sent to a peer gets damaged.
-    pub garbles: bool,
+    pub corrupts_next_part: bool,
     /// The date that its clock shows, in milliseconds since 1970 (rule: dates).
     pub clock_ms: u64,
     /// By how much that is ahead of the right date.
@@ -361,7 +363,7 @@ impl NodeEnv {
 
     fn trace(&mut self, what: impl FnOnce() -> String) {
         if self.tracing {
-            self.notes.push(Note::Say(what()));
+            self.notes.push(Note::Trace(what()));
         }
     }
 
@@ -454,7 +456,7 @@ impl Server {
                 repaired: false,
                 ended: Vec::new(),
                 machine_hangs_until: 0,
-                garbles: false,
+                corrupts_next_part: false,
                 clock_ms: 0,
                 clock_ahead_ms: 0,
                 outcome_floor: 0,
@@ -663,6 +665,21 @@ fn snapshot_options() -> SnapshotOptions {
     SnapshotOptions {
         chunk_bytes: 512,
         sync_bytes: 2048,
+    }
+}
+
+impl From<raft_disk::Failure> for StartError {
+    fn from(failure: raft_disk::Failure) -> StartError {
+        StartError::Disk(failure.to_string())
+    }
+}
+
+impl From<IdentityError> for StartError {
+    fn from(error: IdentityError) -> StartError {
+        match error {
+            IdentityError::Disk(failure) => StartError::Disk(failure.to_string()),
+            other => StartError::Damaged(other.to_string()),
+        }
     }
 }
 

@@ -7,8 +7,8 @@ use std::sync::Arc;
 use raft_core::receipts::{Book, Secret};
 use raft_core::waiters::{Answer, Waiters};
 use raft_core::{
-    Effect, Entry, Index, Input, Message, NodeId, Position, Raft, RequestId, RoleName, Term, Time,
-    Versions,
+    Boot, Effect, Entry, Index, Input, Message, NodeId, Position, Raft, Recovered, RequestId,
+    RoleName, Term, Time, Versions,
 };
 use raft_disk::witness::{self, Witness, WitnessKeeper};
 use raft_disk::{Disk, Identity, LogReader, LogStore, SnapshotStore};
@@ -151,80 +151,52 @@ impl Process {
     /// # Errors
     /// Why the node cannot start.
     pub fn open(env: &mut NodeEnv) -> Result<Process, StartError> {
-        let identity_error = |error: raft_disk::IdentityError| match error {
-            raft_disk::IdentityError::Disk(failure) => StartError::Disk(failure.to_string()),
-            other => StartError::Damaged(other.to_string()),
-        };
         let power = Power::on(&env.disk);
         let disk: Arc<dyn Disk> = Arc::new(power.clone());
         // The "witness" is a file on another disk that says how far this node has voted and acknowledged. It shows
         // whether the log is missing or older than that.
         let old_witness = Witness::read(&env.member);
         let old_witness = old_witness.map_err(|error| StartError::Damaged(error.to_string()))?;
-        if let Some(lost) =
-            witness::missing(&*disk, old_witness.as_ref()).map_err(identity_error)?
-        {
+        if let Some(lost) = witness::missing(&*disk, old_witness.as_ref())? {
             return Err(StartError::Lost(Box::new(lost)));
         }
         // Open identity, log and snapshots. If a recovery has left a saved state, a new cluster begins with it.
-        let mut identity =
-            Identity::open_or_create(disk.clone(), Some(env.id)).map_err(identity_error)?;
+        let mut identity = Identity::open_or_create(disk.clone(), Some(env.id))?;
         let restore = env.restore(&identity, disk.clone())?;
         let options = raft_disk::Options {
             segment_bytes: env.tuning.segment_bytes,
             tail_cache_bytes: env.tuning.options.log_cache_bytes,
             lay_out_ahead: false,
         };
-        let disk_error = |failure: raft_disk::Failure| StartError::Disk(failure.to_string());
         let (store, recovered) =
             LogStore::open_witnessed(disk.clone(), options, old_witness.as_ref())?;
         if recovered.format > env.tuning.options.format {
             return Err(StartError::Outdated);
         }
-        let snapshots = SnapshotStore::open(disk, snapshot_options()).map_err(disk_error)?;
-        identity
-            .settle(recovered.cluster_id)
-            .map_err(identity_error)?;
+        let snapshots = SnapshotStore::open(disk, snapshot_options())?;
+        identity.settle(recovered.cluster_id)?;
         if let Some(restore) = restore {
             env.restored(restore, &recovered)?;
         }
         // Count this start, and write the witness again.
-        let boot = identity.next_boot().map_err(identity_error)?;
+        let boot = identity.next_boot()?;
         let folder = Arc::new(env.member.clone());
         let witness = WitnessKeeper::new(folder, env.id, &store, old_witness);
-        witness.renew().map_err(disk_error)?;
-        let start_note = Note::Began {
-            recovered: Box::new(recovered.clone()),
-            boot,
-        };
+        witness.renew()?;
         // "Receipts" are statements about a disk, which its node seals with a secret and its peers keep. If the
         // secret is younger than the node, nobody can prove a loss to it, so it has to believe its leader alone.
-        let (secret, secret_is_late) =
-            raft_disk::receipts::secret(&power, boot).map_err(disk_error)?;
+        let (secret, secret_is_late) = raft_disk::receipts::secret(&power, boot)?;
         let receipts = match env.keeps_receipts {
-            true => raft_disk::receipts::read(&power).map_err(disk_error)?,
+            true => raft_disk::receipts::read(&power)?,
             false => Book::default(),
         };
-        // Make the Raft core.
-        let seed = env.rng.next_u64();
-        let mut options = env.tuning.options.clone();
-        options.trusts_one = secret_is_late;
-        let (now, batch_bytes) = (env.now(), options.max_batch_bytes);
-        let promised = env.promised(recovered.cluster_id);
-        let mut raft = Raft::new(env.id, boot, options, recovered, now, seed);
-        env.note(start_note);
-        if promised.is_some() {
-            // The node has promised its log to a recovery, so it must neither vote nor acknowledge. The core is
-            // new and has sent nothing yet, so this input has no effects to carry out.
-            raft.step(now, Input::StandAside(true));
-            env.step_begins(InputSummary::Input(Input::StandAside(true)));
-        }
+        let raft = new_core(env, boot, recovered, secret_is_late);
         env.host.after(500_000, Task::Sweep);
-        env.host.after(1_000, Task::Look);
+        env.host.after(1_000, Task::WakeUp);
         Ok(Process {
             reader: store.reader(),
             held: raft.durable_claim().unwrap_or_default(),
-            raft: Entries::new(raft, batch_bytes, now),
+            raft: Entries::new(raft, env.tuning.options.max_batch_bytes, env.now()),
             identity,
             witness,
             store,
@@ -311,10 +283,10 @@ impl Process {
         match task {
             Task::Stored => self.stored(env),
             // If the log was idle since that write, it notes that all of it is on the disk.
-            Task::Mark(written) => self.mark(written),
-            Task::Tell(input) => self.step(env, input),
+            Task::MarkDurable(written) => self.mark(written),
+            Task::Input(input) => self.step(env, input),
             // Only wakes the node: the state machine is looked at after every event.
-            Task::Look => self.applying.wake_at = Time(0),
+            Task::WakeUp => self.applying.wake_at = Time(0),
             // A batch reaches the state machine, and its answer comes back.
             Task::Execute { epoch, sent, floor } => self.execute(env, epoch, sent, floor),
             Task::Executed {
@@ -326,7 +298,7 @@ impl Process {
             Task::Query(request) => self.query(env, request),
             Task::WriteSnapshot(taken) => self.write_snapshot(env, &taken),
             // A peer has not sent a part of its snapshot in time.
-            Task::PullLate(serial) => self.pull_late(env, serial),
+            Task::PullTimeout(serial) => self.pull_late(env, serial),
             Task::Open(peer, lane) => env.host.open(address_of(peer), lane),
             Task::Sweep => self.sweep(env),
             // Entries were read for a peer that repairs its log.
@@ -338,8 +310,8 @@ impl Process {
             | Task::AskLed
             | Task::MachineSync
             | Task::MachineStart
-            | Task::Think(_)
-            | Task::Late(_) => {}
+            | Task::PauseOver(_)
+            | Task::Timeout(_) => {}
         }
     }
 
@@ -380,8 +352,8 @@ impl Process {
             }
             Input::ReadIndex { request, deadline } => {
                 // It comes from a scripted test, so no client waits for it.
-                self.raft
-                    .read(now, deadline, Numbered(request, Reader::Nobody));
+                let caller = Numbered(request, Reader::Nobody);
+                self.raft.read(now, deadline, caller);
             }
             Input::Leave { request, node } | Input::Expel { request, node } => {
                 let by_force = matches!(input, Input::Expel { .. });
@@ -392,9 +364,10 @@ impl Process {
                 node,
                 boot,
                 grace,
-            } => self
-                .raft
-                .stop(now, node, boot, grace, Numbered(request, ())),
+            } => {
+                let caller = Numbered(request, ());
+                self.raft.stop(now, node, boot, grace, caller);
+            }
             other => self.raft.step(now, other),
         }
         self.carry_out_all(env);
@@ -529,7 +502,7 @@ impl Process {
                     from,
                     entries,
                 };
-                env.host.after(wait, Task::Tell(fetched));
+                env.host.after(wait, Task::Input(fetched));
             }
             Effect::PullSnapshot { from, position } => self.pull(env, from, position),
             Effect::SnapshotInstalled { snapshot } => env.note(Note::Snapshot {
@@ -623,6 +596,28 @@ impl Process {
         }
         self.links.streams.kept.clear();
     }
+}
+
+/// Makes the Raft core of a simulated node that starts for the `boot`-th time and has read `recovered` from its disk,
+/// and tells the checkers of that start. With `trusts_one` the core believes its leader alone if that says that this
+/// disk has lost data.
+fn new_core(env: &mut NodeEnv, boot: Boot, recovered: Recovered, trusts_one: bool) -> Raft {
+    env.note(Note::Started {
+        recovered: Box::new(recovered.clone()),
+        boot,
+    });
+    let (now, seed) = (env.now(), env.rng.next_u64());
+    let mut options = env.tuning.options.clone();
+    options.trusts_one = trusts_one;
+    let promised = env.promised(recovered.cluster_id);
+    let mut raft = Raft::new(env.id, boot, options, recovered, now, seed);
+    if promised.is_some() {
+        // The node has promised its log to a recovery, so it must neither vote nor acknowledge. The core is
+        // new and has sent nothing yet, so this input has no effects to carry out.
+        raft.step(now, Input::StandAside(true));
+        env.step_begins(InputSummary::Input(Input::StandAside(true)));
+    }
+    raft
 }
 
 /// Whether this message may leave only when something is on the sender's disk: its term, its vote, or its entries.

@@ -83,7 +83,7 @@ impl Process {
 
     fn ask_peer(&mut self, env: &mut NodeEnv, peer: NodeId, question: Wire) {
         self.pulling.serial += 1;
-        let late = Task::PullLate(self.pulling.serial);
+        let late = Task::PullTimeout(self.pulling.serial);
         env.host.after(PART_DEADLINE, late);
         env.host.call(address_of(peer), question);
     }
@@ -203,17 +203,17 @@ impl Process {
     }
 
     /// Reads a part of a snapshot for a peer. Returns no bytes if this node no longer has the snapshot, if its
-    /// file is not the one that was offered, or if the disk cannot read it. If [`NodeEnv::garbles`] is set, changes
+    /// file is not the one that was offered, or if the disk cannot read it. If [`NodeEnv::corrupts_next_part`] is set, changes
     /// one bit on purpose, once.
     pub fn read_part(&self, env: &mut NodeEnv, offer: SnapshotOffer, offset: u64) -> Bytes {
         let reader = self.snapshots.reader(offer.position).ok();
         let reader = reader.filter(|reader| reader.info().offer() == offer);
         let read = reader.and_then(|it| it.read_raw(offset, env.tuning.part_bytes).ok());
         let read = read.unwrap_or_default();
-        if !env.garbles || read.is_empty() {
+        if !env.corrupts_next_part || read.is_empty() {
             return read;
         }
-        env.garbles = false;
+        env.corrupts_next_part = false;
         let mut garbled = read.to_vec();
         let position = env.draw((0, garbled.len() as u64 - 1));
         garbled[usize::try_from(position).unwrap_or(0)] ^= 1;

@@ -46,8 +46,7 @@ impl NodeEnv {
     pub(super) fn restored(&self, restore: Restore, log: &Recovered) -> Result<(), StartError> {
         if let Ok(Some(mut recovery)) = Recovery::read(&self.data) {
             recovery.stage = Stage::Done;
-            let written = recovery.write(&self.data);
-            written.map_err(|failure| StartError::Disk(failure.to_string()))?;
+            recovery.write(&self.data)?;
         }
         let finished = restore.finish(log).map(drop);
         finished.map_err(|error| StartError::Damaged(error.to_string()))

@@ -63,7 +63,7 @@ impl Process {
     /// The simulated time for a group commit has passed: writes the group to the log, begins the next group, and
     /// tells the Raft core what is on the disk now. While a fault lets the disk hang, this is put off. If the
     /// disk is full, the writes are tried again later, one by one. If the disk fails, the process ends.
-    /// `Note::Doubtful` tells the checkers that the writes may be on the disk or not.
+    /// `Note::WriteInDoubt` tells the checkers that the writes may be on the disk or not.
     pub(super) fn stored(&mut self, env: &mut NodeEnv) {
         let hangs_for = env.stalled_until.saturating_sub(env.host.world_time());
         if hangs_for > 0 {
@@ -82,13 +82,13 @@ impl Process {
                 if self.storing.queue.is_empty() {
                     // If nothing follows for a while, the log notes that this group was written completely.
                     let written = self.storing.written;
-                    env.host.after(IDLE_MARK, Task::Mark(written));
+                    env.host.after(IDLE_MARK, Task::MarkDurable(written));
                 }
                 self.begin_group(env, 0);
                 self.step(env, Input::Persisted(report));
             }
             Err(WriteError::Full(_)) => {
-                env.note(Note::Doubtful);
+                env.note(Note::WriteInDoubt);
                 env.trace(|| "the disk is full".to_owned());
                 for write in group.into_iter().rev() {
                     self.storing.queue.push_front(write);
@@ -97,7 +97,7 @@ impl Process {
                 self.begin_group(env, FULL_RETRY);
             }
             Err(error @ WriteError::Poisoned(_)) => {
-                env.note(Note::Doubtful);
+                env.note(Note::WriteInDoubt);
                 env.end(Ending::Failed(error.to_string()));
             }
             Err(error) => env.report_bug(error.to_string()),
@@ -120,7 +120,7 @@ impl Process {
         if self.store.write(&group).is_ok() {
             env.note(Note::Stored(group));
         } else {
-            env.note(Note::Doubtful);
+            env.note(Note::WriteInDoubt);
         }
     }
 }

@@ -17,7 +17,7 @@ impl Run<'_> {
         let (id, term) = (raft.id(), raft.term());
         // Old votes come only once in each term.
         let is_candidate = raft.role() == RoleName::Candidate;
-        let is_new_campaign = is_candidate && self.echoed.insert(id, term) < Some(term);
+        let is_new_campaign = is_candidate && self.votes_repeated_in.insert(id, term) < Some(term);
         let mut old_messages = Vec::new();
         if is_new_campaign {
             old_messages.extend(self.checker.votes_before(id, term));

@@ -501,7 +501,8 @@ impl<N: Node> World<N> {
         self.schedule(then, Scheduled::Event(process, event));
     }
 
-    /// Gives an event to a node. If the process is paused, the event waits.
+    /// Lets the simulated node at this address handle an event, and returns its address if it did. If its process
+    /// is down, the event is dropped. If it is paused, the event is kept until the pause ends.
     fn deliver_event(
         &mut self,
         address: Address,

@@ -54,14 +54,15 @@ pub(super) struct Stream<M> {
 }
 
 impl<N: Node> World<N> {
-    /// Carries out what a node wants: plans a task, opens or refuses a stream, or sends a message.
+    /// Carries out one thing that the simulated node at `from` has asked the world for: schedules a task of its
+    /// own, opens a stream to a peer, ends a stream that a peer has opened, or sends a message, on a stream or as
+    /// a single "call".
     pub(super) fn carry_out(&mut self, from: Address, output: Output<N::Message, N::Task>) {
         match output {
             Output::After(wait, task) => {
                 self.schedule_event(self.now + wait, from, Event::Task(task))
             }
             Output::Open(to, lane) => self.open_stream((from, to, lane)),
-
             Output::Refuse(peer, lane) => {
                 if self.streams.remove(&(peer, from, lane)).is_some() {
                     let then = self.now + self.delay(from, peer);
@@ -275,10 +276,8 @@ impl<N: Node> World<N> {
             return self.deliver_event(to, Event::Called { from, message });
         }
         let then = self.now + self.delay(to, from);
-        self.schedule(
-            then,
-            Scheduled::Event(sender, Event::Refused { to, message }),
-        );
+        let refused = Event::Refused { to, message };
+        self.schedule(then, Scheduled::Event(sender, refused));
         None
     }
 }

@@ -93,27 +93,29 @@ pub fn print(arguments: &Arguments) -> anyhow::Result<()> {
         }
         Ok(())
     })?;
-    println!("\nwho noticed:");
-    for (checker, times) in &summary.tally {
-        println!("{times:>5}  {checker}");
-    }
-    let caught: usize = summary.tally.values().summary();
-    let tried = trials.len() - 1; // The first trial has no mutant.
-    println!(
-        "{caught} of {tried} mutants caught, {} more are known to survive, in {:.0} s",
-        Mutant::ALL
-            .iter()
-            .filter(|m| why_it_survives(**m).is_some())
-            .count(),
-        begun.elapsed().as_secs_f32()
-    );
-    if !summary.defects.is_empty() {
-        bail!("{}", summary.defects.join("; "));
-    }
-    Ok(())
+    // The first trial has no mutant.
+    summary.finish(trials.len() - 1, begun)
 }
 
 impl Summary {
+    /// Prints how many of the `tried` mutants each checker caught. It is an error if any result was not as expected.
+    fn finish(&self, tried: usize, begun: Instant) -> anyhow::Result<()> {
+        println!("\nwho noticed:");
+        for (checker, times) in &self.tally {
+            println!("{times:>5}  {checker}");
+        }
+        let caught: usize = self.tally.values().sum();
+        let known = Mutant::ALL.iter().filter_map(|it| why_it_survives(*it));
+        let (known, seconds) = (known.count(), begun.elapsed().as_secs_f32());
+        println!(
+            "{caught} of {tried} mutants caught, {known} more are known to survive, in {seconds:.0} s"
+        );
+        if !self.defects.is_empty() {
+            bail!("{}", self.defects.join("; "));
+        }
+        Ok(())
+    }
+
     /// Prints the row for one trial of the simulator, with a mutant (a rule taken out) or without. Counts which
     /// checker caught it, and notes a defect if the result is not the expected one: an alarm without a mutant, a
     /// mutant that survives and is not on the list of known survivors, or one on that list that is caught.
