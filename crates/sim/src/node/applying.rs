@@ -359,7 +359,8 @@ impl Process {
         let outcomes = match outcomes {
             Ok(outcomes) => outcomes,
             Err(reason) => {
-                let failure = Failure::new(reason, true);
+                let blames_the_entries = true;
+                let failure = Failure::new(reason, blames_the_entries);
                 return self.applying.commits.failed(&failure);
             }
         };
