@@ -1,12 +1,11 @@
 //! Tests the library with fake nodes that hang, break connections, redirect, or belong to another cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
-
 use std::time::{Duration, Instant};
 
 use crate::fake::{
-    self, Fake, OTHER_CLUSTER, Step, black_hole, client, client_of, nobody, not_leader, notices_of,
-    reference, refusal,
+    self, Fake, NO_HOST, OTHER_CLUSTER, Step, black_hole, client, client_of, nobody, not_leader,
+    notices_of, reference, refusal,
 };
 use bytes::Bytes;
 use raft_client::{Client, ClientError, Notice};

@@ -1,7 +1,6 @@
 //! Tests watches with fake nodes that die, repeat changes, or no longer keep them.
 
 use std::process::Stdio;
-
 use std::time::Duration;
 
 use crate::fake::{
@@ -24,6 +23,14 @@ fn changes(index: u64, events: &[&str]) -> Changes {
         .map(|event| event.to_string().into())
         .collect();
     Changes { index, events }
+}
+
+/// The node ends every watch before it has told a change.
+fn ends_each_watch(node: &Fake) {
+    for _ in 0..1000 {
+        let ended = Err(refusal_at(ErrorKind::WatchEnded, 5));
+        node.will_tell(vec![told(4, &[]), ended]);
+    }
 }
 
 #[tokio::test]
@@ -150,12 +157,7 @@ async fn compacted_is_the_answer_when_the_time_ends_in_a_question() {
 async fn a_watch_that_stands_for_a_while_and_tells_nothing_is_no_success() {
     let node = Fake::start().await;
     *node.node.watch_stands.lock().unwrap() = Duration::from_millis(1200);
-    for _ in 0..1000 {
-        node.will_tell(vec![
-            told(4, &[]),
-            Err(refusal_at(ErrorKind::WatchEnded, 5)),
-        ]);
-    }
+    ends_each_watch(&node);
     let mut client = client(&[&node], 2000);
     let begun = std::time::Instant::now();
     let error = next(&mut client.watch("WATCH".into(), 5))
@@ -168,12 +170,7 @@ async fn a_watch_that_stands_for_a_while_and_tells_nothing_is_no_success() {
 #[tokio::test]
 async fn a_watch_that_nobody_serves_ends_in_time_with_what_was_told() {
     let node = Fake::start().await;
-    for _ in 0..1000 {
-        node.will_tell(vec![
-            told(4, &[]),
-            Err(refusal_at(ErrorKind::WatchEnded, 5)),
-        ]);
-    }
+    ends_each_watch(&node);
     let mut one = client(&[&node], 700);
     let error = next(&mut one.watch("WATCH".into(), 5)).await.unwrap_err();
     assert!(matches!(error, ClientError::TimedOut(_)), "{error:?}");

@@ -32,11 +32,14 @@ impl Served {
     pub async fn stop(self) -> Result<(), ServeError> {
         // The server may have ended already.
         let _ = self.stop.send(());
-        tokio::time::timeout(PATIENCE, self.ended)
-            .await
-            .unwrap()
-            .unwrap()
+        end_of(self.ended).await
     }
+}
+
+/// Waits until the server has ended.
+pub async fn end_of(server: JoinHandle<Result<(), ServeError>>) -> Result<(), ServeError> {
+    let ended = tokio::time::timeout(PATIENCE, server).await;
+    ended.unwrap().unwrap()
 }
 
 pub async fn started(machine: impl DurableStateMachine, limits: Limits) -> (Served, Client) {
@@ -181,7 +184,7 @@ pub const BAD_WATCH: Refusal = (Code::InvalidArgument, "BAD_WATCH");
 pub const BEHIND: Refusal = (Code::Unavailable, "BEHIND");
 pub const BUSY: Refusal = (Code::Unavailable, "BUSY");
 pub const EPOCH_NOT_LARGER: Refusal = (Code::Aborted, "EPOCH_NOT_LARGER");
-pub const FORMAT: Refusal = (Code::FailedPrecondition, "FORMAT");
+pub const WRONG_FORMAT: Refusal = (Code::FailedPrecondition, "FORMAT");
 pub const MALFORMED: Refusal = (Code::InvalidArgument, "MALFORMED");
 pub const NO_SNAPSHOTS: Refusal = (Code::Unimplemented, "NO_SNAPSHOTS");
 pub const NO_WATCHES: Refusal = (Code::Unimplemented, "NO_WATCHES");

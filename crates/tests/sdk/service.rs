@@ -7,10 +7,10 @@ use std::time::{Duration, Instant};
 
 use crate::machines::{Counter, FORMAT, Ledger, OLD_FORMAT, Plain};
 use crate::served::{
-    BEHIND, Client, EPOCH_NOT_LARGER, FORMAT, MALFORMED, NO_SNAPSHOTS, OTHER_CLUSTER, OTHER_NODE,
+    BEHIND, Client, EPOCH_NOT_LARGER, MALFORMED, NO_SNAPSHOTS, OTHER_CLUSTER, OTHER_NODE,
     OUT_OF_ORDER, PANICKED, PATIENCE, PROTOCOL, STALE_EPOCH, STOPPING, TOO_LARGE, apply, ask,
-    batch, channel, data, entry, execute, handshake, hello, in_epoch, query, refused, started,
-    still_waits_after, with_limits,
+    batch, channel, data, end_of, entry, execute, handshake, hello, in_epoch, query, refused,
+    started, still_waits_after, with_limits,
 };
 use state_machine_sdk::{Limits, Listen, QUERY_WAIT, ServeError, Volatile, serve};
 use tokio::io::AsyncWriteExt;
@@ -309,10 +309,7 @@ async fn a_panic_of_a_machine_in_memory_ends_it() {
     let result = execute(&mut client, batch(1, 1, &["panic"])).await;
     let sentence = refused(result, STOPPING);
     assert!(sentence.contains("panicked at entry 1"), "{sentence}");
-    let ended = tokio::time::timeout(PATIENCE, served.ended)
-        .await
-        .unwrap()
-        .unwrap();
+    let ended = end_of(served.ended).await;
     assert!(matches!(ended, Err(ServeError::Storage(_))), "{ended:?}");
 }
 
@@ -324,10 +321,7 @@ async fn a_failed_commit_is_not_acknowledged_and_ends_the_machine() {
     let result = execute(&mut client, batch(1, 1, &["1"])).await;
     let sentence = refused(result, STOPPING);
     assert!(sentence.contains("no space left"), "{sentence}");
-    let ended = tokio::time::timeout(PATIENCE, served.ended)
-        .await
-        .unwrap()
-        .unwrap();
+    let ended = end_of(served.ended).await;
     assert!(ended.unwrap_err().to_string().contains("no space left"));
     assert_eq!(ledger.state().counter, Counter(0));
 }

@@ -8,9 +8,9 @@ use std::time::{Duration, Instant};
 
 use crate::machines::{Counter, FORMAT, LEDGER_FORMAT, Ledger, OLD_FORMAT};
 use crate::served::{
-    AHEAD, BAD_SNAPSHOT, Client, FORMAT, MALFORMED, OTHER_HISTORY, PATIENCE, SLOW,
-    SNAPSHOT_UNDER_WAY, STALE_EPOCH, STOPPING, TOO_LARGE, apply, batch, channel, data, execute,
-    handshake, in_epoch, query, refused, started, still_waits_after, with_limits,
+    AHEAD, BAD_SNAPSHOT, Client, MALFORMED, OTHER_HISTORY, PATIENCE, SLOW, SNAPSHOT_UNDER_WAY,
+    STALE_EPOCH, STOPPING, TOO_LARGE, WRONG_FORMAT, apply, batch, channel, data, execute,
+    handshake, hello, in_epoch, query, refused, started, still_waits_after, with_limits,
 };
 use bytes::Bytes;
 use state_machine_sdk::{
@@ -299,9 +299,9 @@ async fn calls_that_make_no_sense_are_refused_and_harm_nobody() {
     }
     for format in ["", FORMAT] {
         let foreign = snapshot(&mut client, 2, format).await.map(|_| ());
-        refused(foreign, FORMAT);
+        refused(foreign, WRONG_FORMAT);
         let foreign = vec![first(2, format, 9, b"8\n"), chunk(1, b"", true)];
-        let sentence = refused(restore(&mut client, foreign).await, FORMAT);
+        let sentence = refused(restore(&mut client, foreign).await, WRONG_FORMAT);
         assert!(sentence.contains(LEDGER_FORMAT), "{sentence}");
     }
     let begin = || first(2, LEDGER_FORMAT, 9, b"8\n");

@@ -16,8 +16,8 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use node::{
-    NODE, PATIENCE, apply, assert_failed, execute, handshake, junk, on_a_disk_of, outcomes,
-    own_address, program, query, start, start_command, start_in_epoch_1, synced,
+    NODE, PATIENCE, apply, assert_failed, batch, execute, handshake, hello, junk, on_a_disk_of,
+    outcomes, own_address, program, query, start, start_command, start_in_epoch_1, synced,
 };
 use tonic::Code;
 use wire::state_machine::{ExecuteRequest, HandshakeRequest, Outcome, OutcomeKind};
