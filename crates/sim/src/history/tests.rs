@@ -114,7 +114,7 @@ fn stale_read(written: u64) -> Vec<Operation> {
 fn a_stale_read_is_refused_and_shown_with_what_it_missed() {
     let history = stale_read(1);
     let violation = is_bad(&history);
-    assert_eq!(violation.of, 10);
+    assert_eq!(violation.total, 10);
     assert_eq!(violation.contradiction[..3], history[..3]);
     assert_eq!(violation.contradiction.len(), 4);
     let said = plain::check(&history);
@@ -127,7 +127,7 @@ fn what_only_a_search_finds_is_shown_with_what_matters_too() {
     let history = stale_read(3);
     assert_eq!(plain::check(&history), Vec::<String>::new());
     let violation = is_bad(&history);
-    assert_eq!((violation.of, violation.any_start), (12, true));
+    assert_eq!((violation.total, violation.any_start), (12, true));
     assert_eq!(violation.contradiction, history[3..5]);
     assert_eq!(violation.others, history[5..6]);
     let shown = violation.to_string();

@@ -8,7 +8,7 @@ use raft_node::streams::{Fate, Lane, OutgoingStreams};
 
 use super::message::{Greeting, Wire};
 use super::process::Process;
-use super::{Ending, NodeEnv, Note, Task, address_of};
+use super::{Ending, NodeEnv, Task, address_of};
 use crate::world::{Address, LANES};
 
 #[derive(Default)]

@@ -8,7 +8,7 @@ use raft_node::commits::{Fetch, check_fetched};
 
 use super::message::Wire;
 use super::process::Process;
-use super::{Ending, NodeEnv, Note, Task, address_of};
+use super::{Ending, NodeEnv, Task, address_of};
 use crate::world::{Address, Micros};
 
 /// If the next part does not come within this time, the transfer ends.
