@@ -7,8 +7,8 @@ use std::process::Output;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use ::raft_client::{Client, Credentials, Notice, Options, parse_endpoints};
 use bytes::Bytes;
-use raft_client::{Client, Credentials, Notice, Options, parse_endpoints};
 use tokio::net::TcpListener;
 use tokio::process::Command;
 use tokio::sync::{mpsc, oneshot};

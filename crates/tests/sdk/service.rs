@@ -229,7 +229,7 @@ async fn a_batch_that_was_given_up_is_run_once_and_before_the_next_epoch() {
 #[tokio::test]
 async fn a_waiting_batch_of_an_ended_epoch_is_refused_when_its_turn_comes() {
     let ledger = Ledger::default();
-    let (served, mut client) = in_epoch(1, ledger.clone()).await;
+    let (served, client) = in_epoch(1, ledger.clone()).await;
     let gate = ledger.gate.lock().unwrap();
     let call = |batch: ExecuteRequest| {
         let mut client = client.clone();

@@ -445,7 +445,7 @@ async fn a_handshake_ends_a_restore_that_is_under_way_and_finds_the_old_state() 
 #[tokio::test]
 async fn a_handshake_that_is_refused_ends_no_restore() {
     let ledger = Ledger::default();
-    let (served, mut client) = in_epoch(1, ledger.clone()).await;
+    let (served, client) = in_epoch(1, ledger.clone()).await;
     let (sender, call) = restoring(&client).await;
     lock_taken(&client).await;
     let foreign = |cluster, epoch, protocol_min| HandshakeRequest {
