@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use crate::failure::Failure;
+use crate::failure::CallFailure;
 
 /// The largest number of nodes to ask, even if nodes claim to know more.
 const ASKED_MAX: usize = 2000;
@@ -19,21 +19,25 @@ const ASKED_AT_ONCE_MAX: usize = 64;
 pub(crate) const ROUNDS_MAX: usize = 4;
 
 /// The nodes that have answered, those of the first round first; and why the others have not.
-type Heard<T> = (Vec<(SocketAddr, T)>, BTreeMap<SocketAddr, Failure>);
+type AnswersAndFailures<T> = (Vec<(SocketAddr, T)>, BTreeMap<SocketAddr, CallFailure>);
 
-/// Asks these addresses, and in each further round those that `named` finds in all answers. No round begins after `deadline`.
+/// Finds and asks the nodes of a cluster, breadth first. The first round calls `ask` for the addresses in `next`, many at the
+/// same time. Then `addresses_in` finds further addresses in all answers so far, and the next round asks these. No address is asked
+/// twice. There are at most `rounds` rounds, and none begins after `deadline`.
+///
+/// Returns the answers, and the failure of each address that gave none.
 pub(crate) async fn ask_around<T: Send + 'static, F>(
     mut next: Vec<SocketAddr>,
     rounds: usize,
     deadline: Instant,
     ask: impl Fn(SocketAddr) -> F,
-    named: impl Fn(&[(SocketAddr, T)]) -> Vec<SocketAddr>,
-) -> Heard<T>
+    addresses_in: impl Fn(&[(SocketAddr, T)]) -> Vec<SocketAddr>,
+) -> AnswersAndFailures<T>
 where
-    F: Future<Output = Result<T, Failure>> + Send + 'static,
+    F: Future<Output = Result<T, CallFailure>> + Send + 'static,
 {
     let mut asked = BTreeSet::new();
-    let (mut answers, mut silent) = (Vec::new(), BTreeMap::new());
+    let (mut answers, mut failures) = (Vec::new(), BTreeMap::new());
     for _ in 0..rounds {
         if Instant::now() >= deadline {
             break;
@@ -50,12 +54,12 @@ where
             match asking.join_next().await {
                 None => break,
                 Some(Ok((address, Ok(answer)))) => answers.push((address, answer)),
-                Some(Ok((address, Err(failure)))) => _ = silent.insert(address, failure),
+                Some(Ok((address, Err(failure)))) => _ = failures.insert(address, failure),
                 // The task failed: it is as if there was no answer.
                 Some(Err(_)) => {}
             }
         }
-        next = named(&answers);
+        next = addresses_in(&answers);
     }
-    (answers, silent)
+    (answers, failures)
 }

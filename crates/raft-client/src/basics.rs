@@ -5,17 +5,13 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use tokio::time::Instant;
+pub(crate) use wire::hex;
 
 /// How many things a sentence lists.
 const LISTED_MAX: usize = 5;
 
 /// The longest `--timeout`.
 const TIMEOUT_MAX: Duration = Duration::from_secs(3600);
-
-/// Bytes as hexadecimal digits, as ids are shown.
-pub(crate) fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
-}
 
 /// Prepares a node's sentence for a terminal: no control characters, limited in length, and without the full stop
 /// that the surrounding sentence adds.
@@ -78,10 +74,11 @@ pub(crate) fn duration_or_none(text: &str) -> Result<Duration, String> {
     }
 }
 
-/// Reads a time as people write it: seconds, or a number with a unit.
+/// Reads a time as people write it: a number with a unit, or without one for seconds. It must be above zero, and no longer
+/// than `most`. The error is a sentence for the user.
 pub(crate) fn duration_up_to(most: Duration, text: &str) -> Result<Duration, String> {
     let number = text.trim_end_matches(|letter: char| letter.is_ascii_alphabetic());
-    let unit = match &text[number.len()..] {
+    let unit_seconds = match &text[number.len()..] {
         "ms" => Some(0.001),
         "" | "s" => Some(1.0),
         "m" => Some(60.0),
@@ -89,8 +86,9 @@ pub(crate) fn duration_up_to(most: Duration, text: &str) -> Result<Duration, Str
         "d" => Some(86_400.0),
         _ => None,
     };
-    let seconds = number.trim().parse::<f64>().ok().zip(unit);
-    let time = seconds.and_then(|(n, unit)| Duration::try_from_secs_f64(n * unit).ok());
+    let seconds = number.trim().parse::<f64>().ok().zip(unit_seconds);
+    let time =
+        seconds.and_then(|(n, unit_seconds)| Duration::try_from_secs_f64(n * unit_seconds).ok());
     let time = time.filter(|time| !time.is_zero() && *time <= most);
     time.ok_or_else(|| {
         format!("{text:?} is no time: write 5, 0.5, 500ms, 30s, 5m, 12h or 7d, at most {most:?}")

@@ -18,22 +18,24 @@ mod report;
 mod stages;
 mod tally;
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
+use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use crate::client::{Client, Round};
-use crate::connection::{CONNECT_DEADLINE, Connections};
+use crate::client::Client;
+use crate::connection::{CONNECT_DEADLINE, ConnectError};
 use crate::endpoints::resolve;
 use crate::error::ClientError;
 use crate::failure::Leader;
 use crate::notice::Notice;
+use crate::retry::no_node_answered;
 
-use load::{Caller, LibraryCaller, Phase, Settings, UnaryCaller};
+use load::{Caller, LibraryCaller, Phase, Settings};
 use processes::ProcessMeter;
-use report::Run;
+use report::Findings;
 use stages::StageMeter;
 
 pub use crate::notice::Progress;
@@ -47,199 +49,168 @@ pub use tally::Latency;
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Client {
-    /// Runs the plan and returns the report. The client's timeout applies to each call.
+    /// Runs a benchmark and returns its report. First it finds the nodes to send to, then it makes the callers of the kind that
+    /// the plan names, and then it measures them. The client's timeout applies to each call.
     ///
     /// # Errors
     /// Any error of a query that is sent before the load begins. Later failures are counted; if no operation
     /// succeeds, [`Report::failure`] is the error.
     pub async fn bench(&mut self, plan: &Plan) -> Result<Report, ClientError> {
         plan.check()?;
-        let mut run = Run::new(plan.clone());
+        let (mut plan, mut findings) = (plan.clone(), Findings::default());
         if plan.calls == Calls::Etcd {
-            run.plan.through = Through::Any;
+            plan.through = Through::Any;
         } else {
             // Checks that the cluster answers, and remembers its id.
-            let query = Bytes::from_static(b"GET bench-0");
-            self.query(query, plan.stale).await?;
-            self.find_leader(&mut run).await?;
+            self.query("GET bench-0".into(), plan.stale).await?;
+            self.find_leader(&mut plan, &mut findings).await?;
         }
         let resolved = resolve(&self.options.endpoints, self.options.timeout).await;
         let endpoints = resolved.addresses;
         if endpoints.is_empty() {
-            let round = Round {
-                unresolved: resolved.unresolved,
-                ..Round::default()
-            };
-            return Err(round.nobody(&self.options.endpoints));
+            return Err(no_node_answered(
+                [],
+                resolved.unresolved,
+                &self.options.endpoints,
+            ));
         }
-        let plan = &mut run.plan;
-        let leader = run.leader.as_ref();
-        let to_leader = leader.filter(|_| plan.through == Through::Leader);
-        let (route, first) = match (to_leader, endpoints.len()) {
-            (Some(Leader { name, address }), _) => (
-                format!("the leader, at first {name} at {address}"),
-                vec![*address],
-            ),
-            (None, 1) => ("one endpoint".to_owned(), endpoints.clone()),
-            (None, count) => (format!("{count} endpoints"), endpoints.clone()),
-        };
-        let beyond = first.iter().filter(|node| !endpoints.contains(node));
-        run.nodes = endpoints.iter().chain(beyond).copied().collect();
-        run.route = route;
-        let connections = match plan.calls {
-            Calls::Library => 1,
-            Calls::Unary | Calls::Etcd => plan.connections(first.len()),
-        };
-        plan.connections = Some(connections);
-        plan.reads = Some(plan.reads_percent());
-        plan.session |= plan.calls == Calls::Library && plan.operation != Operation::Get;
+        let targets = choose_targets(&plan, &endpoints, &mut findings);
+        plan.fill_in_defaults(targets.len());
         let settings = Arc::new(Settings {
-            value: load::value_of(plan),
-            plan: plan.clone(),
-            to_leader: to_leader.is_some(),
+            value: load::value_of(&plan),
+            plan,
             timeout: self.options.timeout,
             cluster_id: self.cluster_id(),
             endpoints,
         });
-        let (callers, connections) = (usize::from(plan.callers), usize::from(connections));
+        let plan = &settings.plan;
         match plan.calls {
             Calls::Etcd => {
-                let callers = etcd::callers(&settings, callers, connections).await?;
-                self.measure(run, callers).await
+                let callers = etcd::callers(&settings).await?;
+                self.measure(plan, findings, callers).await
             }
             Calls::Library => {
                 let caller = |_| LibraryCaller {
                     client: self.clone(),
                     settings: settings.clone(),
                 };
-                let callers = (0..callers).map(caller).collect();
-                self.measure(run, callers).await
+                let callers = (0..plan.callers).map(caller).collect();
+                self.measure(plan, findings, callers).await
             }
             Calls::Unary => {
-                let mut places = Vec::with_capacity(connections);
-                for node in first.iter().cycle().take(connections) {
-                    let open = Arc::new(Connections::new(self.options.credentials.clone()));
-                    // If this fails, the callers count it, and go to another node.
-                    let _ = open.get(*node, CONNECT_DEADLINE).await;
-                    places.push((open, *node));
-                }
-                let places = places.iter().cycle().take(callers);
-                let callers = places
-                    .map(|(open, node)| UnaryCaller::new(settings.clone(), open.clone(), *node));
-                let callers = callers.collect();
-                self.measure(run, callers).await
+                let credentials = &self.options.credentials;
+                let callers = load::unary_callers(&settings, credentials, &targets).await;
+                self.measure(plan, findings, callers).await
             }
         }
     }
 
-    /// Finds the leader, if the plan needs it. If we cannot connect to the leader, the plan uses all endpoints instead: a
-    /// follower forwards what it gets to the leader.
-    async fn find_leader(&mut self, run: &mut Run) -> Result<(), ClientError> {
-        let leader = match run.plan.through {
+    /// Notes the leader in `findings`, if the benchmark sends to it, or writes: the leader measures the stages of a PUT.
+    ///
+    /// If the plan says to send to the leader, and this client cannot connect to it, changes the plan to all endpoints and
+    /// leaves a note. A follower forwards what it gets to the leader.
+    async fn find_leader(
+        &mut self,
+        plan: &mut Plan,
+        findings: &mut Findings,
+    ) -> Result<(), ClientError> {
+        let leader = match plan.through {
             Through::Leader => Some(self.leader().await?),
-            Through::Any if run.plan.operation == Operation::Get => None,
+            Through::Any if plan.operation == Operation::Get => None,
             Through::Any => self.leader().await.ok(),
         };
-        run.leader = Leader::from_reference(leader.as_ref());
-        if run.plan.through == Through::Any {
-            return Ok(());
-        }
-        let note = match &run.leader {
+        findings.leader = Leader::from_reference(leader.as_ref());
+        let note = match &findings.leader {
+            _ if plan.through == Through::Any => return Ok(()),
             None => "the leader has no usable address: the endpoints forward".to_owned(),
             Some(Leader { name, address }) => {
                 let connected = self.shared.connections.get(*address, CONNECT_DEADLINE);
-                let Err(error) = connected.await else {
+                let Err(ConnectError { reason, .. }) = connected.await else {
                     return Ok(());
                 };
-                let reason = error.reason;
                 format!(
                     "the leader {name} at {address} cannot be reached from here ({reason}): the endpoints forward"
                 )
             }
         };
-        run.notes.push(note);
-        run.plan.through = Through::Any;
+        findings.notes.push(note);
+        plan.through = Through::Any;
         Ok(())
     }
 
-    /// Writes the keys if the plan says so, warms up, and then measures. If nothing succeeds in the warm-up, measures
-    /// nothing, and the report says so.
+    /// Runs the phases of a benchmark with these callers, and makes the report. It writes every key once if the plan says so,
+    /// warms up, and then measures. During the last phase it also measures the processes of the nodes, and the stages of a PUT
+    /// on the leader.
     async fn measure<C: Caller>(
         &mut self,
-        mut run: Run,
+        plan: &Plan,
+        mut findings: Findings,
         mut callers: Vec<C>,
     ) -> Result<Report, ClientError> {
         let patience = self.options.timeout;
-        if run.plan.fill {
-            let phase = Arc::new(Phase::fill(&run.plan, patience));
-            callers = self.run_phase(&run.plan, &phase, callers).await.0;
+        if plan.fill {
+            let phase = Arc::new(Phase::fill(plan, patience));
+            self.run_phase(&phase, &mut callers).await;
             if let Some(failure) = phase.failure() {
                 return Err(failure);
             }
         }
-        if !run.plan.warm_up.is_zero() {
-            let phase = Arc::new(Phase::warm_up(&run.plan, patience));
-            let (back, elapsed) = self.run_phase(&run.plan, &phase, callers).await;
-            callers = back;
+        if !plan.warm_up.is_zero() {
+            let phase = Arc::new(Phase::warm_up(plan, patience));
+            let elapsed = self.run_phase(&phase, &mut callers).await;
             if phase.failure().is_some() {
                 // Every operation failed, so a measurement would show nothing new.
                 let note = "nothing succeeded in the warm-up, so nothing was measured";
-                run.notes.push(note.to_owned());
-                return Ok(Report::new(run, &phase, elapsed));
+                findings.notes.push(note.to_owned());
+                return Ok(Report::new(plan, findings, &phase, elapsed));
             }
         }
-        let stages = match &run.leader {
-            Some(leader) if run.plan.operation != Operation::Get => {
+        let stages = match &findings.leader {
+            Some(leader) if plan.operation != Operation::Get => {
                 Some(StageMeter::begin(leader.address.ip()).await)
             }
             _ => None,
         };
-        let processes = ProcessMeter::begin(&run.nodes);
-        let phase = Arc::new(Phase::new(&run.plan, patience));
-        let (_, elapsed) = self.run_phase(&run.plan, &phase, callers).await;
-        run.used = processes.end();
+        let processes = ProcessMeter::begin(&findings.nodes);
+        let phase = Arc::new(Phase::new(plan, patience));
+        let elapsed = self.run_phase(&phase, &mut callers).await;
+        // Closes their connections.
+        drop(callers);
+        findings.used = processes.end();
         if let Some(stages) = stages {
             match stages.end().await {
-                Ok(stages) => run.stages = stages,
-                Err(note) => run.notes.push(note),
+                Ok(stages) => findings.stages = stages,
+                Err(note) => findings.notes.push(note),
             }
         }
-        Ok(Report::new(run, &phase, elapsed))
+        Ok(Report::new(plan, findings, &phase, elapsed))
     }
 
-    /// Runs all callers until the phase is over, and reports the progress every second. Returns the callers, and how long
-    /// the phase lasted.
-    async fn run_phase<C: Caller>(
-        &mut self,
-        plan: &Plan,
-        phase: &Arc<Phase>,
-        callers: Vec<C>,
-    ) -> (Vec<C>, Duration) {
-        let mut done = Vec::with_capacity(callers.len());
-        let mut working: tokio::task::JoinSet<C> = callers
-            .into_iter()
-            .map(|caller| load::work(caller, phase.clone()))
-            .collect();
-        let mut last_notice = (phase.begun, 0);
+    /// Runs each caller in a task of its own until the phase is over, and then puts it back into `callers`. If the plan says so,
+    /// sends a notice with the progress every second. Returns how long the phase lasted.
+    async fn run_phase<C: Caller>(&mut self, phase: &Arc<Phase>, callers: &mut Vec<C>) -> Duration {
+        let work = |caller| load::work(caller, phase.clone());
+        let mut working: JoinSet<C> = callers.drain(..).map(work).collect();
+        let (mut notified_at, mut notified_operations) = (phase.begun, 0);
         let first_tick = phase.begun + PROGRESS_INTERVAL;
         let mut tick = tokio::time::interval_at(first_tick, PROGRESS_INTERVAL);
         loop {
             tokio::select! {
                 end = working.join_next() => match end {
-                    None => break,
+                    None => return phase.elapsed(Instant::now()),
                     // If one caller panics, the others continue.
-                    Some(end) => done.extend(end.ok()),
+                    Some(caller) => callers.extend(caller.ok()),
                 },
-                _ = tick.tick(), if plan.progress => {
+                _ = tick.tick(), if phase.plan.progress => {
                     let now = Instant::now();
                     let (operations, errors) = {
                         let tally = phase.tally();
                         (tally.operations, tally.errors.values().sum())
                     };
-                    let since = now.duration_since(last_notice.0).as_secs_f64();
-                    let rate = (operations - last_notice.1) as f64 / since.max(f64::MIN_POSITIVE);
-                    last_notice = (now, operations);
-                    self.tell(Notice::Progress(Progress {
+                    let seconds = (now - notified_at).as_secs_f64().max(f64::MIN_POSITIVE);
+                    let rate = (operations - notified_operations) as f64 / seconds;
+                    (notified_at, notified_operations) = (now, operations);
+                    self.notify(Notice::Progress(Progress {
                         phase: phase.name,
                         elapsed: now - phase.begun,
                         operations_per_second: rate as u64,
@@ -248,6 +219,27 @@ impl Client {
                 }
             }
         }
-        (done, phase.elapsed(Instant::now()))
     }
+}
+
+/// The nodes that the callers send to at first: the leader if the plan says so, or else all endpoints. Notes this in `findings`
+/// for the report, and also the nodes whose processes are measured.
+fn choose_targets(
+    plan: &Plan,
+    endpoints: &[SocketAddr],
+    findings: &mut Findings,
+) -> Vec<SocketAddr> {
+    findings.nodes = endpoints.to_vec();
+    if let (Through::Leader, Some(Leader { name, address })) = (plan.through, &findings.leader) {
+        findings.route = format!("the leader, at first {name} at {address}");
+        if !endpoints.contains(address) {
+            findings.nodes.push(*address);
+        }
+        return vec![*address];
+    }
+    findings.route = match endpoints.len() {
+        1 => "one endpoint".to_owned(),
+        count => format!("{count} endpoints"),
+    };
+    endpoints.to_vec()
 }

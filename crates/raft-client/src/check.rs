@@ -44,8 +44,8 @@ pub struct Found {
     pub result: Result<(), End>,
 }
 
-/// Runs all checks, and calls `tell` with the result of each when it has ended. If a check on which all others
-/// build finds a fault, it is the last one.
+/// Tests whether a state-machine program keeps the contract: runs all [`CHECKS`] on it in order, and calls `tell` with the result of
+/// each as soon as it has ended. If a basic check fails, on which all later ones build, the rest is not run.
 ///
 /// # Errors
 /// When the check itself cannot be done. What the program does wrong is no error.
@@ -60,7 +60,7 @@ pub async fn run(plan: Plan, mut tell: impl FnMut(&Found)) -> Result<(), ClientE
         node_id: rand::random(),
         epoch: 0,
         folder,
-        places: 0,
+        data_directories: 0,
     };
     for check in CHECKS {
         let result = (check.run)(&mut trial).await;

@@ -13,30 +13,20 @@ use wire::raft::{
     SecureRequest, SetDateReply, SkipReply, TokensReply, TokensRequest,
 };
 
-use crate::basics::{hex, listed, until};
+use crate::basics::{hex, until};
 use crate::connection::{Connections, connect_deadline};
 use crate::credentials::Credentials;
 use crate::endpoints::{Endpoint, Resolved, resolve};
 use crate::error::ClientError;
-use crate::failure::{Failure, Leader};
+use crate::failure::{CallFailure, Leader, answer_or_failure};
 use crate::notice::Notice;
-use crate::request::{Reply, Request, exchange};
+use crate::request::{Reply, Request, Via, exchange};
+use crate::retry::{PAUSE_MIN, Round, back_off};
 use crate::sessions::{Number, Sessions};
-
-/// The pause after every address was tried once; it doubles up to the longest.
-const PAUSE_MIN: Duration = Duration::from_millis(10);
-const PAUSE_MAX: Duration = Duration::from_millis(100);
-
-/// The longest pause that a daemon may ask for.
-const RETRY_AFTER_MAX: Duration = Duration::from_secs(1);
 
 /// No further attempt begins when less time is left (or less than a quarter of the timeout): it would probably get no
 /// answer, and turn a clear "not written" into "unknown".
 const LAST_ATTEMPT_MIN: Duration = Duration::from_millis(100);
-
-/// When every address refuses the connection and no node ever answered, the client gives up after this time. A daemon
-/// that restarts is back by then.
-const REFUSED_PATIENCE: Duration = Duration::from_secs(1);
 
 /// Limits redirects, since nodes that disagree about the leader could send us in circles.
 const REDIRECTS_PER_ROUND_MAX: usize = 4;
@@ -62,23 +52,24 @@ pub struct Options {
 /// once. The first call asks all endpoints for their cluster; after that, an answer from another cluster is an error.
 pub struct Client {
     pub(crate) options: Options,
-    pub(crate) shared: Arc<Shared>,
+    pub(crate) shared: Arc<SharedByClones>,
     pub(crate) leader: Option<Leader>,
-    /// The address that answered last.
-    pub(crate) home: Option<SocketAddr>,
+    /// The address that answered last. It is asked first while no leader is known.
+    pub(crate) last_answered: Option<SocketAddr>,
     /// An address that is asked last, because its node broke off an answer.
     pub(crate) avoided: Option<SocketAddr>,
     /// The leader that the last reply named, while there was no connection to it.
     approached: Option<Leader>,
     /// A leader that takes no calls of this client, which has no credential. Other nodes forward them.
-    closed: Option<SocketAddr>,
+    denied_by: Option<SocketAddr>,
+    /// [`Notice::Redirect`] was sent.
     redirected: bool,
     notices: Box<dyn FnMut(Notice) + Send>,
 }
 
 /// What the clones of a client share.
 #[derive(Default)]
-pub(crate) struct Shared {
+pub(crate) struct SharedByClones {
     pub(crate) connections: Connections,
     sessions: Arc<Sessions>,
     /// The cluster that answered first.
@@ -106,33 +97,33 @@ impl Clone for Client {
 /// What the attempts to send one request have shown so far.
 #[derive(Default)]
 struct Attempts {
-    /// The most informative failure ([`Failure::weight`]) and its address; of equals the latest.
-    most_informative: Option<(SocketAddr, Failure)>,
+    /// The most informative failure ([`CallFailure::weight`]) and its address; of equals the latest.
+    most_informative: Option<(SocketAddr, CallFailure)>,
     /// The present round.
     round: Round,
     /// Whether a raft daemon accepted a connection.
     answered: bool,
     /// The latest failure that leaves open whether the request was carried out.
-    doubt: Option<(SocketAddr, Failure)>,
+    doubt: Option<(SocketAddr, CallFailure)>,
     /// The longest pause that a node asked for in this round.
     retry_after: Duration,
 }
 
 impl Client {
-    /// A client; nothing is connected before the first call.
+    /// A client that knows no node yet. Nothing is connected before the first call.
     pub fn new(options: Options) -> Self {
         let connections = Connections::new(options.credentials.clone());
         Self {
             options,
-            shared: Arc::new(Shared {
+            shared: Arc::new(SharedByClones {
                 connections,
-                ..Shared::default()
+                ..SharedByClones::default()
             }),
             leader: None,
-            home: None,
+            last_answered: None,
             avoided: None,
             approached: None,
-            closed: None,
+            denied_by: None,
             redirected: false,
             notices: Box::new(|_| {}),
         }
@@ -145,13 +136,16 @@ impl Client {
 
     /// Appends an entry and returns the result of the state machine.
     ///
+    /// The entry gets a sequence number in a client session. Every retry uses the same number, so the cluster applies the
+    /// entry at most once.
+    ///
     /// # Errors
     /// [`ClientError::OutcomeUnknown`] when the entry may have been appended; any other error means that the entry
     /// was not appended and never will be.
     pub async fn put_entry(&mut self, entry: Bytes) -> Result<PutEntryReply, ClientError> {
         let deadline = self.deadline();
         loop {
-            let (number, is_new) = self.number(deadline).await?;
+            let (number, is_new_session) = self.take_number(deadline).await?;
             let request = Request::PutEntry {
                 entry: entry.clone(),
                 session: number.session,
@@ -160,12 +154,13 @@ impl Client {
             };
             let result = self.perform(&request, deadline).await;
             match &result {
-                // The number stays open.
+                // The entry may still be applied, so the cluster must remember its number: it is dropped without `settle`.
                 Err(ClientError::OutcomeUnknown(_)) => {}
                 Err(ClientError::SessionExpired(_)) => {
                     number.expire();
-                    // If the session was idle for too long, no attempt was applied, so the entry may have another number.
-                    if !is_new {
+                    // An old session was idle for too long. No attempt was applied, so the entry may be sent again in another
+                    // session. If even a new session has expired, another one would do no better.
+                    if !is_new_session {
                         continue;
                     }
                 }
@@ -292,7 +287,7 @@ impl Client {
         }
     }
 
-    pub(crate) fn tell(&mut self, notice: Notice) {
+    pub(crate) fn notify(&mut self, notice: Notice) {
         (self.notices)(notice);
     }
 
@@ -302,21 +297,23 @@ impl Client {
         Instant::now() + self.options.timeout.min(TIMEOUT_MAX)
     }
 
-    fn last_attempt(&self) -> Duration {
+    fn shortest_attempt(&self) -> Duration {
         LAST_ATTEMPT_MIN.min(self.options.timeout / 4)
     }
 
-    /// A number for an entry, and whether it is of a session that this call has just opened because no other had one.
-    async fn number(&mut self, deadline: Instant) -> Result<(Number, bool), ClientError> {
+    /// Takes the next sequence number of a session, for one entry. If no session has a free number, registers another session
+    /// with the cluster. Also returns whether the number is of a session that this call has just registered.
+    async fn take_number(&mut self, deadline: Instant) -> Result<(Number, bool), ClientError> {
         let sessions = self.shared.sessions.clone();
-        if let Some(number) = sessions.number() {
+        if let Some(number) = sessions.take_number() {
             return Ok((number, false));
         }
-        // If the time is up, the request below says why.
+        // Only one clone of the client registers a session at a time; the others wait here, and then use that session. If the
+        // time is up before the lock is free, the request below fails and says why.
         let _opening = timeout_at(deadline, sessions.opening.lock()).await;
         let mut opened = None;
         loop {
-            if let Some(number) = sessions.number() {
+            if let Some(number) = sessions.take_number() {
                 let is_new = opened == Some(number.session);
                 return Ok((number, is_new));
             }
@@ -339,7 +336,8 @@ impl Client {
         self.shared.cluster_id.get().cloned().unwrap_or_default()
     }
 
-    /// Tries all addresses again and again, until one gives a final answer or the time is up.
+    /// Sends a request until a node gives a final answer or the time is up. Each round tries every address once, and the
+    /// pause between two rounds grows.
     pub(crate) async fn perform(
         &mut self,
         request: &Request,
@@ -350,8 +348,9 @@ impl Client {
         let mut pause = PAUSE_MIN;
         loop {
             attempts.round.failures.clear();
-            let needs_id = matches!(request, Request::Skip { .. });
-            let resolved = match self.first_contact(deadline, needs_id).await {
+            // A log index is only valid in its own cluster, so the request must say which cluster it means.
+            let needs_cluster_id = matches!(request, Request::Skip { .. });
+            let resolved = match self.first_contact(deadline, needs_cluster_id).await {
                 Ok(resolved) => resolved,
                 Err(error) if attempts.doubt.is_none() => return Err(error),
                 // An earlier attempt may have written something, and that matters more.
@@ -360,52 +359,52 @@ impl Client {
             if let Some(end) = self.round(request, deadline, &mut attempts, resolved).await {
                 return end.map_err(|failure| self.give_up(attempts, Some(failure)));
             }
-            let patience = match attempts.answered || attempts.round.may_change() {
-                true => deadline,
-                false => deadline.min(begun + REFUSED_PATIENCE),
-            };
-            let wait = pause.mul_f64(rand::random_range(0.5..1.0));
-            let wait = wait.max(std::mem::take(&mut attempts.retry_after));
-            if Instant::now() + wait + self.last_attempt() >= patience {
+            let wait = back_off(&mut pause).max(std::mem::take(&mut attempts.retry_after));
+            let next_attempt = Instant::now() + wait + self.shortest_attempt();
+            let is_hopeless = !attempts.answered && attempts.round.is_hopeless(begun, next_attempt);
+            if is_hopeless || next_attempt >= deadline {
                 return Err(self.give_up(attempts, None));
             }
             sleep(wait).await;
-            pause = (pause * 2).min(PAUSE_MAX);
         }
     }
 
-    /// Tries every address once. Returns the final answer, or `None` if no address gave one and another round
-    /// makes sense.
+    /// Sends the request to every address once: first to the node that is known already, because that needs no name lookup,
+    /// and then to all endpoints. If a node names the leader, the leader is next. `looked_up` has the addresses of the
+    /// endpoints, if the caller has just resolved them. Every failure is noted in `attempts`.
+    ///
+    /// Returns the reply, or a failure after which the request must not be sent again. `None`: no address gave either, or the
+    /// time is nearly up.
     async fn round(
         &mut self,
         request: &Request,
         deadline: Instant,
         attempts: &mut Attempts,
         mut looked_up: Option<Resolved>,
-    ) -> Option<Result<Reply, (SocketAddr, Failure)>> {
-        // First the node that is known already, because that needs no name lookup.
-        let mut queue = self.known_node();
-        let (mut tried, mut resolved, mut redirects) = (queue.clone(), false, 0);
+    ) -> Option<Result<Reply, (SocketAddr, CallFailure)>> {
+        // The addresses that are still to try. The last one is next.
+        let mut to_try = self.known_node();
+        let (mut tried, mut has_endpoints, mut redirects) = (to_try.clone(), false, 0);
         loop {
             let min_left = match attempts.most_informative {
                 // Without any failure to report, even a short attempt is better than none.
                 None => Duration::ZERO,
-                Some(_) => self.last_attempt(),
+                Some(_) => self.shortest_attempt(),
             };
             if Instant::now() + min_left >= deadline {
                 return None;
             }
-            let Some(address) = queue.pop() else {
-                if std::mem::replace(&mut resolved, true) {
+            let Some(address) = to_try.pop() else {
+                if std::mem::replace(&mut has_endpoints, true) {
                     return None;
                 }
-                queue = self.candidates(deadline, attempts, looked_up.take()).await;
-                queue.retain(|address| !tried.contains(address));
-                queue.reverse();
+                to_try = self.candidates(deadline, attempts, looked_up.take()).await;
+                to_try.retain(|address| !tried.contains(address));
+                to_try.reverse();
                 continue;
             };
             tried.push(address);
-            let attempt = self.attempt(address, request, deadline, queue.len() + 1);
+            let attempt = self.attempt(address, request, deadline, to_try.len() + 1);
             let failure = match attempt.await {
                 Ok(reply) => return Some(Ok(reply)),
                 Err(failure) => failure,
@@ -416,15 +415,16 @@ impl Client {
                 return Some(Err((address, failure)));
             }
             self.leader.take_if(|leader| leader.address == address);
-            self.home.take_if(|home| *home == address);
-            if let Failure::Refused(refusal) = failure
+            self.last_answered
+                .take_if(|last_answered| *last_answered == address);
+            if let CallFailure::Refused(refusal) = failure
                 && refusal.kind == ErrorKind::NotLeader
                 && let Some(leader) = refusal.leader
                 && leader.address != address
                 && redirects < REDIRECTS_PER_ROUND_MAX
             {
                 redirects += 1;
-                self.redirect(leader, deadline, &mut queue).await;
+                self.redirect(leader, deadline, &mut to_try).await;
             }
         }
     }
@@ -437,7 +437,7 @@ impl Client {
             self.leader = self.approached.take();
         }
         let leader = self.leader.as_ref().map(|leader| leader.address);
-        Vec::from_iter(leader.or(self.home))
+        Vec::from_iter(leader.or(self.last_answered))
     }
 
     /// The addresses of all endpoints. They are looked up in each round, because a restarted container may have a new
@@ -458,9 +458,9 @@ impl Client {
         addresses
     }
 
-    /// Puts the leader that a node named at the head of the queue, if we can connect to it. Otherwise the queue
-    /// stays, and one of the other nodes forwards the request.
-    async fn redirect(&mut self, leader: Leader, deadline: Instant, queue: &mut Vec<SocketAddr>) {
+    /// Makes the leader that a node named the next address to try, which is the last one in the list. If we cannot connect to
+    /// the leader, the list stays as it is, and one of the other nodes forwards the request.
+    async fn redirect(&mut self, leader: Leader, deadline: Instant, to_try: &mut Vec<SocketAddr>) {
         let patience = connect_deadline(until(deadline), 1);
         let connected = self.shared.connections.get(leader.address, patience);
         if connected.await.is_err() {
@@ -469,33 +469,36 @@ impl Client {
         if !self.redirected {
             self.redirected = true;
             let (name, address) = (leader.name.clone(), leader.address);
-            (self.notices)(Notice::Redirect { name, address });
+            self.notify(Notice::Redirect { name, address });
         }
-        queue.retain(|address| *address != leader.address);
-        queue.push(leader.address);
+        to_try.retain(|address| *address != leader.address);
+        to_try.push(leader.address);
         self.leader = Some(leader);
     }
 
-    /// Sends a request to one address. Remembers the cluster of the node that answers, and the leader that it names.
+    /// Sends a request to one address, once. `candidates` is the number of addresses that are still to try, this one included.
+    /// After a reply, remembers the node, its cluster, and the leader that it names.
     async fn attempt(
         &mut self,
         address: SocketAddr,
         request: &Request,
         deadline: Instant,
         candidates: usize,
-    ) -> Result<Reply, Failure> {
+    ) -> Result<Reply, CallFailure> {
         let cluster_id = self.cluster_id();
-        let call = |calls, left| exchange(calls, request, cluster_id, left, false);
+        let call = |calls, left| exchange(calls, request, cluster_id, left, Via::Stream);
         let answer = self.call(address, deadline, candidates, request.patience(), call);
         let reply = answer.await?;
-        self.pin(address, reply.cluster_id())?;
-        self.home = Some(address);
+        self.pin_cluster(address, reply.cluster_id())?;
+        self.last_answered = Some(address);
         self.approach_leader(address, reply.leader());
         Ok(reply)
     }
 
-    /// Makes one call to one address, for no longer than `patience`. `candidates` addresses share the time that is left. Closes a
-    /// connection that is silent or broken.
+    /// Connects to one address and makes one gRPC call there. `call` gets the connection, and the time that it may take: at most
+    /// `patience`. The time for connecting is shared among `candidates` addresses, so that a dead one does not use it all up.
+    ///
+    /// Unless the node itself refused the call, a failure closes the connection: the next call on it would fail or hang, too.
     pub(crate) async fn call<T, F: Future<Output = Result<T, Status>>>(
         &mut self,
         address: SocketAddr,
@@ -503,30 +506,32 @@ impl Client {
         candidates: usize,
         patience: Duration,
         call: impl FnOnce(Calls, Duration) -> F,
-    ) -> Result<T, Failure> {
+    ) -> Result<T, CallFailure> {
         let connections = &self.shared.connections;
         let connect_deadline = connect_deadline(until(deadline), candidates);
         let calls = connections.get(address, connect_deadline).await?;
         let left = until(deadline).min(patience);
-        let failure = match timeout(left, call(calls.clone(), left)).await {
-            Ok(Ok(answer)) => return Ok(answer),
-            Ok(Err(status)) => Failure::from_status(&status),
-            // Without a new connection, the next call to this node would hang too.
-            Err(_) => Failure::Silent,
+        let failure = match answer_or_failure(timeout(left, call(calls.clone(), left)).await) {
+            Ok(answer) => return Ok(answer),
+            Err(failure) => failure,
         };
-        let Failure::Refused(refusal) = &failure else {
+        let CallFailure::Refused(refusal) = &failure else {
             connections.close(address, Some(&calls));
             return Err(failure);
         };
         if failure.is_denial() {
-            self.closed = Some(address);
+            self.denied_by = Some(address);
         }
-        self.pin(address, &refusal.cluster_id)?;
+        self.pin_cluster(address, &refusal.cluster_id)?;
         Err(failure)
     }
 
     /// Remembers the cluster that answered first, and refuses any other (rule: only the first introducer founds).
-    pub(crate) fn pin(&mut self, address: SocketAddr, cluster_id: &Bytes) -> Result<(), Failure> {
+    pub(crate) fn pin_cluster(
+        &mut self,
+        address: SocketAddr,
+        cluster_id: &Bytes,
+    ) -> Result<(), CallFailure> {
         if cluster_id.is_empty() {
             return Ok(());
         }
@@ -539,7 +544,7 @@ impl Client {
             hex(cluster_id),
             hex(pinned)
         );
-        Err(Failure::of_kind(ErrorKind::OtherCluster, sentence))
+        Err(CallFailure::of_kind(ErrorKind::OtherCluster, sentence))
     }
 
     /// Opens a connection to the leader in the background. The next call goes to the leader if the connection is open
@@ -550,8 +555,10 @@ impl Client {
         };
         if leader.address == answered {
             self.leader = Some(leader);
-        } else if self.closed != Some(leader.address) {
-            self.shared.connections.approach(leader.address);
+        } else if self.denied_by != Some(leader.address) {
+            self.shared
+                .connections
+                .connect_in_background(leader.address);
             self.approached = Some(leader);
         }
     }
@@ -559,7 +566,7 @@ impl Client {
     /// Chooses the error for a request that got no answer. If an attempt may have written something, the
     /// error says that. Otherwise it is the failure that ended the request, or the most informative one
     /// before.
-    fn give_up(&self, attempts: Attempts, end: Option<(SocketAddr, Failure)>) -> ClientError {
+    fn give_up(&self, attempts: Attempts, end: Option<(SocketAddr, CallFailure)>) -> ClientError {
         let ended = end.or(attempts.most_informative);
         let Some((address, failure)) = attempts.doubt else {
             return attempts.round.error(&self.options.endpoints, ended);
@@ -567,7 +574,7 @@ impl Client {
         let mut cause = format!("{address}: {}", failure.reason());
         if let Some((last_address, last)) = &ended
             && *last_address != address
-            && !matches!(last, Failure::Connect(_))
+            && !matches!(last, CallFailure::Connect(_))
         {
             cause.push_str(&format!("; then {last_address}: {}", last.reason()));
         }
@@ -577,70 +584,17 @@ impl Client {
 
 impl Attempts {
     /// Remembers the failure of one attempt.
-    fn note_failure(&mut self, request: &Request, address: SocketAddr, failure: &Failure) {
-        self.answered |= !matches!(failure, Failure::Connect(_)) && !failure.is_hopeless();
+    fn note_failure(&mut self, request: &Request, address: SocketAddr, failure: &CallFailure) {
+        self.answered |= !matches!(failure, CallFailure::Connect(_)) && !failure.is_hopeless();
         self.round.failures.push((address, failure.clone()));
         if request.writes() && failure.leaves_doubt() {
             self.doubt = Some((address, failure.clone()));
         }
-        if let Failure::Refused(refusal) = failure {
-            let wanted = refusal.retry_after.min(RETRY_AFTER_MAX);
-            self.retry_after = self.retry_after.max(wanted);
-        }
+        self.retry_after = self.retry_after.max(failure.retry_after());
         let most = self.most_informative.as_ref();
         if failure.weight() >= most.map_or(0, |(_, most)| most.weight()) {
             self.most_informative = Some((address, failure.clone()));
         }
-    }
-}
-
-/// What came of trying every address once.
-#[derive(Default)]
-pub(crate) struct Round {
-    /// The latest failure of each address.
-    pub(crate) failures: Vec<(SocketAddr, Failure)>,
-    /// Sentences about endpoints whose names have no address.
-    pub(crate) unresolved: Vec<String>,
-}
-
-impl Round {
-    /// Whether another round can end otherwise.
-    pub(crate) fn may_change(&self) -> bool {
-        let mut failures = self.failures.iter();
-        !self.unresolved.is_empty() || failures.any(|(_, failure)| !failure.is_hopeless())
-    }
-
-    /// The error when nothing was done: `most` says most about the reason, unless it only says that there was no connection.
-    pub(crate) fn error(
-        self,
-        endpoints: &[Endpoint],
-        most: Option<(SocketAddr, Failure)>,
-    ) -> ClientError {
-        match most {
-            Some((address, failure)) if !matches!(failure, Failure::Connect(_)) => {
-                failure.into_error(address)
-            }
-            _ => self.nobody(endpoints),
-        }
-    }
-
-    /// The error when no address could be reached, with each reason.
-    pub(crate) fn nobody(self, endpoints: &[Endpoint]) -> ClientError {
-        // This one did answer, and says what to do.
-        let mut failures = self.failures.iter();
-        if let Some((address, denial)) = failures.find(|(_, failure)| failure.is_denial()) {
-            return denial.clone().into_error(*address);
-        }
-        let failures = self.failures.iter();
-        let reasons =
-            failures.map(|(address, failure)| format!("{address} ({})", failure.reason()));
-        let mut tried: Vec<String> = reasons.chain(self.unresolved).collect();
-        if tried.is_empty() {
-            let late = |endpoint: &Endpoint| format!("{endpoint} (no answer in time)");
-            tried = endpoints.iter().map(late).collect();
-        }
-        let tried = listed(tried);
-        ClientError::NoNodeAnswered { tried }
     }
 }
 

@@ -39,7 +39,7 @@ const KEEP_ALIVE_DEADLINE: Duration = Duration::from_millis(800);
 const CONNECTIONS_MAX: usize = 256;
 
 /// Why there is no connection.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ConnectError {
     /// A few words: "refused", "no answer within 300 ms".
     pub reason: String,
@@ -55,7 +55,7 @@ pub struct Connections {
     credentials: Credentials,
     open: Mutex<BTreeMap<SocketAddr, Arc<OnceCell<Calls>>>>,
     /// An address that is being connected to in the background, and the task for it.
-    approach: Mutex<(Option<SocketAddr>, JoinSet<()>)>,
+    background: Mutex<(Option<SocketAddr>, JoinSet<()>)>,
 }
 
 impl Connections {
@@ -76,40 +76,42 @@ impl Connections {
         address: SocketAddr,
         deadline: Duration,
     ) -> Result<Calls, ConnectError> {
-        let place = self.place(address);
-        if let Some(calls) = place.get() {
+        let cell = self.cell(address);
+        if let Some(calls) = cell.get() {
             return Ok(calls.clone());
         }
-        let opening = open(&place, &self.credentials, address, deadline);
+        let opening = open(&cell, &self.credentials, address, deadline);
         let patience = self.credentials.patience(deadline);
-        match timeout(patience, opening).await {
-            Ok(opened) => opened,
-            Err(_) => Err(silent(patience)),
-        }
+        let opened = timeout(patience, opening).await;
+        opened.map_err(|_| silent(patience))?
     }
 
-    /// Opens a connection in the background, if there is none. At most one is being opened in this way.
-    pub fn approach(&self, address: SocketAddr) {
-        let mut approach = locked(&self.approach);
-        let (to, task) = &mut *approach;
+    /// Begins to connect to `address` in a background task, unless there is a connection already. There is only one such task:
+    /// a new address ends the attempt for the previous one.
+    pub fn connect_in_background(&self, address: SocketAddr) {
+        let mut background = locked(&self.background);
+        let (connecting_to, task) = &mut *background;
+        // Removes the task if it has finished, so that a task in the set is one that still connects.
         let _ = task.try_join_next();
-        if self.has(address) || (*to == Some(address) && !task.is_empty()) {
+        if self.has(address) || (*connecting_to == Some(address) && !task.is_empty()) {
             return;
         }
-        let (place, credentials) = (self.place(address), self.credentials.clone());
+        let (cell, credentials) = (self.cell(address), self.credentials.clone());
         // This ends an attempt to reach another address.
         *task = JoinSet::new();
         task.spawn(async move {
             // If this fails, the other nodes go on forwarding.
-            let _ = open(&place, &credentials, address, CONNECT_DEADLINE).await;
+            let _ = open(&cell, &credentials, address, CONNECT_DEADLINE).await;
         });
-        *to = Some(address);
+        *connecting_to = Some(address);
     }
 
-    fn place(&self, address: SocketAddr) -> Arc<OnceCell<Calls>> {
+    /// The cell that holds the connection to `address` once it is open. If there are too many cells, first forgets the empty
+    /// ones, and then all.
+    fn cell(&self, address: SocketAddr) -> Arc<OnceCell<Calls>> {
         let mut open = locked(&self.open);
         if open.len() >= CONNECTIONS_MAX && !open.contains_key(&address) {
-            open.retain(|_, place| place.initialized());
+            open.retain(|_, cell| cell.initialized());
         }
         if open.len() >= CONNECTIONS_MAX && !open.contains_key(&address) {
             open.clear();
@@ -120,22 +122,22 @@ impl Connections {
     /// Keeps a connection that was opened elsewhere.
     pub fn put(&self, address: SocketAddr, channel: Channel) {
         // If there is one already, that is kept.
-        let _ = self.place(address).set(Calls::new(service(channel)));
+        let _ = self.cell(address).set(Calls::new(service(channel)));
     }
 
     /// Whether there is a connection already.
     pub fn has(&self, address: SocketAddr) -> bool {
         let open = locked(&self.open);
-        open.get(&address).is_some_and(|place| place.initialized())
+        open.get(&address).is_some_and(|cell| cell.initialized())
     }
 
     /// Forgets the connection to an address. If `failed` is given, a newer one stays: many callers may see the same
     /// failure.
     pub fn close(&self, address: SocketAddr, failed: Option<&Calls>) {
         let mut open = locked(&self.open);
-        let place = open.get(&address).and_then(|place| place.get());
+        let cell = open.get(&address).and_then(|cell| cell.get());
         let is_meant = |calls: &Calls| failed.is_none_or(|failed| calls.is(failed));
-        if place.is_some_and(is_meant) {
+        if cell.is_some_and(is_meant) {
             open.remove(&address);
         }
     }
@@ -149,7 +151,7 @@ pub(crate) fn service(channel: Channel) -> RaftClient<Channel> {
 }
 
 async fn open(
-    place: &OnceCell<Calls>,
+    cell: &OnceCell<Calls>,
     credentials: &Credentials,
     address: SocketAddr,
     deadline: Duration,
@@ -158,14 +160,14 @@ async fn open(
         let channel = connect(credentials, address, deadline).await?;
         Ok(Calls::new(service(channel)))
     };
-    place.get_or_try_init(connect).await.cloned()
+    cell.get_or_try_init(connect).await.cloned()
 }
 
+/// The error when the machine has not answered within this time.
 fn silent(deadline: Duration) -> ConnectError {
     ConnectError {
         reason: format!("no answer within {} ms", deadline.as_millis()),
-        refused: false,
-        denied: false,
+        ..ConnectError::default()
     }
 }
 
@@ -188,7 +190,8 @@ pub async fn connect(
     open_channel(credentials, address, deadline, true).await
 }
 
-/// The same. `has_pings`: the connection ends if a ping is not answered soon.
+/// Opens a gRPC channel to `address`: TCP within `deadline`, and then TLS if there is a credential. With `has_pings` the
+/// channel sends HTTP/2 pings during a call, and ends if one is not answered soon.
 pub(crate) async fn open_channel(
     credentials: &Credentials,
     address: SocketAddr,
@@ -202,6 +205,7 @@ pub(crate) async fn open_channel(
         endpoint = endpoint.keep_alive_timeout(KEEP_ALIVE_DEADLINE);
     }
     let (credentials, patience) = (credentials.clone(), credentials.patience(deadline));
+    // tonic calls this now, and again whenever it needs a new connection for the channel.
     let open = move || -> Opening {
         let credentials = credentials.clone();
         Box::pin(async move {
@@ -213,11 +217,9 @@ pub(crate) async fn open_channel(
             Ok(Box::new(stream) as Box<dyn Io>)
         })
     };
-    match timeout(patience, wire::connect::connect(endpoint, Box::new(open))).await {
-        Err(_) => Err(silent(patience)),
-        Ok(Ok(channel)) => Ok(channel),
-        Ok(Err(error)) => Err(reason_of(&error)),
-    }
+    let connected = timeout(patience, wire::connect::connect(endpoint, Box::new(open))).await;
+    let channel = connected.map_err(|_| silent(patience))?;
+    channel.map_err(|error| reason_of(&error))
 }
 
 /// tonic reopens a closed connection at the next call. If reopening fails, the call's status contains this error, and
@@ -233,24 +235,21 @@ fn causes<'a>(error: &'a (dyn Error + 'static)) -> impl Iterator<Item = &'a (dyn
     std::iter::successors(Some(error), |&error| error.source())
 }
 
-/// Says in a few words why the connection failed: the error of the operating system, if there is one.
+/// Says in a few words why connecting failed: by the `io::Error` among the causes of `error`, or else by its innermost cause.
 fn reason_of(error: &(dyn Error + 'static)) -> ConnectError {
-    let Some(cause) = causes(error).find_map(|error| error.downcast_ref::<io::Error>()) else {
-        return ConnectError {
-            reason: deepest(error),
-            refused: false,
-            denied: false,
-        };
-    };
-    let refused = cause.kind() == io::ErrorKind::ConnectionRefused;
+    let cause = causes(error).find_map(|error| error.downcast_ref::<io::Error>());
+    let kind = cause.map(io::Error::kind);
+    let refused = kind == Some(io::ErrorKind::ConnectionRefused);
+    // Our TLS reports a refused certificate as `PermissionDenied`. So may a firewall, but then with an error number.
+    let is_of_system = cause.and_then(io::Error::raw_os_error).is_some();
     ConnectError {
-        reason: match refused {
-            true => "refused".to_owned(),
-            false => cause.to_string(),
+        reason: match cause {
+            _ if refused => "refused".to_owned(),
+            Some(cause) => cause.to_string(),
+            None => deepest(error),
         },
         refused,
-        // The operating system has an error of the same kind, with a number.
-        denied: cause.kind() == io::ErrorKind::PermissionDenied && cause.raw_os_error().is_none(),
+        denied: kind == Some(io::ErrorKind::PermissionDenied) && !is_of_system,
     }
 }
 

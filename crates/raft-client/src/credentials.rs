@@ -34,23 +34,21 @@ impl Credentials {
     /// # Errors
     /// [`ClientError::Io`] when there is no such file, or it is damaged.
     pub fn read(path: &Path) -> Result<Self, ClientError> {
+        if path.is_dir() {
+            // The secrets of a node give an administrator's credential. No join token is needed to read them.
+            let secrets = Secrets::read(path, "").map_err(unusable)?;
+            let credential = secrets.map(|secrets| secrets.credential(LIFE)).transpose();
+            return Ok(Self(credential.map_err(unusable)?.map(Arc::new)));
+        }
         let failed = |why: String| {
             ClientError::Io(format!(
                 "The credential {} cannot be used: {why}. Nothing was done; --credentials or RAFT_CREDENTIALS names another",
                 path.display()
             ))
         };
-        let about = std::fs::metadata(path).map_err(|error| failed(error.to_string()))?;
-        if about.is_dir() {
-            let secrets = Secrets::read(path, "").map_err(unusable)?;
-            let credential = secrets.map(|secrets| secrets.credential(LIFE));
-            return Ok(Self(
-                credential.transpose().map_err(unusable)?.map(Arc::new),
-            ));
-        }
         let text = std::fs::read(path).map_err(|error| failed(error.to_string()))?;
         let credential = Credential::parse(&text).map_err(|error| failed(error.to_string()))?;
-        Ok(Self(Some(Arc::new(credential))))
+        Ok(credential.into())
     }
 
     /// The time for a whole connection, if the node has to accept it within `deadline`. With TLS, question and answer go to and
@@ -63,7 +61,7 @@ impl Credentials {
     }
 
     /// Begins to speak TLS on a new connection to a node, if there is a credential.
-    pub(crate) async fn show(
+    pub(crate) async fn start_tls(
         &self,
         address: SocketAddr,
         stream: TcpStream,
@@ -71,13 +69,15 @@ impl Credentials {
         let Some(credential) = &self.0 else {
             return Ok(Either::Left(stream));
         };
-        let shown = credential.connect(None, stream).await;
-        let shown = shown.map_err(|why| io::Error::new(why.kind(), format!("{address}: {why}")))?;
-        Ok(Either::Right(shown))
+        let secured = credential.connect(None, stream).await;
+        let secured =
+            secured.map_err(|why| io::Error::new(why.kind(), format!("{address}: {why}")))?;
+        Ok(Either::Right(secured))
     }
 }
 
-/// Writes a file that must not exist yet, for the present user alone. It gets its name when it is complete.
+/// Writes a new file that only the present user can read, and fails if `path` exists. The content goes to a temporary file in
+/// the same folder first, so that nobody sees half of it.
 pub(crate) fn write_new(path: &Path, content: &[u8]) -> Result<(), ClientError> {
     let folder = path.parent().filter(|it| !it.as_os_str().is_empty());
     let write = || {

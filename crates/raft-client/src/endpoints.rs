@@ -46,7 +46,7 @@ impl FromStr for Endpoint {
     fn from_str(text: &str) -> Result<Self, ClientError> {
         let text = text.trim();
         let plain = text.strip_prefix("http://").unwrap_or(text);
-        let (host, port) = parts(plain.trim_end_matches('/')).ok_or_else(|| {
+        let (host, port) = host_and_port(plain.trim_end_matches('/')).ok_or_else(|| {
             let sentence = "is no endpoint: write host, host:port, or [IPv6]:port";
             ClientError::Usage(format!("{text:?} {sentence}"))
         })?;
@@ -54,8 +54,9 @@ impl FromStr for Endpoint {
     }
 }
 
-/// The host and the port of an endpoint.
-fn parts(endpoint: &str) -> Option<(String, u16)> {
+/// Splits an endpoint into host and port. It may be `host`, `host:port`, an IP address alone, `[IPv6]` or `[IPv6]:port`.
+/// Without a port it is [`RAFT_PORT`]. `None`: it is malformed, or the port is 0.
+fn host_and_port(endpoint: &str) -> Option<(String, u16)> {
     if let Ok(ip) = endpoint.parse::<IpAddr>() {
         return Some((ip.to_string(), RAFT_PORT));
     }
@@ -67,8 +68,8 @@ fn parts(endpoint: &str) -> Option<(String, u16)> {
         let ip: IpAddr = ip.strip_suffix(']')?.parse().ok()?;
         return (port > 0).then(|| (ip.to_string(), port));
     }
-    let letter = |c: char| c.is_alphanumeric() || matches!(c, '-' | '_' | '.');
-    let is_name = !host.is_empty() && host.chars().all(letter);
+    let is_allowed = |c: char| c.is_alphanumeric() || matches!(c, '-' | '_' | '.');
+    let is_name = !host.is_empty() && host.chars().all(is_allowed);
     (port > 0 && is_name).then(|| (host.to_owned(), port))
 }
 
@@ -95,27 +96,26 @@ pub fn parse_endpoints(text: &str) -> Result<Vec<Endpoint>, ClientError> {
     Ok(endpoints)
 }
 
-/// Resolves all endpoints at the same time, within `deadline`.
+/// Looks up the addresses of all endpoints at the same time, within `deadline`. The result has each address once, in the
+/// order of the endpoints.
 pub async fn resolve(endpoints: &[Endpoint], deadline: Duration) -> Resolved {
     let deadline = deadline.min(RESOLVE_DEADLINE);
     let mut lookups = JoinSet::new();
-    for (place, endpoint) in endpoints.iter().cloned().enumerate() {
-        lookups.spawn(async move { (place, addresses_of(&endpoint, deadline).await) });
+    for (number, endpoint) in endpoints.iter().cloned().enumerate() {
+        lookups.spawn(async move { (number, addresses_of(&endpoint, deadline).await) });
     }
     let mut answers = lookups.join_all().await;
-    answers.sort_by_key(|(place, _)| *place);
+    answers.sort_by_key(|(number, _)| *number);
 
     let mut resolved = Resolved::default();
-    let mut seen = BTreeSet::new();
     for (_, answer) in answers {
         match answer {
-            Ok(addresses) => {
-                let new = addresses.into_iter().filter(|it| seen.insert(*it));
-                resolved.addresses.extend(new);
-            }
+            Ok(addresses) => resolved.addresses.extend(addresses),
             Err(reason) => resolved.unresolved.push(reason),
         }
     }
+    let mut seen = BTreeSet::new();
+    resolved.addresses.retain(|address| seen.insert(*address));
     resolved.addresses.truncate(ADDRESSES_MAX);
     resolved
 }

@@ -206,18 +206,15 @@ pub const SEED_CODES: &[(&str, &str)] = &[
     ),
 ];
 
-/// Markdown: the exit codes, then the original's error codes.
+/// Two Markdown tables: all exit codes with their meanings, and what took the place of each error code of the Go program that
+/// this project began with ([`SEED_CODES`]).
 ///
 /// The README of this crate shows exactly this between `<!-- exit codes -->` and `<!-- /exit codes -->`.
 pub fn table() -> String {
     let mut text = String::from("| Code | Meaning | Was an entry written? |\n|---|---|---|\n");
-    for Meaning {
-        code,
-        meaning,
-        written,
-    } in EXIT_CODES
-    {
-        text.push_str(&format!("| {} | {meaning} | {written} |\n", code.number()));
+    for row in EXIT_CODES {
+        let (code, meaning, written) = (row.code.number(), row.meaning, row.written);
+        text.push_str(&format!("| {code} | {meaning} | {written} |\n"));
     }
     text.push_str("\n| Code of the Go original | Here |\n|---|---|\n");
     for (number, (name, here)) in SEED_CODES.iter().enumerate() {

@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use bytes::Bytes;
+use tokio::time::error::Elapsed;
 use tonic::{Code, Status};
 use wire::raft::ErrorKind;
 use wire::status::{detail_of, is_surely_unwritten};
@@ -12,9 +13,12 @@ use crate::basics::quoted;
 use crate::connection::{ConnectError, deepest, never_connected};
 use crate::error::ClientError;
 
+/// The longest pause that a daemon may ask for.
+const RETRY_AFTER_MAX: Duration = Duration::from_secs(1);
+
 /// How one attempt at one address failed.
 #[derive(Debug, Clone)]
-pub(crate) enum Failure {
+pub(crate) enum CallFailure {
     /// There was no connection, so nothing was sent.
     Connect(ConnectError),
     /// The request was sent, and no answer came in time.
@@ -28,12 +32,12 @@ pub(crate) enum Failure {
 }
 
 /// The typed answer of a raft daemon.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub(crate) struct Refusal {
     pub(crate) kind: ErrorKind,
     pub(crate) sentence: String,
     pub(crate) leader: Option<Leader>,
-    pub(crate) retry_after: Duration,
+    retry_after: Duration,
     pub(crate) cluster_id: Bytes,
     /// The index that belongs to this kind of refusal, or 0.
     pub(crate) index: u64,
@@ -59,7 +63,7 @@ impl Leader {
     }
 }
 
-impl From<ConnectError> for Failure {
+impl From<ConnectError> for CallFailure {
     fn from(error: ConnectError) -> Self {
         match error.denied {
             true => Self::of_kind(ErrorKind::Denied, error.reason),
@@ -68,20 +72,26 @@ impl From<ConnectError> for Failure {
     }
 }
 
-impl Failure {
+/// Reads the end of a gRPC call that had a timeout.
+pub(crate) fn answer_or_failure<T>(
+    end: Result<Result<T, Status>, Elapsed>,
+) -> Result<T, CallFailure> {
+    let answer = end.map_err(|_| CallFailure::Silent)?;
+    answer.map_err(|status| CallFailure::from_status(&status))
+}
+
+impl CallFailure {
     /// The failure of this kind that the client has found out by itself.
     pub(crate) fn of_kind(kind: ErrorKind, sentence: String) -> Self {
         Self::Refused(Box::new(Refusal {
             kind,
             sentence,
-            leader: None,
-            retry_after: Duration::ZERO,
-            cluster_id: Bytes::new(),
-            index: 0,
+            ..Refusal::default()
         }))
     }
 
-    /// Reads the error status of a call that was sent.
+    /// Finds out from the error status of a gRPC call how the call failed. A raft daemon adds an `ErrorDetail` to each of its
+    /// errors. A status without one was made by tonic, by a proxy, or by another program, and only its code says what happened.
     pub(crate) fn from_status(status: &Status) -> Self {
         if let Some(detail) = detail_of(status) {
             return Self::Refused(Box::new(Refusal {
@@ -115,6 +125,14 @@ impl Failure {
         }
     }
 
+    /// How long the node asks the client to wait before the next attempt; zero if it does not say.
+    pub(crate) fn retry_after(&self) -> Duration {
+        match self {
+            Self::Refused(refusal) => refusal.retry_after.min(RETRY_AFTER_MAX),
+            _ => Duration::ZERO,
+        }
+    }
+
     /// Whether the request may have been carried out, or may still be.
     pub(crate) fn leaves_doubt(&self) -> bool {
         match self {
@@ -127,7 +145,7 @@ impl Failure {
         }
     }
 
-    /// Whether every further attempt would fail in the same way.
+    /// Whether a retry is useless, at this node or at any other: the node has refused the request for a reason that does not pass.
     pub(crate) fn is_final(&self) -> bool {
         use ErrorKind::*;
         let Self::Refused(refusal) = self else {
@@ -189,7 +207,8 @@ impl Failure {
         }
     }
 
-    /// The error for the caller, when nothing was written.
+    /// Turns the failure of the node at `address` into the error for the user of the library. Only for a request that has surely
+    /// written nothing: otherwise the caller reports [`ClientError::OutcomeUnknown`] instead.
     pub(crate) fn into_error(self, address: SocketAddr) -> ClientError {
         let mut message = self.reason();
         if !message.contains(&address.to_string()) {

@@ -20,7 +20,7 @@ use crate::connection::{CONNECT_DEADLINE, connect, service};
 use crate::credentials::Credentials;
 use crate::endpoints::{Resolved, resolve};
 use crate::error::ClientError;
-use crate::failure::Failure;
+use crate::failure::{CallFailure, answer_or_failure};
 
 /// How long the first answer may take. Without any answer nothing is compared, and the call itself reports why.
 const FIRST_ANSWER: Duration = Duration::from_millis(500);
@@ -36,20 +36,17 @@ const ASKED_MAX: usize = 64;
 pub(crate) const STATUS_DEADLINE: Duration = Duration::from_secs(1);
 
 /// Asks one node for its status; also returns the connection.
-pub(crate) async fn ask(
+pub(crate) async fn ask_for_status(
     credentials: &Credentials,
     address: SocketAddr,
     deadline: Instant,
-) -> Result<(Channel, StatusReply), Failure> {
+) -> Result<(Channel, StatusReply), CallFailure> {
     let patience = until(deadline).min(CONNECT_DEADLINE);
     let channel = connect(credentials, address, patience).await?;
     let mut raft = service(channel.clone());
     let patience = until(deadline).min(STATUS_DEADLINE);
-    match timeout(patience, raft.status(StatusRequest {})).await {
-        Err(_) => Err(Failure::Silent),
-        Ok(Err(status)) => Err(Failure::from_status(&status)),
-        Ok(Ok(reply)) => Ok((channel, reply.into_inner())),
-    }
+    let reply = answer_or_failure(timeout(patience, raft.status(StatusRequest {})).await)?;
+    Ok((channel, reply.into_inner()))
 }
 
 /// The cluster that this node serves; empty when it serves none. A node that takes no part in its cluster does not
@@ -62,20 +59,23 @@ pub(crate) fn cluster_of(status: &StatusReply) -> Bytes {
 }
 
 impl Client {
-    /// Checks once that all endpoints belong to one cluster, and remembers that cluster. With `needs_id` the check
-    /// also asks a single endpoint: the request names an index, which is only valid in its own cluster. Returns the
-    /// resolved addresses, those that answered first; `None` if nothing had to be checked.
+    /// Before the first request of a client: asks all endpoints for their status, checks that they belong to one cluster, and
+    /// remembers its id. The clones of a client do this once for all of them. A single endpoint is only asked if the request
+    /// `needs_cluster_id`, because it names a log index, which is only valid in its own cluster.
+    ///
+    /// Returns the addresses of the endpoints, those that have answered before the silent ones. `None`: the check was done
+    /// before, and nothing was looked up.
     ///
     /// # Errors
     /// [`ClientError::OtherCluster`] when the endpoints belong to several clusters.
     pub(crate) async fn first_contact(
         &mut self,
         deadline: Instant,
-        needs_id: bool,
+        needs_cluster_id: bool,
     ) -> Result<Option<Resolved>, ClientError> {
-        let needs_id = needs_id && self.cluster_id().is_empty();
+        let needs_cluster_id = needs_cluster_id && self.cluster_id().is_empty();
         let shared = self.shared.clone();
-        let is_done = || shared.is_compared.get().is_some() && !needs_id;
+        let is_done = || shared.is_compared.get().is_some() && !needs_cluster_id;
         if is_done() {
             return Ok(None);
         }
@@ -86,35 +86,23 @@ impl Client {
         }
         let left = until(deadline);
         let mut resolved = resolve(&self.options.endpoints, left).await;
-        if resolved.addresses.len() < 2 && !needs_id {
+        if resolved.addresses.len() < 2 && !needs_cluster_id {
             if !resolved.addresses.is_empty() {
                 shared.is_compared.get_or_init(|| ());
             }
             return Ok(Some(resolved));
         }
-        let mut asking = JoinSet::new();
-        for address in resolved.addresses.iter().copied().take(ASKED_MAX) {
-            let credentials = self.options.credentials.clone();
-            asking.spawn(async move { (address, ask(&credentials, address, deadline).await) });
-        }
-        let mut until = Instant::now() + FIRST_ANSWER.min(left / 4);
-        let (mut answers, mut said) = (BTreeMap::new(), BTreeMap::new());
-        while let Ok(Some(answer)) = timeout_at(until, asking.join_next()).await {
-            let Ok((address, Ok((channel, status)))) = answer else {
-                continue;
-            };
-            if answers.is_empty() {
-                until = Instant::now() + GRACE;
-            }
-            self.shared.connections.put(address, channel);
-            answers.insert(address, cluster_of(&status));
-            said.insert(address, status.cluster_id);
-        }
-        // If no node takes part in its cluster, a recovery is under way. Then the index belongs to the log
-        // with which the new cluster begins.
-        if needs_id && answers.values().all(Bytes::is_empty) {
-            answers = said;
-        }
+        let statuses = self
+            .quick_statuses(&resolved.addresses, deadline, left)
+            .await;
+        // If no node takes part in its cluster, a recovery is under way. Then the index belongs to the log with which the new
+        // cluster begins, so the ids of the old cluster count.
+        let is_recovery = needs_cluster_id && statuses.values().all(|it| cluster_of(it).is_empty());
+        let cluster_of = |(address, status): (SocketAddr, StatusReply)| match is_recovery {
+            true => (address, status.cluster_id),
+            false => (address, cluster_of(&status)),
+        };
+        let answers: BTreeMap<_, _> = statuses.into_iter().map(cluster_of).collect();
         // After an error nothing was compared, so every further call asks again, and is refused, too.
         self.pin_all(&answers)?;
         if !answers.is_empty() {
@@ -125,7 +113,40 @@ impl Client {
         Ok(Some(resolved))
     }
 
-    /// Remembers the cluster of these answers. Nodes without a cluster do not count.
+    /// Asks these addresses for their status at the same time, and keeps the connections. Waits only a short part of the time
+    /// that is `left` for the first answer, and [`GRACE`] for the others. Addresses without an answer are left out.
+    async fn quick_statuses(
+        &mut self,
+        addresses: &[SocketAddr],
+        deadline: Instant,
+        left: Duration,
+    ) -> BTreeMap<SocketAddr, StatusReply> {
+        let mut asking = JoinSet::new();
+        for address in addresses.iter().copied().take(ASKED_MAX) {
+            let credentials = self.options.credentials.clone();
+            asking.spawn(async move {
+                (
+                    address,
+                    ask_for_status(&credentials, address, deadline).await,
+                )
+            });
+        }
+        let mut wait_until = Instant::now() + FIRST_ANSWER.min(left / 4);
+        let mut statuses = BTreeMap::new();
+        while let Ok(Some(answer)) = timeout_at(wait_until, asking.join_next()).await {
+            if let Ok((address, Ok((channel, status)))) = answer {
+                if statuses.is_empty() {
+                    wait_until = Instant::now() + GRACE;
+                }
+                self.shared.connections.put(address, channel);
+                statuses.insert(address, status);
+            }
+        }
+        statuses
+    }
+
+    /// Takes the cluster id that each address has answered with. If all are the same, remembers it: from then on the client
+    /// refuses other clusters. An empty id is that of a node without a cluster, and does not count.
     ///
     /// # Errors
     /// [`ClientError::OtherCluster`] when there are several clusters, or another one than before; the error lists the
@@ -139,20 +160,20 @@ impl Client {
             clusters.entry(cluster).or_default().insert(*address);
         }
         let pinned = self.cluster_id();
-        let is_one = clusters.len() < 2;
-        let is_ours = |cluster: &&&Bytes| pinned.is_empty() || ***cluster == pinned;
-        if is_one && clusters.keys().all(|cluster| is_ours(&cluster)) {
-            if let Some(cluster) = clusters.keys().next() {
-                // If it is pinned already, this is the same one.
-                let _ = self.shared.cluster_id.set((*cluster).clone());
-            }
+        let Some(first) = clusters.keys().next().copied() else {
+            return Ok(());
+        };
+        let is_one = clusters.len() == 1;
+        if is_one && (pinned.is_empty() || *first == pinned) {
+            // If it is pinned already, this is the same one.
+            let _ = self.shared.cluster_id.set(first.clone());
             return Ok(());
         }
-        let of = clusters.iter().map(|(cluster, addresses)| {
+        let described = clusters.iter().map(|(cluster, addresses)| {
             let addresses: Vec<String> = addresses.iter().map(SocketAddr::to_string).collect();
             format!("cluster {} at {}", hex(cluster), addresses.join(", "))
         });
-        let mut found = of.collect::<Vec<_>>().join("; ");
+        let mut found = described.collect::<Vec<_>>().join("; ");
         if is_one {
             found.push_str(&format!("; cluster {} was meant", hex(&pinned)));
         }

@@ -70,6 +70,7 @@ mod names;
 mod notice;
 mod recovering;
 mod request;
+mod retry;
 mod saving;
 mod sessions;
 mod survey;

@@ -24,6 +24,11 @@ pub(crate) fn called(node: &NodeReference) -> String {
     }
 }
 
+/// Where a node listens. `None`: its address is not known, or malformed.
+pub(crate) fn address_of(node: &NodeReference) -> Option<SocketAddr> {
+    node.address.parse().ok()
+}
+
 /// The beginning of a node's id.
 pub(crate) fn short_id(node: &NodeReference) -> String {
     hex(&node.node_id).chars().take(ID_DIGITS_SHOWN).collect()
@@ -33,8 +38,7 @@ pub(crate) fn short_id(node: &NodeReference) -> String {
 pub(crate) fn names(word: &str, node: &NodeReference) -> bool {
     let digits = word.to_ascii_lowercase();
     let ip: Option<IpAddr> = word.trim_matches(['[', ']']).parse().ok();
-    let address: Option<SocketAddr> = node.address.parse().ok();
-    let by_ip = ip.is_some() && address.map(|address| address.ip()) == ip;
+    let by_ip = ip.is_some() && address_of(node).map(|address| address.ip()) == ip;
     let by_id = digits.len() >= ID_DIGITS_MIN && hex(&node.node_id).starts_with(&digits);
     node.name == word || node.address == word || by_ip || by_id
 }

@@ -41,6 +41,7 @@ pub struct Progress {
 }
 
 impl fmt::Display for Notice {
+    /// The notice as one line for a person, with its kind in brackets at the beginning.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Redirect { name, address } => {

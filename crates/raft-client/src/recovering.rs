@@ -21,13 +21,14 @@ use wire::raft::{NodeReference, RecoverReply, RecoverRequest, RecoverStep};
 
 use crate::around::{ROUNDS_MAX, ask_around};
 use crate::basics::{hex, quoted};
-use crate::client::{Client, Round};
+use crate::client::Client;
 use crate::connection::{connect, service};
 use crate::credentials::Credentials;
 use crate::endpoints::resolve;
 use crate::error::ClientError;
-use crate::failure::Failure;
-use crate::names::called;
+use crate::failure::{CallFailure, answer_or_failure};
+use crate::names::{address_of, called};
+use crate::retry::no_node_answered;
 
 /// How long one node may take to accept a connection. It is long, because a slow node must not count as lost.
 const REACH_DEADLINE: Duration = Duration::from_secs(1);
@@ -35,8 +36,8 @@ const REACH_DEADLINE: Duration = Duration::from_secs(1);
 /// How long one node may take to answer. Before a node promises, it waits to see whether there is a leader.
 const ANSWER_DEADLINE: Duration = Duration::from_secs(5);
 
-/// So the reason begins if a node of a secure cluster and this client do not accept each other. Such a node runs.
-const CLOSED: &str = "it runs, and this client cannot ask it: ";
+/// The beginning of the reason for a node of a secure cluster that runs, but does not accept this client, or the other way round.
+const DENIED: &str = "it runs, and this client cannot ask it: ";
 
 /// Between two looks whether the new cluster is there.
 const PAUSE: Duration = Duration::from_millis(200);
@@ -45,7 +46,7 @@ const PAUSE: Duration = Duration::from_millis(200);
 #[derive(Debug)]
 pub struct Survivors {
     credentials: Credentials,
-    found: BTreeMap<NodeId, Found>,
+    logs: BTreeMap<NodeId, NodeLog>,
     /// Why an address gave no answer.
     silent: BTreeMap<SocketAddr, String>,
     /// The node whose log the new cluster begins with.
@@ -60,8 +61,9 @@ pub struct Survivors {
     stopped: Option<Stopped>,
 }
 
+/// What one node has left of the lost cluster.
 #[derive(Debug)]
-struct Found {
+struct NodeLog {
     /// Where it answers. None: it does not run, and its log was read from its data directory.
     address: Option<SocketAddr>,
     reply: RecoverReply,
@@ -69,16 +71,17 @@ struct Found {
 }
 
 /// The addresses of the other nodes, as the folder of a log has them.
-#[derive(Deserialize)]
-struct Known {
+#[derive(Clone, Default, Deserialize)]
+struct KnownAddress {
     node_id: String,
     address: String,
     name: String,
 }
 
-impl Found {
-    /// Reads the answer of a running node. `None` if the answer is not valid.
-    fn new(address: SocketAddr, reply: RecoverReply) -> Option<(NodeId, Found)> {
+impl NodeLog {
+    /// Reads what the running node at `address` has answered about its log. Returns the node's id with it. `None`: a field of the
+    /// answer is missing or malformed.
+    fn new(address: SocketAddr, reply: RecoverReply) -> Option<(NodeId, NodeLog)> {
         let node = NodeId(wire::id_from_bytes("node_id", &reply.node.as_ref()?.node_id).ok()?);
         let ends = reply.ends?;
         let configuration = Configuration::decode(&mut reply.configuration.clone()).ok()?;
@@ -88,22 +91,23 @@ impl Found {
             configuration: Arc::new(configuration),
             may_vote: true,
         };
-        let found = Found {
+        let logs = NodeLog {
             address: Some(address),
             reply,
             survivor,
         };
-        Some((node, found))
+        Some((node, logs))
     }
 
-    /// Describes a node that does not run, in the same form as the answer of a running one.
-    fn of_stopped(stopped: &Stopped) -> Found {
-        let known = std::fs::read(format!("{}/addresses", stopped.path())).unwrap_or_default();
-        let known: Vec<Known> = serde_json::from_slice(&known).unwrap_or_default();
+    /// Describes a node whose daemon does not run by what was read from its data directory. It makes up the reply that the node
+    /// would have given, so that all other code can treat running and stopped nodes alike.
+    fn of_stopped(stopped: &Stopped) -> NodeLog {
+        // The log has only the ids of the members. The daemon keeps their names and addresses in this file.
+        let file = std::fs::read(format!("{}/addresses", stopped.path())).unwrap_or_default();
+        let known: Vec<KnownAddress> = serde_json::from_slice(&file).unwrap_or_default();
         let reference = |node: NodeId| {
             let known = known.iter().find(|known| known.node_id == node.to_string());
-            let known = known.map(|known| (known.name.clone(), known.address.clone()));
-            let (name, address) = known.unwrap_or_default();
+            let KnownAddress { name, address, .. } = known.cloned().unwrap_or_default();
             NodeReference {
                 node_id: wire::id_bytes(node.0),
                 name,
@@ -118,6 +122,7 @@ impl Found {
             members: members.map(reference).collect(),
             ..RecoverReply::default()
         };
+        // Before it stopped, the node may have promised to take part in an earlier recovery.
         if let Some(promised) = &stopped.promised {
             reply.successor = wire::id_bytes(promised.successor.0);
             reply.source = Some(reference(promised.source));
@@ -128,7 +133,7 @@ impl Found {
             configuration: stopped.configuration.clone(),
             may_vote: stopped.may_vote,
         };
-        Found {
+        NodeLog {
             address: None,
             reply,
             survivor,
@@ -136,12 +141,11 @@ impl Found {
     }
 
     /// The addresses of the nodes that it knows.
-    fn places(&self) -> impl Iterator<Item = SocketAddr> {
-        let members = self.reply.members.iter();
-        members.filter_map(|node| node.address.parse().ok())
+    fn known_addresses(&self) -> impl Iterator<Item = SocketAddr> {
+        self.reply.members.iter().filter_map(address_of)
     }
 
-    /// One that does not run has nothing to be asked.
+    /// Sends a step of the recovery to this node. `None`: the node does not run, so nothing was sent.
     async fn ask(
         &self,
         credentials: &Credentials,
@@ -150,10 +154,8 @@ impl Found {
         let Some(address) = self.address else {
             return Ok(None);
         };
-        match ask(credentials, address, request).await {
-            Ok(reply) => Ok(Some(reply)),
-            Err(failure) => Err(failure.into_error(address)),
-        }
+        let reply = ask(credentials, address, request).await;
+        reply.map(Some).map_err(|it| it.into_error(address))
     }
 
     fn name(&self) -> String {
@@ -162,7 +164,7 @@ impl Found {
 }
 
 /// Asks only for the state of the log.
-fn look() -> RecoverRequest {
+fn look_request() -> RecoverRequest {
     RecoverRequest {
         step: RecoverStep::Look.into(),
         ..RecoverRequest::default()
@@ -173,182 +175,193 @@ async fn ask(
     credentials: &Credentials,
     address: SocketAddr,
     request: RecoverRequest,
-) -> Result<RecoverReply, Failure> {
+) -> Result<RecoverReply, CallFailure> {
     let mut raft = service(connect(credentials, address, REACH_DEADLINE).await?);
-    match timeout(ANSWER_DEADLINE, raft.recover(request)).await {
-        Err(_) => Err(Failure::Silent),
-        Ok(Err(status)) => Err(Failure::from_status(&status)),
-        Ok(Ok(reply)) => Ok(reply.into_inner()),
-    }
+    let reply = answer_or_failure(timeout(ANSWER_DEADLINE, raft.recover(request)).await)?;
+    Ok(reply.into_inner())
+}
+
+/// Asks the node at `address` for the state of its log.
+async fn look_at(
+    credentials: Credentials,
+    address: SocketAddr,
+) -> Result<(NodeId, NodeLog), CallFailure> {
+    let reply = ask(&credentials, address, look_request()).await?;
+    NodeLog::new(address, reply).ok_or_else(|| CallFailure::Foreign("it makes no sense".to_owned()))
 }
 
 impl Client {
-    /// Asks the endpoints, and all nodes that they name, for the state of their logs. The source is `stopped`, if
-    /// there is such a node, and then no endpoint needs to answer; else the source is the endpoint with the best log.
+    /// The first step of a recovery, after a majority of the voters was lost: asks the endpoints, and all nodes that they name,
+    /// for the state of their logs. Nothing is changed.
+    ///
+    /// It also chooses the *source*, the node with whose log a new cluster would begin. That is `stopped`, a node that was read
+    /// from its data directory, if there is one; then no endpoint needs to answer. Else it is the endpoint with the best log.
     ///
     /// # Errors
     /// No endpoint answers, or the endpoints belong to several clusters.
     pub async fn survivors(&self, stopped: Option<Stopped>) -> Result<Survivors, ClientError> {
         let resolved = resolve(&self.options.endpoints, self.options.timeout).await;
-        let endpoints: BTreeSet<SocketAddr> = resolved.addresses.iter().copied().collect();
-        let (mut first, mut found) = (resolved.addresses, BTreeMap::new());
+        let (mut first_round, mut logs) = (resolved.addresses.clone(), BTreeMap::new());
         if let Some(stopped) = &stopped {
-            let one = Found::of_stopped(stopped);
-            first.extend(one.places());
-            found.insert(stopped.node, one);
+            let log = NodeLog::of_stopped(stopped);
+            first_round.extend(log.known_addresses());
+            logs.insert(stopped.node, log);
         }
-        let ask = |address| {
-            let credentials = self.options.credentials.clone();
-            async move {
-                let reply = ask(&credentials, address, look()).await?;
-                let foreign = || Failure::Foreign("it makes no sense".to_owned());
-                Found::new(address, reply).ok_or_else(foreign)
-            }
-        };
-        let named = |answers: &[(_, (_, Found))]| {
-            let places = answers.iter().flat_map(|(_, (_, one))| one.places());
-            places.collect()
+        let ask = |address| look_at(self.options.credentials.clone(), address);
+        let named = |answers: &[(SocketAddr, (NodeId, NodeLog))]| {
+            let logs = answers.iter().map(|(_, (_, log))| log);
+            logs.flat_map(NodeLog::known_addresses).collect()
         };
         let deadline = Instant::now() + (REACH_DEADLINE + ANSWER_DEADLINE) * ROUNDS_MAX as u32;
-        let (answers, silent) = ask_around(first, ROUNDS_MAX, deadline, ask, named).await;
-        for (_, (node, one)) in answers {
+        let (answers, silent) = ask_around(first_round, ROUNDS_MAX, deadline, ask, named).await;
+        for (_, (node, log)) in answers {
             // A node may answer at several addresses. Keep the first one, which is the endpoint.
-            found.entry(node).or_insert(one);
+            logs.entry(node).or_insert(log);
         }
-        // Only these nodes say which cluster is meant: the stopped one, or else those at the endpoints.
-        let behind_endpoints = found.iter().filter(|(_, one)| match stopped {
-            Some(_) => one.address.is_none(),
-            None => one.address.is_some_and(|at| endpoints.contains(&at)),
-        });
-        let named = behind_endpoints.clone();
-        let clusters: BTreeSet<_> = named.map(|(_, one)| one.reply.cluster_id.clone()).collect();
+        // Only the nodes that the user has named say which cluster is meant, and can be the source.
+        let (mut clusters, mut candidates) = (BTreeSet::new(), BTreeMap::new());
+        for (node, log) in &logs {
+            let is_endpoint = |address| stopped.is_none() && resolved.addresses.contains(&address);
+            // Only the stopped node has no address.
+            if log.address.is_none_or(is_endpoint) {
+                clusters.insert(log.reply.cluster_id.clone());
+                candidates.insert(*node, log.survivor.clone());
+            }
+        }
         if clusters.len() > 1 {
             let names: Vec<String> = clusters.iter().map(|cluster| hex(cluster)).collect();
             let sentence = format!("the endpoints belong to {}", names.join(" and "));
             return Err(ClientError::OtherCluster(sentence));
         }
-        let candidates = behind_endpoints.map(|(node, one)| (*node, one.survivor.clone()));
-        let source = best(&candidates.collect(), None);
-        let (Some(source), Some(cluster_id)) = (source, clusters.into_iter().next()) else {
-            let round = Round {
-                failures: silent.into_iter().collect(),
-                unresolved: resolved.unresolved,
-            };
-            return Err(round.nobody(&self.options.endpoints));
+        let Some((source, cluster_id)) = best(&candidates, None).zip(clusters.pop_first()) else {
+            let endpoints = &self.options.endpoints;
+            return Err(no_node_answered(silent, resolved.unresolved, endpoints));
         };
-        let reason = |(address, failure): (SocketAddr, Failure)| {
-            let closed = if failure.is_denial() { CLOSED } else { "" };
-            (address, format!("{closed}{}", failure.reason()))
-        };
-        let mut silent: BTreeMap<_, _> = silent.into_iter().map(reason).collect();
-        // Leave out the nodes of other clusters. One of these clusters may be the successor of this one.
-        let mut replaced = None;
-        found.retain(|_, one| {
-            let (theirs, is_ours) = (&one.reply.cluster_id, one.reply.cluster_id == cluster_id);
-            if let Some(address) = one.address.filter(|_| !is_ours) {
-                silent.insert(address, format!("belongs to cluster {}", hex(theirs)));
-                let mut past = one.survivor.configuration.predecessors.iter();
-                if past.any(|past| wire::id_bytes(past.0) == cluster_id) {
-                    replaced = Some((theirs.clone(), address));
-                }
-            }
-            is_ours
-        });
-        Ok(Survivors {
+        let mut survivors = Survivors {
             credentials: self.options.credentials.clone(),
-            found,
-            silent,
+            logs,
+            silent: silent.into_iter().map(with_reason).collect(),
             source,
             cluster_id,
             successor: wire::id_bytes(rand::random()),
-            replaced,
+            replaced: None,
             stopped,
-        })
+        };
+        survivors.leave_out_other_clusters();
+        Ok(survivors)
     }
+}
+
+/// An address that gave no answer, with the reason in words.
+fn with_reason((address, failure): (SocketAddr, CallFailure)) -> (SocketAddr, String) {
+    let denied = if failure.is_denial() { DENIED } else { "" };
+    (address, format!("{denied}{}", failure.reason()))
+}
+
+/// A member of the lost cluster that gave no answer, in words.
+struct UnseenNode {
+    name: String,
+    address: String,
+    reason: String,
 }
 
 impl Survivors {
     fn survivors(&self) -> BTreeMap<NodeId, Survivor> {
-        let found = self.found.iter();
-        found
-            .map(|(node, one)| (*node, one.survivor.clone()))
+        let logs = self.logs.iter();
+        logs.map(|(node, log)| (*node, log.survivor.clone()))
             .collect()
     }
 
-    fn name_of(&self, node: NodeId) -> String {
-        self.found.get(&node).map(Found::name).unwrap_or_default()
+    /// Forgets the logs of running nodes that belong to another cluster, and counts their addresses as silent. Notes it if such
+    /// a cluster has replaced ours in an earlier recovery.
+    fn leave_out_other_clusters(&mut self) {
+        self.logs.retain(|_, log| {
+            let theirs = &log.reply.cluster_id;
+            let is_ours = *theirs == self.cluster_id;
+            if !is_ours && let Some(address) = log.address {
+                let reason = format!("belongs to cluster {}", hex(theirs));
+                self.silent.insert(address, reason);
+                let mut predecessors = log.survivor.configuration.predecessors.iter();
+                if predecessors.any(|it| wire::id_bytes(it.0) == self.cluster_id) {
+                    self.replaced = Some((theirs.clone(), address));
+                }
+            }
+            is_ours
+        });
     }
 
     /// The node whose log the new cluster begins with. It has answered, or its folder was read.
-    fn source(&self) -> &Found {
-        &self.found[&self.source]
+    fn source(&self) -> &NodeLog {
+        &self.logs[&self.source]
     }
 
     /// The nodes that have promised themselves to a recovery.
-    fn promised(&self) -> impl Iterator<Item = &Found> {
-        let found = self.found.values();
-        found.filter(|one| !one.reply.successor.is_empty())
+    fn promised(&self) -> impl Iterator<Item = &NodeLog> {
+        let logs = self.logs.values();
+        logs.filter(|log| !log.reply.successor.is_empty())
     }
 
-    /// The members of the newest configuration that gave no answer: the name, the address and the reason of
-    /// each.
-    fn unseen(&self) -> Vec<(String, String, String)> {
+    /// The members of the lost cluster that gave no answer. The survivor with the best log has the newest configuration, so
+    /// its list of members counts.
+    fn unseen(&self) -> Vec<UnseenNode> {
         let best = best(&self.survivors(), Some(self.source));
-        let members = best.and_then(|best| self.found.get(&best));
-        let members = members.into_iter().flat_map(|one| &one.reply.members);
+        let members = best.and_then(|best| self.logs.get(&best));
+        let members = members.into_iter().flat_map(|log| &log.reply.members);
         let is_unseen = |node: &&NodeReference| {
-            let mut seen = self
-                .found
-                .values()
-                .filter_map(|one| one.reply.node.as_ref());
+            let mut seen = self.logs.values().flat_map(|log| &log.reply.node);
             !seen.any(|seen| seen.node_id == node.node_id)
         };
-        let told = |node: &NodeReference| {
-            let address: Option<SocketAddr> = node.address.parse().ok();
-            let reason = address.and_then(|address| self.silent.get(&address));
-            let reason = reason.map_or("its address is not known", String::as_str);
-            (called(node), quoted(&node.address), quoted(reason))
+        let in_words = |node: &NodeReference| {
+            let reason = address_of(node).and_then(|address| self.silent.get(&address));
+            UnseenNode {
+                name: called(node),
+                address: quoted(&node.address),
+                reason: quoted(reason.map_or("its address is not known", String::as_str)),
+            }
         };
-        members.filter(is_unseen).map(told).collect()
+        members.filter(is_unseen).map(in_words).collect()
     }
 
-    /// The state of each node's log, as text for people.
+    /// What is left of the lost cluster, for the person who decides about the recovery: a line for each node that was found, with
+    /// the end of its log, and a line for each member that was not found.
     pub fn table(&self) -> String {
         let mut text = format!("What is left of cluster {}:\n", hex(&self.cluster_id));
-        for (node, one) in &self.found {
-            let Position { index, term } = one.survivor.ends;
-            let begins = match *node == self.source {
+        for (node, log) in &self.logs {
+            let Position { index, term } = log.survivor.ends;
+            let marker = match *node == self.source {
                 true => "  <- the new cluster would begin with this",
                 false => "",
             };
-            let (place, committed) = match (one.address, &self.stopped) {
+            let (location, committed) = match (log.address, &self.stopped) {
                 (None, Some(stopped)) => (format!("in {}", stopped.path()), String::new()),
                 (address, _) => (
                     address.map_or(String::new(), |address| format!("at {address}")),
-                    format!("committed up to {}, ", one.reply.commit_index),
+                    format!("committed up to {}, ", log.reply.commit_index),
                 ),
             };
             // Writing to a String cannot fail.
             let _ = writeln!(
                 text,
-                "  {} {place}: its log ends with entry {index} of term {term}; {committed}snapshot up to {}{begins}",
-                one.name(),
-                one.reply.snapshot_index,
+                "  {} {location}: its log ends with entry {index} of term {term}; {committed}snapshot up to {}{marker}",
+                log.name(),
+                log.reply.snapshot_index,
             );
         }
         if let Some(lost) = self.stopped.as_ref().and_then(|it| it.lost.as_ref()) {
             let _ = writeln!(text, "  Beware: {lost}");
         }
-        for (name, address, reason) in self.unseen() {
+        for node in self.unseen() {
+            let (name, address, reason) = (node.name, node.address, node.reason);
             let _ = writeln!(text, "  {name} at {address} is not seen: {reason}");
         }
         text.trim_end().to_owned()
     }
 
-    /// What will be lost, as text for people.
+    /// The warning that a person reads before a recovery: which writes may be lost, and which nodes must be switched off because they
+    /// gave no answer.
     pub fn loss(&self) -> String {
         let (name, index) = (self.source().name(), self.source().survivor.ends.index);
-        let unseen: Vec<String> = self.unseen().into_iter().map(|(name, ..)| name).collect();
+        let unseen: Vec<String> = self.unseen().into_iter().map(|it| it.name).collect();
         let unseen = match unseen.is_empty() {
             true => String::new(),
             false => format!(
@@ -363,23 +376,25 @@ impl Survivors {
         )
     }
 
-    /// Checks whether the new cluster may begin, as far as the answers show.
+    /// Checks whether a new cluster may begin with the log of the source, as far as the answers of the nodes show. It may not if
+    /// another recovery is under way or has ended, if a node runs that could not be asked, if a majority of the old voters can
+    /// still be reached, or if another node has a better log.
     ///
     /// # Errors
     /// [`ClientError::NoRecovery`], with what to do instead.
     pub fn check(&self) -> Result<(), ClientError> {
         let refuse = |sentence: String| Err(ClientError::NoRecovery(sentence));
         if self.source().reply.begun {
-            return Ok(()); // It goes on whatever the other nodes say.
+            return Ok(()); // An earlier attempt has begun the new cluster already, and that cannot be undone.
         }
-        for one in self.promised() {
-            let source = one.reply.source.clone().unwrap_or_default();
+        for log in self.promised() {
+            let source = log.reply.source.clone().unwrap_or_default();
             if source.node_id != wire::id_bytes(self.source.0) {
                 return refuse(format!(
                     "{} has promised itself to the recovery that begins cluster {} with the log of {} at {}. \
                      `raft-client recover --withdraw` takes that back, if it has not begun",
-                    one.name(),
-                    hex(&one.reply.successor),
+                    log.name(),
+                    hex(&log.reply.successor),
                     called(&source),
                     quoted(&source.address)
                 ));
@@ -393,14 +408,14 @@ impl Survivors {
             ));
         }
         let unseen = self.unseen();
-        let because = |why: &str| unseen.iter().find(|(_, _, reason)| reason.starts_with(why));
-        if let Some((_, address, _)) = because("no raft daemon") {
+        let unseen_because = |why: &str| unseen.iter().find(|it| it.reason.starts_with(why));
+        if let Some(UnseenNode { address, .. }) = unseen_because("no raft daemon") {
             return refuse(format!(
                 "the node at {address} runs, and its program does not know of recoveries: it would go on in the old \
                  cluster. Start the present version there, or switch it off"
             ));
         }
-        if let Some((name, _, reason)) = because(CLOSED) {
+        if let Some(UnseenNode { name, reason, .. }) = unseen_because(DENIED) {
             return refuse(format!(
                 "the log of {name} may be better, and nobody can tell: {reason}. Put that right, or switch {name} off"
             ));
@@ -416,9 +431,10 @@ impl Survivors {
                 }
             )),
             Err(Objection::Better(node)) => {
-                let address = self.found.get(&node).and_then(|one| one.address);
-                let address = address.map_or(String::new(), |address| address.to_string());
-                let name = self.name_of(node);
+                // The objection names one of the survivors.
+                let better = &self.logs[&node];
+                let address = better.address.map(|it| it.to_string()).unwrap_or_default();
+                let name = better.name();
                 refuse(format!(
                     "{name} has a better log. Recover from there: raft-client --endpoints {address} recover"
                 ))
@@ -427,11 +443,12 @@ impl Survivors {
         }
     }
 
-    /// The request for one step of the recovery. It also says which nodes were not seen, so that people can
-    /// read that later.
+    /// The request that asks a node to take one `step` of this recovery. It names the lost cluster, the new one (`successor`), and the
+    /// node with whose log the new one begins (`source`). The new cluster keeps the `note`, so that people can read later what was
+    /// recovered.
     fn request(&self, step: RecoverStep) -> RecoverRequest {
         let unseen = self.unseen().into_iter();
-        let unseen = unseen.map(|(name, address, _)| format!("{name} at {address}"));
+        let unseen = unseen.map(|it| format!("{} at {}", it.name, it.address));
         let unseen = match unseen.collect::<Vec<_>>() {
             none if none.is_empty() => "nobody".to_owned(),
             unseen => unseen.join(", "),
@@ -451,55 +468,58 @@ impl Survivors {
         }
     }
 
-    /// Makes all nodes promise to take part in this recovery, in the order of their ids. When two people recover at
-    /// the same time, the second one is refused by the first node that both ask, and does not block the other.
+    /// The second step of a recovery: makes every node that was found promise to take part in this recovery, and in nothing else.
+    /// From then on its log does not grow. The nodes are asked in the order of their ids. So when two people recover at the same
+    /// time, the second one is refused by the first node that both ask, and does not block the other.
     ///
     /// # Errors
     /// A node refuses, or its log is better than before. Then all promises are taken back.
     pub async fn promise(&mut self) -> Result<(), ClientError> {
         // If an earlier attempt was interrupted, continue that one.
         let begun = self.promised().next();
-        if let Some(successor) = begun.map(|one| one.reply.successor.clone()) {
+        if let Some(successor) = begun.map(|log| log.reply.successor.clone()) {
             self.successor = successor;
         }
         if self.source().reply.begun {
             return Ok(());
         }
-        let mut promised = Ok(());
-        let request = self.request(RecoverStep::Promise);
-        for (node, one) in &mut self.found {
-            match one.ask(&self.credentials, request.clone()).await {
-                Ok(reply) => {
-                    let now = one.address.zip(reply);
-                    let now = now.and_then(|(address, reply)| Found::new(address, reply));
-                    if let Some((_, now)) = now.filter(|(now, _)| now == node) {
-                        *one = now;
-                    }
-                }
-                Err(error) => {
-                    promised = Err(error);
-                    break;
-                }
-            }
-        }
+        let promised = self.collect_promises().await;
         // After the promises no log grows any more, so this check is final.
         let checked = promised.and_then(|()| self.check());
         if checked.is_err() {
-            // A node that cannot be reached keeps its promise, and its status says so. A stopped source begins
-            // nothing.
-            let is_ours = |one: &&Found| one.reply.successor == self.successor;
-            let _ = self.take_back(is_ours, self.stopped.is_some()).await;
+            // A node that cannot be reached keeps its promise, and its status says so.
+            let is_ours = |log: &&NodeLog| log.reply.successor == self.successor;
+            // A source that does not run cannot begin the new cluster behind our back.
+            let source_is_gone = self.stopped.is_some();
+            let _ = self.take_back(is_ours, source_is_gone).await;
         }
         checked
     }
 
-    /// Begins the new cluster, and waits for it until `deadline` at most; the new cluster begins even if nobody
-    /// waits. Returns a sentence for the person.
+    /// Asks one node after the other for its promise, and stops at the first refusal. Each reply has the final state of the
+    /// node's log, which replaces the earlier one.
+    async fn collect_promises(&mut self) -> Result<(), ClientError> {
+        let request = self.request(RecoverStep::Promise);
+        for (node, log) in &mut self.logs {
+            let reply = log.ask(&self.credentials, request.clone()).await?;
+            if let Some((address, reply)) = log.address.zip(reply)
+                && let Some((answered, final_log)) = NodeLog::new(address, reply)
+                && answered == *node
+            {
+                *log = final_log;
+            }
+        }
+        Ok(())
+    }
+
+    /// The last step of a recovery: tells the source to begin the new cluster with its log, and waits until it has done so, or until
+    /// `deadline`. The new cluster begins even if nobody waits. If the source does not run, the order is written into its data
+    /// directory instead. Returns a sentence that tells the person what comes next.
     ///
     /// # Errors
     /// The source refuses. The promises stay, so the call can be repeated.
     pub async fn begin(&mut self, deadline: Instant) -> Result<String, ClientError> {
-        let then = "The others join it with empty data directories";
+        let about_others = "The others join it with empty data directories";
         let (request, successor) = (self.request(RecoverStep::Begin), hex(&self.successor));
         if let Some(stopped) = &mut self.stopped {
             let id = wire::id_from_bytes("successor", &self.successor);
@@ -511,23 +531,29 @@ impl Survivors {
                 ))
             })?;
             return Ok(format!(
-                "Cluster {successor} begins with {} when its node is started. Start it now. {then}",
+                "Cluster {successor} begins with {} when its node is started. Start it now. {about_others}",
                 stopped.path()
             ));
         }
         let source = self.source();
         source.ask(&self.credentials, request).await?;
         let name = source.name();
-        while Instant::now() < deadline {
-            let now = source.ask(&self.credentials, look()).await.ok().flatten();
-            if now.is_some_and(|reply| reply.cluster_id == self.successor) {
-                return Ok(format!("{name} has begun cluster {successor}. {then}"));
+        while Instant::reply() < deadline {
+            let reply = source
+                .ask(&self.credentials, look_request())
+                .await
+                .ok()
+                .flatten();
+            if reply.is_some_and(|reply| reply.cluster_id == self.successor) {
+                return Ok(format!(
+                    "{name} has begun cluster {successor}. {about_others}"
+                ));
             }
             sleep(PAUSE).await;
         }
         Ok(format!(
             "{name} writes down its state and starts again, to begin cluster {successor}; raft-client status shows \
-             when it serves. {then}"
+             when it serves. {about_others}"
         ))
     }
 
@@ -543,26 +569,25 @@ impl Survivors {
         self.take_back(|_| true, are_gone).await
     }
 
-    /// Asks the chosen nodes that have promised to withdraw that. `are_gone`: a person has said that the nodes which
-    /// would begin the new clusters are switched off for good. Returns the names of the nodes that have
-    /// withdrawn.
+    /// Releases nodes from their promise to take part in a recovery; `which` selects them. Returns their names. A node only agrees
+    /// if it sees that the source has not begun the new cluster, or if `source_is_gone` says that the source never will.
     async fn take_back(
         &self,
-        which: impl Fn(&&Found) -> bool,
-        are_gone: bool,
+        which: impl Fn(&&NodeLog) -> bool,
+        source_is_gone: bool,
     ) -> Result<Vec<String>, ClientError> {
-        let mut promised: Vec<&Found> = self.promised().filter(which).collect();
-        // First the node that would begin the new cluster. Without its promise no new cluster can begin.
-        promised.sort_by_key(|one| one.reply.source != one.reply.node);
+        let mut promised: Vec<&NodeLog> = self.promised().filter(which).collect();
+        // The source comes first (`false` sorts before `true`). Without its promise no new cluster can begin.
+        promised.sort_by_key(|log| log.reply.source != log.reply.node);
         let mut names = Vec::new();
-        for one in promised {
+        for log in promised {
             let request = RecoverRequest {
-                successor: one.reply.successor.clone(),
-                source_is_gone: are_gone,
+                successor: log.reply.successor.clone(),
+                source_is_gone,
                 ..self.request(RecoverStep::Withdraw)
             };
-            one.ask(&self.credentials, request).await?;
-            names.push(one.name());
+            log.ask(&self.credentials, request).await?;
+            names.push(log.name());
         }
         Ok(names)
     }

@@ -6,7 +6,6 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use tonic::transport::Channel;
 use tonic::{Status, Streaming};
 use wire::calls::Calls;
 use wire::raft::raft_client::RaftClient;
@@ -173,22 +172,29 @@ impl Reply {
     }
 }
 
-/// Its calls do not use the stream of [`Calls`].
-fn single(raft: &mut RaftClient<Channel>) -> &mut RaftClient<Channel> {
-    raft
+/// How an entry or a query travels to the node. All other requests are unary calls.
+#[derive(Clone, Copy)]
+pub(crate) enum Via {
+    /// On the stream that all callers of the connection share.
+    Stream,
+    /// As a gRPC call of its own.
+    UnaryCall,
 }
 
-/// Sends a request and waits for its reply. This client gives up in `left`. `is_single`: an entry or a query is a call of its own,
-/// although the connection has a stream for many.
+/// Turns a request into its gRPC message, sends it on the connection `raft`, and waits for the reply. There is no retry.
+///
+/// `cluster_id` is the cluster that the client means; empty: any. `left` is the time until the client gives up. The node
+/// is asked to answer a little sooner, so that its reason for a failure still arrives.
 pub(crate) async fn exchange(
     mut raft: Calls,
     request: &Request,
     cluster_id: Bytes,
     left: Duration,
-    is_single: bool,
+    via: Via,
 ) -> Result<Reply, Status> {
     let wait = left.saturating_sub(ANSWER_MARGIN).max(left / 2);
     let timeout_ms = u32::try_from(wait.as_millis()).unwrap_or(u32::MAX).max(1);
+    // Only a node that forwards a request to the leader sets this field.
     let forwarded = Role::Unspecified.into();
     Ok(match request.clone() {
         Request::RegisterSession => {
@@ -214,9 +220,9 @@ pub(crate) async fn exchange(
                 forwarded,
                 timeout_ms,
             };
-            let reply = match is_single {
-                true => single(&mut raft).put_entry(message).await?,
-                false => raft.put_entry(message).await?,
+            let reply = match via {
+                Via::UnaryCall => RaftClient::put_entry(&mut raft, message).await?,
+                Via::Stream => raft.put_entry(message).await?,
             };
             Reply::PutEntry(reply.into_inner())
         }
@@ -227,9 +233,9 @@ pub(crate) async fn exchange(
                 stale,
                 timeout_ms,
             };
-            let reply = match is_single {
-                true => single(&mut raft).query(message).await?,
-                false => raft.query(message).await?,
+            let reply = match via {
+                Via::UnaryCall => RaftClient::query(&mut raft, message).await?,
+                Via::Stream => raft.query(message).await?,
             };
             Reply::Query(reply.into_inner())
         }

@@ -10,7 +10,7 @@ use wire::raft::SnapshotPart;
 use crate::basics::{quoted, until};
 use crate::client::{Client, mixed_up};
 use crate::error::ClientError;
-use crate::failure::Failure;
+use crate::failure::CallFailure;
 use crate::request::{Reply, Request, SavedParts};
 
 /// The next part must arrive within this time, or the transfer ends. The node also waits no longer for us.
@@ -20,20 +20,20 @@ const PART_DEADLINE: Duration = Duration::from_secs(10);
 const PAUSE: Duration = Duration::from_millis(100);
 
 /// Why a transfer failed.
-enum Cut {
-    /// Another node may do better.
-    Elsewhere(String),
-    /// What it is saved to refuses.
-    Here(SaveError),
+enum TransferError {
+    /// The node or the connection has failed. Another node may do better.
+    OfNode(String),
+    /// The file cannot be written.
+    OfFile(SaveError),
 }
 
-impl From<SaveError> for Cut {
-    fn from(error: SaveError) -> Cut {
+impl From<SaveError> for TransferError {
+    fn from(error: SaveError) -> TransferError {
         match error {
             SaveError::Snapshot(
                 error @ (SnapshotError::NotAsOffered(_) | SnapshotError::Incomplete { .. }),
-            ) => Cut::Elsewhere(error.to_string()),
-            other => Cut::Here(other),
+            ) => TransferError::OfNode(error.to_string()),
+            other => TransferError::OfFile(other),
         }
     }
 }
@@ -54,7 +54,7 @@ impl Client {
         stale: bool,
     ) -> Result<SnapshotInfo, ClientError> {
         let deadline = self.deadline();
-        let mut lost: Option<String> = None;
+        let mut earlier_reason: Option<String> = None;
         loop {
             let request = Request::SaveSnapshot { stale };
             let parts = match self.perform(&request, deadline).await {
@@ -62,15 +62,15 @@ impl Client {
                 Ok(_) => return Err(mixed_up()),
                 Err(error @ ClientError::OtherCluster(_)) => return Err(error),
                 // "The transfer broke off" is a better explanation than "no time for another attempt".
-                Err(error) => return Err(lost.map_or(error, ClientError::NoSnapshot)),
+                Err(error) => return Err(earlier_reason.map_or(error, ClientError::NoSnapshot)),
             };
             let mut reason = match receive(parts, saving, deadline).await {
                 Ok(info) => return Ok(info),
-                Err(Cut::Here(error)) => return Err(error.into()),
-                Err(Cut::Elsewhere(reason)) => reason,
+                Err(TransferError::OfFile(error)) => return Err(error.into()),
+                Err(TransferError::OfNode(reason)) => reason,
             };
-            // From now on the node that has answered is asked when no other one answers.
-            if let Some(address) = self.home.take() {
+            // Try another node next: this one is only asked again when no other one answers.
+            if let Some(address) = self.last_answered.take() {
                 reason = format!("the transfer from {address} was cut: {reason}");
                 self.shared.connections.close(address, None);
                 (self.leader, self.avoided) = (None, Some(address));
@@ -78,23 +78,24 @@ impl Client {
             let left = until(deadline);
             if left <= PAUSE {
                 // If the timeout ended this transfer, the reason of the previous failure is the better explanation.
-                let before = lost.filter(|_| left.is_zero());
+                let before = earlier_reason.filter(|_| left.is_zero());
                 return Err(ClientError::NoSnapshot(before.unwrap_or(reason)));
             }
-            lost = Some(reason);
+            earlier_reason = Some(reason);
             sleep(PAUSE).await;
         }
     }
 }
 
-/// Receives one whole transfer into `saving`. Then checks the file, and gives it its name.
+/// Receives a whole snapshot from one node, and writes it to the file of `saving`. The parts must come in order, without gaps,
+/// and in time. At the end the file is checked against what the first part has announced, and gets its final name.
 async fn receive(
     parts: SavedParts,
     saving: &mut Saving,
     deadline: Instant,
-) -> Result<SnapshotInfo, Cut> {
+) -> Result<SnapshotInfo, TransferError> {
     let SavedParts { first, mut rest } = parts;
-    let (offer, cluster_id) = offered(&first).map_err(Cut::Elsewhere)?;
+    let (offer, cluster_id) = offered(&first).map_err(TransferError::OfNode)?;
     saving.begin_again()?;
     let mut part = first;
     loop {
@@ -102,8 +103,8 @@ async fn receive(
         let left = offer.file_bytes.saturating_sub(written);
         let length = part.data.len() as u64;
         if part.offset != written || length == 0 || length > left {
-            let what = "it sent an empty part, or one of another place";
-            return Err(Cut::Elsewhere(what.to_owned()));
+            let reason = "it sent an empty part, or one of another place";
+            return Err(TransferError::OfNode(reason.to_owned()));
         }
         saving.append(&part.data)?;
         if length == left {
@@ -116,27 +117,25 @@ async fn receive(
                 continue;
             }
             Ok(Ok(None)) => "it ended".to_owned(),
-            Ok(Err(status)) => Failure::from_status(&status).reason() + ",",
+            Ok(Err(status)) => CallFailure::from_status(&status).reason() + ",",
             Err(_) => "no more came in time,".to_owned(),
         };
-        let (came, all) = (written + length, offer.file_bytes);
-        let reason = format!("{why} after {came} of {all} bytes");
-        return Err(Cut::Elsewhere(reason));
+        let (received, total) = (written + length, offer.file_bytes);
+        let reason = format!("{why} after {received} of {total} bytes");
+        return Err(TransferError::OfNode(reason));
     }
 }
 
-/// Reads the description of the snapshot from its first part.
+/// Reads what the first part announces of the whole snapshot: its last entry, size and checksum, and its cluster. The error is
+/// a sentence about the node that has sent the part.
 fn offered(first: &SnapshotPart) -> Result<(SnapshotOffer, ClusterId), String> {
-    let position = first
-        .position
-        .ok_or("it does not say which snapshot it sends")?;
+    let Some(wire::raft::Position { index, term }) = first.position else {
+        return Err("it does not say which snapshot it sends".to_owned());
+    };
     let cluster_id = wire::id_from_bytes("cluster_id", &first.cluster_id);
     let cluster_id = cluster_id.map_err(|error| quoted(&error.to_string()))?;
     let offer = SnapshotOffer {
-        position: Position {
-            index: position.index,
-            term: position.term,
-        },
+        position: Position { index, term },
         file_bytes: first.file_bytes,
         checksum: first.checksum,
     };

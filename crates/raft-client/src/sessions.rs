@@ -41,20 +41,21 @@ pub(crate) struct Number {
 }
 
 impl Sessions {
-    /// The next number of the first session that has one to give. `None`: another session must be opened.
-    pub(crate) fn number(self: &Arc<Self>) -> Option<Number> {
-        let mut open = locked(&self.open);
-        open.retain(|_, session| !session.is_used_up());
-        let number = open.iter_mut().find_map(|(id, session)| {
-            let (acked_below, sequence) = session.number()?;
-            Some((*id, sequence, acked_below))
-        });
-        let (session, sequence, acked_below) = number?;
+    /// The next number of the first session that has a free one. `None`: another session must be opened.
+    ///
+    /// Sessions that can never give a number again are forgotten on the way.
+    pub(crate) fn take_number(self: &Arc<Self>) -> Option<Number> {
+        let mut sessions = locked(&self.open);
+        sessions.retain(|_, session| !session.is_used_up());
+        let (id, session) = sessions.iter_mut().find(|(_, it)| it.has_free_number())?;
+        let sequence = session.next;
+        session.next += 1;
+        session.open.insert(sequence);
         Some(Number {
             sessions: self.clone(),
-            session,
+            session: *id,
             sequence,
-            acked_below,
+            acked_below: session.lowest_open(),
             is_known: false,
         })
     }
@@ -77,14 +78,14 @@ impl Session {
             .is_some_and(|unknown| self.next - unknown >= SESSION_WINDOW as u64)
     }
 
-    fn number(&mut self) -> Option<(u64, u64)> {
-        let lowest = self.open.first().copied().unwrap_or(self.next);
-        if self.next - lowest >= SESSION_WINDOW as u64 {
-            return None;
-        }
-        self.open.insert(self.next);
-        self.next += 1;
-        Some((lowest, self.next - 1))
+    /// The lowest number whose result is not known; the next number if all results are known.
+    fn lowest_open(&self) -> u64 {
+        self.open.first().copied().unwrap_or(self.next)
+    }
+
+    /// Whether the next number is within the window of the lowest open one.
+    fn has_free_number(&self) -> bool {
+        self.next - self.lowest_open() < SESSION_WINDOW as u64
     }
 }
 
@@ -121,25 +122,27 @@ mod tests {
     use super::*;
 
     fn numbers(sessions: &Arc<Sessions>, count: usize) -> Vec<Number> {
-        (0..count).map(|_| sessions.number().unwrap()).collect()
+        (0..count)
+            .map(|_| sessions.take_number().unwrap())
+            .collect()
     }
 
     #[test]
     fn no_number_is_further_above_an_open_one_than_a_session_remembers() {
         let sessions = Arc::new(Sessions::default());
-        assert!(sessions.number().is_none());
+        assert!(sessions.take_number().is_none());
         sessions.opened(7);
         let mut open = numbers(&sessions, SESSION_WINDOW);
         let last = open.last().unwrap();
         assert_eq!((last.session, last.sequence, last.acked_below), (7, 256, 1));
-        assert!(sessions.number().is_none());
+        assert!(sessions.take_number().is_none());
         // Others are answered, and the first one is not.
         open.drain(1..).for_each(Number::settle);
-        assert!(sessions.number().is_none());
+        assert!(sessions.take_number().is_none());
         sessions.opened(9);
-        assert_eq!(sessions.number().map(Number::settle), Some(()));
+        assert_eq!(sessions.take_number().map(Number::settle), Some(()));
         open.pop().unwrap().settle();
-        let next = sessions.number().unwrap();
+        let next = sessions.take_number().unwrap();
         assert_eq!(
             (next.session, next.sequence, next.acked_below),
             (7, 257, 257)
@@ -154,11 +157,11 @@ mod tests {
         drop(open.remove(1));
         open.drain(..).for_each(Number::settle);
         for sequence in 4..SESSION_WINDOW as u64 + 2 {
-            let next = sessions.number().unwrap();
+            let next = sessions.take_number().unwrap();
             assert_eq!((next.sequence, next.acked_below), (sequence, 2));
             next.settle();
         }
-        assert!(sessions.number().is_none());
+        assert!(sessions.take_number().is_none());
         assert!(locked(&sessions.open).is_empty(), "it is forgotten");
     }
 
@@ -168,6 +171,6 @@ mod tests {
         sessions.opened(7);
         let mut open = numbers(&sessions, 2);
         open.remove(0).expire();
-        assert!(sessions.number().is_none());
+        assert!(sessions.take_number().is_none());
     }
 }

@@ -14,18 +14,21 @@ use wire::raft::{NodeReference, NodeStatus, StatusReply};
 
 use crate::around::{ROUNDS_MAX, ask_around};
 use crate::basics::{hex, quoted, until};
-use crate::client::{Client, Round};
+use crate::client::Client;
 use crate::connection::connect;
 use crate::credentials::Credentials;
 use crate::endpoints::resolve;
 use crate::error::ClientError;
-use crate::failure::Failure;
-use crate::first_contact::{STATUS_DEADLINE, ask, cluster_of};
-use crate::names::{called, names};
-use crate::verdict::{Seen, Verdict, best_view, is_in_doubt, judge, leads, stored_by_laggards};
+use crate::failure::{CallFailure, answer_or_failure};
+use crate::first_contact::{STATUS_DEADLINE, ask_for_status, cluster_of};
+use crate::names::{address_of, called, names};
+use crate::retry::no_node_answered;
+use crate::verdict::{
+    ClusterHealth, Seen, best_view, is_in_doubt, judge, leads, nodes_in, stored_by_laggards,
+};
 
-/// How long to wait until all nodes know keys that end. A new leader waits for about so long for members that are away.
-const ENDS_PATIENCE: Duration = Duration::from_secs(12);
+/// How long to wait until all nodes support keys that expire. A new leader waits for about so long for members that are away.
+const EXPIRY_PATIENCE: Duration = Duration::from_secs(12);
 
 /// How long to wait before asking again who leads.
 const LEADER_PAUSE: Duration = Duration::from_millis(100);
@@ -34,7 +37,7 @@ const LEADER_PAUSE: Duration = Duration::from_millis(100);
 const VOTE_PAUSE: Duration = Duration::from_millis(500);
 
 /// How long to wait before the leader is asked again whether it has heard a node.
-const DOUBT_PAUSE: Duration = Duration::from_millis(100);
+const RECHECK_PAUSE: Duration = Duration::from_millis(100);
 
 /// A voter that lacks entries, and stores none of them for so long, counts as one that stores nothing. The slowest disks that
 /// are of any use take less for a write.
@@ -98,7 +101,7 @@ pub struct Survey {
     /// Problems that a person should look at, each with the node that reports it.
     pub alarms: Vec<String>,
     /// The state of the cluster, in a word and a few numbers.
-    pub verdict: Verdict,
+    pub verdict: ClusterHealth,
 }
 
 impl Survey {
@@ -122,7 +125,7 @@ impl Survey {
 #[derive(Default)]
 struct Answers {
     answers: Vec<(SocketAddr, StatusReply)>,
-    silent: BTreeMap<SocketAddr, Failure>,
+    silent: BTreeMap<SocketAddr, CallFailure>,
     unresolved: Vec<String>,
     /// See [`Answers::find_idle`].
     idle: BTreeSet<Bytes>,
@@ -138,8 +141,12 @@ impl Client {
     pub async fn status(&mut self) -> Result<Survey, ClientError> {
         let deadline = self.deadline();
         let mut found = self.survey(ROUNDS_MAX, deadline).await?;
-        found.end_doubts(&self.options.credentials, deadline).await;
-        found.find_idle(&self.options.credentials, deadline).await;
+        found
+            .await_fresh_contacts(&self.options.credentials, deadline)
+            .await;
+        found
+            .find_idle_voters(&self.options.credentials, deadline)
+            .await;
         Ok(summary(&found))
     }
 
@@ -153,18 +160,20 @@ impl Client {
         Ok(callers.cloned().collect())
     }
 
-    /// Waits until keys that end are known in this cluster (rule: version in force). In a new cluster that takes a moment,
-    /// and in one that is being upgraded until its last node has the new program.
+    /// Waits until the key-value store of this cluster supports keys that expire (SETEX, TTL, locks). They came with version 2 of
+    /// the store, and a version is only in force once every node can run it (rule: version in force). In a new cluster that takes a
+    /// moment, and in one that is being upgraded until its last node has the new program.
     ///
     /// # Errors
     /// [`ClientError::Rejected`] when a node does not know them in time; the errors of [`Client::status`].
-    pub(crate) async fn all_know_ends(&mut self) -> Result<(), ClientError> {
+    pub(crate) async fn wait_for_expiry_support(&mut self) -> Result<(), ClientError> {
         let deadline = self.deadline();
-        let patience = deadline.min(Instant::now() + ENDS_PATIENCE);
+        let patience = deadline.min(Instant::now() + EXPIRY_PATIENCE);
         loop {
             let found = self.survey(ROUNDS_MAX, deadline).await?;
-            // What is in force on one node is committed. Another node may not have heard of it yet.
-            if found.all().any(|it| it.machine_version >= 2) || !found.all().any(lacks_ends) {
+            // A version that is in force on one node is committed, even if another node has not heard of it yet. If no node has an
+            // old key-value store, the cluster runs another program, and there is nothing to wait for.
+            if found.all().any(|it| it.machine_version >= 2) || !found.all().any(lacks_expiry) {
                 return Ok(());
             }
             if Instant::now() + LEADER_PAUSE >= patience {
@@ -178,23 +187,21 @@ impl Client {
         }
     }
 
-    /// The leader that the endpoints name; the one with the highest term if they name several.
+    /// Asks the endpoints who leads, again and again until one of them knows a leader. If they name several, it is the one of the
+    /// highest term.
     ///
     /// # Errors
     /// [`ClientError::NoLeader`] when none appears within the timeout, [`ClientError::OtherCluster`] when the
     /// endpoints belong to several clusters.
     pub async fn leader(&mut self) -> Result<NodeReference, ClientError> {
         let deadline = self.deadline();
-        let mut asked = None;
+        let mut no_leader = None;
         loop {
-            let found = match (self.survey(1, deadline).await, &asked) {
-                (Ok(found), _) => found,
-                // The time was up during this round, so the answers of the previous round count.
-                (Err(_), Some(asked)) if Instant::now() + LEADER_PAUSE >= deadline => {
-                    return Err(ClientError::NoLeader(format!("{asked} know none")));
-                }
-                (Err(error), _) => return Err(error),
-            };
+            let found = self.survey(1, deadline).await;
+            let is_last_round = Instant::now() + LEADER_PAUSE >= deadline;
+            // If the time was too short for the last round, the result of the round before counts.
+            let error_before = no_leader.filter(|_| is_last_round);
+            let found = found.map_err(|error| error_before.unwrap_or(error))?;
             let answers = found.answers.iter();
             let clusters = answers.map(|(address, answer)| (*address, cluster_of(answer)));
             self.pin_all(&clusters.collect())?;
@@ -203,25 +210,28 @@ impl Client {
             }
             let addresses = found.answers.iter().map(|(address, _)| address.to_string());
             let names = addresses.collect::<Vec<_>>().join(", ");
-            if Instant::now() + LEADER_PAUSE >= deadline {
-                return Err(ClientError::NoLeader(format!("{names} know none")));
+            let error = ClientError::NoLeader(format!("{names} know none"));
+            if is_last_round {
+                return Err(error);
             }
-            asked = Some(names);
+            no_leader = Some(error);
             sleep(LEADER_PAUSE).await;
         }
     }
 
-    /// The node with this name, address or beginning of an id, as `status` shows them (rule: an order names one
-    /// node). Orders then use the id, because a replaced node's name and address may pass to its successor.
+    /// Finds the one node that a person means by `word`: its name, its address, or the beginning of its id, as `status` shows them
+    /// (rule: an order names one node). Requests such as `leave` then use the id, because a new node may have the name and the
+    /// address of one that it has replaced.
     ///
     /// # Errors
     /// [`ClientError::Usage`] when no node or several nodes match; the error lists the matching nodes with id and
     /// health.
     pub async fn node_called(&mut self, word: &str) -> Result<NodeReference, ClientError> {
         let deadline = self.deadline();
+        // Checks that the endpoints belong to one cluster.
         self.first_contact(deadline, false).await?;
         let found = self.survey(ROUNDS_MAX, deadline).await?;
-        let nodes = found.known();
+        let nodes = found.known_nodes();
         let matching: Vec<&NodeReference> = nodes.values().filter(|it| names(word, it)).collect();
         match matching.as_slice() {
             [one] => Ok((*one).clone()),
@@ -265,7 +275,7 @@ impl Client {
         }
     }
 
-    /// Asks every address of every endpoint whether it serves: the standard gRPC health check.
+    /// Asks every address of every endpoint whether it serves, by the standard gRPC health check. Returns the addresses if all do.
     ///
     /// # Errors
     /// [`ClientError::NotServing`] when a node does not serve, [`ClientError::NoNodeAnswered`] when a node does not
@@ -277,14 +287,12 @@ impl Client {
             return Err(ClientError::NoNodeAnswered { tried: first });
         }
         for address in &resolved.addresses {
-            let failed = |failure: Failure| failure.into_error(*address);
+            let failed = |failure: CallFailure| failure.into_error(*address);
             let patience = until(deadline).min(STATUS_DEADLINE);
             let channel = connect(&self.options.credentials, *address, patience).await;
             let mut health = HealthClient::new(channel.map_err(|it| failed(it.into()))?);
             let check = health.check(HealthCheckRequest::default());
-            let answer = timeout(until(deadline), check).await;
-            let answer = answer.map_err(|_| failed(Failure::Silent))?;
-            let reply = answer.map_err(|status| failed(Failure::from_status(&status)))?;
+            let reply = answer_or_failure(timeout(until(deadline), check).await).map_err(failed)?;
             let state = reply.get_ref().status();
             if state != ServingStatus::Serving {
                 let sentence = format!("{address} says {}", state.as_str_name());
@@ -294,47 +302,44 @@ impl Client {
         Ok(resolved.addresses)
     }
 
-    /// Waits until every endpoint is that of a node that serves and votes. A new node serves earlier, and until it votes, no other
-    /// one may be lost in its place.
+    /// Waits until the node at every endpoint serves, is a voter, and has stored the entries that were committed at the beginning.
+    /// A new node serves before it votes. Until it votes, the cluster cannot lose one more node than before.
     ///
     /// # Errors
     /// [`ClientError::NotServing`] when one does not vote within the timeout, [`ClientError::NoNodeAnswered`] when none answers.
     pub async fn wait_for_votes(&mut self) -> Result<(), ClientError> {
         let deadline = self.deadline();
-        let (mut committed, mut lacks) = (None, None);
-        let mut before = None;
+        let (mut committed, mut lagging, mut reason) = (None, None, None);
         loop {
-            let waits_for = match self.survey(1, deadline).await {
-                Ok(found) => match found.without_vote() {
-                    None => {
-                        let now = self.lacks_entries(&found, &mut committed, deadline);
-                        // If the leader does not answer now, it still counts what it said before.
-                        lacks = now.await.unwrap_or(lacks);
-                        Ok(lacks.clone())
+            let error = match self.survey(1, deadline).await {
+                Ok(found) => {
+                    reason = found.without_vote();
+                    if reason.is_none() {
+                        let now = self.lagging_endpoint(&found, &mut committed, deadline);
+                        // If the leader does not answer now, what it said before still counts.
+                        lagging = now.await.unwrap_or(lagging);
+                        reason.clone_from(&lagging);
                     }
-                    reason => Ok(reason),
-                },
-                Err(error) => Err(error),
+                    match &reason {
+                        Some(reason) => ClientError::NotServing(reason.clone()),
+                        None => return Ok(()),
+                    }
+                }
+                // The time may have been too short for this round. Then the reason of the round before says more.
+                Err(error) => reason.take().map_or(error, ClientError::NotServing),
             };
-            if matches!(waits_for, Ok(None)) {
-                return Ok(());
-            }
             if Instant::now() + VOTE_PAUSE >= deadline {
-                return Err(match (waits_for, before) {
-                    (Ok(reason), _) => ClientError::NotServing(reason.unwrap_or_default()),
-                    // The time may have been too short for the last question.
-                    (Err(_), Some(reason)) => ClientError::NotServing(reason),
-                    (Err(error), None) => error,
-                });
+                return Err(error);
             }
-            before = waits_for.ok().flatten();
             sleep(VOTE_PAUSE).await;
         }
     }
 
-    /// Which of the nodes in `endpoints` has not stored the entries that were `committed` when this was asked first. A node with a full
-    /// disk votes, and stores nothing. Only the leader can tell: the outer `None` says that it did not answer.
-    async fn lacks_entries(
+    /// Asks the leader whether one of the nodes in `endpoints` has not stored the log up to the index `committed`, as happens with
+    /// a full disk. The first call sets `committed` to the leader's commit index, so that the goal does not move.
+    ///
+    /// Returns `Some(Some(sentence))` about the first such node, `Some(None)` if there is none, and `None` if no leader answered.
+    async fn lagging_endpoint(
         &mut self,
         endpoints: &Answers,
         committed: &mut Option<u64>,
@@ -343,36 +348,27 @@ impl Client {
         let found = self.survey(ROUNDS_MAX, deadline).await.ok()?;
         let (_, leader) = found.leader()?;
         let committed = *committed.get_or_insert(leader.commit_index);
-        let own = leader.node.as_ref().map(|own| &own.node_id);
-        let others = endpoints.answers.iter();
-        let mut others =
-            others.filter_map(|(address, answer)| Some((address, answer.node.as_ref()?)));
-        Some(others.find_map(|(address, node)| {
-            let stored = seen(Some(leader), &node.node_id)?.match_index;
-            let lacks = own != Some(&node.node_id) && stored < committed;
+        let leader_id = leader.node.as_ref().map(|node| &node.node_id);
+        let lagging = endpoints.answers.iter().find_map(|(address, answer)| {
+            let node = answer.node.as_ref()?;
+            let stored = status_in(Some(leader), &node.node_id)?.match_index;
+            let lags = leader_id != Some(&node.node_id) && stored < committed;
             let name = called(node);
-            lacks.then(|| format!("{name} at {address} has stored {stored} of {committed} entries"))
-        }))
+            lags.then(|| format!("{name} at {address} has stored {stored} of {committed} entries"))
+        });
+        Some(lagging)
     }
 
-    /// Asks the endpoints, then the nodes that they name, and so on for `rounds` rounds.
+    /// Asks the endpoints for their status, then the nodes that they name, and so on for `rounds` rounds: with 1, only the endpoints.
+    /// The answers are sorted by address. It is an error if no node answers.
     async fn survey(&mut self, rounds: usize, deadline: Instant) -> Result<Answers, ClientError> {
         let resolved = resolve(&self.options.endpoints, until(deadline)).await;
-        let ask = |address| {
-            let credentials = self.options.credentials.clone();
-            async move {
-                let answer = ask(&credentials, address, deadline).await;
-                answer.map(|(_, status)| status)
-            }
-        };
-        let (endpoints, named) = (resolved.addresses, named_without_answer);
-        let (mut answers, silent) = ask_around(endpoints, rounds, deadline, ask, named).await;
+        let ask = |address| status_of(self.options.credentials.clone(), address, deadline);
+        let (addresses, named) = (resolved.addresses, named_without_answer);
+        let (mut answers, silent) = ask_around(addresses, rounds, deadline, ask, named).await;
         if answers.is_empty() {
-            let round = Round {
-                failures: silent.into_iter().collect(),
-                unresolved: resolved.unresolved,
-            };
-            return Err(round.nobody(&self.options.endpoints));
+            let endpoints = &self.options.endpoints;
+            return Err(no_node_answered(silent, resolved.unresolved, endpoints));
         }
         answers.sort_by_key(|(address, _)| *address);
         Ok(Answers {
@@ -384,24 +380,32 @@ impl Client {
     }
 }
 
+/// Asks one node for its status, on a connection of its own.
+async fn status_of(
+    credentials: Credentials,
+    address: SocketAddr,
+    deadline: Instant,
+) -> Result<StatusReply, CallFailure> {
+    Ok(ask_for_status(&credentials, address, deadline).await?.1)
+}
+
 impl Answers {
-    /// If the leader has heard a node a moment ago that refuses this client's connection, the node has just died, or
-    /// the client cannot reach its address and the other nodes can. Asks the leader again until one of the two is
-    /// clear: it has heard the node again, or has not heard it for too long.
-    async fn end_doubts(&mut self, credentials: &Credentials, deadline: Instant) {
+    /// A node may refuse this client's connection although the leader has heard it a moment ago. Then it has just died, or only
+    /// this client cannot reach it. To find out which, asks the leader again until it has heard the node after the refusal, or has
+    /// not heard it for too long. The leader's last answer replaces its first one.
+    async fn await_fresh_contacts(&mut self, credentials: &Credentials, deadline: Instant) {
         let (since, refused) = (Instant::now(), self.refused());
         for (address, answer) in std::mem::take(&mut self.answers) {
             let mut answer = Ok(answer);
-            // When the question left, not when the answer came: an answer that was long on its way is an old one.
-            let mut asked = Duration::ZERO;
+            // How long after the refusals the question left. When the answer came does not count: it may have been long on its way.
+            let mut asked_after = Duration::ZERO;
             while let Ok(status) = &answer
-                && is_in_doubt(status, &refused, asked)
-                && Instant::now() + DOUBT_PAUSE < deadline
+                && is_in_doubt(status, &refused, asked_after)
+                && Instant::now() + RECHECK_PAUSE < deadline
             {
-                sleep(DOUBT_PAUSE).await;
-                asked = since.elapsed();
-                let again = ask(credentials, address, deadline).await;
-                answer = again.map(|(_, status)| status);
+                sleep(RECHECK_PAUSE).await;
+                asked_after = since.elapsed();
+                answer = status_of(credentials.clone(), address, deadline).await;
             }
             match answer {
                 Ok(status) => self.answers.push((address, status)),
@@ -410,27 +414,28 @@ impl Answers {
         }
     }
 
-    /// Finds the voters that live, lack entries of the leader, and store none of them, for example because a disk is full. No write can
-    /// count on them.
-    async fn find_idle(&mut self, credentials: &Credentials, deadline: Instant) {
+    /// Finds the voters that answer the leader but store no entries, for example because a disk is full, and notes them in `self.idle`.
+    /// It takes the voters that are behind the leader, and watches their match index for [`STORING_PATIENCE`]: those whose index does
+    /// not grow are idle. If the time is up before that, or the leader changes, nothing is noted.
+    async fn find_idle_voters(&mut self, credentials: &Credentials, deadline: Instant) {
         let (since, refused) = (Instant::now(), self.refused());
         let Some((address, leader)) = self.leader() else {
             return;
         };
         let mut idle = stored_by_laggards(leader, &refused);
         while !idle.is_empty() && since.elapsed() < STORING_PATIENCE {
-            if Instant::now() + DOUBT_PAUSE >= deadline {
+            if Instant::now() + RECHECK_PAUSE >= deadline {
                 return;
             }
-            sleep(DOUBT_PAUSE).await;
-            let Ok((_, now)) = ask(credentials, *address, deadline).await else {
+            sleep(RECHECK_PAUSE).await;
+            let Ok(now) = status_of(credentials.clone(), *address, deadline).await else {
                 return;
             };
             if !leads(&now) || now.term != leader.term {
                 return;
             }
             idle.retain(|node_id, stored| {
-                seen(Some(&now), node_id).is_some_and(|it| it.match_index <= *stored)
+                status_in(Some(&now), node_id).is_some_and(|it| it.match_index <= *stored)
             });
         }
         self.idle = idle.into_keys().collect();
@@ -447,13 +452,11 @@ impl Answers {
         leaders.max_by_key(|(_, answer)| answer.term)
     }
 
-    /// Every node that answered, or that another one names. A node that came later may know neither name nor address of one that had
-    /// gone by then.
-    fn known(&self) -> BTreeMap<Bytes, NodeReference> {
-        let own = self.all().filter_map(|answer| answer.node.as_ref());
-        let named = self.all().flat_map(|answer| &answer.nodes);
+    /// Every node that has answered, or that another one names, by id. Name and address come from the first answer that has them: a
+    /// node that joined late may know only the id of one that had gone by then.
+    fn known_nodes(&self) -> BTreeMap<Bytes, NodeReference> {
         let mut known: BTreeMap<Bytes, NodeReference> = BTreeMap::new();
-        for node in own.chain(named.filter_map(|status| status.node.as_ref())) {
+        for node in nodes_in(self.all()) {
             let merged = known.entry(node.node_id.clone());
             let merged = merged.or_insert_with(|| node.clone());
             if merged.name.is_empty() {
@@ -474,7 +477,8 @@ impl Answers {
         let unresolved = unresolved.map(|endpoint| format!("there is no node at {endpoint}"));
         let answers = self.answers.iter().filter_map(|(address, answer)| {
             let node = answer.node.as_ref()?;
-            let votes = seen(Some(answer), &node.node_id).is_some_and(|it| it.standing == "voter");
+            let votes =
+                status_in(Some(answer), &node.node_id).is_some_and(|it| it.standing == "voter");
             let is_done = votes && !answer.joint && answer.not_serving.is_empty();
             (!is_done).then(|| format!("{} at {address} does not vote yet", called(node)))
         });
@@ -484,7 +488,7 @@ impl Answers {
     /// The addresses at which a machine answered that no process listens.
     fn refused(&self) -> BTreeSet<SocketAddr> {
         let refuses =
-            |failure: &Failure| matches!(failure, Failure::Connect(error) if error.refused);
+            |failure: &CallFailure| matches!(failure, CallFailure::Connect(error) if error.refused);
         let refused = self.silent.iter().filter(|(_, failure)| refuses(failure));
         refused.map(|(address, _)| *address).collect()
     }
@@ -492,14 +496,11 @@ impl Answers {
 
 /// The addresses of nodes that others named and that have not answered under any address.
 fn named_without_answer(answers: &[(SocketAddr, StatusReply)]) -> Vec<SocketAddr> {
-    let own = answers.iter().filter_map(|(_, it)| it.node.as_ref());
+    let answers = answers.iter().map(|(_, answer)| answer);
+    let own = answers.clone().flat_map(|answer| &answer.node);
     let answered: BTreeSet<&Bytes> = own.map(|node| &node.node_id).collect();
-    let named = answers.iter().flat_map(|(_, answer)| &answer.nodes);
-    let named = named.filter_map(|status| status.node.as_ref());
-    let silent = named.filter(|node| !answered.contains(&node.node_id));
-    silent
-        .filter_map(|node| node.address.parse().ok())
-        .collect()
+    let silent = nodes_in(answers).filter(|node| !answered.contains(&node.node_id));
+    silent.filter_map(address_of).collect()
 }
 
 fn leader_of(found: &Answers) -> Option<&NodeReference> {
@@ -511,20 +512,21 @@ fn leader_of(found: &Answers) -> Option<&NodeReference> {
     latest?.leader.as_ref()
 }
 
-/// Whether this node has a key-value store that refuses keys that end. They came with its version 2.
-fn lacks_ends(status: &StatusReply) -> bool {
+/// Whether this node has a key-value store that refuses keys that expire. They came with its version 2.
+fn lacks_expiry(status: &StatusReply) -> bool {
     status.state_machine.starts_with("key-value ") && status.machine_version < 2
 }
 
-/// Combines the answers of all nodes into one table, with the verdict and the alarms.
+/// Combines the answers of all nodes into what `raft-client status` shows: facts about the cluster, a row for each node, the
+/// health of the cluster, and the alarms. Where the nodes disagree, one answer is believed, the `view`: the leader's if possible.
 fn summary(found: &Answers) -> Survey {
     let answers: Vec<&StatusReply> = found.all().collect();
     let view = best_view(found.all());
-    let beside = Seen {
+    let seen_by_client = Seen {
         refused: found.refused(),
         idle: found.idle.clone(),
     };
-    let verdict = judge(&answers, &beside);
+    let verdict = judge(&answers, &seen_by_client);
     let mut clusters = found.all().map(|answer| &answer.cluster_id);
     let cluster_id = clusters.find(|cluster_id| !cluster_id.is_empty());
     let mut recovered = found.all().map(|answer| &answer.recovered);
@@ -547,19 +549,21 @@ fn summary(found: &Answers) -> Survey {
     }
 }
 
-/// A row for each node that answered, that another node named, or that was asked and did not answer.
+/// The rows of the status table, sorted by address. `view` is the answer that is believed about other nodes, mostly the leader's.
 fn rows(found: &Answers, view: Option<&StatusReply>) -> Vec<NodeRow> {
     let mut rows: BTreeMap<Bytes, NodeRow> = BTreeMap::new();
-    // Prefer the address that a node gives for itself to the endpoint at which it was asked.
+    // The nodes that have answered.
     for (address, answer) in &found.answers {
         let Some(node) = &answer.node else { continue };
         rows.insert(node.node_id.clone(), own_row(*address, node, answer, view));
     }
-    for (node_id, node) in found.known() {
+    // The nodes that only others have named.
+    for (node_id, node) in found.known_nodes() {
         rows.entry(node_id)
             .or_insert_with(|| absent_row(&node, view, found));
     }
     let mut rows: Vec<NodeRow> = rows.into_values().collect();
+    // The addresses that gave no answer, and at which no node is known.
     let shown: BTreeSet<String> = rows.iter().map(|row| row.address.clone()).collect();
     for (address, failure) in &found.silent {
         if !shown.contains(&address.to_string()) {
@@ -575,7 +579,7 @@ fn rows(found: &Answers, view: Option<&StatusReply>) -> Vec<NodeRow> {
 }
 
 /// The endpoints at which there is no node, and all troubles of the verdict, each once.
-fn alarms(found: &Answers, verdict: &Verdict) -> Vec<String> {
+fn alarms(found: &Answers, verdict: &ClusterHealth) -> Vec<String> {
     let unresolved = found.unresolved.iter();
     let unresolved = unresolved.map(|endpoint| format!("no node at {endpoint}"));
     let troubles = verdict.troubles.iter().map(ToString::to_string);
@@ -585,23 +589,24 @@ fn alarms(found: &Answers, verdict: &Verdict) -> Vec<String> {
 }
 
 /// What an answer says of this node.
-fn seen<'a>(view: Option<&'a StatusReply>, node_id: &Bytes) -> Option<&'a NodeStatus> {
+fn status_in<'a>(view: Option<&'a StatusReply>, node_id: &Bytes) -> Option<&'a NodeStatus> {
     let mut nodes = view.into_iter().flat_map(|view| &view.nodes);
     let is_it = |node: &NodeReference| node.node_id == *node_id;
     nodes.find(|status| status.node.as_ref().is_some_and(is_it))
 }
 
-/// The row of a node that answered. Whether it votes, and its health, come from the leader's answer if that knows the
-/// node, and otherwise from the node itself.
+/// The row in the status table of a node that gave this `answer` at `address`. Its standing (voter or learner) and its health
+/// come from `view`, which is mostly the leader's answer, if that knows the node. All else comes from the node itself.
 fn own_row(
     address: SocketAddr,
     node: &NodeReference,
     answer: &StatusReply,
     view: Option<&StatusReply>,
 ) -> NodeRow {
-    let status = seen(view, &node.node_id).filter(|status| !status.standing.is_empty());
-    let status = status.or_else(|| seen(Some(answer), &node.node_id));
+    let status = status_in(view, &node.node_id).filter(|status| !status.standing.is_empty());
+    let status = status.or_else(|| status_in(Some(answer), &node.node_id));
     let health = status.map_or("", |status| &status.health);
+    // A node without a cluster has no role. It says instead what it waits for.
     let role = match answer.founding.as_str() {
         "" => answer.role.as_str(),
         founding => founding,
@@ -631,15 +636,16 @@ fn name_of(node: Option<&NodeReference>) -> String {
     node.map_or(String::new(), |node| quoted(&node.name))
 }
 
-/// The row of a node that others name and that did not answer.
+/// The row in the status table of a node that others name, but that did not answer. It says why there was no answer, and what
+/// `view`, which is mostly the leader's answer, knows of the node.
 fn absent_row(node: &NodeReference, view: Option<&StatusReply>, found: &Answers) -> NodeRow {
-    let address: Option<SocketAddr> = node.address.parse().ok();
+    let address = address_of(node);
     let failure = address.and_then(|address| found.silent.get(&address));
-    let mut answers = found.answers.iter().map(|(address, _)| Some(*address));
+    let mut answered = found.answers.iter().map(|(address, _)| Some(*address));
     let reason = match failure {
-        // A table has no room for what else it says.
+        // A table only has room for the first sentence.
         Some(failure) => failure.reason().split(". ").take(1).collect(),
-        None if address.is_some() && answers.any(|other| other == address) => {
+        None if answered.any(|other| other == address) => {
             "another node is at its address".to_owned()
         }
         // Nobody has asked it.
@@ -652,16 +658,16 @@ fn absent_row(node: &NodeReference, view: Option<&StatusReply>, found: &Answers)
         health: reason,
         ..NodeRow::default()
     };
-    let Some((view, status)) = view.zip(seen(view, &node.node_id)) else {
+    let Some((view, status)) = view.zip(status_in(view, &node.node_id)) else {
         return row;
     };
     let health = [quoted(&status.health), row.health];
     let health = health.into_iter().filter(|part| !part.is_empty());
     row.health = health.collect::<Vec<_>>().join(", ");
     (row.standing, row.last) = (quoted(&status.standing), status.match_index);
-    // A secure cluster answers a client without a credential only on its own machine. So the node there says what it knows of the
-    // others.
-    if failure.is_some_and(Failure::is_denial) {
+    // A node of a secure cluster answers a client without a credential only on its own machine. A node that has denied access
+    // does run, so its row is filled with what `view` knows.
+    if failure.is_some_and(CallFailure::is_denial) {
         let leader = view.leader.as_ref();
         row.role = match leader.map(|leader| leader.node_id == node.node_id) {
             Some(true) => "leader",

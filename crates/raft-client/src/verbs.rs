@@ -159,17 +159,15 @@ impl CommandLine {
         path.map(Path::new)
     }
 
-    /// The client that the global options describe.
+    /// Makes the client that the options `--endpoints`, `--timeout` and `--credentials` describe. Nothing is connected yet.
     ///
     /// # Errors
     /// [`ClientError::Usage`] for malformed endpoints, [`ClientError::Io`] for a credential that cannot be used.
     pub fn client(&self) -> Result<Client, ClientError> {
-        let endpoints = self.endpoints.trim();
-        // Compose files unset a variable by setting it to an empty text.
-        let endpoints = if endpoints.is_empty() {
-            ENDPOINTS_DEFAULT
-        } else {
-            endpoints
+        let endpoints = match self.endpoints.trim() {
+            // Compose files unset a variable by setting it to an empty text.
+            "" => ENDPOINTS_DEFAULT,
+            endpoints => endpoints,
         };
         Ok(Client::new(Options {
             endpoints: parse_endpoints(endpoints)?,
@@ -181,7 +179,7 @@ impl CommandLine {
         }))
     }
 
-    /// Runs the verb.
+    /// Runs the subcommand that the user has given, and returns what is to be printed.
     ///
     /// # Errors
     /// The error of the call.
@@ -228,7 +226,7 @@ mod tests {
     use bytes::Bytes;
     use wire::raft::ResultKind;
 
-    use super::output::{key, said, shown};
+    use super::output::{key, output_of, shown};
     use super::*;
     use crate::basics::duration_up_to;
 
@@ -384,8 +382,8 @@ mod tests {
     #[test]
     fn a_result_of_an_unknown_kind_is_no_success() {
         let none = Bytes::new();
-        assert!(said(ResultKind::Unspecified, &none, Output::line).is_err());
-        assert!(said(ResultKind::AlreadyApplied, &none, Output::line).is_err());
+        assert!(output_of(ResultKind::Unspecified, &none, Output::line).is_err());
+        assert!(output_of(ResultKind::AlreadyApplied, &none, Output::line).is_err());
     }
 
     #[test]

@@ -15,7 +15,7 @@ use wire::raft::{NodeReference, NodeStatus, StatusReply};
 
 use crate::basics::{hex, listed, quoted};
 use crate::exit_codes::ExitCode;
-use crate::names::{called, short_id, word_for};
+use crate::names::{address_of, called, short_id, word_for};
 
 /// If the leader has not heard a node for this many milliseconds, the node counts as dead. This is twice the time after
 /// which a leader steps down because no majority answers it.
@@ -61,7 +61,7 @@ pub struct Trouble {
 
 /// How a cluster is.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct Verdict {
+pub struct ClusterHealth {
     /// How it is, in one word.
     pub state: State,
     /// How many nodes vote.
@@ -76,6 +76,9 @@ pub struct Verdict {
     pub remains: Vec<Trouble>,
 }
 
+/// The name that [`ClusterHealth`] was published with.
+pub type Verdict = ClusterHealth;
+
 /// What a client has found out beside the answers of the nodes.
 #[derive(Debug, Default)]
 pub struct Seen {
@@ -85,7 +88,7 @@ pub struct Seen {
     pub idle: BTreeSet<Bytes>,
 }
 
-impl Verdict {
+impl ClusterHealth {
     /// What `status --exit-code` exits with.
     pub fn exit_code(&self) -> ExitCode {
         match self.state {
@@ -105,8 +108,8 @@ impl fmt::Display for Trouble {
     }
 }
 
-impl fmt::Display for Verdict {
-    /// The verdict in one line: how many voters live, how many more may be lost, and the worst trouble.
+impl fmt::Display for ClusterHealth {
+    /// The health of the cluster in one line: its state, how many voters live, how many more may be lost, and the worst trouble.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let word = match self.state {
             State::Ok => "OK",
@@ -114,9 +117,9 @@ impl fmt::Display for Verdict {
             State::Down => "DOWN",
         };
         let (living, voters) = (self.living, self.voters);
-        let needed = voters / 2 + 1;
+        let majority = majority_of(voters);
         let more = match self.may_be_lost {
-            _ if living < needed => format!("and {needed} must"),
+            _ if living < majority => format!("and {majority} must"),
             0 => "none more may be lost".to_owned(),
             more => format!("{more} more may be lost"),
         };
@@ -135,12 +138,17 @@ impl fmt::Display for Verdict {
     }
 }
 
-/// A trouble, and how bad it is.
-type Found = (State, Trouble);
+/// How many of so many voters are a majority.
+fn majority_of(voters: usize) -> usize {
+    voters / 2 + 1
+}
 
-fn found(how: State, what: impl Into<String>, advice: impl Into<String>) -> Found {
+/// A trouble, and how bad it is.
+type RatedTrouble = (State, Trouble);
+
+fn rated(severity: State, what: impl Into<String>, advice: impl Into<String>) -> RatedTrouble {
     let (what, advice) = (what.into(), advice.into());
-    (how, Trouble { what, advice })
+    (severity, Trouble { what, advice })
 }
 
 /// The answer that is believed about the other nodes: one of the highest term, and the leader's own if it is among them.
@@ -149,6 +157,15 @@ pub(crate) fn best_view<'a>(
 ) -> Option<&'a StatusReply> {
     let rank = |answer: &&StatusReply| (answer.term, leads(answer), answer.commit_index);
     answers.into_iter().max_by_key(rank)
+}
+
+/// Every node in these answers: first those that gave them, and then all that they name. A node may come several times.
+pub(crate) fn nodes_in<'a>(
+    answers: impl Iterator<Item = &'a StatusReply> + Clone,
+) -> impl Iterator<Item = &'a NodeReference> {
+    let own = answers.clone().flat_map(|answer| &answer.node);
+    let statuses = answers.flat_map(|answer| &answer.nodes);
+    own.chain(statuses.flat_map(|status| &status.node))
 }
 
 /// Whether this is the answer of a leader.
@@ -163,161 +180,179 @@ fn is_own(answer: &StatusReply, node: &NodeReference) -> bool {
     own.is_some_and(|own| own.node_id == node.node_id)
 }
 
-/// Judges a cluster by the answers of its nodes, and by what the client has seen beside them. A node that was merely silent is judged by
-/// what the leader says of it, or else by the member map, because this client may be at a place from which it cannot reach the node.
-pub fn judge(answers: &[&StatusReply], beside: &Seen) -> Verdict {
-    let answers = answers.iter().copied();
-    let in_cluster = answers.clone().filter(|it| !it.cluster_id.is_empty());
+/// Judges the health of a cluster by the status answers of its nodes, and by what the client has seen beside them. It collects
+/// every kind of trouble, and the worst one decides the state.
+///
+/// One answer is believed about the other nodes, the `view`: the leader's if possible. A node that gave no answer is judged by
+/// what that answer says of it, because the node may run where this client cannot reach it.
+pub fn judge(answers: &[&StatusReply], seen_by_client: &Seen) -> ClusterHealth {
+    let all = answers.iter().copied();
+    let in_cluster = all.clone().filter(|it| !it.cluster_id.is_empty());
     let Some(view) = best_view(in_cluster) else {
-        let answers: Vec<&StatusReply> = answers.collect();
-        return verdict(without_cluster(&answers), 0, 0, Vec::new());
+        // There is no cluster, and so there are no voters.
+        return sum_up(without_cluster(answers), 0, 0, Vec::new());
     };
-    let is_stranger =
+    let is_of_other_cluster =
         |it: &&StatusReply| !it.cluster_id.is_empty() && it.cluster_id != view.cluster_id;
-    let (strangers, ours): (Vec<_>, Vec<_>) = answers.partition(is_stranger);
-    let cluster = Cluster::new(view, ours, beside);
+    let (strangers, ours): (Vec<_>, Vec<_>) = all.partition(is_of_other_cluster);
+    let cluster = ClusterView::new(view, ours, seen_by_client);
     let mut troubles = Vec::new();
     let voters = cluster.voters().count();
     if voters == 0 {
-        troubles.push(found(State::Look, "no voter is known", "ask another node"));
+        troubles.push(rated(State::Look, "no voter is known", "ask another node"));
     }
-    let (missing, remains) = cluster.missing_nodes();
+    let (missing, missing_learners) = cluster.missing_nodes();
     troubles.extend(missing);
     troubles.extend(cluster.idle_voters());
     troubles.extend(cluster.trouble_with_leader());
     troubles.extend(strangers.into_iter().map(belongs_elsewhere));
     troubles.extend(cluster.nodes_that_do_not_serve());
-    troubles.extend(cluster.namesakes());
+    troubles.extend(cluster.duplicate_names());
     troubles.extend(cluster.answers.iter().flat_map(|answer| alarms_of(answer)));
-    verdict(troubles, voters, cluster.living, remains)
+    sum_up(troubles, voters, cluster.living, missing_learners)
 }
 
-/// Sums up: the worst trouble comes first, and each is told once.
-fn verdict(
-    mut troubles: Vec<Found>,
+/// Makes the health of a cluster from its troubles. The worst one decides the state and comes first, and each is listed once.
+/// `living` of the `voters` take part. `remains` are about missing members without a vote, and do not change the state.
+fn sum_up(
+    mut troubles: Vec<RatedTrouble>,
     voters: usize,
     living: usize,
     remains: Vec<Trouble>,
-) -> Verdict {
-    let state = troubles.iter().map(|(how, _)| *how).max();
-    let mut told = BTreeSet::new();
-    troubles.retain(|(_, trouble)| told.insert(trouble.what.clone()));
-    troubles.sort_by_key(|(how, _)| Reverse(*how));
-    Verdict {
+) -> ClusterHealth {
+    let state = troubles.iter().map(|(severity, _)| *severity).max();
+    let mut listed_already = BTreeSet::new();
+    troubles.retain(|(_, trouble)| listed_already.insert(trouble.what.clone()));
+    troubles.sort_by_key(|(severity, _)| Reverse(*severity));
+    ClusterHealth {
         state: state.unwrap_or(State::Ok),
         voters,
         living,
-        may_be_lost: living.saturating_sub(voters / 2 + 1),
+        may_be_lost: living.saturating_sub(majority_of(voters)),
         troubles: troubles.into_iter().map(|(_, trouble)| trouble).collect(),
         remains,
     }
 }
 
 /// A node, as the answers show it.
-struct Node<'a> {
+struct NodeView<'a> {
     node: &'a NodeReference,
     /// What the believed answer says of it.
     status: &'a NodeStatus,
     lives: bool,
     /// It has answered that it takes no part in the cluster, for example because its log is lost.
-    stands_aside: bool,
+    takes_no_part: bool,
     /// See [`Seen::idle`].
     is_idle: bool,
 }
 
 /// The nodes of one cluster, as their answers show them.
-struct Cluster<'a> {
+struct ClusterView<'a> {
     /// The answer that is believed about the other nodes ([`best_view`]).
     view: &'a StatusReply,
     /// All answers, except those of nodes of other clusters.
     answers: Vec<&'a StatusReply>,
     /// The nodes that `view` names.
-    nodes: Vec<Node<'a>>,
+    nodes: Vec<NodeView<'a>>,
     /// How many voters live and take part.
     living: usize,
     /// Whether enough voters live, or no voter is known.
     has_majority: bool,
 }
 
-impl<'a> Cluster<'a> {
-    /// Finds in the answers who votes, how many voters live, and whether they are a majority.
-    fn new(view: &'a StatusReply, answers: Vec<&'a StatusReply>, beside: &Seen) -> Cluster<'a> {
+impl<'a> ClusterView<'a> {
+    /// Decides for each node that `view` names whether it lives, and counts whether the voters that take part are a majority.
+    /// `view` is the answer that is believed about the other nodes, and `answers` are those of all nodes of its cluster.
+    fn new(
+        view: &'a StatusReply,
+        answers: Vec<&'a StatusReply>,
+        seen_by_client: &Seen,
+    ) -> ClusterView<'a> {
         let node = |status: &'a NodeStatus| {
             let node = status.node.as_ref()?;
             let answer = answers.iter().find(|answer| is_own(answer, node));
-            Some(Node {
+            Some(NodeView {
                 node,
                 status,
-                lives: lives(node, status, view, answer.is_some(), &beside.refused),
-                stands_aside: answer.is_some_and(|answer| answer.takes_no_part),
-                is_idle: beside.idle.contains(&node.node_id),
+                lives: lives(
+                    node,
+                    status,
+                    view,
+                    answer.is_some(),
+                    &seen_by_client.refused,
+                ),
+                takes_no_part: answer.is_some_and(|answer| answer.takes_no_part),
+                is_idle: seen_by_client.idle.contains(&node.node_id),
             })
         };
         let nodes = view.nodes.iter().filter_map(node).collect();
-        let mut cluster = Cluster {
+        let mut cluster = ClusterView {
             view,
             answers,
             nodes,
             living: 0,
             has_majority: true,
         };
-        let takes_part = |it: &&Node| it.lives && !it.stands_aside && !it.is_idle;
+        let takes_part = |it: &&NodeView| it.lives && !it.takes_no_part && !it.is_idle;
         cluster.living = cluster.voters().filter(takes_part).count();
         let voters = cluster.voters().count();
-        cluster.has_majority = voters == 0 || cluster.living > voters / 2;
+        cluster.has_majority = voters == 0 || cluster.living >= majority_of(voters);
         cluster
     }
 
-    fn voters(&self) -> impl Iterator<Item = &Node<'a>> {
+    fn voters(&self) -> impl Iterator<Item = &NodeView<'a>> {
         self.nodes.iter().filter(|it| it.status.standing == "voter")
     }
 
     /// The voters that live and store nothing. What keeps a node from it is one of its own alarms, if it knows.
-    fn idle_voters(&self) -> Option<Found> {
+    fn idle_voters(&self) -> Option<RatedTrouble> {
         let idle = self.voters().filter(|it| it.is_idle && it.lives);
         let names = listed(idle.map(|it| called(it.node)).collect());
         let what = format!("no write can count on {names}, which stores no new entries");
         let advice = "look at its alarms and its log. Until it stores them, restart no other node";
-        (!names.is_empty()).then(|| found(self.look_or_down(), what, advice))
+        (!names.is_empty()).then(|| rated(self.look_or_down(), what, advice))
     }
 
-    /// The troubles with members that do not live. Separately returned are the members that have no vote: nobody misses
-    /// them, so they are no reason to look at once.
-    fn missing_nodes(&self) -> (Vec<Found>, Vec<Trouble>) {
-        let (mut troubles, mut dead, mut remains) = (Vec::new(), Vec::new(), Vec::new());
-        // Whoever answers that it takes no part is named with its reason.
-        let is_missing = |it: &&Node| is_member(it.status) && !it.lives && !it.stands_aside;
+    /// Describes the members that do not live, and what a person can do about each. The first list has real troubles: dead voters,
+    /// and members that a new node of the same name seems to have replaced. The second list has the first few dead learners:
+    /// no majority needs them, so they do not change the state of the cluster.
+    fn missing_nodes(&self) -> (Vec<RatedTrouble>, Vec<Trouble>) {
+        let (mut troubles, mut dead_voters, mut dead_learners) =
+            (Vec::new(), Vec::new(), Vec::new());
+        // A node that answers that it takes no part is not missing. It is reported elsewhere, with its reason.
+        let is_missing = |it: &&NodeView| is_member(it.status) && !it.lives && !it.takes_no_part;
         for missing in self.nodes.iter().filter(is_missing) {
             let (old, name) = (missing.node, called(missing.node));
             let has_its_name = |new: &NodeReference| {
                 !old.name.is_empty() && new.name == old.name && new.node_id != old.node_id
             };
             // Without a majority no node can be taken out, so another node with the same name replaces nobody.
-            if self.has_majority && self.present().any(has_its_name) {
+            if self.has_majority && self.living_nodes().any(has_its_name) {
                 let address = quoted(&old.address);
                 let what = format!(
                     "the {name} that was at {address} does not answer, and another node has its name now"
                 );
-                let leave = self.leave_of(&[old]);
+                let leave = self.leave_commands(&[old]);
                 let advice =
                     format!("if that one took its place, take the old one out with {leave}");
-                troubles.push(found(State::Look, what, advice));
+                troubles.push(rated(State::Look, what, advice));
             } else if missing.status.standing == "voter" {
-                dead.push(old);
-            } else if remains.len() < NAMED_MAX {
-                let leave = self.leave_of(&[old]);
-                remains.push(Trouble {
+                dead_voters.push(old);
+            } else if dead_learners.len() < NAMED_MAX {
+                let leave = self.leave_commands(&[old]);
+                dead_learners.push(Trouble {
                     what: format!("{name} does not answer, and has no vote"),
                     advice: format!("if it does not come back, take it out with {leave}"),
                 });
             }
         }
-        troubles.extend(self.dead_voters(&dead));
-        (troubles, remains)
+        troubles.extend(self.dead_voters(&dead_voters));
+        (troubles, dead_learners)
     }
 
-    /// Names the voters that do not live, and says what to do.
-    fn dead_voters(&self, dead: &[&NodeReference]) -> Option<Found> {
+    /// One trouble for all voters that are `dead`; `None` if there are none. The advice is to start them again. Else they can be
+    /// removed, if a majority is left to agree to that; without a majority only a recovery helps.
+    fn dead_voters(&self, dead: &[&NodeReference]) -> Option<RatedTrouble> {
         let (does, them) = match dead.len() {
             0 => return None,
             1 => ("does", "it"),
@@ -326,13 +361,13 @@ impl<'a> Cluster<'a> {
         let names = listed(dead.iter().map(|node| called(node)).collect());
         let advice = match self.has_majority {
             true => {
-                let leave = self.leave_of(dead);
+                let leave = self.leave_commands(dead);
                 format!("start {them} again, or take {them} out for good with {leave}")
             }
             false => format!("start {them} again{LAST_RESORT}"),
         };
         let what = format!("{names} {does} not answer");
-        Some(found(self.look_or_down(), what, advice))
+        Some(rated(self.look_or_down(), what, advice))
     }
 
     /// How bad it is if one node does not serve: without a majority, nothing is served.
@@ -352,24 +387,24 @@ impl<'a> Cluster<'a> {
     }
 
     /// Enough voters live, and there is no leader all the same, or the leader does not serve.
-    fn trouble_with_leader(&self) -> Option<Found> {
+    fn trouble_with_leader(&self) -> Option<RatedTrouble> {
         if !self.has_majority {
             return None;
         }
         let Some(leader) = self.leader() else {
             let what = "There is no leader, though enough voters live";
             let advice = "an election takes a few seconds. If it does not end, look whether the nodes reach each other";
-            return Some(found(State::Down, what, advice));
+            return Some(rated(State::Down, what, advice));
         };
         let answer = self.answers.iter().find(|answer| is_own(answer, leader));
         let reason = not_serving(answer?)?;
         let what = format!("the leader, {}, does not serve: {reason}", called(leader));
-        Some(found(State::Down, what, ""))
+        Some(rated(State::Down, what, ""))
     }
 
     /// The nodes, except the leader, that say that they do not serve. Without a leader no node serves, and all give the
     /// same reason. Then only those are named that take no part in the cluster, because they may be the cause.
-    fn nodes_that_do_not_serve(&self) -> impl Iterator<Item = Found> {
+    fn nodes_that_do_not_serve(&self) -> impl Iterator<Item = RatedTrouble> {
         let is_served = self.has_majority && self.leader().is_some();
         let leader = self.view.leader.as_ref();
         let answers = self.answers.iter().filter(move |answer| {
@@ -377,21 +412,22 @@ impl<'a> Cluster<'a> {
             !is_leader && (is_served || answer.takes_no_part)
         });
         let sentences = answers.filter_map(|answer| does_not_serve(answer));
-        sentences.map(move |what| found(self.look_or_down(), what, ""))
+        sentences.map(move |what| rated(self.look_or_down(), what, ""))
     }
 
     /// The nodes that live: those that answer, and members that the member map shows as alive. Anybody can invent others.
-    fn present(&self) -> impl Iterator<Item = &'a NodeReference> {
+    fn living_nodes(&self) -> impl Iterator<Item = &'a NodeReference> {
         let own = self.answers.iter().filter_map(|it| it.node.as_ref());
         let members = self.nodes.iter().filter(|it| is_member(it.status));
         let alive = members.filter(|it| it.status.health == "alive");
         own.chain(alive.map(|it| it.node))
     }
 
-    /// Finds living nodes that have the same name.
-    fn namesakes(&self) -> Vec<Found> {
+    /// A trouble for each name that several living nodes have, with the id and the address of each of them.
+    fn duplicate_names(&self) -> Vec<RatedTrouble> {
+        // By name, and then by id, because the same node may come several times.
         let mut by_name: BTreeMap<&str, BTreeMap<&Bytes, &NodeReference>> = BTreeMap::new();
-        for node in self.present().filter(|node| !node.name.is_empty()) {
+        for node in self.living_nodes().filter(|node| !node.name.is_empty()) {
             let same = by_name.entry(&node.name).or_default();
             same.entry(&node.node_id).or_insert(node);
         }
@@ -401,18 +437,15 @@ impl<'a> Cluster<'a> {
                 |node: &&NodeReference| format!("{} at {}", short_id(node), quoted(&node.address));
             let each = listed(nodes.values().map(each).collect());
             let what = format!("{} nodes are called {}: {each}", nodes.len(), quoted(name));
-            found(State::Look, what, "give each a Name of its own")
+            rated(State::Look, what, "give each a Name of its own")
         };
         shared.map(trouble).collect()
     }
 
     /// The commands that take these nodes out of the cluster. Each names its node so that no other one is meant that any answer
     /// names.
-    fn leave_of(&self, nodes: &[&NodeReference]) -> String {
-        let own = self.answers.iter().filter_map(|it| it.node.as_ref());
-        let named = self.answers.iter().flat_map(|answer| &answer.nodes);
-        let named = named.filter_map(|it| it.node.as_ref());
-        let known: Vec<&NodeReference> = own.chain(named).collect();
+    fn leave_commands(&self, nodes: &[&NodeReference]) -> String {
+        let known: Vec<&NodeReference> = nodes_in(self.answers.iter().copied()).collect();
         let nodes = nodes.iter().take(NAMED_MAX);
         let commands = nodes.map(|it| format!("raft-client leave {}", word_for(it, &known)));
         commands.collect::<Vec<_>>().join("; ")
@@ -420,7 +453,7 @@ impl<'a> Cluster<'a> {
 }
 
 /// The trouble that an endpoint leads to a node of another cluster.
-fn belongs_elsewhere(stranger: &StatusReply) -> Found {
+fn belongs_elsewhere(stranger: &StatusReply) -> RatedTrouble {
     let node = stranger.node.clone().unwrap_or_default();
     let what = format!(
         "{} at {} belongs to another cluster, {}",
@@ -429,50 +462,54 @@ fn belongs_elsewhere(stranger: &StatusReply) -> Found {
         hex(&stranger.cluster_id)
     );
     let advice = "name nodes of one cluster alone as endpoints";
-    found(State::Look, what, advice)
+    rated(State::Look, what, advice)
 }
 
-/// What a node says of itself that a person should look at: a slow disk, a log that is nearly full, and its alarms.
-fn alarms_of(answer: &StatusReply) -> Vec<Found> {
+/// The troubles in the status answer of one node that a person should look at: a slow disk, a log that is nearly full, and the
+/// alarms that the node itself has raised.
+fn alarms_of(answer: &StatusReply) -> Vec<RatedTrouble> {
     let Some(name) = answer.node.as_ref().map(called) else {
         return Vec::new();
     };
     let mut troubles = Vec::new();
-    let (disk_ms, most) = (answer.disk_ms, answer.max_log_bytes);
+    let (disk_ms, log_bytes_max) = (answer.disk_ms, answer.max_log_bytes);
     if disk_ms >= DISK_SLOW_MS {
         let what = format!("the disk of {name} is slow: a write takes {disk_ms} ms");
-        troubles.push(found(State::Look, what, "look what else uses that disk"));
+        troubles.push(rated(State::Look, what, "look what else uses that disk"));
     }
-    let percent = answer.log_bytes.saturating_mul(100) / most.max(1);
-    if most > 0 && percent >= LOG_FULL_PERCENT {
+    let percent = answer.log_bytes.saturating_mul(100) / log_bytes_max.max(1);
+    if log_bytes_max > 0 && percent >= LOG_FULL_PERCENT {
         let what = format!(
             "the log of {name} has {percent} % of MaxLogBytes, and writes are refused at 100 %"
         );
         let advice =
             "it shrinks with a snapshot, if the state machine takes them; else raise MaxLogBytes";
-        troubles.push(found(State::Look, what, advice));
+        troubles.push(rated(State::Look, what, advice));
     }
     // The reason why a node does not serve may be one of its alarms. The verdict names that reason elsewhere.
     let alarms = answer.alarms.iter();
     let alarms = alarms.filter(|alarm| **alarm != answer.not_serving);
     let alarms = alarms.map(|alarm| format!("{name}: {}", quoted(alarm)));
-    troubles.extend(alarms.map(|alarm| found(State::Look, alarm, "")));
+    troubles.extend(alarms.map(|alarm| rated(State::Look, alarm, "")));
     troubles
 }
 
-/// What is wrong if nodes answer, and none of them belongs to a cluster.
-fn without_cluster(answers: &[&StatusReply]) -> Vec<Found> {
-    // A new node of a secure cluster asks for its certificate. Meanwhile it founds no cluster, whoever else is there.
+/// The troubles when nodes answer, but none of them belongs to a cluster yet. The advice depends on what the nodes wait for, which
+/// each says in words in the field `founding`.
+fn without_cluster(answers: &[&StatusReply]) -> Vec<RatedTrouble> {
+    // A node that takes no part gives its own reason, which is better than our guess. For example, a new node of a secure cluster
+    // founds no cluster while it waits for its certificate.
     let outside = answers.iter().filter(|answer| answer.takes_no_part);
     let outside = outside.filter_map(|answer| does_not_serve(answer));
-    let mut troubles: Vec<Found> = outside.map(|it| found(State::Down, it, "")).collect();
+    let mut troubles: Vec<RatedTrouble> = outside.map(|it| rated(State::Down, it, "")).collect();
     if troubles.is_empty() {
         let nodes = answers.iter().filter_map(|answer| answer.node.as_ref());
         let names = listed(nodes.map(called).collect());
-        let wait = |is_meant: fn(&str) -> bool| answers.iter().any(|it| is_meant(&it.founding));
-        let advice = if wait(|it| it.ends_with("before one is founded")) {
+        let any_waits =
+            |is_reason: fn(&str) -> bool| answers.iter().any(|it| is_reason(&it.founding));
+        let advice = if any_waits(|it| it.ends_with("before one is founded")) {
             "one is founded within seconds"
-        } else if wait(|it| it.starts_with("joining")) {
+        } else if any_waits(|it| it.starts_with("joining")) {
             "start a node that has the cluster's data, or the first of Introducers"
         } else if answers.len() == 1 {
             "start a second node with an empty disk, and they found a cluster"
@@ -480,7 +517,7 @@ fn without_cluster(answers: &[&StatusReply]) -> Vec<Found> {
             "a cluster is founded within seconds; if it is not, the logs say for whom they wait"
         };
         let what = format!("there is no cluster yet, and {names} waits for others");
-        troubles.push(found(State::Down, what, advice));
+        troubles.push(rated(State::Down, what, advice));
     }
     troubles.extend(answers.iter().flat_map(|answer| alarms_of(answer)));
     troubles
@@ -488,8 +525,7 @@ fn without_cluster(answers: &[&StatusReply]) -> Vec<Found> {
 
 /// Whether a machine has answered, at the address where that node should be, that nothing listens.
 fn refuses(node: &NodeReference, refused: &BTreeSet<SocketAddr>) -> bool {
-    let address: Option<SocketAddr> = node.address.parse().ok();
-    address.is_some_and(|address| refused.contains(&address))
+    address_of(node).is_some_and(|address| refused.contains(&address))
 }
 
 /// Whether `answer` is a leader's, and it has heard a node that refuses this client a moment ago, but not since
@@ -515,9 +551,11 @@ fn is_member(status: &NodeStatus) -> bool {
     ["voter", "learner"].contains(&status.standing.as_str())
 }
 
-/// Whether a node takes part in the cluster. What the leader has measured counts most, because a node that
-/// answers this client and not the leader is of no use. A new leader has not measured the nodes that have not
-/// answered it yet.
+/// Whether `node` counts as alive. `view` is the answer that is believed, and `status` is what it says of the node.
+/// `has_answered`: the node has answered this client. `refused`: the addresses at which nothing listens, as this client has seen.
+///
+/// If `view` is a leader's, the time since its last contact with the node decides, because a node that answers this client but
+/// not the leader is of no use. Otherwise the client's own attempt and gossip decide.
 fn lives(
     node: &NodeReference,
     status: &NodeStatus,
@@ -529,9 +567,11 @@ fn lives(
         return true;
     }
     let refuses = refuses(node, refused);
-    if leads(view) && (!status.is_unheard || status.contact_ms_ago >= CONTACT_MAX_MS) {
-        // A node that has answered the leader a moment ago is alive, but has another address than the one
-        // that was tried.
+    // A new leader has not heard every node yet. That only says something after some time.
+    let is_contact_known = !status.is_unheard || status.contact_ms_ago >= CONTACT_MAX_MS;
+    if leads(view) && is_contact_known {
+        // A node that refuses this client only counts as alive if the leader has heard it just now. Then it has another
+        // address than the one that was tried.
         let patience = match refuses {
             true => CONTACT_NOW_MS,
             false => CONTACT_MAX_MS,

@@ -10,20 +10,15 @@ use wire::calls::Calls;
 use wire::raft::{ErrorKind, WatchReply, WatchRequest};
 
 use crate::basics::until;
-use crate::client::{Client, Round};
+use crate::client::Client;
 use crate::endpoints::resolve;
 use crate::error::ClientError;
-use crate::failure::Failure;
+use crate::failure::CallFailure;
 use crate::notice::Notice;
+use crate::retry::{PAUSE_MAX, PAUSE_MIN, Round, back_off};
 
 /// How long one node may take to open a watch.
 const OPEN_DEADLINE: Duration = Duration::from_secs(2);
-
-/// The pause after every address was tried once; it doubles up to the longest.
-const PAUSE: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(100));
-
-/// When no node has ever answered and every address refuses, waiting longer is of no use.
-const REFUSED_PATIENCE: Duration = Duration::from_secs(1);
 
 /// A watch that delivered something, or stayed open for so long, was a success: the time to find another node
 /// begins anew with its end. A node that knows no leader keeps a watch for 3 s before it says so; this
@@ -46,17 +41,18 @@ pub struct Watch<'a> {
     query: Bytes,
     /// The first index that was not delivered yet; 0: the watch begins at the present.
     next: u64,
-    open: Option<Open>,
+    open: Option<OpenStream>,
     /// The node that served the watch last.
-    last: Option<SocketAddr>,
+    last_node: Option<SocketAddr>,
     /// Why that node no longer serves the watch.
-    lost: Option<Failure>,
+    last_failure: Option<CallFailure>,
+    /// When the search for a node ends. It is set when the search begins, and stays until a node delivers something.
     give_up_at: Option<Instant>,
     /// The pause before the next attempt; it grows when nodes accept the watch and end it without any change.
     pause: Duration,
 }
 
-struct Open {
+struct OpenStream {
     replies: Streaming<WatchReply>,
     address: SocketAddr,
     since: Instant,
@@ -71,8 +67,8 @@ impl Client {
             query,
             next: from,
             open: None,
-            last: None,
-            lost: None,
+            last_node: None,
+            last_failure: None,
             give_up_at: None,
             pause: Duration::ZERO,
         }
@@ -89,20 +85,20 @@ impl Watch<'_> {
     pub async fn next(&mut self) -> Result<Changes, ClientError> {
         loop {
             let Some(open) = &mut self.open else {
-                if let Some(first) = self.reopen().await? {
+                if let Some(first) = self.find_node().await? {
                     return Ok(first);
                 }
                 continue;
             };
             match open.replies.message().await {
                 Ok(Some(reply)) => {
-                    if let Some(changes) = self.hear(reply) {
-                        self.succeeded();
+                    if let Some(changes) = self.new_changes(reply) {
+                        self.reset_retries();
                         return Ok(changes);
                     }
                 }
-                Ok(None) => self.lose(Failure::Broken("it ended the watch".to_owned())),
-                Err(status) => self.lose(Failure::from_status(&status)),
+                Ok(None) => self.note_failure(CallFailure::Broken("it ended the watch".to_owned())),
+                Err(status) => self.note_failure(CallFailure::from_status(&status)),
             }
         }
     }
@@ -113,7 +109,7 @@ impl Watch<'_> {
     }
 
     /// Returns the changes of a reply, unless they were returned before. Another node may repeat some.
-    fn hear(&mut self, reply: WatchReply) -> Option<Changes> {
+    fn new_changes(&mut self, reply: WatchReply) -> Option<Changes> {
         let WatchReply { index, events, .. } = reply;
         if index < self.next {
             return None;
@@ -122,79 +118,72 @@ impl Watch<'_> {
         Some(Changes { index, events })
     }
 
-    fn lose(&mut self, failure: Failure) {
+    /// The stream has ended. Unless the node itself has refused, its connection is closed, too.
+    fn note_failure(&mut self, failure: CallFailure) {
         if let Some(open) = self.open.take() {
-            if !matches!(failure, Failure::Refused(_)) {
+            if !matches!(failure, CallFailure::Refused(_)) {
                 let connections = &self.client.shared.connections;
                 connections.close(open.address, None);
             }
             if open.since.elapsed() >= SETTLED {
-                self.succeeded();
+                self.reset_retries();
             } else if self.give_up_at.is_some() {
-                self.pause = (self.pause * 2).clamp(PAUSE.0, PAUSE.1);
+                self.pause = (self.pause * 2).clamp(PAUSE_MIN, PAUSE_MAX);
             }
         }
-        self.lost = Some(failure);
+        self.last_failure = Some(failure);
     }
 
-    fn succeeded(&mut self) {
+    fn reset_retries(&mut self) {
         self.give_up_at = None;
         self.pause = Duration::ZERO;
     }
 
-    /// Tries all addresses again and again, until a node accepts the watch. In each round, the node that served it
-    /// before comes last.
-    /// Returns the node's first reply if it contains something new.
-    async fn reopen(&mut self) -> Result<Option<Changes>, ClientError> {
+    /// Opens the watch at some node. Tries all addresses round after round, with a growing pause, until a node accepts it or the
+    /// time is up. Returns the changes in that node's first reply, if they are new.
+    ///
+    /// A node refuses a watch as *compacted* if it no longer keeps the changes from the next index on. If all nodes do, the
+    /// search ends at once.
+    async fn find_node(&mut self) -> Result<Option<Changes>, ClientError> {
         let begun = Instant::now();
         let deadline = self.client.deadline();
         let deadline = *self.give_up_at.get_or_insert(deadline);
         sleep(self.pause).await;
-        if let (Some(failure), Some(address)) = (&self.lost, self.last)
+        // Nodes may accept the watch again and again, and end it before they deliver anything.
+        if let (Some(failure), Some(address)) = (&self.last_failure, self.last_node)
             && Instant::now() >= deadline
         {
             return Err(failure.clone().into_error(address));
         }
-        let mut pause = PAUSE.0;
-        let mut compacted = None;
+        let (mut pause, mut compacted) = (PAUSE_MIN, None);
         loop {
             // An index is only valid in its own cluster.
-            self.client.first_contact(deadline, self.next != 0).await?;
+            let needs_cluster_id = self.next != 0;
+            self.client
+                .first_contact(deadline, needs_cluster_id)
+                .await?;
             let mut round = Round::default();
             let addresses = self.addresses(deadline, &mut round).await;
-            let count = addresses.len();
-            for (place, address) in addresses.into_iter().enumerate() {
-                match self.attempt(address, deadline, count - place).await {
-                    Ok((first, replies)) => return Ok(self.opened(address, first, replies)),
+            for (tried, &address) in addresses.iter().enumerate() {
+                let candidates = addresses.len() - tried;
+                match self.attempt(address, deadline, candidates).await {
+                    Ok(changes) => return Ok(changes),
                     Err(failure) if failure.is_final() => return Err(failure.into_error(address)),
                     Err(failure) => round.failures.push((address, failure)),
                 }
             }
-            let failures = || round.failures.iter();
-            let of_compacted = failures().filter(|(_, failure)| first_kept(failure).is_some());
-            // A node that is away for a moment may still have the changes.
-            let all_compacted = round.unresolved.is_empty()
-                && !round.failures.is_empty()
-                && of_compacted.clone().count() == round.failures.len();
-            // Of these nodes, the one that keeps most. Remember its answer: in a later round the time may be up before it answers.
-            let most = of_compacted.min_by_key(|(_, failure)| first_kept(failure));
-            compacted = most.cloned().or(compacted);
-            let patience = match self.last.is_some() || round.may_change() {
-                true => deadline,
-                false => deadline.min(begun + REFUSED_PATIENCE),
-            };
-            let wait = pause.mul_f64(rand::random_range(0.5..1.0));
-            if all_compacted || Instant::now() + wait >= patience {
-                // "Compacted" is the failure that the caller can act on.
-                if let Some((address, failure)) = compacted {
-                    return Err(failure.into_error(address));
-                }
-                let most = failures().max_by_key(|(_, failure)| failure.weight());
-                let most = most.cloned();
-                return Err(round.error(&self.client.options.endpoints, most));
+            // Remember the node that keeps most: in a later round the time may be up before it answers.
+            compacted = least_compacted(&round).or(compacted);
+            let wait = back_off(&mut pause);
+            let next_attempt = Instant::now() + wait;
+            let is_hopeless = self.last_node.is_none() && round.is_hopeless(begun, next_attempt);
+            if all_compacted(&round) || is_hopeless || next_attempt >= deadline {
+                // "Compacted" is the failure that the caller can act on, so it comes before all others.
+                let heaviest = round.failures.iter().max_by_key(|(_, it)| it.weight());
+                let reported = compacted.or(heaviest.cloned());
+                return Err(round.error(&self.client.options.endpoints, reported));
             }
             sleep(wait).await;
-            pause = (pause * 2).min(PAUSE.1);
         }
     }
 
@@ -203,20 +192,22 @@ impl Watch<'_> {
         let resolved = resolve(&self.client.options.endpoints, until(deadline)).await;
         round.unresolved = resolved.unresolved;
         let mut addresses = resolved.addresses;
-        let last = addresses.iter().position(|it| Some(*it) == self.last);
-        if let Some(last) = last {
-            addresses.rotate_left(last + 1);
+        let last_node = addresses.iter().position(|it| Some(*it) == self.last_node);
+        if let Some(last_node) = last_node {
+            addresses.rotate_left(last_node + 1);
         }
         addresses
     }
 
-    /// Asks one node to serve the watch. `candidates` addresses share the time that is left.
+    /// Asks one node to serve the watch, and waits for its first reply. `candidates` is the number of addresses that are still to
+    /// try. If the node accepts, keeps the stream, tells the user if the watch has moved, and returns the changes in the first
+    /// reply if they are new.
     async fn attempt(
         &mut self,
         address: SocketAddr,
         deadline: Instant,
         candidates: usize,
-    ) -> Result<(WatchReply, Streaming<WatchReply>), Failure> {
+    ) -> Result<Option<Changes>, CallFailure> {
         let client = &mut *self.client;
         let request = WatchRequest {
             query: self.query.clone(),
@@ -231,40 +222,45 @@ impl Watch<'_> {
         };
         let opened = client.call(address, deadline, candidates, OPEN_DEADLINE, open);
         let (first, replies) = opened.await?;
-        client.pin(address, &first.cluster_id)?;
-        Ok((first, replies))
-    }
+        client.pin_cluster(address, &first.cluster_id)?;
 
-    /// A node has accepted the watch: remembers the connection, and reports if this is another node than
-    /// before. Returns the first reply if it contains something new.
-    fn opened(
-        &mut self,
-        address: SocketAddr,
-        first: WatchReply,
-        replies: Streaming<WatchReply>,
-    ) -> Option<Changes> {
-        self.open = Some(Open {
+        self.open = Some(OpenStream {
             replies,
             address,
             since: Instant::now(),
         });
-        self.last = Some(address);
-        if let Some(failure) = self.lost.take() {
+        self.last_node = Some(address);
+        if let Some(failure) = self.last_failure.take() {
             let (from, reason) = (self.next, failure.reason());
-            self.client.tell(Notice::WatchMoved {
+            self.client.notify(Notice::WatchMoved {
                 address,
                 from,
                 reason,
             });
         }
-        self.hear(first)
+        Ok(self.new_changes(first))
     }
 }
 
+/// Of the nodes that refused the watch as compacted in this round, the one that keeps the oldest changes.
+fn least_compacted(round: &Round) -> Option<(SocketAddr, CallFailure)> {
+    let failures = round.failures.iter();
+    let compacted = failures.filter(|(_, it)| first_kept(it).is_some());
+    compacted.min_by_key(|(_, it)| first_kept(it)).cloned()
+}
+
+/// Whether every endpoint refused the watch as compacted. A node that is away for a moment may still have the changes.
+fn all_compacted(round: &Round) -> bool {
+    let mut failures = round.failures.iter();
+    round.unresolved.is_empty()
+        && !round.failures.is_empty()
+        && failures.all(|(_, it)| first_kept(it).is_some())
+}
+
 /// The first index that a node still keeps, if it refused the watch as compacted.
-fn first_kept(failure: &Failure) -> Option<u64> {
+fn first_kept(failure: &CallFailure) -> Option<u64> {
     match failure {
-        Failure::Refused(refusal) => {
+        CallFailure::Refused(refusal) => {
             (refusal.kind == ErrorKind::WatchCompacted).then_some(refusal.index)
         }
         _ => None,

@@ -12,6 +12,11 @@ pub struct BadId {
     pub length: usize,
 }
 
+/// Bytes as hexadecimal digits, as identities and keys are shown.
+pub fn hex(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
 /// The 16 bytes of an identity.
 pub fn id_bytes(id: u128) -> Bytes {
     Bytes::copy_from_slice(&id.to_be_bytes())

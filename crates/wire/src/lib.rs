@@ -29,7 +29,7 @@ mod dates;
 pub use dates::{date, unix_ms};
 
 mod ids;
-pub use ids::{BadId, id_bytes, id_from_bytes, optional_id_from_bytes};
+pub use ids::{BadId, hex, id_bytes, id_from_bytes, optional_id_from_bytes};
 
 mod local;
 pub use local::{await_address, cannot_listen, has_address, is_local, own_places};

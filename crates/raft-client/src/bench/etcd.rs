@@ -15,12 +15,13 @@ use tonic::transport::Channel;
 use tonic::{Request, Status};
 use tonic_prost::ProstCodec;
 
-use super::load::{Caller, PAUSE_MAX, Settings};
-use super::tally::{Call, Mishap};
+use super::load::{Caller, Settings};
+use super::tally::{Call, FailedCall};
 use crate::connection::{CONNECT_DEADLINE, connect};
 use crate::credentials::Credentials;
 use crate::error::ClientError;
-use crate::failure::Failure;
+use crate::failure::{CallFailure, answer_or_failure};
+use crate::retry::PAUSE_MAX;
 
 #[derive(Clone, PartialEq, Message)]
 struct PutRequest {
@@ -50,49 +51,43 @@ struct RangeResponse {
 }
 
 /// A caller: sends unary calls to one node of etcd, and repeats none.
+#[derive(Clone)]
 pub(super) struct EtcdCaller {
     settings: Arc<Settings>,
     node: SocketAddr,
     calls: Grpc<Channel>,
 }
 
-/// Opens the connections, to each endpoint in turn, and shares them among the callers.
-pub(super) async fn callers(
-    settings: &Arc<Settings>,
-    count: usize,
-    connections: usize,
-) -> Result<Vec<EtcdCaller>, ClientError> {
-    let mut open = Vec::with_capacity(connections);
-    for node in settings.endpoints.iter().cycle().take(connections) {
-        let channel = connect(&Credentials::default(), *node, CONNECT_DEADLINE).await;
-        let channel = channel.map_err(|error| Failure::from(error).into_error(*node))?;
-        open.push((*node, Grpc::new(channel)));
+/// Makes the callers for an etcd cluster. Opens as many connections as the plan says, to each endpoint in turn, and shares them
+/// evenly among the callers. Fails if one cannot be opened.
+pub(super) async fn callers(settings: &Arc<Settings>) -> Result<Vec<EtcdCaller>, ClientError> {
+    let mut connected = Vec::new();
+    for node in settings.nodes_to_connect(&settings.endpoints) {
+        let channel = connect(&Credentials::default(), node, CONNECT_DEADLINE).await;
+        let channel = channel.map_err(|error| CallFailure::from(error).into_error(node))?;
+        connected.push(EtcdCaller {
+            settings: settings.clone(),
+            node,
+            calls: Grpc::new(channel),
+        });
     }
-    let caller = |(node, calls): &(SocketAddr, Grpc<Channel>)| EtcdCaller {
-        settings: settings.clone(),
-        node: *node,
-        calls: calls.clone(),
-    };
-    Ok(open.iter().cycle().take(count).map(caller).collect())
+    let callers = connected.into_iter().cycle();
+    Ok(callers.take(settings.plan.callers.into()).collect())
 }
 
 impl Caller for EtcdCaller {
-    async fn call(&mut self, call: Call) -> Result<bool, Mishap> {
-        let failure = match timeout(self.settings.timeout, self.exchange(call)).await {
-            Ok(Ok(found)) => return Ok(found),
-            Ok(Err(status)) => Failure::from_status(&status),
-            Err(_) => Failure::Silent,
-        };
-        Err(Mishap::Failed(self.node, failure))
+    async fn call(&mut self, call: Call) -> Result<bool, FailedCall> {
+        let end = timeout(self.settings.timeout, self.exchange(call)).await;
+        answer_or_failure(end).map_err(|failure| FailedCall::Failed(self.node, failure))
     }
 
-    async fn recover(&mut self, _: Mishap) {
+    async fn recover(&mut self, _: FailedCall) {
         sleep(PAUSE_MAX).await;
     }
 }
 
 impl EtcdCaller {
-    /// Makes one call. Returns whether the key exists.
+    /// Reads or writes the key `bench-N` in etcd with one gRPC call. Returns whether the key exists, which it always does after a PUT.
     async fn exchange(&mut self, call: Call) -> Result<bool, Status> {
         match call {
             Call::Get(key) => {

@@ -11,21 +11,16 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use wire::calls::Calls;
 use wire::raft::{ErrorKind, NodeReference, ResultKind};
 
-use super::plan::{Operation, Plan};
-use super::tally::{Call, Mishap, Tally};
+use super::plan::{Operation, Plan, Through};
+use super::tally::{Call, FailedCall, Tally};
 use crate::basics::locked;
 use crate::client::Client;
 use crate::connection::{CONNECT_DEADLINE, Connections};
+use crate::credentials::Credentials;
 use crate::error::ClientError;
-use crate::failure::{Failure, Leader};
-use crate::request::{Reply, Request, exchange};
-
-/// The pause of a caller after a failed call. It doubles with each further failure, up to the longest.
-const PAUSE_MIN: Duration = Duration::from_millis(10);
-pub(super) const PAUSE_MAX: Duration = Duration::from_millis(100);
-
-/// The longest pause that a daemon may ask a caller for.
-const RETRY_AFTER_MAX: Duration = Duration::from_secs(1);
+use crate::failure::{CallFailure, Leader};
+use crate::request::{Reply, Request, Via, exchange};
+use crate::retry::{PAUSE_MAX, PAUSE_MIN, back_off};
 
 /// A timer may wake a free caller so much late. That does not count as waiting for the cluster.
 const TIMER_DELAY: Duration = Duration::from_millis(2);
@@ -38,7 +33,7 @@ pub(super) struct Phase {
     /// Each call uses the next key, and not a random one.
     in_turn: bool,
     /// When the calls begin, and when the phase ends.
-    plan: Plan,
+    pub(super) plan: Plan,
     /// A call that has waited so long for a free caller is given up.
     patience: Duration,
     pub(super) begun: Instant,
@@ -103,11 +98,12 @@ impl Phase {
         end - self.begun
     }
 
-    /// Waits until the next call should begin. Returns it with the time from which its latency counts; `None` when the
-    /// phase is over.
+    /// Gives a free caller of the benchmark its next call, and the time from which the latency of that call counts. `None`: the phase
+    /// is over.
     ///
-    /// With a rate, that is the time at which the call should have begun, even if all callers were busy then. So the
-    /// latencies have the waiting that a slow answer causes to later calls.
+    /// Without a rate, each call begins at once. With a rate, call number n is due n / rate seconds after the beginning, and this
+    /// waits until then. Its latency counts from that time, even if all callers were busy then. So the latencies include the waiting
+    /// that a slow answer causes to later calls.
     async fn next(&self) -> Option<(Call, Instant)> {
         let number = self.started.fetch_add(1, Ordering::Relaxed);
         let now = Instant::now();
@@ -123,18 +119,19 @@ impl Phase {
         if is_over {
             return None;
         }
-        let mut since = due;
+        let mut counts_from = due;
         if due > now {
             sleep_until(due).await;
             let woken = Instant::now();
+            // A timer is always a little late. That is no latency of the cluster.
             if woken - due < TIMER_DELAY {
-                since = woken;
+                counts_from = woken;
             }
         } else if due < now && number >= u64::from(self.plan.callers) {
-            // At the beginning the callers are only just being started.
+            // The first call of each caller is not counted as late: its task was only just started.
             self.tally().late += 1;
         }
-        Some((self.call(number), since))
+        Some((self.call(number), counts_from))
     }
 
     fn call(&self, number: u64) -> Call {
@@ -162,27 +159,29 @@ impl Phase {
 /// A caller: sends one call after another.
 pub(super) trait Caller: Send + Sized + 'static {
     /// Sends one call. Returns whether the key exists.
-    fn call(&mut self, call: Call) -> impl Future<Output = Result<bool, Mishap>> + Send;
+    fn call(&mut self, call: Call) -> impl Future<Output = Result<bool, FailedCall>> + Send;
 
     /// Waits a little after a failed call.
-    fn recover(&mut self, mishap: Mishap) -> impl Future<Output = ()> + Send;
+    fn recover(&mut self, failed_call: FailedCall) -> impl Future<Output = ()> + Send;
 }
 
-/// Sends calls until the phase is over.
+/// The task of one caller: sends one call after another until the phase is over, and counts each result in the tally of the phase.
+/// Returns the caller, for the next phase.
 pub(super) async fn work<C: Caller>(mut caller: C, phase: Arc<Phase>) -> C {
-    while let Some((call, since)) = phase.next().await {
-        if since.elapsed() > phase.patience {
-            phase.tally().failed(&Mishap::NotBegun);
+    while let Some((call, due)) = phase.next().await {
+        // With a rate, a call may have been due so long ago that its time is up before it begins.
+        if due.elapsed() > phase.patience {
+            phase.tally().failed(&FailedCall::NotBegun);
             yield_now().await;
             continue;
         }
         let end = caller.call(call).await;
         let now = Instant::now();
         match end {
-            Ok(found) => phase.tally().succeeded(call, now - since, now, found),
-            Err(mishap) => {
-                phase.tally().failed(&mishap);
-                caller.recover(mishap).await;
+            Ok(key_exists) => phase.tally().succeeded(call, now - due, now, key_exists),
+            Err(failed_call) => {
+                phase.tally().failed(&failed_call);
+                caller.recover(failed_call).await;
             }
         }
     }
@@ -194,14 +193,18 @@ pub(super) struct Settings {
     pub(super) plan: Plan,
     /// The value that is put.
     pub(super) value: Bytes,
-    /// Unary calls: send to the leader, also when there is a new one.
-    pub(super) to_leader: bool,
     pub(super) timeout: Duration,
     pub(super) cluster_id: Bytes,
     pub(super) endpoints: Vec<SocketAddr>,
 }
 
 impl Settings {
+    /// The node of each connection that the plan asks for: all `targets` in turn.
+    pub(super) fn nodes_to_connect(&self, targets: &[SocketAddr]) -> Vec<SocketAddr> {
+        let count = self.plan.connections(targets.len()).into();
+        targets.iter().copied().cycle().take(count).collect()
+    }
+
     /// The command or the query for the key-value store.
     fn words(&self, call: Call) -> Bytes {
         match call {
@@ -220,12 +223,12 @@ pub(super) fn value_of(plan: &Plan) -> Bytes {
 }
 
 /// Whether the key exists, by the answer of the state machine.
-fn found(call: Call, kind: ResultKind, data: Bytes) -> Result<bool, Mishap> {
+fn found(call: Call, kind: ResultKind, data: Bytes) -> Result<bool, FailedCall> {
     match (kind, call) {
         (ResultKind::Ok, _) => Ok(true),
         (ResultKind::NotFound, Call::Get(_)) => Ok(false),
-        (ResultKind::Rejected | ResultKind::NotFound, _) => Err(Mishap::Rejected(data)),
-        (ResultKind::AlreadyApplied | ResultKind::Unspecified, _) => Err(Mishap::Strange),
+        (ResultKind::Rejected | ResultKind::NotFound, _) => Err(FailedCall::Rejected(data)),
+        (ResultKind::AlreadyApplied | ResultKind::Unspecified, _) => Err(FailedCall::Strange),
     }
 }
 
@@ -236,7 +239,7 @@ pub(super) struct LibraryCaller {
 }
 
 impl Caller for LibraryCaller {
-    async fn call(&mut self, call: Call) -> Result<bool, Mishap> {
+    async fn call(&mut self, call: Call) -> Result<bool, FailedCall> {
         let words = self.settings.words(call);
         let answer = match call {
             Call::Get(_) => {
@@ -248,18 +251,19 @@ impl Caller for LibraryCaller {
                 reply.map(|reply| (reply.kind(), reply.data))
             }
         };
-        let (kind, data) = answer.map_err(Mishap::Error)?;
+        let (kind, data) = answer.map_err(FailedCall::Error)?;
         found(call, kind, data)
     }
 
-    async fn recover(&mut self, mishap: Mishap) {
-        if let Mishap::Error(_) = mishap {
+    async fn recover(&mut self, failed_call: FailedCall) {
+        if let FailedCall::Error(_) = failed_call {
             sleep(PAUSE_MAX).await;
         }
     }
 }
 
 /// Sends unary calls, and repeats none.
+#[derive(Clone)]
 pub(super) struct UnaryCaller {
     settings: Arc<Settings>,
     /// Some callers share a connection to each node.
@@ -271,26 +275,48 @@ pub(super) struct UnaryCaller {
     pause: Duration,
 }
 
+/// Makes the callers that send unary calls. Opens as many connections as the plan says, to each of the `targets` in turn, and
+/// shares them evenly among the callers.
+pub(super) async fn unary_callers(
+    settings: &Arc<Settings>,
+    credentials: &Credentials,
+    targets: &[SocketAddr],
+) -> Vec<UnaryCaller> {
+    let mut connected = Vec::new();
+    for node in settings.nodes_to_connect(targets) {
+        let connections = Arc::new(Connections::new(credentials.clone()));
+        // If this fails, the callers count it, and go to another node.
+        let _ = connections.get(node, CONNECT_DEADLINE).await;
+        connected.push(UnaryCaller {
+            settings: settings.clone(),
+            connections,
+            node,
+            session: None,
+            pause: PAUSE_MIN,
+        });
+    }
+    let callers = connected.into_iter().cycle();
+    callers.take(settings.plan.callers.into()).collect()
+}
+
 impl Caller for UnaryCaller {
-    async fn call(&mut self, call: Call) -> Result<bool, Mishap> {
+    async fn call(&mut self, call: Call) -> Result<bool, FailedCall> {
         let node = self.node;
         let answer = timeout(self.settings.timeout, self.exchange(call)).await;
-        let answer = answer.unwrap_or(Err(Failure::Silent));
-        let (kind, data) = answer.map_err(|failure| Mishap::Failed(node, failure))?;
+        let answer = answer.unwrap_or(Err(CallFailure::Silent));
+        let (kind, data) = answer.map_err(|failure| FailedCall::Failed(node, failure))?;
         self.pause = PAUSE_MIN;
         found(call, kind, data)
     }
 
-    /// Waits a little after a failure. If the node did not answer, the next call goes to another one, which forwards it to
-    /// the leader.
-    async fn recover(&mut self, mishap: Mishap) {
-        let Mishap::Failed(node, failure) = mishap else {
+    /// Prepares the next call after a failed one, and waits a little. If the node has refused the call, its answer may name the
+    /// leader or ask for a new session. If it did not answer at all, the next call goes to the next endpoint.
+    async fn recover(&mut self, failed_call: FailedCall) {
+        let FailedCall::Failed(node, failure) = failed_call else {
             return;
         };
-        let mut wait = self.pause.mul_f64(rand::random_range(0.5..1.0));
-        self.pause = (self.pause * 2).min(PAUSE_MAX);
-        if let Failure::Refused(refusal) = failure {
-            wait = wait.max(refusal.retry_after.min(RETRY_AFTER_MAX));
+        let wait = back_off(&mut self.pause).max(failure.retry_after());
+        if let CallFailure::Refused(refusal) = failure {
             if refusal.kind == ErrorKind::SessionExpired {
                 self.session = None;
             }
@@ -300,8 +326,8 @@ impl Caller for UnaryCaller {
         } else {
             self.connections.close(node, None);
             let endpoints = &self.settings.endpoints;
-            let place = endpoints.iter().position(|endpoint| *endpoint == node);
-            let next = place.map_or(0, |place| (place + 1) % endpoints.len());
+            let position = endpoints.iter().position(|endpoint| *endpoint == node);
+            let next = position.map_or(0, |position| (position + 1) % endpoints.len());
             self.node = endpoints[next];
         }
         sleep(wait).await;
@@ -309,22 +335,8 @@ impl Caller for UnaryCaller {
 }
 
 impl UnaryCaller {
-    pub(super) fn new(
-        settings: Arc<Settings>,
-        connections: Arc<Connections>,
-        node: SocketAddr,
-    ) -> Self {
-        Self {
-            settings,
-            connections,
-            node,
-            session: None,
-            pause: PAUSE_MIN,
-        }
-    }
-
-    /// Makes the call, and waits for its answer.
-    async fn exchange(&mut self, call: Call) -> Result<(ResultKind, Bytes), Failure> {
+    /// Sends one GET or PUT of the benchmark to the present node as a unary gRPC call. Returns what the state machine answers.
+    async fn exchange(&mut self, call: Call) -> Result<(ResultKind, Bytes), CallFailure> {
         let calls = self.connections.get(self.node, CONNECT_DEADLINE).await?;
         let (words, stale) = (self.settings.words(call), self.settings.plan.stale);
         let request = match call {
@@ -334,7 +346,8 @@ impl UnaryCaller {
             },
             Call::Put(_) => {
                 let (session, sequence) = match self.settings.plan.session {
-                    true => self.sequence(&calls).await?,
+                    true => self.next_sequence(&calls).await?,
+                    // Session 0 is none.
                     false => (0, 0),
                 };
                 Request::PutEntry {
@@ -347,27 +360,35 @@ impl UnaryCaller {
             }
         };
         let reply = self.ask(&calls, request).await?;
-        self.follow(reply.leader());
+        self.follow_leader(reply.leader());
         match reply {
             Reply::Query(reply) => Ok((reply.kind(), reply.data)),
             Reply::PutEntry(reply) => Ok((reply.kind(), reply.data)),
-            _ => Err(Failure::Foreign("another answer".to_owned())),
+            _ => Err(CallFailure::Foreign("another answer".to_owned())),
         }
     }
 
-    async fn ask(&self, calls: &Calls, request: Request) -> Result<Reply, Failure> {
+    async fn ask(&self, calls: &Calls, request: Request) -> Result<Reply, CallFailure> {
         let (cluster_id, patience) = (self.settings.cluster_id.clone(), self.settings.timeout);
-        let reply = exchange(calls.clone(), &request, cluster_id, patience, true);
-        reply.await.map_err(|status| Failure::from_status(&status))
+        let reply = exchange(
+            calls.clone(),
+            &request,
+            cluster_id,
+            patience,
+            Via::UnaryCall,
+        );
+        reply
+            .await
+            .map_err(|status| CallFailure::from_status(&status))
     }
 
     /// The session and the next sequence in it; the first one opens the session.
-    async fn sequence(&mut self, calls: &Calls) -> Result<(u64, u64), Failure> {
+    async fn next_sequence(&mut self, calls: &Calls) -> Result<(u64, u64), CallFailure> {
         let (session, sequence) = match self.session {
             Some(session) => session,
             None => match self.ask(calls, Request::RegisterSession).await? {
                 Reply::RegisterSession(reply) => (reply.session, 1),
-                _ => return Err(Failure::Foreign("another answer".to_owned())),
+                _ => return Err(CallFailure::Foreign("another answer".to_owned())),
             },
         };
         self.session = Some((session, sequence + 1));
@@ -376,15 +397,15 @@ impl UnaryCaller {
 
     /// If the reply names another leader, the next calls go there as soon as there is a connection. No call waits for a
     /// leader that only the other nodes can reach.
-    fn follow(&mut self, leader: Option<&NodeReference>) {
-        let leader = leader.filter(|_| self.settings.to_leader);
+    fn follow_leader(&mut self, leader: Option<&NodeReference>) {
+        let leader = leader.filter(|_| self.settings.plan.through == Through::Leader);
         let Some(Leader { address, .. }) = Leader::from_reference(leader) else {
             return;
         };
         if self.connections.has(address) {
             self.node = address;
         } else {
-            self.connections.approach(address);
+            self.connections.connect_in_background(address);
         }
     }
 }

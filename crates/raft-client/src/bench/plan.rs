@@ -157,7 +157,7 @@ fn percent(text: &str) -> Result<u8, String> {
 }
 
 impl Plan {
-    /// Checks that the flags fit together.
+    /// Checks that the flags of `raft-client bench` fit together. For example, `--stale` makes no sense if nothing is read.
     ///
     /// # Errors
     /// [`ClientError::Usage`] that says which do not.
@@ -166,19 +166,20 @@ impl Plan {
             self.operation != Operation::Put,
             self.operation != Operation::Get,
         );
-        let chosen = self.connections.is_some() || self.session || self.through == Through::Any;
-        let entries = u64::from(self.callers) * u64::from(self.value_bytes);
+        let has_unary_flags =
+            self.connections.is_some() || self.session || self.through == Through::Any;
+        let values_bytes = u64::from(self.callers) * u64::from(self.value_bytes);
         let sentence = if (self.stale || self.fill) && !reads {
             "--stale and --fill are for bench get and mixed"
         } else if self.session && !writes {
             "--session is for bench put and mixed"
         } else if self.reads.is_some() && !(reads && writes) {
             "--reads is for bench mixed"
-        } else if self.calls == Calls::Library && chosen {
+        } else if self.calls == Calls::Library && has_unary_flags {
             "--connections, --session and --through any are for --calls unary"
         } else if self.calls == Calls::Etcd && self.session {
             "--session is not for --calls etcd: etcd has no sessions"
-        } else if entries > ENTRIES_BYTES_MAX {
+        } else if values_bytes > ENTRIES_BYTES_MAX {
             "the values of all callers together have more than 512 MiB"
         } else {
             return Ok(());
@@ -193,6 +194,20 @@ impl Plan {
             Operation::Get => 100,
             Operation::Mixed => self.reads.unwrap_or(50),
         }
+    }
+
+    /// Replaces what the user has left open by what the benchmark will do with so many `nodes` to send to. So the report shows
+    /// the true values.
+    pub(super) fn fill_in_defaults(&mut self, nodes: usize) {
+        // All clones of the library's client share one connection, and they always write within sessions.
+        let is_library = self.calls == Calls::Library;
+        self.connections = Some(if is_library {
+            1
+        } else {
+            self.connections(nodes)
+        });
+        self.session |= is_library && self.operation != Operation::Get;
+        self.reads = Some(self.reads_percent());
     }
 
     /// The number of connections to so many nodes: never more than callers.

@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
+use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::path::Path;
 
 use serde::Serialize;
@@ -65,6 +65,26 @@ struct Listener {
     address: Option<SocketAddr>,
 }
 
+impl Listener {
+    /// Whether it gets the connections to this address of this machine.
+    fn serves(&self, endpoint: SocketAddr) -> bool {
+        self.address.is_some_and(|address| {
+            let ip = address.ip().to_canonical();
+            let is_at_ip = ip == endpoint.ip().to_canonical() || ip.is_unspecified();
+            is_at_ip && address.port() == endpoint.port()
+        })
+    }
+
+    /// Whether it is a process of the same node as `raft`: see the top of this file.
+    fn belongs_to(&self, raft: &Listener) -> bool {
+        let is_in_group = self.group == raft.group;
+        let Some((own, of_raft)) = self.address.zip(raft.address) else {
+            return is_in_group;
+        };
+        own.ip() == of_raft.ip() && (is_in_group || COMPANIONS.contains(&self.name.as_str()))
+    }
+}
+
 /// Measures the CPU time and the memory of the nodes' processes, and of this process.
 pub(super) struct ProcessMeter {
     /// The processes, and what they had used at the beginning.
@@ -102,16 +122,17 @@ impl ProcessMeter {
         }
     }
 
-    /// Ends the measurement.
+    /// Ends the measurement: reads again what each process has used, and returns the difference to the beginning. A process that
+    /// has ended meanwhile gets a note instead.
     pub(super) fn end(self) -> Used {
         let mut used = Used {
-            client: since(self.own, "self"),
+            client: usage_since(self.own, "self"),
             servers: Vec::new(),
             notes: self.notes,
         };
         for (process, before) in self.nodes {
             let Listener { pid, name, .. } = process;
-            match since(before, &pid.to_string()) {
+            match usage_since(before, &pid.to_string()) {
                 Some(usage) => used.servers.push(Server {
                     process: name,
                     pid,
@@ -131,15 +152,17 @@ impl ProcessMeter {
 }
 
 /// What a process has used since `before`. `None`: it has ended.
-fn since(before: Option<Usage>, pid: &str) -> Option<Usage> {
+fn usage_since(before: Option<Usage>, pid: &str) -> Option<Usage> {
     let mut usage = usage(pid)?;
     usage.cpu_seconds -= before?.cpu_seconds;
     // Below zero: another process has the same number now.
     (usage.cpu_seconds >= 0.0).then_some(usage)
 }
 
-/// Finds the processes of the nodes at these addresses: `raft`, and those that belong to it. Also returns a
-/// sentence that names the nodes that cannot be measured from here, if there are any.
+/// Finds the processes of the nodes at these `addresses` among the `listeners` of this machine. A node's `raft` is the process that
+/// listens at its address, if that address `is_here`. Its other processes are found by [`Listener::belongs_to`].
+///
+/// Also returns a note for the report if some nodes were not found.
 fn nodes(
     addresses: &[SocketAddr],
     listeners: &[Listener],
@@ -148,28 +171,13 @@ fn nodes(
     let mut found: Vec<Listener> = Vec::new();
     let mut unseen = Vec::new();
     for endpoint in addresses {
-        let serves = |listener: &&Listener| {
-            listener.address.is_some_and(|address| {
-                let (here, there) = (address.ip().to_canonical(), endpoint.ip());
-                let same = here == there.to_canonical() || here.is_unspecified();
-                address.port() == endpoint.port() && same
-            })
-        };
-        let raft = listeners.iter().find(serves);
+        let raft = listeners.iter().find(|it| it.serves(*endpoint));
         let Some(raft) = raft.filter(|_| is_here(endpoint.ip())) else {
             unseen.push(endpoint.to_string());
             continue;
         };
-        // The other processes of the same node.
-        let companion = |listener: &&Listener| {
-            let ip = |listener: &Listener| listener.address.map(|address| address.ip());
-            let is_known = COMPANIONS.contains(&listener.name.as_str()) && ip(listener) == ip(raft);
-            let is_near = listener.address.is_none() || ip(listener) == ip(raft);
-            let related = is_known || (listener.group == raft.group && is_near);
-            listener.pid != raft.pid && related
-        };
-        let node = std::iter::once(raft).chain(listeners.iter().filter(companion));
-        for process in node {
+        let companions = listeners.iter().filter(|it| it.belongs_to(raft));
+        for process in std::iter::once(raft).chain(companions) {
             if !found.iter().any(|known| known.pid == process.pid) {
                 found.push(process.clone());
             }
@@ -192,49 +200,53 @@ fn is_here(ip: IpAddr) -> bool {
     UdpSocket::bind((ip, 0)).is_ok()
 }
 
-/// Every process that listens and that this user may examine.
-fn listeners() -> Result<Vec<Listener>, String> {
+/// The sockets of this machine that listen, by their inodes, each with its address. A Unix socket has none.
+fn listening_sockets() -> BTreeMap<u64, Option<SocketAddr>> {
     let read = |table: &str| fs::read_to_string(table).unwrap_or_default();
-    let (tcp, unix) = (
-        read("/proc/net/tcp") + &read("/proc/net/tcp6"),
-        read("/proc/net/unix"),
-    );
+    let tcp = read("/proc/net/tcp") + &read("/proc/net/tcp6");
+    let unix = read("/proc/net/unix");
     let tcp = tcp.lines().filter_map(listening_socket);
-    let unix = unix.lines().filter_map(listening_unix_socket);
     let tcp = tcp.map(|(inode, address)| (inode, Some(address)));
-    let sockets: BTreeMap<u64, Option<SocketAddr>> =
-        tcp.chain(unix.map(|inode| (inode, None))).collect();
-    let none =
+    let unix = unix.lines().filter_map(listening_unix_socket);
+    tcp.chain(unix.map(|inode| (inode, None))).collect()
+}
+
+/// Finds the processes of this machine that listen, once for each address. Linux does not say to whom a socket belongs. So this
+/// looks for the inodes of the listening sockets among the open files of each process in `/proc`. The error is a note for the
+/// report.
+fn listeners() -> Result<Vec<Listener>, String> {
+    let sockets = listening_sockets();
+    let no_proc =
         "what the servers use is not to be seen from here: this machine has no /proc/net/tcp";
     if sockets.is_empty() && !Path::new("/proc/net/tcp").exists() {
-        return Err(none.to_owned());
+        return Err(no_proc.to_owned());
     }
-    let mut files = 0;
+    let mut files_seen = 0;
     let mut listeners = Vec::new();
-    for process in fs::read_dir("/proc").map_err(|_| none)?.flatten() {
+    for process in fs::read_dir("/proc").map_err(|_| no_proc)?.flatten() {
         let name = process.file_name();
         let Some(pid) = name.to_str().and_then(|name| name.parse().ok()) else {
             continue;
         };
         // We may not read the open files of another user's process.
-        let Ok(open) = fs::read_dir(process.path().join("fd")) else {
+        let Ok(open_files) = fs::read_dir(process.path().join("fd")) else {
             continue;
         };
-        let mut listens = BTreeSet::new();
-        for file in open.flatten().take(FILES_MAX - files) {
-            files += 1;
+        let mut addresses = BTreeSet::new();
+        for file in open_files.flatten().take(FILES_MAX - files_seen) {
+            files_seen += 1;
             let target = fs::read_link(file.path()).unwrap_or_default();
             let inode = target.to_str().and_then(inode_of);
-            listens.extend(inode.and_then(|inode| sockets.get(&inode)));
+            addresses.extend(inode.and_then(|inode| sockets.get(&inode)));
         }
-        if listens.is_empty() {
+        if addresses.is_empty() {
             continue;
         }
         let stat = fs::read_to_string(process.path().join("stat")).unwrap_or_default();
         let Some(stat) = Stat::read(&stat) else {
             continue;
         };
-        listeners.extend(listens.into_iter().map(|address| Listener {
+        listeners.extend(addresses.into_iter().map(|address| Listener {
             pid,
             name: stat.name.to_owned(),
             group: stat.group,
@@ -274,23 +286,17 @@ fn listening_unix_socket(line: &str) -> Option<u64> {
     words.nth(2)?.parse().ok()
 }
 
-/// Reads an address from `/proc/net/tcp`: hexadecimal words of 32 bits in the machine's byte order.
+/// Reads an IP address from `/proc/net/tcp`: hexadecimal words of 32 bits in the machine's byte order, one for IPv4 and four for
+/// IPv6.
 fn ip_of(digits: &str) -> Option<IpAddr> {
-    let word = |place: usize| {
-        let digits = digits.get(place * 8..place * 8 + 8)?;
-        Some(u32::from_str_radix(digits, 16).ok()?.to_ne_bytes())
-    };
-    match digits.len() {
-        8 => Some(Ipv4Addr::from(word(0)?).into()),
-        32 => {
-            let mut bytes = [0; 16];
-            for (place, four) in bytes.chunks_exact_mut(4).enumerate() {
-                four.copy_from_slice(&word(place)?);
-            }
-            Some(Ipv6Addr::from(bytes).into())
-        }
-        _ => None,
+    let mut bytes = Vec::new();
+    for start in (0..digits.len()).step_by(8) {
+        let word = u32::from_str_radix(digits.get(start..start + 8)?, 16).ok()?;
+        bytes.extend(word.to_ne_bytes());
     }
+    let v4 = <[u8; 4]>::try_from(&bytes[..]).map(IpAddr::from);
+    let v6 = <[u8; 16]>::try_from(&bytes[..]).map(IpAddr::from);
+    v4.or(v6).ok()
 }
 
 /// The fields of `/proc/PID/stat` that we use.
@@ -308,7 +314,7 @@ impl<'a> Stat<'a> {
         let (before, after) = text.rsplit_once(')')?;
         let (_, name) = before.split_once('(')?;
         let fields: Vec<&str> = after.split_whitespace().collect();
-        let number = |place: usize| fields.get(place)?.parse::<u64>().ok();
+        let number = |field: usize| fields.get(field)?.parse::<u64>().ok();
         Some(Self {
             name,
             group: u32::try_from(number(2)?).ok()?,

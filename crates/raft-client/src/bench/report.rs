@@ -15,10 +15,9 @@ use super::tally::{ALL, GETS, Latency, PUTS};
 use crate::error::ClientError;
 use crate::failure::Leader;
 
-/// What a report says besides the counts of its phase.
-pub(super) struct Run {
-    /// With the number of connections that are used.
-    pub(super) plan: Plan,
+/// What a benchmark has found out besides the counts of its calls.
+#[derive(Default)]
+pub(super) struct Findings {
     /// Where the calls are sent, in words.
     pub(super) route: String,
     /// The leader, which measures the stages of a PUT.
@@ -28,21 +27,6 @@ pub(super) struct Run {
     pub(super) used: Used,
     pub(super) stages: Vec<Stage>,
     pub(super) notes: Vec<String>,
-}
-
-impl Run {
-    /// Nothing is known yet.
-    pub(super) fn new(plan: Plan) -> Self {
-        Self {
-            plan,
-            route: String::new(),
-            leader: None,
-            nodes: Vec::new(),
-            used: Used::default(),
-            stages: Vec::new(),
-            notes: Vec::new(),
-        }
-    }
 }
 
 /// The results of a measurement.
@@ -86,16 +70,10 @@ pub struct Report {
 }
 
 impl Report {
-    /// Collects the results of a phase that lasted so long, and what the processes used while it ran.
-    pub(super) fn new(run: Run, phase: &Phase, elapsed: Duration) -> Self {
-        let Run {
-            plan,
-            route,
-            used,
-            stages,
-            mut notes,
-            ..
-        } = run;
+    /// Makes the report of a benchmark from the counts of its measured `phase`, which took the time `elapsed`, and from its other
+    /// `findings`. Adds a note where the figures could mislead.
+    pub(super) fn new(plan: &Plan, findings: Findings, phase: &Phase, elapsed: Duration) -> Self {
+        let (mut notes, used) = (findings.notes, findings.used);
         let seconds = elapsed.as_secs_f64();
         let failure = phase.failure();
         let tally = phase.tally();
@@ -110,7 +88,7 @@ impl Report {
             ));
         }
         Self {
-            plan,
+            plan: plan.clone(),
             seconds,
             operations: tally.operations,
             not_found: tally.not_found,
@@ -120,28 +98,24 @@ impl Report {
             latency_us: tally.latency(ALL),
             get_latency_us: tally.latency(GETS),
             put_latency_us: tally.latency(PUTS),
-            stages,
+            stages: findings.stages,
             client: used.client,
             servers: used.servers,
             notes,
-            route,
+            route: findings.route,
             failure,
         }
     }
 
-    /// The report as a person reads it, with a line feed at the end of every line.
+    /// The report as a person reads it: on each line a heading in a column of its own, and a figure or a note. Every line ends with a
+    /// line feed.
     pub fn text(&self) -> String {
-        let mut lines = vec![("what", self.what())];
+        let mut lines = vec![("what", self.load_in_words())];
         let rate = self.operations_per_second;
         let seconds = self.seconds;
         let mut operations = format!("{} in {seconds:.1} s: {rate:.0}/s", self.operations);
-        if self.not_found > 0 {
-            // Writing to a String cannot fail.
-            let _ = write!(
-                operations,
-                "; {} of them for a key that is not there",
-                self.not_found
-            );
+        if let missing @ 1.. = self.not_found {
+            operations += &format!("; {missing} of them for a key that is not there");
         }
         lines.push(("operations", operations));
         lines.push(("errors", self.errors_in_words()));
@@ -152,12 +126,12 @@ impl Report {
             ],
             Operation::Get | Operation::Put => vec![("latency", &self.latency_us)],
         };
-        for (head, latency) in latencies {
-            lines.extend(latency.as_ref().map(|latency| (head, latency.text())));
+        for (heading, latency) in latencies {
+            lines.extend(latency.as_ref().map(|latency| (heading, latency.text())));
         }
-        for (place, stage) in self.stages.iter().enumerate() {
-            let head = if place == 0 { "leader" } else { "" };
-            lines.push((head, stage.text()));
+        for (number, stage) in self.stages.iter().enumerate() {
+            let heading = if number == 0 { "leader" } else { "" };
+            lines.push((heading, stage.text()));
         }
         if let Some(client) = &self.client {
             lines.push(("client", client.text(seconds)));
@@ -179,14 +153,14 @@ impl Report {
         }
         lines.extend(self.notes.iter().map(|note| ("note", note.clone())));
         let mut text = String::new();
-        for (head, line) in lines {
-            let _ = writeln!(text, "{}", format!("{head:<11} {line}").trim_end());
+        for (heading, line) in lines {
+            let _ = writeln!(text, "{}", format!("{heading:<11} {line}").trim_end());
         }
         text
     }
 
     /// The first line of the report: what was done, by how many callers, over which connections.
-    fn what(&self) -> String {
+    fn load_in_words(&self) -> String {
         let plan = &self.plan;
         let mut what = format!(
             "{} by {}{}, over {} to {}",
@@ -250,13 +224,8 @@ impl Latency {
 
 impl Stage {
     fn text(&self) -> String {
-        let Self {
-            stage,
-            p50_us,
-            p99_us,
-            meaning,
-        } = self;
-        let (p50, p99) = (time(*p50_us), time(*p99_us));
+        let (stage, meaning) = (self.stage, self.meaning);
+        let (p50, p99) = (time(self.p50_us), time(self.p99_us));
         format!("{stage:<9} p50 {p50:<8} p99 {p99:<8} {meaning}")
     }
 }

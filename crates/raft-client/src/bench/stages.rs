@@ -88,7 +88,9 @@ async fn read(page: SocketAddr) -> Result<String, String> {
     answer.map_err(|error| format!("cannot be read: {error}"))
 }
 
-/// What happened between two readings of the page.
+/// Takes the page `/metrics` of the leader from `before` and `after` a benchmark, and returns the median and the 99th percentile
+/// of each stage of a PUT in between. The histograms on the page only grow, so the earlier counts are subtracted. The error
+/// completes a sentence that begins with the address of the page.
 fn difference(before: &str, after: &str) -> Result<Vec<Stage>, String> {
     let leads = after.lines().any(|line| line == "leeky_raft_is_leader 1");
     let term = |page: &str| {
@@ -104,8 +106,8 @@ fn difference(before: &str, after: &str) -> Result<Vec<Stage>, String> {
         for ((_, count), (_, old)) in buckets.iter_mut().zip(old) {
             *count = count.saturating_sub(old);
         }
-        let us = |share| Some((quantile(&buckets, share)? * 1e6).round() as u64);
-        let (Some(p50_us), Some(p99_us)) = (us(0.5), us(0.99)) else {
+        let percentile_us = |share| Some((quantile(&buckets, share)? * 1e6).round() as u64);
+        let (Some(p50_us), Some(p99_us)) = (percentile_us(0.5), percentile_us(0.99)) else {
             return Err(format!("has no times of the stage \"{stage}\""));
         };
         stages.push(Stage {
@@ -118,7 +120,8 @@ fn difference(before: &str, after: &str) -> Result<Vec<Stage>, String> {
     Ok(stages)
 }
 
-/// The upper ends of a histogram's buckets in seconds, and how many times lie below each of them.
+/// Reads the Prometheus histogram of one `stage` of a PUT from the page `/metrics`. Returns for each bucket its upper end in seconds,
+/// and how many PUTs took no longer than that. The stage `all` is the whole PUT, which has a metric of its own.
 fn buckets(page: &str, stage: &str) -> Vec<(f64, u64)> {
     let (name, label) = match stage {
         "all" => ("leeky_raft_put_seconds_bucket{", String::new()),
@@ -127,24 +130,27 @@ fn buckets(page: &str, stage: &str) -> Vec<(f64, u64)> {
             format!("stage=\"{stage}\""),
         ),
     };
+    // A line looks like this: NAME{le="0.003",stage="sync"} 17
     let bucket = |line: &str| {
         let (labels, count) = line.strip_prefix(name)?.split_once("} ")?;
         let (_, end) = labels.split_once("le=\"")?;
         let (end, _) = end.split_once('"')?;
-        let is_meant = labels.contains(&label);
-        is_meant.then_some((end.parse().ok()?, count.parse().ok()?))
+        let is_of_stage = labels.contains(&label);
+        is_of_stage.then_some((end.parse().ok()?, count.parse().ok()?))
     };
     page.lines().filter_map(bucket).collect()
 }
 
-/// The time that this share of all times does not exceed, as exactly as the buckets show it. `None`: there are no times.
+/// Estimates the time that this `share` of all times does not exceed, such as 0.5 for the median. Each bucket of the histogram has
+/// its upper end, and how many times are no longer than that. Within a bucket the times are taken as evenly spread. `None`: there
+/// are no times.
 fn quantile(buckets: &[(f64, u64)], share: f64) -> Option<f64> {
-    let (_, all) = *buckets.last().filter(|(_, all)| *all > 0)?;
-    let rank = share * all as f64;
-    let (mut begin, mut below) = (0.0, 0);
+    let (_, total) = *buckets.last().filter(|(_, total)| *total > 0)?;
+    let rank = share * total as f64;
+    let (mut begin, mut count_before) = (0.0, 0);
     for &(end, count) in buckets {
-        if count as f64 >= rank && count > below {
-            let part = (rank - below as f64) / (count - below) as f64;
+        if count as f64 >= rank && count > count_before {
+            let part = (rank - count_before as f64) / (count - count_before) as f64;
             // The last bucket has no end.
             return Some(if end.is_finite() {
                 begin + (end - begin) * part
@@ -152,7 +158,7 @@ fn quantile(buckets: &[(f64, u64)], share: f64) -> Option<f64> {
                 begin
             });
         }
-        (begin, below) = (end, count);
+        (begin, count_before) = (end, count);
     }
     None
 }

@@ -12,7 +12,7 @@ use tokio::time::Instant;
 
 use crate::basics::{label_of, quoted};
 use crate::error::ClientError;
-use crate::failure::Failure;
+use crate::failure::CallFailure;
 
 /// The longest latency that the histogram can hold, in microseconds: the longest `--timeout`.
 const LATENCY_US_MAX: u64 = 3600 * 1_000_000;
@@ -41,9 +41,9 @@ pub(super) enum Call {
 
 /// Why a call does not count as an operation.
 #[derive(Debug, Clone)]
-pub(super) enum Mishap {
+pub(super) enum FailedCall {
     /// The call failed, but it may have been carried out.
-    Failed(SocketAddr, Failure),
+    Failed(SocketAddr, CallFailure),
     /// The library has given up, or the cluster refused.
     Error(ClientError),
     /// The state machine refused the call.
@@ -54,8 +54,9 @@ pub(super) enum Mishap {
     NotBegun,
 }
 
-impl Mishap {
-    /// A short name for reports. It must not change, because people compare reports of different versions.
+impl FailedCall {
+    /// The short name under which a report counts this kind of failed call. It must not change, because people compare reports of
+    /// different versions.
     fn label(&self) -> String {
         let label = match self {
             Self::Rejected(_) => "rejected",
@@ -65,17 +66,18 @@ impl Mishap {
             Self::Error(ClientError::TimedOut(_)) => "no-answer",
             Self::Error(error) => return label_of(error.exit_code()),
             Self::Failed(_, failure) => match failure {
-                Failure::Connect(_) => "no-connection",
-                Failure::Silent => "no-answer",
-                Failure::Broken(_) => "connection-broke",
-                Failure::Foreign(_) => "no-raft-daemon",
-                Failure::Refused(refusal) => return label_of(refusal.kind),
+                CallFailure::Connect(_) => "no-connection",
+                CallFailure::Silent => "no-answer",
+                CallFailure::Broken(_) => "connection-broke",
+                CallFailure::Foreign(_) => "no-raft-daemon",
+                CallFailure::Refused(refusal) => return label_of(refusal.kind),
             },
         };
         label.to_owned()
     }
 
-    /// The error of the whole command, when every call failed like this.
+    /// The error that `raft-client bench` ends with when no call succeeded, and this failure says most about the reason. `writes`:
+    /// the benchmark sent PUTs, so a call without an answer may have changed something.
     fn into_error(self, writes: bool) -> ClientError {
         match self {
             Self::Failed(address, failure) if writes && failure.leaves_doubt() => {
@@ -106,7 +108,7 @@ impl Mishap {
 }
 
 /// The counts of one phase.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Tally {
     /// The latencies of GETs, and of PUTs.
     latency: [Option<Histogram<u64>>; 2],
@@ -120,7 +122,7 @@ pub(super) struct Tally {
     pub(super) errors: BTreeMap<String, u64>,
     /// The time of the last successful answer.
     pub(super) last: Option<Instant>,
-    most_informative: Option<Mishap>,
+    most_informative: Option<FailedCall>,
 }
 
 /// For [`Tally::latency`].
@@ -134,12 +136,7 @@ impl Tally {
         let histogram = || Histogram::new_with_bounds(1, LATENCY_US_MAX, LATENCY_DIGITS).ok();
         Self {
             latency: [histogram(), histogram()],
-            operations: 0,
-            not_found: 0,
-            late: 0,
-            errors: BTreeMap::new(),
-            last: None,
-            most_informative: None,
+            ..Self::default()
         }
     }
 
@@ -154,11 +151,11 @@ impl Tally {
         }
     }
 
-    pub(super) fn failed(&mut self, mishap: &Mishap) {
-        *self.errors.entry(mishap.label()).or_default() += 1;
-        let weight = self.most_informative.as_ref().map_or(0, Mishap::weight);
-        if mishap.weight() >= weight {
-            self.most_informative = Some(mishap.clone());
+    pub(super) fn failed(&mut self, failed_call: &FailedCall) {
+        *self.errors.entry(failed_call.label()).or_default() += 1;
+        let weight = self.most_informative.as_ref().map_or(0, FailedCall::weight);
+        if failed_call.weight() >= weight {
+            self.most_informative = Some(failed_call.clone());
         }
     }
 
@@ -186,7 +183,7 @@ impl Tally {
         }
         let none = || ClientError::TimedOut("not one operation ended".to_owned());
         let most = self.most_informative.clone();
-        Some(most.map_or_else(none, |mishap| mishap.into_error(writes)))
+        Some(most.map_or_else(none, |failed_call| failed_call.into_error(writes)))
     }
 }
 
@@ -197,7 +194,7 @@ mod tests {
 
     use super::*;
 
-    fn of(kind: ErrorKind) -> Mishap {
+    fn of(kind: ErrorKind) -> FailedCall {
         let status = wire::status::kind_status(
             "because",
             wire::raft::ErrorDetail {
@@ -206,7 +203,7 @@ mod tests {
             },
         );
         let address = "127.0.0.1:6004".parse().unwrap();
-        Mishap::Failed(address, Failure::from_status(&status))
+        FailedCall::Failed(address, CallFailure::from_status(&status))
     }
 
     #[test]
@@ -252,7 +249,7 @@ mod tests {
         ] {
             tally.failed(&of(kind));
         }
-        tally.failed(&Mishap::Error(ClientError::LogFull(String::new())));
+        tally.failed(&FailedCall::Error(ClientError::LogFull(String::new())));
         let counts: Vec<(&str, u64)> = tally.errors.iter().map(|(k, n)| (&**k, *n)).collect();
         assert_eq!(
             counts,
@@ -269,9 +266,9 @@ mod tests {
     #[test]
     fn a_put_without_an_answer_may_have_been_done_and_a_get_has_not() {
         let mut tally = Tally::new();
-        tally.failed(&Mishap::Failed(
+        tally.failed(&FailedCall::Failed(
             "127.0.0.1:6004".parse().unwrap(),
-            Failure::Silent,
+            CallFailure::Silent,
         ));
         let failure = |writes| tally.failure(writes).unwrap();
         assert!(matches!(failure(true), ClientError::OutcomeUnknown(_)));

@@ -1,4 +1,7 @@
 //! The checks. `proto/CONTRACT.md` has the reason for each.
+//!
+//! Each check acts as the `raft` daemon of the state-machine program under test. Everywhere, `done` says in words what the check
+//! has just done: the report of a fault shows that.
 
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
@@ -11,12 +14,15 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status};
 use wire::state_machine::entry::Payload;
 use wire::state_machine::{
-    Empty, Entry, ExecuteReply, HandshakeReply, OutcomeKind, QueryRequest, RestoreChunk,
-    SnapshotRequest,
+    Empty, Entry, HandshakeReply, OutcomeKind, QueryRequest, RestoreChunk, SnapshotRequest,
 };
 
-use super::machine::{BATCH_ENTRIES_MAX, Machine, Surroundings, compare, refusal, within};
-use super::trial::{ENTRIES_MIN, End, Log, Program, Said, Trial, described, fault, same};
+use super::machine::{
+    BATCH_ENTRIES_MAX, Machine, Surroundings, compare, described_status, versions_of, with_deadline,
+};
+use super::trial::{
+    Answer, ENTRIES_MIN, End, Log, Program, Trial, described, expect_same, fault, term_of,
+};
 
 /// How many entries a check applies before and after what it is about.
 const FEW: u64 = 20;
@@ -179,25 +185,23 @@ async fn started(trial: &mut Trial) -> Result<(), End> {
 
 async fn first_run(trial: &mut Trial) -> Result<(), End> {
     let mut machine = trial.machine().await?;
+    let done = "sent each entry in a batch of its own";
     for _ in 0..trial.log.length() {
-        let next = machine.applied + 1;
-        machine
-            .run(trial, next..=next, "sent each entry in a batch of its own")
-            .await?;
+        machine.apply_next(trial, 1, done).await?;
     }
-    machine.look(trial, "sent all entries").await
+    machine.ask_queries(trial, "sent all entries").await
 }
 
 /// At least one command must be accepted. Otherwise the other checks would show nothing.
 async fn understood(trial: &mut Trial) -> Result<(), End> {
     let mut outcomes = trial.log.outcomes.values();
-    if outcomes.any(|said| said.0 == OutcomeKind::Ok) {
+    if outcomes.any(|outcome| outcome.0 == OutcomeKind::Ok) {
         return Ok(());
     }
     let first = trial.log.outcomes.iter().next();
-    let came = first.map(|(index, said)| {
+    let came = first.map(|(index, outcome)| {
         let entry = described(&trial.log.entry(*index));
-        format!("{entry} is answered by {said}, and the others likewise")
+        format!("{entry} is answered by {outcome}, and the others likewise")
     });
     let came = came.unwrap_or_default();
     fault("sent all commands", "at least one is OK", came)
@@ -208,27 +212,27 @@ async fn elsewhere(trial: &mut Trial) -> Result<(), End> {
     // A program that asks for the time in seconds must get another answer than the first process.
     sleep(Duration::from_millis(1100)).await;
     let done = "sent the same entries to another process, in larger batches";
-    machine.advance(trial, trial.log.length(), done).await
+    machine.apply_and_ask(trial, trial.log.length(), done).await
 }
 
 async fn only_asked(trial: &mut Trial) -> Result<(), End> {
     let mut machine = trial.machine().await?;
     let done = "asked all queries twice between two entries";
     for _ in 0..ENTRIES_MIN {
-        machine.look(trial, done).await?;
-        machine.look(trial, done).await?;
-        machine.look_at_once(trial).await?;
-        machine.go_on(trial, 1, done).await?;
+        machine.ask_queries(trial, done).await?;
+        machine.ask_queries(trial, done).await?;
+        machine.ask_queries_at_once(trial).await?;
+        machine.apply_next(trial, 1, done).await?;
     }
     Ok(())
 }
 
-/// A command that is refused must change nothing. So a process that never sees such commands must have the
-/// same state.
+/// Checks that a command which the state machine refuses changes nothing. A new process gets the same log, but with an empty entry in
+/// place of each command that the first process refused. It must give the same outcomes and answers as the first one.
 async fn refused(trial: &mut Trial) -> Result<(), End> {
     let is_refused = |kind| matches!(kind, OutcomeKind::Rejected | OutcomeKind::NotFound);
     let outcomes = trial.log.outcomes.iter();
-    let refused = outcomes.filter(|(_, said)| is_refused(said.0));
+    let refused = outcomes.filter(|(_, outcome)| is_refused(outcome.0));
     let refused: BTreeSet<u64> = refused.map(|(index, _)| *index).collect();
     if refused.is_empty() {
         return Err(End::NotTried("the program has refused no command"));
@@ -236,24 +240,18 @@ async fn refused(trial: &mut Trial) -> Result<(), End> {
     let mut machine = trial.new_machine(Surroundings::Usual).await?;
     let done = "sent the same entries, but none of those that were REJECTED or NOT_FOUND";
     for index in 1..=trial.log.length() {
-        let mut entries = [trial.log.entry(index)];
+        let mut entry = trial.log.entry(index);
         if refused.contains(&index) {
-            entries[0].payload = Some(Payload::Empty(Empty {}));
+            entry.payload = Some(Payload::Empty(Empty {}));
         }
-        let reply = machine.execute(&entries, 0, done).await?;
-        compare(trial, &entries, reply, done)?;
+        machine.run(trial, &[entry], done).await?;
     }
-    machine.look(trial, done).await
+    machine.ask_queries(trial, done).await
 }
 
-/// No command and no query may end the program, whatever its bytes are, and two processes must give the same outcome.
-async fn nonsense(trial: &mut Trial) -> Result<(), End> {
-    let first = trial.machine().await?;
-    let largest = match usize::try_from(first.hello.max_batch_bytes) {
-        Ok(bytes @ 1..) => bytes.min(COMMAND_BYTES),
-        _ => COMMAND_BYTES,
-    };
-    let texts = [
+/// Texts that programs often fail over. The longest has `largest` bytes.
+fn nonsense_texts(largest: usize) -> [Vec<u8>; 13] {
+    [
         b" ".to_vec(),
         b"\0".to_vec(),
         b"\xff\xfe".to_vec(),
@@ -267,13 +265,24 @@ async fn nonsense(trial: &mut Trial) -> Result<(), End> {
         b"[null]".to_vec(),
         b"[".repeat(largest.min(100_000)),
         b"x".repeat(largest),
-    ];
-    let mut machines = vec![first];
+    ]
+}
+
+/// Checks that the state machine survives any bytes, as a command and as a query. If the check can start a second process, both
+/// must give the same outcome for each such command.
+async fn nonsense(trial: &mut Trial) -> Result<(), End> {
+    const QUERY_BYTES_MAX: usize = 1 << 20;
+    let mut machines = vec![trial.machine().await?];
+    let largest = match usize::try_from(machines[0].hello.max_batch_bytes) {
+        Ok(bytes @ 1..) => bytes.min(COMMAND_BYTES),
+        // 0: the program has no limit of its own.
+        _ => COMMAND_BYTES,
+    };
     if let Program::Start(_) = trial.program {
         machines.push(trial.new_machine(Surroundings::Other).await?);
     }
-    for text in texts.map(Bytes::from) {
-        let mut first = None;
+    for text in nonsense_texts(largest).map(Bytes::from) {
+        let mut first_outcome = None;
         for machine in &mut machines {
             let entry = Entry {
                 payload: Some(Payload::Command(text.clone())),
@@ -281,86 +290,77 @@ async fn nonsense(trial: &mut Trial) -> Result<(), End> {
             };
             let what = described(&entry);
             let done = format!("sent {what}");
-            let reply = machine.execute(&[entry], 0, &done).await?;
-            for outcome in reply.outcomes {
-                let said = Said(outcome.kind(), outcome.data);
-                let done = format!("{done} to two processes");
-                same(
-                    first.get_or_insert_with(|| said.clone()),
-                    &said,
-                    &what,
-                    &done,
-                )?;
+            for outcome in machine.execute(&[entry], 0, &done).await?.outcomes {
+                let outcome = Answer(outcome.kind(), outcome.data);
+                let first = first_outcome.get_or_insert_with(|| outcome.clone());
+                expect_same(first, &outcome, &what, &format!("{done} to two processes"))?;
             }
-            if text.len() > 1 << 20 {
-                continue;
+            if text.len() <= QUERY_BYTES_MAX {
+                let query = machine.query(text.clone());
+                let answer = with_deadline(machine.client().query(query)).await;
+                let done = format!("{done}, and then the same as a query");
+                machine.expect_answer(answer, &done, "an answer").await?;
             }
-            let call = QueryRequest {
-                epoch: machine.epoch,
-                min_index: machine.applied,
-                query: text.clone(),
-            };
-            let answer = within(machine.client().query(call)).await;
-            let done = format!("{done}, and then the same as a query");
-            machine.answered(answer, &done, "an answer").await?;
         }
     }
     Ok(())
 }
 
-/// Entries that were applied before come again, after a new handshake. They must change nothing, and have the
-/// same outcomes, except those up to `results_floor`.
+/// Checks that the state machine does not run an entry twice. After a new handshake the daemon may send entries again. They must
+/// change nothing, and get their first outcomes. Only outcomes up to the `results_floor` of a batch may be forgotten, and are
+/// then `AlreadyApplied`.
 async fn repeated(trial: &mut Trial) -> Result<(), End> {
     let mut machine = trial.machine().await?;
     let first = machine.applied + 1;
-    machine.advance(trial, FEW, "sent some entries").await?;
+    machine
+        .apply_and_ask(trial, FEW, "sent some entries")
+        .await?;
 
     let end = machine.applied;
     let done = "shook hands again, and sent entries a second time, with a new one behind them";
-    machine.shake_hands(trial).await?;
-    machine.run(trial, first..=end, done).await?;
-    machine.look(trial, done).await?;
-    machine.shake_hands(trial).await?;
-    machine.run(trial, end - 3..=end + 1, done).await?;
-    machine.look(trial, done).await?;
+    // First only old entries. Then a few old ones and a new one in the same batch.
+    for indices in [first..=end, end - 3..=end + 1] {
+        machine.shake_hands(trial).await?;
+        let entries = trial.log.entries(indices);
+        machine.run(trial, &entries, done).await?;
+        machine.ask_queries(trial, done).await?;
+    }
 
+    // The next new entry allows the program to forget the first half of the outcomes.
     let floor = first + FEW / 2;
     let done =
         format!("sent an entry with results_floor {floor}, and then entries before it again");
-    let entries = vec![trial.log.entry(end + 2)];
+    let entries = [trial.log.entry(end + 2)];
     let reply = machine.execute(&entries, floor, &done).await?;
     compare(trial, &entries, reply, &done)?;
     machine.shake_hands(trial).await?;
-    let entries: Vec<Entry> = (first..=end).map(|index| trial.log.entry(index)).collect();
-    let mut reply = machine.execute(&entries, floor, &done).await?;
-    reply
-        .outcomes
-        .retain(|outcome| outcome.index > floor || outcome.kind() != OutcomeKind::AlreadyApplied);
-    for outcome in reply.outcomes {
-        let entry = trial.log.entry(outcome.index);
-        let reply = ExecuteReply {
-            outcomes: vec![outcome],
-            ..ExecuteReply::default()
-        };
-        compare(trial, &[entry], reply, &done)?;
+    let entries = trial.log.entries(first..=end);
+    let reply = machine.execute(&entries, floor, &done).await?;
+    for (entry, outcome) in entries.iter().zip(reply.outcomes) {
+        if entry.index > floor || outcome.kind() != OutcomeKind::AlreadyApplied {
+            let outcome = Answer(outcome.kind(), outcome.data);
+            trial.log.compare(entry, outcome, &done)?;
+        }
     }
-    machine.advance(trial, FEW, &done).await
+    machine.apply_and_ask(trial, FEW, &done).await
 }
 
 async fn gap(trial: &mut Trial) -> Result<(), End> {
     let mut machine = trial.machine().await?;
-    machine.go_on(trial, FEW, "sent some entries").await?;
+    machine.apply_next(trial, FEW, "sent some entries").await?;
     let applied = machine.applied;
     let done = format!("sent entry {} when {applied} was applied", applied + 2);
     let batch = machine.batch(vec![trial.log.entry(applied + 2)], 0);
-    let answer = within(machine.client().execute(batch)).await;
-    refuses(trial, &mut machine, answer, Code::FailedPrecondition, &done).await
+    let answer = with_deadline(machine.client().execute(batch)).await;
+    expect_refusal(trial, &mut machine, answer, Code::FailedPrecondition, &done).await
 }
 
-/// After a new handshake, the program must refuse batches, queries and handshakes of earlier epochs.
+/// Checks that the state machine refuses what comes late from an old connection. Each handshake opens a new epoch. After it, a batch
+/// and a query of the epoch before must be refused, and so must a handshake whose epoch is not higher.
 async fn old_epoch(trial: &mut Trial) -> Result<(), End> {
     let mut machine = trial.machine().await?;
-    machine.go_on(trial, FEW, "sent some entries").await?;
+    machine.apply_next(trial, FEW, "sent some entries").await?;
+    // These two are made now, and sent after the next handshake.
     let batch = machine.batch(vec![trial.log.entry(machine.applied + 1)], 0);
     let query = QueryRequest {
         epoch: machine.epoch,
@@ -369,33 +369,36 @@ async fn old_epoch(trial: &mut Trial) -> Result<(), End> {
     };
     machine.shake_hands(trial).await?;
     let latest = machine.epoch;
-    let answer = within(machine.client().execute(batch)).await;
+    let answer = with_deadline(machine.client().execute(batch)).await;
     let done = format!("sent a batch of an older epoch than {latest}");
-    refuses(trial, &mut machine, answer, Code::Aborted, &done).await?;
-    let answer = within(machine.client().query(query)).await;
+    expect_refusal(trial, &mut machine, answer, Code::Aborted, &done).await?;
+    let answer = with_deadline(machine.client().query(query)).await;
     let done = format!("sent a query of an older epoch than {latest}");
-    refuses(trial, &mut machine, answer, Code::Aborted, &done).await?;
+    expect_refusal(trial, &mut machine, answer, Code::Aborted, &done).await?;
+    // Each check of a refusal has shaken hands again.
     let latest = machine.epoch;
-    let mut again = machine.handshake_of(trial);
+    let mut again = machine.next_handshake(trial);
     again.epoch = latest;
-    let answer = within(machine.client().handshake(again)).await;
+    let answer = with_deadline(machine.client().handshake(again)).await;
     let done = format!("shook hands with epoch {latest} again");
-    refuses(trial, &mut machine, answer, Code::Aborted, &done).await
+    expect_refusal(trial, &mut machine, answer, Code::Aborted, &done).await
 }
 
-/// A batch and a handshake are sent at the same time. Whichever comes first, the answer to the handshake must stay true.
+/// Checks that a batch of an old epoch does not run after a newer handshake was answered. Sends a batch and a handshake at nearly the
+/// same time, with another delay in each round. Whichever wins, the applied index in the reply to the handshake must stay true: a
+/// second handshake must report the same one.
 async fn overtaken(trial: &mut Trial) -> Result<(), End> {
     let mut machine = trial.machine().await?;
     for round in 0..ROUNDS {
         let batch = machine.batch(machine.next_entries(trial, FEW / 2), 0);
-        let call = machine.handshake_of(trial);
+        let call = machine.next_handshake(trial);
         let (mut one, mut other) = (machine.client(), machine.client());
-        let (_, hello) = tokio::join!(within(one.execute(batch)), async {
+        let (_, hello) = tokio::join!(with_deadline(one.execute(batch)), async {
             sleep(Duration::from_millis(u64::from(round))).await;
-            within(other.handshake(call)).await
+            with_deadline(other.handshake(call)).await
         });
         let done = "sent a batch, and shook hands before it was answered";
-        let hello: HandshakeReply = machine.answered(hello, done, "an answer").await?;
+        let hello: HandshakeReply = machine.expect_answer(hello, done, "an answer").await?;
         machine.shake_hands(trial).await?;
         if machine.applied != hello.applied_index {
             let expected = format!(
@@ -406,28 +409,30 @@ async fn overtaken(trial: &mut Trial) -> Result<(), End> {
             return fault(done, expected, came);
         }
     }
-    unchanged(trial, &mut machine, "shook hands while batches ran").await
+    expect_unchanged(trial, &mut machine, "shook hands while batches ran").await
 }
 
-/// The program must refuse the daemon of another cluster or of another node.
+/// Checks that the state machine belongs to the node that first shook hands with it: it must refuse a handshake with another cluster id
+/// or another node id.
 async fn one_owner(trial: &mut Trial) -> Result<(), End> {
     let mut machine = trial.machine().await?;
     let (cluster, node) = (trial.cluster_id, trial.node_id);
+    // `^ 1` makes a different id.
     for (cluster_id, node_id, another) in [
         (cluster ^ 1, node, "cluster_id"),
         (cluster, node ^ 1, "node_id"),
     ] {
-        let mut call = machine.handshake_of(trial);
+        let mut call = machine.next_handshake(trial);
         call.cluster_id = wire::id_bytes(cluster_id);
         call.node_id = wire::id_bytes(node_id);
-        let answer = within(machine.client().handshake(call)).await;
+        let answer = with_deadline(machine.client().handshake(call)).await;
         let done = format!("shook hands for another {another}");
-        refuses(trial, &mut machine, answer, Code::FailedPrecondition, &done).await?;
+        expect_refusal(trial, &mut machine, answer, Code::FailedPrecondition, &done).await?;
     }
     Ok(())
 }
 
-/// Sends batches on one stream instead of a call for each.
+/// Checks the optional call `ExecuteStream`: several batches on one stream must get the same outcomes as with a call for each.
 async fn streamed(trial: &mut Trial) -> Result<(), End> {
     let mut machine = trial.machine().await?;
     if !machine.hello.execute_stream {
@@ -436,14 +441,14 @@ async fn streamed(trial: &mut Trial) -> Result<(), End> {
     let done = "sent batches on one ExecuteStream";
     let (sender, batches) = tokio::sync::mpsc::channel(1);
     let mut entries = machine.next_entries(trial, FEW / 4);
-    // There is room for one, and the call may need it: some servers answer nothing before they have a message.
+    // The first batch is queued before the call begins: some servers do not open the stream before they have a message.
     let _ = sender.send(machine.batch(entries.clone(), 0)).await;
     let call = ReceiverStream::new(batches);
-    let answer = within(machine.client().execute_stream(call)).await;
-    let mut replies = machine.answered(answer, done, "a stream").await?;
+    let answer = with_deadline(machine.client().execute_stream(call)).await;
+    let mut replies = machine.expect_answer(answer, done, "a stream").await?;
     for round in 1.. {
         let reply = machine
-            .next(&mut replies, done, "an answer to each batch")
+            .next_message(&mut replies, done, "an answer to each batch")
             .await?;
         let reply = machine.check_reply(&entries, reply, done)?;
         compare(trial, &entries, reply, done)?;
@@ -453,55 +458,62 @@ async fn streamed(trial: &mut Trial) -> Result<(), End> {
         entries = machine.next_entries(trial, FEW / 4);
         let _ = sender.send(machine.batch(entries.clone(), 0)).await;
     }
-    machine.look(trial, done).await
+    machine.ask_queries(trial, done).await
 }
 
-/// After `kill -9` between two batches, the state must be one that the program had before, and no older than
-/// it has said.
+/// Checks that the state machine survives `kill -9` between two batches. After a restart it must have the state after one of the
+/// entries that it got, and no earlier one than it had reported as durable.
 async fn killed(trial: &mut Trial) -> Result<(), End> {
     let mut machine = trial.new_machine(Surroundings::Usual).await?;
     for round in 0..KILLS {
         let done =
             "killed the process with SIGKILL after a batch was answered, and started it again";
-        machine.go_on(trial, FEW / 2, done).await?;
+        machine.apply_next(trial, FEW / 2, done).await?;
         if round == KILLS / 2 {
-            // A program may sync later than it answers. Here its state has reached the disk, if it ever does.
+            // A program may sync later than it answers. Wait for that once, so that not every restart begins with an empty state.
             wait_for_sync(trial, &mut machine).await?;
         }
         let (applied, durable) = (machine.applied, machine.durable);
         machine.kill_9();
         machine.start_again(trial).await?;
-        recovered(trial, &mut machine, durable..=applied, done).await?;
+        check_after_restart(trial, &mut machine, durable..=applied, done).await?;
     }
     Ok(())
 }
 
-/// After `kill -9` within a batch, the program must have applied the whole batch or nothing of it. First
-/// measures how long a batch takes, so that it is killed at different moments.
-async fn cut_off(trial: &mut Trial) -> Result<(), End> {
-    let mut machine = trial.new_machine(Surroundings::Usual).await?;
-    if !machine.hello.durable {
-        return Err(End::NotTried(
-            "the program is in memory, and begins at 0 after a crash",
-        ));
-    }
-    // The first answers to these entries come from a process that nobody kills.
+/// Finds how many entries a batch needs to take about [`CUT_TIME`], and sends [`KILLS`] such batches to a process that nobody kills.
+/// Its outcomes are the ones that a killed process must give later. Returns the number of entries, and how long the last batch took.
+async fn time_large_batches(
+    trial: &mut Trial,
+    machine: &mut Machine,
+) -> Result<(u64, Duration), End> {
     let begun = Instant::now();
-    machine.go_on(trial, FEW, "sent some entries").await?;
-    let each = begun.elapsed() / u32::try_from(FEW).unwrap_or(1);
-    let count = CUT_TIME.as_nanos() / each.as_nanos().max(1);
+    machine.apply_next(trial, FEW, "sent some entries").await?;
+    let time_per_entry = begun.elapsed() / u32::try_from(FEW).unwrap_or(1);
+    let count = CUT_TIME.as_nanos() / time_per_entry.as_nanos().max(1);
     let count = count.clamp(FEW.into(), BATCH_ENTRIES_MAX as u128) as u64;
     let mut took = Duration::ZERO;
     for _ in 0..KILLS {
         let entries = machine.next_entries(trial, count);
         let (begun, done) = (Instant::now(), "sent large batches");
-        let reply = machine.execute(&entries, 0, done).await?;
-        compare(trial, &entries, reply, done)?;
+        machine.run(trial, &entries, done).await?;
         took = begun.elapsed();
-        machine.look(trial, done).await?;
+        machine.ask_queries(trial, done).await?;
     }
+    Ok((count, took))
+}
+
+/// Checks that a batch is atomic: after `kill -9` in its middle, the state machine must have applied all of it or nothing. Each
+/// round kills the process a little later within a large batch.
+async fn cut_off(trial: &mut Trial) -> Result<(), End> {
+    let mut reference = trial.new_machine(Surroundings::Usual).await?;
+    if !reference.hello.durable {
+        let reason = "the program is in memory, and begins at 0 after a crash";
+        return Err(End::NotTried(reason));
+    }
+    let (count, took) = time_large_batches(trial, &mut reference).await?;
     let mut machine = trial.new_machine(Surroundings::Usual).await?;
-    machine.go_on(trial, FEW, "sent some entries").await?;
+    machine.apply_next(trial, FEW, "sent some entries").await?;
     for round in 0..KILLS {
         let before = machine.applied;
         let entries = machine.next_entries(trial, count);
@@ -524,7 +536,7 @@ async fn cut_off(trial: &mut Trial) -> Result<(), End> {
             let expected = format!("applied_index {before} or {end}");
             return fault(&done, expected, format!("applied_index {applied}"));
         }
-        recovered(trial, &mut machine, durable..=end, &done).await?;
+        check_after_restart(trial, &mut machine, durable..=end, &done).await?;
     }
     Ok(())
 }
@@ -533,20 +545,22 @@ async fn cut_off(trial: &mut Trial) -> Result<(), End> {
 async fn terminated(trial: &mut Trial) -> Result<(), End> {
     let mut machine = trial.new_machine(Surroundings::Usual).await?;
     let done = "sent SIGTERM after a batch was answered";
-    machine.go_on(trial, FEW, done).await?;
+    machine.apply_next(trial, FEW, done).await?;
     let (applied, status) = (machine.applied, machine.terminate().await?);
     if status.code() != Some(0) {
         return fault(done, "the process exits with 0", status.to_string());
     }
     let done = "sent SIGTERM after a batch was answered, and started the program again";
     machine.start_again(trial).await?;
-    recovered(trial, &mut machine, applied..=applied, done).await
+    check_after_restart(trial, &mut machine, applied..=applied, done).await
 }
 
-/// Another process that gets the snapshot must have the same state, and go on from there.
+/// Checks that a snapshot has the whole state. A second process restores the snapshot of the first one, and must then give the same
+/// answers. If the program keeps its state on disk, the restored state must also survive `kill -9`.
 async fn snapshot(trial: &mut Trial) -> Result<(), End> {
     let mut old = trial.machine().await?;
-    old.advance(trial, 2 * FEW, "sent some entries").await?;
+    old.apply_and_ask(trial, 2 * FEW, "sent some entries")
+        .await?;
     let index = old.applied;
     let chunks = take_snapshot(trial, &mut old).await?;
 
@@ -554,8 +568,8 @@ async fn snapshot(trial: &mut Trial) -> Result<(), End> {
     let done = format!(
         "gave the snapshot as of entry {index} to another process, which had applied a few entries"
     );
-    new.go_on(trial, FEW / 4, "sent some entries").await?;
-    taken_in(trial, &mut new, &chunks, &done).await?;
+    new.apply_next(trial, FEW / 4, "sent some entries").await?;
+    restore_and_check(trial, &mut new, &chunks, &done).await?;
     if new.hello.durable {
         new.kill_9();
         new.start_again(trial).await?;
@@ -565,13 +579,14 @@ async fn snapshot(trial: &mut Trial) -> Result<(), End> {
             let came = format!("applied_index {}", new.applied);
             return fault(&done, expected, came);
         }
-        new.advance(trial, FEW, &done).await?;
+        new.apply_and_ask(trial, FEW, &done).await?;
     }
     Ok(())
 }
 
-/// The program takes in a snapshot. It must have the state of then, and go on from there.
-async fn taken_in(
+/// Sends the `chunks` of a snapshot to the state machine. Afterwards its applied index must be that of the snapshot, and it must answer
+/// queries and further entries like the process that made the snapshot. `done` says in the report of a fault what the check has done.
+async fn restore_and_check(
     trial: &mut Trial,
     machine: &mut Machine,
     chunks: &[RestoreChunk],
@@ -579,30 +594,28 @@ async fn taken_in(
 ) -> Result<(), End> {
     let index = chunks.first().map_or(0, |chunk| chunk.index);
     let answer = machine.restore(chunks).await;
-    let restored = machine
-        .answered(answer, done, "an answer to Restore")
-        .await?;
-    let restored = restored.applied_index;
+    let reply = machine.expect_answer(answer, done, "an answer to Restore");
+    let restored = reply.await?.applied_index;
     machine.shake_hands(trial).await?;
-    if (restored, machine.applied) != (index, index) {
-        let came = format!(
-            "{restored} from Restore, and {} in the next handshake",
-            machine.applied
-        );
+    let applied = machine.applied;
+    if restored != index || applied != index {
+        let came = format!("{restored} from Restore, and {applied} in the next handshake");
         return fault(done, format!("applied_index {index}"), came);
     }
-    machine.look(trial, done).await?;
-    machine.advance(trial, FEW, done).await
+    machine.ask_queries(trial, done).await?;
+    machine.apply_and_ask(trial, FEW, done).await
 }
 
-/// The program must refuse a snapshot that is incomplete, damaged or older than its state, and keep its
-/// state.
+/// Checks that the state machine refuses a snapshot that is incomplete, damaged or older than its own state, and that it keeps its state
+/// then.
 async fn bad_snapshot(trial: &mut Trial) -> Result<(), End> {
     let mut old = trial.machine().await?;
-    old.go_on(trial, FEW, "sent some entries").await?;
+    old.apply_next(trial, FEW, "sent some entries").await?;
     let good = take_snapshot(trial, &mut old).await?;
     let mut machine = trial.new_machine(Surroundings::Usual).await?;
-    machine.go_on(trial, FEW / 2, "sent some entries").await?;
+    machine
+        .apply_next(trial, FEW / 2, "sent some entries")
+        .await?;
 
     let (mut unfinished, mut damaged) = (good.clone(), good.clone());
     for chunk in &mut unfinished {
@@ -617,55 +630,56 @@ async fn bad_snapshot(trial: &mut Trial) -> Result<(), End> {
     ] {
         let done = format!("sent a snapshot {what}");
         let answer = machine.restore(&chunks).await;
-        refuses(trial, &mut machine, answer, Code::DataLoss, &done).await?;
+        expect_refusal(trial, &mut machine, answer, Code::DataLoss, &done).await?;
     }
-    machine.go_on(trial, FEW, "sent some entries").await?;
-    let done = format!(
-        "sent a snapshot as of entry {FEW} when {} was applied",
-        machine.applied
-    );
+    machine.apply_next(trial, FEW, "sent some entries").await?;
+    // Now the process is ahead of the intact snapshot.
+    let applied = machine.applied;
+    let done = format!("sent a snapshot as of entry {FEW} when {applied} was applied");
     let answer = machine.restore(&good).await;
-    refuses(trial, &mut machine, answer, Code::FailedPrecondition, &done).await
+    expect_refusal(trial, &mut machine, answer, Code::FailedPrecondition, &done).await
 }
 
-/// The first answers to all entries come from the program as it was before a change. The changed one must give the same, also
-/// behind a snapshot of the old one. This is the last check, because the log begins anew.
+/// Checks that a changed state-machine program can replace the earlier one (`--before`) in a running cluster. The earlier program
+/// answers all entries first. The changed one must give the same answers, both when it runs the entries itself and when it restores a
+/// snapshot of the earlier one. This is the last check, because it forgets the answers that the other checks have recorded.
 async fn changed(trial: &mut Trial) -> Result<(), End> {
     let Some(before) = trial.before.clone() else {
         return Err(End::NotTried("it needs the program as it was: --before"));
     };
     trial.log = Log::new(trial.log.commands.clone(), trial.log.queries.clone());
-    let now = std::mem::replace(&mut trial.program, before);
+    let changed_program = std::mem::replace(&mut trial.program, before);
     let mut old = trial.new_machine(Surroundings::Usual).await?;
     let done = "sent all entries to the program as it was";
-    old.advance(trial, trial.log.length(), done).await?;
+    old.apply_and_ask(trial, trial.log.length(), done).await?;
     let chunks = match take_snapshot(trial, &mut old).await {
         Err(End::NotTried(_)) => None,
         chunks => Some(chunks?),
     };
 
-    trial.program = now;
-    // A timer that came with a later version has no time yet, and the old program does not know it.
+    trial.program = changed_program;
+    // Timers are not compared: the changed program may have one that the earlier program does not know.
     trial.log.timers.clear();
     let mut new = trial.new_machine(Surroundings::Usual).await?;
     let done = "sent the entries of the program as it was to the changed one";
     let version = trial.log.entry(trial.log.length()).version;
-    let (lowest, highest) = (new.hello.version_min.max(1), new.hello.version_max.max(1));
+    let (lowest, highest) = versions_of(&new.hello);
     if !(lowest..=highest).contains(&version) {
         let expected = format!("it can run version {version}, which is in force");
         let came = format!("it can run versions {lowest} to {highest}");
         return fault(done, expected, came);
     }
-    new.advance(trial, trial.log.length(), done).await?;
+    new.apply_and_ask(trial, trial.log.length(), done).await?;
     if let Some(chunks) = chunks {
         let mut new = trial.new_machine(Surroundings::Usual).await?;
         let done = "gave a snapshot of the program as it was to the changed one";
-        taken_in(trial, &mut new, &chunks, done).await?;
+        restore_and_check(trial, &mut new, &chunks, done).await?;
     }
     Ok(())
 }
 
-/// Takes a snapshot, and checks the form of its chunks. After the first one it sends entries, as the daemon does.
+/// Asks the state machine for a snapshot, and returns its chunks in the form in which they are restored. Checks the index, term, number
+/// and checksum of each. After the first chunk it sends further entries, as the daemon may: they must not get into the snapshot.
 async fn take_snapshot(trial: &mut Trial, machine: &mut Machine) -> Result<Vec<RestoreChunk>, End> {
     let Some(format) = machine.hello.snapshot_formats.first().cloned() else {
         return Err(End::NotTried(
@@ -680,30 +694,21 @@ async fn take_snapshot(trial: &mut Trial, machine: &mut Machine) -> Result<Vec<R
         epoch: machine.epoch,
         format: format.clone(),
     };
-    let answer = within(machine.client().snapshot(call)).await;
-    let mut stream = machine
-        .answered(answer, &done, "a stream of chunks")
-        .await?;
+    let answer = with_deadline(machine.client().snapshot(call)).await;
+    let stream = machine.expect_answer(answer, &done, "a stream of chunks");
+    let mut stream = stream.await?;
     let mut chunks = Vec::<RestoreChunk>::new();
     while chunks.last().is_none_or(|chunk| !chunk.last) {
-        let chunk = machine
-            .next(&mut stream, &done, "chunks, until one has `last`")
-            .await?;
-        let number = u64::try_from(chunks.len()).unwrap_or(u64::MAX);
-        let expected = (
-            index,
-            trial.log.entry(index).term,
-            number,
-            crc32c::crc32c(&chunk.data),
-        );
-        let found = (chunk.index, chunk.term, chunk.chunk, chunk.crc32c);
-        if found != expected {
-            let described = |(index, term, number, crc): (u64, u64, u64, u32)| {
-                format!(
-                    "a chunk with index {index}, term {term}, number {number}, CRC-32C {crc:08x}"
-                )
-            };
-            return fault(&done, described(expected), described(found));
+        let chunk = machine.next_message(&mut stream, &done, "chunks, until one has `last`");
+        let chunk = chunk.await?;
+        let number = chunks.len() as u64;
+        let in_words = |index: u64, term: u64, number: u64, crc: u32| {
+            format!("a chunk with index {index}, term {term}, number {number}, CRC-32C {crc:08x}")
+        };
+        let expected = in_words(index, term_of(index), number, crc32c::crc32c(&chunk.data));
+        let came = in_words(chunk.index, chunk.term, chunk.chunk, chunk.crc32c);
+        if came != expected {
+            return fault(&done, expected, came);
         }
         chunks.push(RestoreChunk {
             epoch: 0,
@@ -716,7 +721,7 @@ async fn take_snapshot(trial: &mut Trial, machine: &mut Machine) -> Result<Vec<R
             last: chunk.last,
         });
         if number == 0 {
-            machine.go_on(trial, FEW / 2, &done).await?;
+            machine.apply_next(trial, FEW / 2, &done).await?;
         }
     }
     Ok(chunks)
@@ -729,20 +734,24 @@ async fn wait_for_sync(trial: &mut Trial, machine: &mut Machine) -> Result<(), E
     let (applied, until) = (machine.applied, Instant::now() + WAIT);
     while machine.hello.durable && machine.durable < applied && Instant::now() < until {
         sleep(PAUSE).await;
-        machine.go_on(trial, 1, "sent entries one by one").await?;
+        machine
+            .apply_next(trial, 1, "sent entries one by one")
+            .await?;
     }
     Ok(())
 }
 
-/// Checks a program that was started again: it must have the state after one of the `possible` entries, and know the
-/// outcomes up to there. Then it gets the entries after that one again.
-async fn recovered(
+/// Checks a state machine that was started again. If it keeps its state on disk, its applied index must be one of the `possible` ones;
+/// else it must be 0. It must still know the outcomes up to there. Then it gets the entries that it has lost again. `done` says in the
+/// report of a fault what the check has done.
+async fn check_after_restart(
     trial: &mut Trial,
     machine: &mut Machine,
     possible: RangeInclusive<u64>,
     done: &str,
 ) -> Result<(), End> {
     let (applied, end) = (machine.applied, *possible.end());
+    // What the applied index should have been, if it is wrong.
     let expected = match machine.hello.durable {
         true if possible.contains(&applied) => None,
         true if *possible.start() == end => Some(format!("applied_index {end}")),
@@ -757,14 +766,15 @@ async fn recovered(
         return fault(done, expected, format!("applied_index {applied}"));
     }
     if applied > 0 {
-        machine.run(trial, 1..=applied, done).await?;
+        let entries = trial.log.entries(1..=applied);
+        machine.run(trial, &entries, done).await?;
         machine.shake_hands(trial).await?;
     }
-    machine.advance(trial, end - applied, done).await
+    machine.apply_and_ask(trial, end - applied, done).await
 }
 
 /// After a call that was refused: the program has applied nothing, and goes on.
-async fn unchanged(trial: &mut Trial, machine: &mut Machine, done: &str) -> Result<(), End> {
+async fn expect_unchanged(trial: &mut Trial, machine: &mut Machine, done: &str) -> Result<(), End> {
     let applied = machine.applied;
     machine.shake_hands(trial).await?;
     if machine.applied != applied {
@@ -772,11 +782,12 @@ async fn unchanged(trial: &mut Trial, machine: &mut Machine, done: &str) -> Resu
         let came = format!("applied_index {}", machine.applied);
         return fault(done, expected, came);
     }
-    machine.advance(trial, FEW / 4, done).await
+    machine.apply_and_ask(trial, FEW / 4, done).await
 }
 
-/// The program must have refused a call with this code, and is as before.
-async fn refuses<T>(
+/// Checks that the `answer` of the state machine to a wrong call is a refusal with this gRPC `code`, and that the call has changed
+/// nothing. `done` says in the report of a fault what the check has sent.
+async fn expect_refusal<T>(
     trial: &mut Trial,
     machine: &mut Machine,
     answer: Result<T, Status>,
@@ -784,11 +795,14 @@ async fn refuses<T>(
     done: &str,
 ) -> Result<(), End> {
     let came = match answer {
-        Err(status) if status.code() == code => return unchanged(trial, machine, done).await,
-        Err(status) => refusal(&status),
+        Err(status) if status.code() == code => {
+            return expect_unchanged(trial, machine, done).await;
+        }
+        Err(status) => described_status(&status),
         Ok(_) => "it was accepted".to_owned(),
     };
-    let wanted = refusal(&Status::new(code, ""));
+    // The name of the code alone, without the colon that would lead to a message.
+    let wanted = described_status(&Status::new(code, ""));
     let expected = format!("it is refused with {}", wanted.trim_end_matches([':', ' ']));
     fault(done, expected, came)
 }

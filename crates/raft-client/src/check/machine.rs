@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
-use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
+use bytes::Bytes;
 use rustix::process::Signal;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::transport::Channel;
@@ -21,7 +21,7 @@ use wire::state_machine::{
     QueryManyRequest, QueryReply, QueryRequest, RestoreChunk, RestoreReply,
 };
 
-use super::trial::{End, Fault, Program, Said, Trial, described, fault, shown, term_of};
+use super::trial::{Answer, End, Program, Trial, described, fault, shown, term_of};
 use crate::basics::label_of;
 use crate::connection::open_channel;
 use crate::credentials::Credentials;
@@ -71,7 +71,7 @@ pub(super) struct Machine {
 struct Process {
     /// The program, with all that it has started.
     group: ProcessGroup,
-    place: PathBuf,
+    data_directory: PathBuf,
     surroundings: Surroundings,
 }
 
@@ -80,20 +80,21 @@ impl Trial {
     pub async fn machine(&mut self) -> Result<Machine, End> {
         match self.program {
             Program::Start(_) => self.new_machine(Surroundings::Usual).await,
-            Program::Port(port) => Machine::at(self, port).await,
+            Program::Port(port) => Machine::connect_to(self, port).await,
         }
     }
 
-    /// Starts the program with a new data directory, and shakes hands. It must not have applied anything yet.
+    /// Starts a new process of the state-machine program with an empty data directory, and shakes hands with it as the daemon would.
+    /// It is a fault if the program says that it has applied entries already.
     pub async fn new_machine(&mut self, surroundings: Surroundings) -> Result<Machine, End> {
         if let Program::Port(_) = self.program {
             return Err(End::NotTried(
                 "it needs a program that this check can start and end: -- PROGRAM",
             ));
         }
-        self.places += 1;
-        let place = self.folder.path().join(self.places.to_string());
-        let (process, client) = begin(self, place, surroundings).await?;
+        self.data_directories += 1;
+        let data_directory = self.folder.path().join(self.data_directories.to_string());
+        let (process, client) = start_program(self, data_directory, surroundings).await?;
         let mut machine = Machine::new(client, Some(process));
         machine.shake_hands(self).await?;
         if machine.applied != 0 {
@@ -106,8 +107,8 @@ impl Trial {
 }
 
 impl Machine {
-    /// Shakes hands with a program that runs already.
-    pub async fn at(trial: &mut Trial, port: u16) -> Result<Self, End> {
+    /// Connects to a state-machine program that the user has started at this port, and shakes hands with it as the daemon would.
+    pub async fn connect_to(trial: &mut Trial, port: u16) -> Result<Self, End> {
         let client = match connect((Ipv4Addr::LOCALHOST, port).into()).await {
             Ok(client) => client,
             Err(came) => {
@@ -117,7 +118,7 @@ impl Machine {
         };
         let mut machine = Self::new(client, None);
         machine.shake_hands(trial).await?;
-        // The first check begins, and would change the state of somebody else.
+        // No check has sent a command yet, so what the program has applied is somebody else's state. The checks would spoil it.
         if trial.log.outcomes.is_empty() && machine.applied != 0 {
             let expected = "a program that has applied nothing yet";
             let came = format!("applied_index {}", machine.applied);
@@ -149,14 +150,15 @@ impl Machine {
         }
     }
 
-    /// Ends the program, starts it again in its data directory, and shakes hands. It must have another nonce now.
+    /// Kills the process if it still runs, starts the program again on the same data directory, and shakes hands. It is a fault if the
+    /// new process has the same nonce as the old one: by the nonce the daemon notices a restart.
     pub async fn start_again(&mut self, trial: &mut Trial) -> Result<(), End> {
         let Some(mut old) = self.process.take() else {
             return Ok(());
         };
         old.group.end();
-        let (place, surroundings) = (old.place.clone(), old.surroundings);
-        let (process, client) = begin(trial, place, surroundings).await?;
+        let directory = old.data_directory.clone();
+        let (process, client) = start_program(trial, directory, old.surroundings).await?;
         let nonce = self.hello.nonce;
         *self = Self::new(client, Some(process));
         self.shake_hands(trial).await?;
@@ -185,7 +187,7 @@ impl Machine {
     }
 
     /// A handshake as the daemon sends it: with a larger epoch, and always the same owner.
-    pub fn handshake_of(&self, trial: &mut Trial) -> HandshakeRequest {
+    pub fn next_handshake(&self, trial: &mut Trial) -> HandshakeRequest {
         trial.epoch += 1;
         HandshakeRequest {
             protocol_min: 1,
@@ -196,13 +198,15 @@ impl Machine {
         }
     }
 
-    /// Opens a new epoch, and remembers what the program says of itself.
+    /// Sends the program a handshake with a new epoch, as the daemon does on each new connection. Checks the reply against the contract,
+    /// and remembers it with the epoch and the program's applied index.
     pub async fn shake_hands(&mut self, trial: &mut Trial) -> Result<(), End> {
-        let call = self.handshake_of(trial);
+        let call = self.next_handshake(trial);
         let epoch = call.epoch;
         let done = "shook hands";
-        let answer = within(self.client.handshake(call)).await;
-        let hello = self.answered(answer, done, "an answer").await?;
+        let answer = with_deadline(self.client.handshake(call)).await;
+        let hello = self.expect_answer(answer, done, "an answer").await?;
+        // The first demand of the contract that the reply breaks.
         let expected = if hello.protocol != 1 {
             "protocol 1, which is the only one there is"
         } else if !hello.cluster_id.is_empty()
@@ -212,8 +216,7 @@ impl Machine {
         } else if hello.applied_index > 0 && hello.applied_term != term_of(hello.applied_index) {
             "in applied_term the term of the entry at applied_index"
         } else {
-            let versions = (hello.version_min.max(1), hello.version_max.max(1));
-            trial.log.versions.get_or_insert(versions);
+            trial.log.versions.get_or_insert(versions_of(&hello));
             (self.hello, self.epoch, self.applied) = (hello.clone(), epoch, hello.applied_index);
             return Ok(());
         };
@@ -221,21 +224,21 @@ impl Machine {
     }
 
     /// The next message of a stream, which must not have ended.
-    pub async fn next<T>(
+    pub async fn next_message<T>(
         &mut self,
         stream: &mut Streaming<T>,
         done: &str,
         expected: &str,
     ) -> Result<T, End> {
-        let message = within(stream.message()).await;
+        let message = with_deadline(stream.message()).await;
         let message =
             message.and_then(|it| it.ok_or_else(|| Status::unavailable("the stream ended")));
-        self.answered(message.map(Response::new), done, expected)
+        self.expect_answer(message.map(Response::new), done, expected)
             .await
     }
 
-    /// Turns what a call returned into a sentence if it is an error.
-    pub async fn answered<T>(
+    /// The message that a call returned. If the call failed, that is a fault: after the check has `done` something, it `expected` more.
+    pub async fn expect_answer<T>(
         &mut self,
         answer: Result<Response<T>, Status>,
         done: &str,
@@ -243,15 +246,16 @@ impl Machine {
     ) -> Result<T, End> {
         match answer {
             Ok(answer) => Ok(answer.into_inner()),
-            Err(status) => fault(done, expected, self.told(&status).await),
+            Err(status) => fault(done, expected, self.explain_failure(&status).await),
         }
     }
 
-    /// What a status says; and if the process has ended, how, and with which last words.
-    async fn told(&mut self, status: &Status) -> String {
-        let said = refusal(status);
+    /// Describes a failed call for the author of the program: how the process ended if it did, or else the gRPC status; and the last
+    /// lines that the program printed.
+    async fn explain_failure(&mut self, status: &Status) -> String {
+        let status_text = described_status(status);
         let Some(process) = &mut self.process else {
-            return said;
+            return status_text;
         };
         // A process that fails breaks the connection first, and ends then. `state-machine run` ends when its program has been
         // silent for as long as a call may take, and says what may be wrong.
@@ -262,11 +266,12 @@ impl Machine {
         if may_have_ended && let Some(ended) = process.ended_within(LAST_WORDS_WAIT).await {
             return format!("the process ended ({ended}){}", process.last_lines());
         }
-        format!("{said}{}", process.last_lines())
+        format!("{status_text}{}", process.last_lines())
     }
 
-    /// Sends entries in as few batches as the program takes them in, and checks the form of the answers. Returns the last
-    /// answer, with the outcomes of all.
+    /// Sends entries to the program, in as few batches as its limits allow, and checks the form of each reply. Returns the last reply,
+    /// with the outcomes of all batches. The program may forget outcomes up to `results_floor`. `done` says in the report of a fault
+    /// what the check has done.
     pub async fn execute(
         &mut self,
         entries: &[Entry],
@@ -277,9 +282,9 @@ impl Machine {
         loop {
             let (batch, later) = rest.split_at(self.batch_length(rest));
             let call = self.batch(batch.to_vec(), results_floor);
-            let answer = within(self.client.execute(call)).await;
-            let expected = format!("an outcome for {}", of(batch));
-            let reply = self.answered(answer, done, &expected).await?;
+            let answer = with_deadline(self.client.execute(call)).await;
+            let expected = format!("an outcome for {}", described_batch(batch));
+            let reply = self.expect_answer(answer, done, &expected).await?;
             let mut reply = self.check_reply(batch, reply, done)?;
             outcomes.append(&mut reply.outcomes);
             if later.is_empty() {
@@ -298,7 +303,8 @@ impl Machine {
         }
     }
 
-    /// Checks the form of the answer to a batch, and keeps the applied index.
+    /// Checks the form of the program's reply to a batch of `entries`, and remembers its applied and durable index. What the outcomes
+    /// say is not checked here. `done` says in the report of a fault what the check has done.
     pub fn check_reply(
         &mut self,
         entries: &[Entry],
@@ -306,12 +312,16 @@ impl Machine {
         done: &str,
     ) -> Result<ExecuteReply, End> {
         let last = entries.last().map_or(0, |entry| entry.index);
+        // A batch may repeat entries that were applied before.
         let applied = self.applied.max(last);
         let sent: Vec<u64> = entries.iter().map(|it| it.index).collect();
-        let named: Vec<u64> = reply.outcomes.iter().map(|it| it.index).collect();
-        if named != sent {
-            let expected = format!("an outcome for each of {}, with its index", of(entries));
-            return fault(done, expected, format!("outcomes for {named:?}"));
+        let answered: Vec<u64> = reply.outcomes.iter().map(|it| it.index).collect();
+        if answered != sent {
+            let expected = format!(
+                "an outcome for each of {}, with its index",
+                described_batch(entries)
+            );
+            return fault(done, expected, format!("outcomes for {answered:?}"));
         }
         let mut outcomes = reply.outcomes.iter();
         if let Some(outcome) = outcomes.find(|it| it.kind() == OutcomeKind::Unspecified) {
@@ -324,33 +334,34 @@ impl Machine {
             return fault(done, expected, came);
         }
         let is_durable = self.hello.durable;
-        let most = if is_durable { applied } else { 0 };
-        if reply.durable_index > most {
+        let durable_max = if is_durable { applied } else { 0 };
+        if reply.durable_index > durable_max {
             let expected = format!(
-                "a durable_index that a crash leaves, which is at most {most}, because `durable` is {is_durable}"
+                "a durable_index that a crash leaves, which is at most {durable_max}, because `durable` is {is_durable}"
             );
             let came = format!("durable_index {}", reply.durable_index);
             return fault(done, expected, came);
         }
-        self.check_source((reply.epoch, reply.nonce), done)?;
+        self.check_source(reply.epoch, reply.nonce, done)?;
         (self.applied, self.durable) = (applied, reply.durable_index);
         Ok(reply)
     }
 
     /// An answer must name the epoch of the call and the nonce of the process. The daemon takes no other.
-    fn check_source(&self, named: (u64, u64), done: &str) -> Result<(), End> {
-        let expected = (self.epoch, self.hello.nonce);
-        if named == expected {
+    fn check_source(&self, epoch: u64, nonce: u64, done: &str) -> Result<(), End> {
+        let came = format!("epoch {epoch} and nonce {nonce}");
+        let right = format!("epoch {} and nonce {}", self.epoch, self.hello.nonce);
+        if came == right {
             return Ok(());
         }
-        let told = |(epoch, nonce)| format!("epoch {epoch} and nonce {nonce}");
-        let expected = format!("{} in the answer, as in the handshake", told(expected));
-        fault(done, expected, told(named))
+        let expected = format!("{right} in the answer, as in the handshake");
+        fault(done, expected, came)
     }
 
-    /// How many of these entries, from the first one on, the program takes in one batch. Like the daemon, this check
-    /// sends an entry alone that is larger than `max_batch_bytes`.
+    /// How many of these entries, from the first one on, fit into one batch by the limits that the program has named in its handshake.
+    /// It is at least one: like the daemon, this check sends an entry alone that is larger than `max_batch_bytes`.
     fn batch_length(&self, entries: &[Entry]) -> usize {
+        // In a handshake, 0 means no limit.
         let most = |limit: u64| match limit {
             0 => usize::MAX,
             limit => usize::try_from(limit).unwrap_or(usize::MAX),
@@ -370,59 +381,74 @@ impl Machine {
     /// The next entries for one batch: `count`, or as many as the program takes.
     pub fn next_entries(&self, trial: &Trial, count: u64) -> Vec<Entry> {
         let next = self.applied + 1;
-        let entries = (next..next + count).map(|index| trial.log.entry(index));
-        let mut entries: Vec<Entry> = entries.collect();
+        let mut entries = trial.log.entries(next..next + count);
         entries.truncate(self.batch_length(&entries));
         entries
     }
 
-    /// Sends these entries. Each outcome must be the first one of its entry.
+    /// Sends these entries. Each outcome must be the same as the first one that any process has given for its entry.
     pub async fn run(
         &mut self,
         trial: &mut Trial,
-        indices: RangeInclusive<u64>,
+        entries: &[Entry],
         done: &str,
     ) -> Result<(), End> {
-        let entries: Vec<Entry> = indices.map(|index| trial.log.entry(index)).collect();
-        let reply = self.execute(&entries, 0, done).await?;
-        compare(trial, &entries, reply, done)
+        let reply = self.execute(entries, 0, done).await?;
+        compare(trial, entries, reply, done)
     }
 
     /// Sends the next entries, in small batches.
-    pub async fn go_on(&mut self, trial: &mut Trial, count: u64, done: &str) -> Result<(), End> {
+    pub async fn apply_next(
+        &mut self,
+        trial: &mut Trial,
+        count: u64,
+        done: &str,
+    ) -> Result<(), End> {
         const BATCH_ENTRIES: u64 = 7;
         let end = self.applied + count;
         while self.applied < end {
             let last = end.min(self.applied + BATCH_ENTRIES);
-            self.run(trial, self.applied + 1..=last, done).await?;
+            let entries = trial.log.entries(self.applied + 1..=last);
+            self.run(trial, &entries, done).await?;
         }
         Ok(())
     }
 
-    /// The same, and then [`Machine::look`].
-    pub async fn advance(&mut self, trial: &mut Trial, count: u64, done: &str) -> Result<(), End> {
-        self.go_on(trial, count, done).await?;
-        self.look(trial, done).await
+    /// The same, and then [`Machine::ask_queries`].
+    pub async fn apply_and_ask(
+        &mut self,
+        trial: &mut Trial,
+        count: u64,
+        done: &str,
+    ) -> Result<(), End> {
+        self.apply_next(trial, count, done).await?;
+        self.ask_queries(trial, done).await
     }
 
-    /// Asks all queries. Each answer must be the first one of this query at this index.
-    pub async fn look(&mut self, trial: &mut Trial, done: &str) -> Result<(), End> {
+    /// A query of the latest epoch about the present state.
+    pub fn query(&self, query: Bytes) -> QueryRequest {
+        QueryRequest {
+            epoch: self.epoch,
+            min_index: self.applied,
+            query,
+        }
+    }
+
+    /// Asks all queries. Each answer must be the same as the first one that any process has given at this applied index.
+    pub async fn ask_queries(&mut self, trial: &mut Trial, done: &str) -> Result<(), End> {
         for (number, query) in trial.log.queries.clone().into_iter().enumerate() {
-            let call = QueryRequest {
-                epoch: self.epoch,
-                min_index: self.applied,
-                query: query.clone(),
-            };
-            let answer = within(self.client.query(call)).await;
+            let answer = with_deadline(self.client.query(self.query(query.clone()))).await;
             let expected = format!("an answer to the query {}", shown(&query));
-            let reply = self.answered(answer, done, &expected).await?;
+            let reply = self.expect_answer(answer, done, &expected).await?;
             self.check_answer(trial, number, reply, done)?;
         }
         Ok(())
     }
 
-    /// The same with all queries in one call, if the program offers that.
-    pub async fn look_at_once(&mut self, trial: &mut Trial) -> Result<(), End> {
+    /// Asks the queries in one `QueryMany` call, as many as the program takes there; nothing if it does not offer that call. The answers
+    /// come on a stream in any order. Each query must get exactly one, and it must be the same as the first one that any process has
+    /// given at this applied index.
+    pub async fn ask_queries_at_once(&mut self, trial: &mut Trial) -> Result<(), End> {
         let done = "asked all queries in one QueryMany";
         let queries = trial.log.queries.iter();
         let queries = queries.take(self.hello.max_queries as usize).cloned();
@@ -431,18 +457,19 @@ impl Machine {
             min_index: self.applied,
             queries: queries.collect(),
         };
-        let mut open: BTreeSet<usize> = (0..call.queries.len()).collect();
-        if open.is_empty() {
+        let mut unanswered: BTreeSet<usize> = (0..call.queries.len()).collect();
+        if unanswered.is_empty() {
             return Ok(());
         }
-        let answer = within(self.client.query_many(call)).await;
-        let mut messages = self.answered(answer, done, "a stream").await?;
-        while !open.is_empty() {
-            let expected = format!("one answer to each query, by its number; {open:?} are open");
-            let message = self.next(&mut messages, done, &expected).await?;
+        let answer = with_deadline(self.client.query_many(call)).await;
+        let mut messages = self.expect_answer(answer, done, "a stream").await?;
+        while !unanswered.is_empty() {
+            let expected =
+                format!("one answer to each query, by its number; {unanswered:?} are open");
+            let message = self.next_message(&mut messages, done, &expected).await?;
             for reply in message.replies {
                 let number = reply.number as usize;
-                if !open.remove(&number) {
+                if !unanswered.remove(&number) {
                     return fault(done, expected, format!("number {number}"));
                 }
                 self.check_answer(trial, number, reply, done)?;
@@ -451,6 +478,9 @@ impl Machine {
         Ok(())
     }
 
+    /// Checks the program's `reply` to the query with this `number`: it must be about the present state, come from the present process,
+    /// and say the same as the first answer to this query at this applied index. `done` says in the report of a fault what the check has
+    /// done.
     fn check_answer(
         &self,
         trial: &mut Trial,
@@ -463,9 +493,9 @@ impl Machine {
             let came = format!("one as of {}", reply.applied_index);
             return fault(done, expected, came);
         }
-        self.check_source((reply.epoch, reply.nonce), done)?;
-        let said = Said(reply.kind(), reply.data);
-        trial.log.compare_answer((self.applied, number), said, done)
+        self.check_source(reply.epoch, reply.nonce, done)?;
+        let answer = Answer(reply.kind(), reply.data);
+        trial.log.compare_answer(self.applied, number, answer, done)
     }
 
     /// Sends a snapshot.
@@ -477,8 +507,13 @@ impl Machine {
         for chunk in &mut chunks {
             chunk.epoch = self.epoch;
         }
-        within(self.client.restore(tokio_stream::iter(chunks))).await
+        with_deadline(self.client.restore(tokio_stream::iter(chunks))).await
     }
+}
+
+/// The lowest and the highest version of its commands that a program can run. One that does not say it has only version 1.
+pub(super) fn versions_of(hello: &HandshakeReply) -> (u32, u32) {
+    (hello.version_min.max(1), hello.version_max.max(1))
 }
 
 /// Compares the outcomes of a batch with the first ones of its entries, and the timer after it.
@@ -489,15 +524,17 @@ pub(super) fn compare(
     done: &str,
 ) -> Result<(), End> {
     for (entry, outcome) in entries.iter().zip(reply.outcomes) {
-        let said = Said(outcome.kind(), outcome.data);
-        trial.log.compare(entry, said, done)?;
+        let answer = Answer(outcome.kind(), outcome.data);
+        trial.log.compare(entry, answer, done)?;
     }
     let (applied, timer) = (reply.applied_index, reply.wake_at_log_time_ms);
     trial.log.compare_timer(applied, timer, done)
 }
 
 /// Gives up a call that takes longer than the daemon would wait.
-pub(super) async fn within<T>(call: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
+pub(super) async fn with_deadline<T>(
+    call: impl Future<Output = Result<T, Status>>,
+) -> Result<T, Status> {
     let late = |_| {
         let sentence = format!("no answer within {} s", CALL_WAIT.as_secs());
         Err(Status::deadline_exceeded(sentence))
@@ -506,13 +543,13 @@ pub(super) async fn within<T>(call: impl Future<Output = Result<T, Status>>) -> 
 }
 
 /// A refusal as the guide writes it: FAILED_PRECONDITION.
-pub(super) fn refusal(status: &Status) -> String {
+pub(super) fn described_status(status: &Status) -> String {
     let code = label_of(status.code()).replace('-', "_").to_uppercase();
     format!("{code}: {}", status.message())
 }
 
 /// The entries of a batch, in a sentence.
-fn of(entries: &[Entry]) -> String {
+fn described_batch(entries: &[Entry]) -> String {
     match entries {
         [one] => described(one),
         [first, .., last] => format!("entries {} to {}", first.index, last.index),
@@ -527,77 +564,74 @@ async fn connect(address: SocketAddr) -> Result<StateMachineClient<Channel>, Str
     Ok(client.max_decoding_message_size(usize::MAX))
 }
 
-/// Starts a process, and waits until it listens.
-async fn begin(
+/// Starts a process of the state-machine program on this data directory, and connects to it as soon as it listens. It is a fault if
+/// the process ends before that, or takes longer than [`START_WAIT`].
+async fn start_program(
     trial: &Trial,
-    place: PathBuf,
+    data_directory: PathBuf,
     surroundings: Surroundings,
 ) -> Result<(Process, StateMachineClient<Channel>), End> {
     let Program::Start(words) = &trial.program else {
         unreachable!("only a program that can be started has a data directory");
     };
     let shown: Vec<_> = words.iter().map(|word| word.to_string_lossy()).collect();
-    let fault = |came: String| {
-        let wait = START_WAIT.as_secs();
-        End::Fault(Fault {
-            done: format!("started `{}`", shown.join(" ")),
-            expected: format!(
-                "within {wait} s it listens at LEEKY_BIND_IP and LEEKY_STATE_MACHINE_PORT"
-            ),
-            came,
-        })
+    let done = format!("started `{}`", shown.join(" "));
+    let wait = START_WAIT.as_secs();
+    let expected =
+        format!("within {wait} s it listens at LEEKY_BIND_IP and LEEKY_STATE_MACHINE_PORT");
+    let (mut process, address) = match Process::start(words, data_directory, surroundings) {
+        Ok(started) => started,
+        Err(error) => return fault(&done, expected, error.to_string()),
     };
-    let started = Process::start(words, place, surroundings);
-    let (mut process, address) = started.map_err(|error| fault(error.to_string()))?;
     let until = Instant::now() + START_WAIT;
-    loop {
+    let reason = loop {
         let reason = match connect(address).await {
             Ok(client) => return Ok((process, client)),
             Err(reason) => reason,
         };
-        if let Some(status) = process.ended_within(LOOK_INTERVAL).await {
-            let came = format!("it ended ({status}){}", process.last_lines());
-            return Err(fault(came));
+        match process.ended_within(LOOK_INTERVAL).await {
+            Some(status) => break format!("it ended ({status})"),
+            None if Instant::now() >= until => break reason,
+            None => {}
         }
-        if Instant::now() >= until {
-            return Err(fault(format!("{reason}{}", process.last_lines())));
-        }
-    }
+    };
+    fault(&done, expected, reason + &process.last_lines())
 }
 
 impl Process {
-    /// Starts the program in the folder `place`, and tells it a free port, which is returned, too.
+    /// Starts the program (`words` are its command line) with the variables that a node would give it. What it prints goes to a file beside
+    /// its data directory. Also returns the address at which it was told to listen.
     fn start(
         words: &[std::ffi::OsString],
-        place: PathBuf,
+        data_directory: PathBuf,
         surroundings: Surroundings,
     ) -> io::Result<(Self, SocketAddr)> {
-        fs::create_dir_all(&place)?;
+        fs::create_dir_all(&data_directory)?;
         let address = free_address()?;
         let output = File::options()
             .create(true)
             .append(true)
-            .open(log_of(&place))?;
+            .open(log_of(&data_directory))?;
         let errors = output.try_clone()?;
         let group = ProcessGroup::start(words, |command| {
             command
                 .env("LEEKY_BIND_IP", address.ip().to_string())
                 .env("LEEKY_STATE_MACHINE_PORT", address.port().to_string())
-                .env("LEEKY_DATA_DIR", &place)
+                .env("LEEKY_DATA_DIR", &data_directory)
                 .env_remove("LEEKY_STATE_MACHINE_SOCKET")
                 .env_remove("LEEKY_STATE_MACHINE_COMMAND")
                 .stdin(Stdio::null())
                 .stdout(output)
                 .stderr(errors);
             if surroundings == Surroundings::Other {
-                // Another day, hour and minute for who asks for the local time.
+                // Shows a program whose results depend on the local time, the language, or the order of Python's hash tables.
                 command.env("TZ", "CHECK-23:59").env("LC_ALL", "C");
                 command.env("PYTHONHASHSEED", "4711");
             }
         })?;
         let process = Self {
             group,
-            place,
+            data_directory,
             surroundings,
         };
         Ok((process, address))
@@ -616,7 +650,7 @@ impl Process {
 
     /// The end of what the process has printed, for the end of a sentence.
     fn last_lines(&self) -> String {
-        let text = fs::read(log_of(&self.place)).unwrap_or_default();
+        let text = fs::read(log_of(&self.data_directory)).unwrap_or_default();
         let text = String::from_utf8_lossy(&text);
         let lines: Vec<&str> = text.lines().collect();
         let last = &lines[lines.len().saturating_sub(LAST_LINES)..];
@@ -637,6 +671,6 @@ fn free_address() -> io::Result<SocketAddr> {
         .local_addr()
 }
 
-fn log_of(place: &Path) -> PathBuf {
-    place.with_extension("log")
+fn log_of(data_directory: &Path) -> PathBuf {
+    data_directory.with_extension("log")
 }

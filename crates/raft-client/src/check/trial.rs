@@ -77,15 +77,16 @@ pub(super) fn fault<T>(
 
 /// An outcome of a command, or an answer to a query.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Said(pub OutcomeKind, pub Bytes);
+pub(super) struct Answer(pub OutcomeKind, pub Bytes);
 
 /// The entries, and what the program has answered to them first.
+#[derive(Default)]
 pub(super) struct Log {
     pub commands: Vec<Bytes>,
     pub queries: Vec<Bytes>,
-    pub outcomes: BTreeMap<u64, Said>,
+    pub outcomes: BTreeMap<u64, Answer>,
     /// By the applied index, and the number of the query.
-    pub answers: BTreeMap<(u64, usize), Said>,
+    pub answers: BTreeMap<(u64, usize), Answer>,
     /// By the applied index: the log time at which the program wants to be called next; 0: never.
     pub timers: BTreeMap<u64, u64>,
     /// The lowest and the highest version that the first program can run.
@@ -104,7 +105,7 @@ pub(super) struct Trial {
     /// Has a folder for each data directory, and the program's output.
     pub folder: TempDir,
     /// How many data directories there are.
-    pub places: u32,
+    pub data_directories: u32,
 }
 
 impl Log {
@@ -112,10 +113,7 @@ impl Log {
         Self {
             commands,
             queries,
-            outcomes: BTreeMap::new(),
-            answers: BTreeMap::new(),
-            timers: BTreeMap::new(),
-            versions: None,
+            ..Self::default()
         }
     }
 
@@ -126,19 +124,22 @@ impl Log {
         (commands + commands / (ENTRIES_PER_TERM - 1) + 2).max(ENTRIES_MIN)
     }
 
-    /// The same entry each time. The log never ends: the commands are repeated.
+    /// Makes the entry at `index` of the log that all checks send. It is the same each time. Each term has [`ENTRIES_PER_TERM`] entries,
+    /// of which the first is empty, as after an election. The others have the commands in turn, again and again.
     pub fn entry(&self, index: u64) -> Entry {
-        let begun = (index - 1) / ENTRIES_PER_TERM;
-        let payload = if (index - 1).is_multiple_of(ENTRIES_PER_TERM) {
+        // Indices and terms count from 1.
+        let (entries_before, term) = (index - 1, term_of(index));
+        let payload = if entries_before.is_multiple_of(ENTRIES_PER_TERM) {
             Payload::Empty(Empty {})
         } else {
-            let number = usize::try_from(index - begun - 2).unwrap_or(usize::MAX);
-            Payload::Command(self.commands[number % self.commands.len()].clone())
+            // Each term so far has begun with one entry that is no command.
+            let commands_before = usize::try_from(entries_before - term).unwrap_or(usize::MAX);
+            Payload::Command(self.commands[commands_before % self.commands.len()].clone())
         };
         let (lowest, highest) = self.versions.unwrap_or((1, 1));
         Entry {
             index,
-            term: term_of(index),
+            term,
             log_time_ms: index * LOG_TIME_STEP_MS,
             payload: Some(payload),
             version: match index < NEW_VERSION_FROM {
@@ -149,14 +150,19 @@ impl Log {
         }
     }
 
+    /// The entries at these indices.
+    pub fn entries(&self, indices: impl Iterator<Item = u64>) -> Vec<Entry> {
+        indices.map(|index| self.entry(index)).collect()
+    }
+
     /// Compares an outcome with the first one of this entry, if there is one.
-    pub fn compare(&mut self, entry: &Entry, said: Said, done: &str) -> Result<(), End> {
+    pub fn compare(&mut self, entry: &Entry, answer: Answer, done: &str) -> Result<(), End> {
         if !matches!(entry.payload, Some(Payload::Command(_))) {
             return Ok(());
         }
         let first = self.outcomes.entry(entry.index);
-        let first = first.or_insert_with(|| said.clone());
-        same(first, &said, &described(entry), done)
+        let first = first.or_insert_with(|| answer.clone());
+        expect_same(first, &answer, &described(entry), done)
     }
 
     /// Compares a timer with the first one after this entry, if there is one.
@@ -170,16 +176,19 @@ impl Log {
         fault(done, expected, timer.to_string())
     }
 
-    /// Compares an answer with the first one to this query at this index, if there is one.
-    pub fn compare_answer(&mut self, at: (u64, usize), said: Said, done: &str) -> Result<(), End> {
-        let first = self.answers.entry(at).or_insert_with(|| said.clone());
-        let (applied, query) = (at.0, shown(&self.queries[at.1]));
-        same(
-            first,
-            &said,
-            &format!("the query {query} after entry {applied}"),
-            done,
-        )
+    /// Compares an answer with the first one that the query with this `number` got when `applied` was the last entry.
+    pub fn compare_answer(
+        &mut self,
+        applied: u64,
+        number: usize,
+        answer: Answer,
+        done: &str,
+    ) -> Result<(), End> {
+        let first = self.answers.entry((applied, number));
+        let first = first.or_insert_with(|| answer.clone());
+        let query = shown(&self.queries[number]);
+        let what = format!("the query {query} after entry {applied}");
+        expect_same(first, &answer, &what, done)
     }
 }
 
@@ -189,7 +198,7 @@ pub(super) fn term_of(index: u64) -> u64 {
 }
 
 /// Each answer must be as the first one.
-pub(super) fn same(first: &Said, now: &Said, what: &str, done: &str) -> Result<(), End> {
+pub(super) fn expect_same(first: &Answer, now: &Answer, what: &str, done: &str) -> Result<(), End> {
     if first == now {
         return Ok(());
     }
@@ -197,7 +206,7 @@ pub(super) fn same(first: &Said, now: &Said, what: &str, done: &str) -> Result<(
     fault(done, expected, now.to_string())
 }
 
-impl std::fmt::Display for Said {
+impl std::fmt::Display for Answer {
     fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let kind = match self.0 {
             OutcomeKind::Unspecified => "an outcome without a kind:",

@@ -22,20 +22,23 @@ pub(super) fn in_order(
     sorted(&root, &arguments).unwrap_or(arguments)
 }
 
-/// Sorts the arguments: first the verb, then the flags, then the words, so that flags may stand anywhere on
-/// the command line. `None` if there is no verb, or none that exists, or if the verb is `help`.
+/// Rewrites a command line into the order that clap reads without doubt: the program, the verb, all flags, `--`, and the words
+/// (positional arguments). `root` describes all verbs. `None` if there is no verb, or none that exists, or if the verb is `help`.
+///
+/// Some verbs end with a free *text* of many words, such as the value of a PUT. There, a flag only counts as a flag if it stands before
+/// the first word of the text or after the last one.
 fn sorted(root: &Command, arguments: &[OsString]) -> Option<Vec<OsString>> {
     let (program, rest) = arguments.split_first()?;
     let mut rest = rest.iter();
     let mut command = root;
     let (mut verb, mut flags, mut words) = (Vec::new(), Vec::new(), Vec::<OsString>::new());
-    // What looks like flags within a text. Another word behind it makes it a part of the text.
-    let mut behind = Vec::new();
+    // Flags after the beginning of a text. They become part of the text if another word follows them.
+    let mut trailing_flags = Vec::new();
     while let Some(word) = rest.next() {
-        let place = place_after(command, words.len());
+        let positional = positional_after(command, words.len());
         let within_text = is_within_text(command, words.len());
         if word == "--" {
-            words.append(&mut behind);
+            words.append(&mut trailing_flags);
             if within_text {
                 words.push(word.clone());
             }
@@ -45,19 +48,23 @@ fn sorted(root: &Command, arguments: &[OsString]) -> Option<Vec<OsString>> {
         let flag = flag_of(command, word);
         let flag = flag.filter(|(flag, _)| !(within_text && asks_for_help(flag)));
         if let Some((flag, has_value)) = flag {
-            let flags = if within_text { &mut behind } else { &mut flags };
+            let flags = if within_text {
+                &mut trailing_flags
+            } else {
+                &mut flags
+            };
             flags.push(word.clone());
             if flag.get_action().takes_values() && !has_value {
                 flags.extend(rest.next().cloned());
             }
         } else if within_text {
-            words.append(&mut behind);
+            words.append(&mut trailing_flags);
             words.push(word.clone());
         } else if word.as_encoded_bytes().starts_with(b"-") && word.len() > 1 {
             // The verb has no such flag. It is a word if a word may begin with a hyphen here. If not, clap will
             // refuse it as an unknown flag. `-h` before any word asks for help.
             let asks_for_help = word == "-h" && words.is_empty();
-            let is_word = place.is_some_and(|place| takes_hyphen(place, word));
+            let is_word = positional.is_some_and(|positional| takes_hyphen(positional, word));
             match is_word && !asks_for_help {
                 true => words.push(word.clone()),
                 false => flags.push(word.clone()),
@@ -76,15 +83,10 @@ fn sorted(root: &Command, arguments: &[OsString]) -> Option<Vec<OsString>> {
     if verb.is_empty() {
         return None;
     }
-    let mut sorted = vec![program.clone()];
-    sorted.extend(verb);
-    sorted.extend(flags);
-    sorted.extend(behind);
     if !words.is_empty() {
-        sorted.push("--".into());
-        sorted.extend(words);
+        words.insert(0, "--".into());
     }
-    Some(sorted)
+    Some([vec![program.clone()], verb, flags, trailing_flags, words].concat())
 }
 
 /// The flag with exactly that name, and whether its value follows after `=`.
@@ -105,17 +107,17 @@ fn asks_for_help(flag: &Arg) -> bool {
 }
 
 /// The argument that takes the next word after `words` words; the last argument may take many.
-fn place_after(command: &Command, words: usize) -> Option<&Arg> {
-    let mut places = command.get_positionals();
+fn positional_after(command: &Command, words: usize) -> Option<&Arg> {
+    let mut positionals = command.get_positionals();
     let last = command
         .get_positionals()
         .last()
         .filter(|last| is_many(last));
-    places.nth(words).or(last)
+    positionals.nth(words).or(last)
 }
 
-fn is_many(place: &Arg) -> bool {
-    place
+fn is_many(positional: &Arg) -> bool {
+    positional
         .get_num_args()
         .is_some_and(|count| count.max_values() > 1)
 }
@@ -127,12 +129,13 @@ fn is_within_text(command: &Command, words: usize) -> bool {
         && command.get_positionals().last().is_some_and(is_text)
 }
 
-fn takes_hyphen(place: &Arg, word: &OsStr) -> bool {
+fn takes_hyphen(positional: &Arg, word: &OsStr) -> bool {
     let is_number = || {
         word.to_str()
             .is_some_and(|word| word.parse::<f64>().is_ok())
     };
-    place.is_allow_hyphen_values_set() || (place.is_allow_negative_numbers_set() && is_number())
+    positional.is_allow_hyphen_values_set()
+        || (positional.is_allow_negative_numbers_set() && is_number())
 }
 
 #[cfg(test)]

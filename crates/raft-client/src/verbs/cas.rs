@@ -1,11 +1,11 @@
 //! `raft-client CAS key old new`
 
 use std::ffi::{OsStr, OsString};
-use std::os::unix::ffi::OsStrExt;
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
 
 use clap::Args;
 
-use super::output::{Output, joined, key, said};
+use super::output::{Output, key_command, put_entry};
 use crate::client::Client;
 use crate::error::ClientError;
 
@@ -34,25 +34,23 @@ pub struct Cas {
 impl Cas {
     /// The entry, with each value as one word or as a JSON string.
     pub(crate) fn entry(&self) -> Result<Vec<u8>, ClientError> {
-        let (old, new) = (operand(&self.old), operand(&self.new));
-        let words = [OsStr::new("CAS"), key(&self.key)?];
-        let values = [OsStr::from_bytes(&old), OsStr::from_bytes(&new)];
-        Ok(joined(&[words, values].concat()))
+        let values = [&self.old, &self.new].map(|value| OsString::from_vec(operand(value)));
+        key_command("CAS", &self.key, &values)
     }
 
     pub(super) async fn run(&self, client: &mut Client) -> Result<Output, ClientError> {
-        let reply = client.put_entry(self.entry()?.into()).await?;
-        said(reply.kind(), &reply.data, Output::line)
+        put_entry(client, self.entry()?).await
     }
 }
 
-/// Writes a value for the state machine: unchanged if it is one word, and otherwise in double quotes.
+/// Writes the old or the new value of a CAS command so that the key-value store can tell the two apart: unchanged if it is one word,
+/// and otherwise as a JSON string.
 fn operand(value: &OsStr) -> Vec<u8> {
     let bytes = value.as_bytes();
-    let word = !bytes.is_empty()
+    let is_one_word = !bytes.is_empty()
         && !bytes.starts_with(b"\"")
         && !bytes.iter().any(u8::is_ascii_whitespace);
-    if word {
+    if is_one_word {
         return bytes.to_vec();
     }
     let mut quoted = vec![b'"'];

@@ -84,7 +84,8 @@ pub struct Check {
 }
 
 impl Check {
-    /// The plan that the flags describe.
+    /// Turns the flags of `raft-client check` into its plan: the program to test, and the commands and queries to test it with. The commands
+    /// are the lines of the file `--commands`. Without flags there are built-in commands and queries.
     fn plan(&self) -> Result<Plan, ClientError> {
         let read = |path: &PathBuf| {
             fs::read(path).map_err(|error| {
@@ -106,6 +107,7 @@ impl Check {
             [] => QUERIES.map(Bytes::from).into(),
             queries => queries.iter().cloned().map(Bytes::from).collect(),
         };
+        // With `--run`, the program reads and writes lines, and our `state-machine run` speaks gRPC for it.
         let start = |mut words: Vec<OsString>| {
             if self.run {
                 words.splice(..0, [state_machine(), "run".into(), "--".into()]);
@@ -128,7 +130,8 @@ impl Check {
         })
     }
 
-    /// Tries the program, and prints the result of each check at once.
+    /// Runs `raft-client check`: tests the state-machine program, prints the result of each check as soon as it is known, and ends with
+    /// their sum. The exit code says whether one has failed.
     pub(super) async fn run(&self) -> Result<Output, ClientError> {
         let interrupted = interruption()?;
         let (mut passed, mut failed, mut left_out) = (0, 0, 0);
@@ -139,7 +142,7 @@ impl Check {
                 Err(End::NotTried(_)) => left_out += 1,
             }
             // A reader that closes the output, such as `head`, is not an error.
-            let _ = io::stdout().write_all(told(found).as_bytes());
+            let _ = io::stdout().write_all(result_lines(found).as_bytes());
         });
         // If it is interrupted, the program ends, too, and its folders are removed.
         tokio::select! {
@@ -160,8 +163,9 @@ impl Check {
     }
 }
 
-/// One line for each check, and more if it failed.
-fn told(found: &Found) -> String {
+/// What is printed for the result of one check: a line with its name, and for a failure what was done, what the contract demands, what
+/// the program did, and where its author should look.
+fn result_lines(found: &Found) -> String {
     let name = found.name;
     match &found.result {
         Ok(()) => format!("ok         {name}\n"),

@@ -25,11 +25,11 @@ Examples:
   raft-client credentials revoke shop --credentials /var/lib/leeky-raft")]
 pub struct Credentials {
     #[command(subcommand)]
-    what: What,
+    action: Action,
 }
 
 #[derive(Debug, Subcommand)]
-enum What {
+enum Action {
     Create(Create),
     List(List),
     Revoke(Revoke),
@@ -93,18 +93,21 @@ impl Credentials {
         client: &mut Client,
         data: Option<&Path>,
     ) -> Result<Output, ClientError> {
-        match &self.what {
-            What::Create(create) => create.run(client, data).await,
-            What::List(List {}) => {
+        match &self.action {
+            Action::Create(create) => create.run(client, data).await,
+            Action::List(List {}) => {
                 let listed = client.credentials(None).await?;
                 Ok(Output::bytes(&table(&listed)))
             }
-            What::Revoke(Revoke { name }) => revoke(client, name).await,
+            Action::Revoke(Revoke { name }) => revoke(client, name).await,
         }
     }
 }
 
 impl Create {
+    /// Runs `raft-client credentials create`: signs a new client credential with the cluster's key, which it reads from the `data` directory
+    /// of a node, and writes it to NAME.pem. Then it tries to add the credential to the cluster's list. That may fail: the file is valid
+    /// without it.
     async fn run(&self, client: &mut Client, data: Option<&Path>) -> Result<Output, ClientError> {
         let Create { name, role, life } = self;
         let Some(data) = data.filter(|data| data.is_dir()) else {
@@ -147,7 +150,7 @@ impl Create {
         let mut output = Output::line(sentence.as_bytes());
         match client.credentials(Some(made)).await {
             Ok(listed) if is_revoked(&listed, name) => {
-                // If it stays, it is good for nothing.
+                // If the file cannot be removed, no harm is done: no node accepts it.
                 let _ = std::fs::remove_file(&file);
                 return Err(ClientError::Rejected(format!(
                     "The name {name:?} was revoked, and nobody gets it again. Choose another one, such as {name}-2"
@@ -166,6 +169,8 @@ impl Create {
     }
 }
 
+/// Runs `raft-client credentials revoke`: tells the cluster to refuse this client name for good. The name need not be on the cluster's
+/// list of credentials, but then it may be a typing error, so there is a warning.
 async fn revoke(client: &mut Client, name: &str) -> Result<Output, ClientError> {
     let listed = client.credentials(None).await?;
     let revoked = ListedCredential {
@@ -207,6 +212,7 @@ fn table(listed: &[ListedCredential]) -> Vec<u8> {
     listed.iter().map(line).collect::<String>().into_bytes()
 }
 
+/// Reads the value of `--role`.
 fn role(text: &str) -> Result<Role, String> {
     match Role::named(text) {
         Role::Unspecified => Err("it is reader, writer or admin".to_owned()),

@@ -1,10 +1,10 @@
 //! `raft-client DELETE key`
 
-use std::ffi::{OsStr, OsString};
+use std::ffi::OsString;
 
 use clap::Args;
 
-use super::output::{Output, joined, key, said};
+use super::output::{Output, key_command, put_entry};
 use crate::client::Client;
 use crate::error::ClientError;
 
@@ -20,8 +20,6 @@ pub struct Delete {
 
 impl Delete {
     pub(super) async fn run(&self, client: &mut Client) -> Result<Output, ClientError> {
-        let entry = joined(&[OsStr::new("DELETE"), key(&self.key)?]);
-        let reply = client.put_entry(entry.into()).await?;
-        said(reply.kind(), &reply.data, Output::line)
+        put_entry(client, key_command("DELETE", &self.key, &[])?).await
     }
 }

@@ -1,10 +1,10 @@
 //! `raft-client entry words...`
 
-use std::ffi::{OsStr, OsString};
+use std::ffi::OsString;
 
 use clap::Args;
 
-use super::output::{Output, joined, said, standard_input};
+use super::output::{Output, joined, output_of, standard_input};
 use crate::client::Client;
 use crate::error::ClientError;
 
@@ -36,12 +36,11 @@ impl Entry {
         if self.stdin {
             return standard_input();
         }
-        let words: Vec<&OsStr> = self.words.iter().map(OsString::as_os_str).collect();
-        Ok(joined(&words))
+        Ok(joined(&self.words))
     }
 
     pub(super) async fn run(&self, client: &mut Client) -> Result<Output, ClientError> {
         let reply = client.put_entry(self.bytes()?.into()).await?;
-        said(reply.kind(), &reply.data, Output::bytes)
+        output_of(reply.kind(), &reply.data, Output::bytes)
     }
 }

@@ -1,10 +1,10 @@
 //! `raft-client GET key`
 
-use std::ffi::{OsStr, OsString};
+use std::ffi::OsString;
 
 use clap::Args;
 
-use super::output::{Output, joined, key};
+use super::output::{Output, key_command};
 use super::query::ask;
 use crate::client::Client;
 use crate::error::ClientError;
@@ -28,7 +28,6 @@ pub struct Get {
 
 impl Get {
     pub(super) async fn run(&self, client: &mut Client) -> Result<Output, ClientError> {
-        let query = joined(&[OsStr::new("GET"), key(&self.key)?]);
-        ask(client, query, self.stale).await
+        ask(client, key_command("GET", &self.key, &[])?, self.stale).await
     }
 }

@@ -27,9 +27,7 @@ impl Health {
             client.wait_for_votes().await?;
         }
         let serving = client.health().await?;
-        let lines = serving.iter().map(|address| format!("{address} SERVING"));
-        Ok(Output::line(
-            lines.collect::<Vec<_>>().join("\n").as_bytes(),
-        ))
+        let lines: Vec<_> = serving.iter().map(|it| format!("{it} SERVING")).collect();
+        Ok(Output::line(lines.join("\n").as_bytes()))
     }
 }

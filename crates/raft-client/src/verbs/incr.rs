@@ -1,10 +1,10 @@
 //! `raft-client INCR key [n]`
 
-use std::ffi::{OsStr, OsString};
+use std::ffi::OsString;
 
 use clap::Args;
 
-use super::output::{Output, joined, key, said};
+use super::output::{Output, key_command, put_entry};
 use crate::client::Client;
 use crate::error::ClientError;
 
@@ -27,14 +27,11 @@ pub struct Incr {
 
 impl Incr {
     pub(crate) fn entry(&self) -> Result<Vec<u8>, ClientError> {
-        let n = self.n.map(|n| n.to_string());
-        let mut words = vec![OsStr::new("INCR"), key(&self.key)?];
-        words.extend(n.as_deref().map(OsStr::new));
-        Ok(joined(&words))
+        let n = self.n.map(|n| n.to_string().into());
+        key_command("INCR", &self.key, n.as_slice())
     }
 
     pub(super) async fn run(&self, client: &mut Client) -> Result<Output, ClientError> {
-        let reply = client.put_entry(self.entry()?.into()).await?;
-        said(reply.kind(), &reply.data, Output::line)
+        put_entry(client, self.entry()?).await
     }
 }

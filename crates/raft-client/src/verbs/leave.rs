@@ -33,10 +33,11 @@ impl Leave {
         };
         let id = hex(&node.node_id);
         let reply = client.leave(node.node_id).await?;
-        let sentence = match (quoted(&reply.sentence), reply.removed) {
-            (none, true) if none.is_empty() => format!("{name} has left"),
-            (none, false) if none.is_empty() => format!("{name} was kept as a voter"),
-            (sentence, _) => sentence.replace(&id, &name),
+        // The leader's explanation, if it gives one, calls the node by its id.
+        let sentence = match quoted(&reply.sentence).as_str() {
+            "" if reply.removed => format!("{name} has left"),
+            "" => format!("{name} was kept as a voter"),
+            sentence => sentence.replace(&id, &name),
         };
         Ok(match reply.removed {
             true => Output::line(sentence.as_bytes()),

@@ -1,11 +1,11 @@
 //! `raft-client LIST [prefix]`
 
-use std::ffi::{OsStr, OsString};
+use std::ffi::OsString;
 
 use clap::Args;
 use wire::raft::ResultKind;
 
-use super::output::{Output, joined, key, print, said};
+use super::output::{Output, joined, key, output_of, print};
 use crate::client::Client;
 use crate::error::ClientError;
 
@@ -39,43 +39,43 @@ pub struct List {
 
 impl List {
     pub(crate) fn query(&self) -> Result<Vec<u8>, ClientError> {
-        let mut words = vec![OsStr::new("LIST")];
+        let mut words = vec!["LIST".into()];
         if let Some(prefix) = self.prefix.as_deref().filter(|prefix| !prefix.is_empty()) {
             words.push(key(prefix)?);
         }
         if let Some(after) = &self.after {
-            words.extend([OsStr::new("after"), key(after)?]);
+            words.extend(["after".into(), key(after)?]);
         }
         Ok(joined(&words))
     }
 
-    /// Prints the keys page by page, until the list ends or the reader closes the output.
+    /// Runs `raft-client LIST`. The key-value store answers with one page of keys, and with the query for the next page. Prints page after
+    /// page, until the list ends or the reader closes the output.
     pub(super) async fn run(&self, client: &mut Client) -> Result<Output, ClientError> {
         let mut query = self.query()?;
         let mut output = Output::default();
         loop {
             let reply = client.query(query.clone().into(), self.stale).await?;
             if reply.kind() != ResultKind::Ok {
-                return said(reply.kind(), &reply.data, Output::line);
+                return output_of(reply.kind(), &reply.data, Output::line);
             }
             if self.stale {
                 let index = reply.applied_index;
                 output.stderr = format!("[STALE] as of index {index}\n").into_bytes();
             }
             let (keys, next) = page(&reply.data);
-            // All keys may not fit into memory. Without keys nothing is printed, not even an empty line.
-            let read_on = keys.is_empty() || print(&[keys, b"\n"].concat())?;
+            // Each page is printed at once, because all keys together may not fit into memory. Without keys nothing is printed, not even an empty line.
+            let is_still_read = keys.is_empty() || print(&[keys, b"\n"].concat())?;
             match next {
                 Some(next) if next == query => {
                     let sentence =
                         "the state machine answers the same again, and the list has no end";
                     return Err(ClientError::Invalid(sentence.to_owned()));
                 }
-                Some(next) if read_on => query = next.to_vec(),
-                _ => break,
+                Some(next) if is_still_read => query = next.to_vec(),
+                _ => return Ok(output),
             }
         }
-        Ok(output)
     }
 }
 

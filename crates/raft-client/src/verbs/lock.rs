@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep, timeout};
 use wire::ProcessGroup;
 use wire::raft::ResultKind;
 
-use super::output::{Output, interruption, joined, key, said};
+use super::output::{Output, interruption, key_command, output_of};
 use crate::basics::{duration, duration_up_to};
 use crate::client::Client;
 use crate::error::ClientError;
@@ -88,13 +88,13 @@ pub struct Lock {
 }
 
 /// A lock that this client was given.
-struct Held {
+struct HeldLock {
     token: String,
     /// When the last confirmed request for it was sent, as [`now`] says it.
     sent: Cell<Duration>,
 }
 
-impl Held {
+impl HeldLock {
     /// How long ago that was.
     fn age(&self) -> Duration {
         now().saturating_sub(self.sent.get())
@@ -102,42 +102,53 @@ impl Held {
 }
 
 impl Lock {
+    /// Runs `raft-client lock`: gets the lock, runs the user's command while it renews the lock, and gives the lock back. With `--once-in`,
+    /// the lock is kept for that time after a success, so that no other machine runs the command again. If the command fails, this process
+    /// exits with the command's code.
     pub(super) async fn run(&self, client: &mut Client) -> Result<Output, ClientError> {
         if self.ttl < TTL_MIN {
             let sentence = format!("--ttl is {:?}, and must be at least {TTL_MIN:?}", self.ttl);
             return Err(ClientError::Usage(sentence));
         }
-        client.all_know_ends().await?;
-        Self::ask_for_locks(client).await?;
-        let held = match self.take(client).await {
+        client.wait_for_expiry_support().await?;
+        Self::check_store_has_locks(client).await?;
+        let held = match self.acquire(client).await {
+            // Another machine runs the command now, or has run it within the time.
             Err(ClientError::Locked(_)) if self.once_in.is_some() => return Ok(Output::default()),
             held => held?,
         };
         // From here on a signal does not end this process before it has given the lock back.
         let interrupted = interruption()?;
-        let ran = match Running::start(&self.command, &held.token) {
-            Ok(running) => self.hold(client, &held, running, interrupted).await,
+        let ran = match LockedCommand::start(&self.command, &held.token) {
+            Ok(running) => {
+                self.hold_while_running(client, &held, running, interrupted)
+                    .await
+            }
             Err(error) => Err(error),
         };
         let succeeded = ran.as_ref().is_ok_and(ExitStatus::success);
         match self.once_in {
-            Some(time) if succeeded => self.keep(client, &held, time).await?,
+            Some(time) if succeeded => self.keep_after_success(client, &held, time).await?,
             _ if matches!(ran, Err(ClientError::LockLost(_))) => {}
             // If the lock cannot be given back, it ends by itself.
-            _ => drop(self.say(client, "UNLOCK", &[held.token.into()]).await),
+            _ => drop(
+                self.send_command(client, "UNLOCK", &[held.token.into()])
+                    .await,
+            ),
         }
         let status = ran?;
+        // As in a shell, a signal counts as 128 and its number.
         let code = status.code().or(status.signal().map(|signal| 128 + signal));
         match code {
             Some(0) => Ok(Output::default()),
-            // No code of this program: the caller wants to know how the command ended.
+            // `Output` only has the exit codes of raft-client, and the caller wants that of the command.
             code => std::process::exit(code.unwrap_or(1)),
         }
     }
 
     /// Makes sure that the key-value store is there. Another program may take the commands for its own, and answer that all is
     /// well.
-    async fn ask_for_locks(client: &mut Client) -> Result<(), ClientError> {
+    async fn check_store_has_locks(client: &mut Client) -> Result<(), ClientError> {
         let reply = client.query(QUESTION.into(), false).await?;
         if reply.kind() == ResultKind::Rejected && reply.data == ANSWER {
             return Ok(());
@@ -150,49 +161,50 @@ impl Lock {
     }
 
     /// Sends a command of the key-value store about this lock.
-    async fn say(
+    async fn send_command(
         &self,
         client: &mut Client,
         verb: &str,
         words: &[OsString],
     ) -> Result<(ResultKind, Bytes), ClientError> {
-        let mut all = vec![verb.as_ref(), key(&self.name)?];
-        all.extend(words.iter().map(OsString::as_os_str));
-        let reply = client.put_entry(joined(&all).into()).await?;
+        let entry = key_command(verb, &self.name, words)?;
+        let reply = client.put_entry(entry.into()).await?;
         Ok((reply.kind(), reply.data))
     }
 
-    async fn take(&self, client: &mut Client) -> Result<Held, ClientError> {
+    /// Sends LOCK to the key-value store until it grants the lock, or until `--wait` is over: then the error is [`ClientError::Locked`].
+    /// A refusal while nobody holds the lock has another reason, and is [`ClientError::Rejected`] if the same one comes twice.
+    async fn acquire(&self, client: &mut Client) -> Result<HeldLock, ClientError> {
         let deadline = Instant::now() + self.wait.unwrap_or_default();
         let host = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
         let holder = format!("{} process {}", host.trim(), std::process::id());
-        let mut last = None;
+        let mut last_refusal = None;
         loop {
             let sent = Cell::new(now());
-            let words = [word(self.ttl), holder.clone().into()];
-            let (kind, data) = self.say(client, "LOCK", &words).await?;
-            let refusal = match token(kind, &data) {
+            let words = [milliseconds(self.ttl), holder.clone().into()];
+            let (kind, data) = self.send_command(client, "LOCK", &words).await?;
+            let refusal = match token_in(kind, &data) {
                 Err(ClientError::Rejected(refusal)) => refusal,
-                token => return token.map(|token| Held { token, sent }),
+                token => return token.map(|token| HeldLock { token, sent }),
             };
             if self.is_held(client).await? {
                 if Instant::now() >= deadline {
                     return Err(ClientError::Locked(refusal));
                 }
                 sleep(RETRY_INTERVAL).await;
-            } else if last.as_ref() == Some(&refusal) {
+            } else if last_refusal.as_ref() == Some(&refusal) {
                 return Err(ClientError::Rejected(refusal));
             }
-            // The lock may have ended between the two questions. The refusal names its token, so another holder is another
-            // sentence.
-            last = Some(refusal);
+            // One such refusal says nothing: the lock may have expired just after it. A refusal names the token of the holder, so
+            // the same one cannot come again by chance.
+            last_refusal = Some(refusal);
         }
     }
 
     /// Whether somebody holds the lock. A LOCK is also refused for other reasons, and then perhaps nobody does. Every lock
     /// ends. A key that does not end is no lock: somebody has given it a value, and it would stay in the way for ever.
     async fn is_held(&self, client: &mut Client) -> Result<bool, ClientError> {
-        let (kind, left) = self.say(client, "TTL", &[]).await?;
+        let (kind, left) = self.send_command(client, "TTL", &[]).await?;
         Ok(kind == ResultKind::Ok && left != "-1")
     }
 
@@ -201,23 +213,23 @@ impl Lock {
     async fn renew(
         &self,
         client: &mut Client,
-        held: &Held,
+        held: &HeldLock,
         time: Duration,
     ) -> Result<(), ClientError> {
-        let words = [held.token.clone().into(), word(time)];
-        let (kind, data) = self.say(client, "RENEW", &words).await?;
-        match token(kind, &data) {
+        let words = [held.token.clone().into(), milliseconds(time)];
+        let (kind, data) = self.send_command(client, "RENEW", &words).await?;
+        match token_in(kind, &data) {
             Err(ClientError::Rejected(sentence)) => Err(ClientError::LockLost(sentence)),
             renewed => renewed.map(drop),
         }
     }
 
-    /// Keeps the lock after a success, so that nobody runs the command again within this time. Tries for as long as the lock
-    /// is certainly held.
-    async fn keep(
+    /// Extends the lock to this `time` after the command has succeeded, so that nobody runs the command again within it. If the cluster does
+    /// not answer, tries again for as long as the lock is certainly still ours.
+    async fn keep_after_success(
         &self,
         client: &mut Client,
-        held: &Held,
+        held: &HeldLock,
         time: Duration,
     ) -> Result<(), ClientError> {
         loop {
@@ -232,16 +244,16 @@ impl Lock {
         }
     }
 
-    /// Renews the lock while the command runs, and ends the command when the lock is lost. A signal to this process is
-    /// passed on to the command.
-    async fn hold(
+    /// Waits for the end of the user's command, and renews the lock meanwhile. If this process is `interrupted`, asks the command to end,
+    /// and goes on waiting. If the lock is lost, the command gets SIGTERM, and SIGKILL before another machine can get the lock.
+    async fn hold_while_running(
         &self,
         client: &mut Client,
-        held: &Held,
-        mut running: Running,
+        held: &HeldLock,
+        mut running: LockedCommand,
         interrupted: impl Future<Output = ()>,
     ) -> Result<ExitStatus, ClientError> {
-        let lost = self.lost(client, held);
+        let lost = self.renew_until_lost(client, held);
         tokio::pin!(lost, interrupted);
         let mut is_interrupted = false;
         let lost = loop {
@@ -255,15 +267,15 @@ impl Lock {
             }
         };
         running.terminate();
-        let left = self.ttl.saturating_sub(held.age());
-        let _ = timeout(left.min(self.ttl / 4), running.ended()).await;
+        let lock_time_left = self.ttl.saturating_sub(held.age());
+        let _ = timeout(lock_time_left.min(self.ttl / 4), running.ended()).await;
         running.group.end();
         Err(lost)
     }
 
-    /// Renews the lock again and again. Returns when the lock is lost, or when it may soon be lost, because no renewal was
-    /// confirmed for three quarters of its time.
-    async fn lost(&self, client: &mut Client, held: &Held) -> ClientError {
+    /// Renews the lock after each quarter of its lifetime (`ttl`). Only returns when the cluster says that the lock is lost, or when no
+    /// renewal was confirmed for three quarters of the lifetime. The last quarter is left for ending the user's command.
+    async fn renew_until_lost(&self, client: &mut Client, held: &HeldLock) -> ClientError {
         let patience = self.ttl / 4 * 3;
         let silence = async {
             while held.age() < patience {
@@ -272,6 +284,7 @@ impl Lock {
             ClientError::LockLost(format!("no node has confirmed a renewal for {patience:?}"))
         };
         let renewals = async {
+            // One renewal that hangs must leave time for another attempt.
             client.options.timeout = client.options.timeout.min(self.ttl / 4);
             let mut pause = self.ttl / 4;
             loop {
@@ -295,27 +308,28 @@ impl Lock {
 }
 
 /// A time as the key-value store reads it.
-fn word(time: Duration) -> OsString {
+fn milliseconds(time: Duration) -> OsString {
     format!("{}ms", time.as_millis()).into()
 }
 
 /// Reads the token in the answer to a LOCK or RENEW. [`ClientError::Rejected`] has the sentence of a refusal.
-fn token(kind: ResultKind, data: &Bytes) -> Result<String, ClientError> {
+fn token_in(kind: ResultKind, data: &Bytes) -> Result<String, ClientError> {
     let text = String::from_utf8_lossy(data).into_owned();
     match kind {
         ResultKind::Ok => Ok(text),
-        _ => said(kind, data, Output::line).and(Err(ClientError::Rejected(text))),
+        _ => output_of(kind, data, Output::line).and(Err(ClientError::Rejected(text))),
     }
 }
 
 /// The command, with all that it has started. What it leaves behind ends with it.
-struct Running {
+struct LockedCommand {
     group: ProcessGroup,
     /// Told when a process ends that this one has started.
     child_ended: unix::Signal,
 }
 
-impl Running {
+impl LockedCommand {
+    /// Starts the user's command (`words`) in a process group of its own, with the fencing `token` of the lock in its environment.
     fn start(words: &[OsString], token: &str) -> Result<Self, ClientError> {
         // Ctrl-Z would stop this process, which renews the lock, and not the command. From here on the signal does nothing.
         drop(signal(SignalKind::from_raw(Signal::TSTP.as_raw())).map_err(io_error)?);

@@ -1,14 +1,15 @@
 //! What the verbs have in common: their output, words, keys, standard input and interruption.
 
-use std::ffi::OsStr;
+use std::ffi::{OsStr, OsString};
 use std::io::{self, IsTerminal, Read, Write};
-use std::os::unix::ffi::OsStrExt;
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
 
 use bytes::Bytes;
 use serde::Serialize;
 use tokio::signal::unix::{SignalKind, signal};
 use wire::raft::ResultKind;
 
+use crate::client::Client;
 use crate::error::ClientError;
 use crate::exit_codes::ExitCode;
 use crate::request::MESSAGE_BYTES_MAX;
@@ -96,9 +97,23 @@ pub(super) fn interruption() -> Result<impl Future<Output = ()>, ClientError> {
 }
 
 /// Joins words with single spaces. They are bytes, because they need not be UTF-8.
-pub(super) fn joined(words: &[&OsStr]) -> Vec<u8> {
-    let words: Vec<&[u8]> = words.iter().map(|word| word.as_bytes()).collect();
-    words.join(&b' ')
+pub(super) fn joined(words: &[OsString]) -> Vec<u8> {
+    words.join(OsStr::new(" ")).into_vec()
+}
+
+/// A command or a query of the key-value store: the verb, the key, and further arguments.
+pub(super) fn key_command(
+    verb: &str,
+    name: &OsStr,
+    arguments: &[OsString],
+) -> Result<Vec<u8>, ClientError> {
+    Ok(joined(&[&[verb.into(), key(name)?], arguments].concat()))
+}
+
+/// Puts an entry into the log. The answer of the state machine is one line of output.
+pub(super) async fn put_entry(client: &mut Client, entry: Vec<u8>) -> Result<Output, ClientError> {
+    let reply = client.put_entry(entry.into()).await?;
+    output_of(reply.kind(), &reply.data, Output::line)
 }
 
 /// Reads standard input, up to the size of a message.
@@ -115,12 +130,12 @@ pub(super) fn standard_input() -> Result<Vec<u8>, ClientError> {
 }
 
 /// Checks a key of the key-value store: it must be one word, without white space.
-pub(super) fn key(word: &OsStr) -> Result<&OsStr, ClientError> {
+pub(super) fn key(word: &OsStr) -> Result<OsString, ClientError> {
     if word.is_empty() || word.as_bytes().iter().any(u8::is_ascii_whitespace) {
         let sentence = format!("{word:?} is no key: a key is one word, without white space");
         return Err(ClientError::Usage(sentence));
     }
-    Ok(word)
+    Ok(word.to_owned())
 }
 
 pub(super) fn shown(bytes: &[u8], on_terminal: bool) -> Vec<u8> {
@@ -131,8 +146,9 @@ pub(super) fn shown(bytes: &[u8], on_terminal: bool) -> Vec<u8> {
     [bytes, end].concat()
 }
 
-/// Turns the answer of the state machine into output: `show` formats a result, and a refusal goes to standard error.
-pub(super) fn said(
+/// Turns the answer of the state machine, its `kind` and its `data`, into the output of the command. `show` formats the data of a
+/// success. A refusal goes to standard error, with exit code 1.
+pub(super) fn output_of(
     kind: ResultKind,
     data: &Bytes,
     show: fn(&[u8]) -> Output,

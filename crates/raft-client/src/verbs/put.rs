@@ -1,13 +1,13 @@
 //! `raft-client PUT key value...`
 
-use std::ffi::{OsStr, OsString};
+use std::ffi::OsString;
 use std::os::unix::ffi::OsStrExt;
 
 use bytes::Bytes;
 use clap::Args;
 use wire::raft::ResultKind;
 
-use super::output::{Output, joined, key, said, standard_input};
+use super::output::{Output, key_command, output_of, standard_input};
 use crate::client::Client;
 use crate::error::ClientError;
 
@@ -46,15 +46,11 @@ pub struct Put {
 impl Put {
     /// The entry: the verb, the key, and the value as it is.
     pub(crate) fn entry(&self) -> Result<Vec<u8>, ClientError> {
-        let mut words = vec![OsStr::new("PUT"), key(&self.key)?];
-        if self.stdin {
-            let mut entry = joined(&words);
-            entry.push(b' ');
-            entry.extend(standard_input()?);
-            return Ok(entry);
+        if !self.stdin {
+            return key_command("PUT", &self.key, &self.value);
         }
-        words.extend(self.value.iter().map(OsString::as_os_str));
-        Ok(joined(&words))
+        let verb_and_key = key_command("PUT", &self.key, &[])?;
+        Ok([verb_and_key, standard_input()?].join(&b' '))
     }
 
     pub(super) async fn run(&self, client: &mut Client) -> Result<Output, ClientError> {
@@ -64,7 +60,7 @@ impl Put {
         if reply.kind() == ResultKind::Ok && reply.data == SET {
             return Ok(Output::line(&self.sentence(&entry)));
         }
-        said(reply.kind(), &reply.data, Output::line)
+        output_of(reply.kind(), &reply.data, Output::line)
     }
 
     fn sentence(&self, entry: &[u8]) -> Vec<u8> {

@@ -1,10 +1,10 @@
 //! `raft-client query words...`
 
-use std::ffi::{OsStr, OsString};
+use std::ffi::OsString;
 
 use clap::Args;
 
-use super::output::{Output, joined, said};
+use super::output::{Output, joined, output_of};
 use crate::client::Client;
 use crate::error::ClientError;
 
@@ -29,8 +29,7 @@ pub struct Query {
 
 impl Query {
     pub(super) async fn run(&self, client: &mut Client) -> Result<Output, ClientError> {
-        let words: Vec<&OsStr> = self.words.iter().map(OsString::as_os_str).collect();
-        ask(client, joined(&words), self.stale).await
+        ask(client, joined(&self.words), self.stale).await
     }
 }
 
@@ -41,7 +40,7 @@ pub(super) async fn ask(
     stale: bool,
 ) -> Result<Output, ClientError> {
     let reply = client.query(query.into(), stale).await?;
-    let mut output = said(reply.kind(), &reply.data, Output::bytes)?;
+    let mut output = output_of(reply.kind(), &reply.data, Output::bytes)?;
     if stale {
         let line = format!("[STALE] as of index {}\n", reply.applied_index);
         output.stderr.splice(0..0, line.into_bytes());

@@ -66,9 +66,9 @@ impl Recover {
             return Ok(Output::line(sentence.as_bytes()));
         }
         // The person needs this table now, to decide.
-        say(&survivors.table());
+        print_to_stderr(&survivors.table());
         survivors.check()?;
-        say(&survivors.loss());
+        print_to_stderr(&survivors.loss());
         if !self.yes {
             confirm()?;
         }
@@ -78,7 +78,7 @@ impl Recover {
     }
 }
 
-fn say(text: &str) {
+fn print_to_stderr(text: &str) {
     // With --yes the recovery continues even if the text cannot be printed; without --yes the person is asked next.
     let _ = writeln!(io::stderr(), "{text}");
 }

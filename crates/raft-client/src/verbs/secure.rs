@@ -8,7 +8,7 @@ use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, Subcommand};
 use prost::Message as _;
 use raft_disk::{Identity, RealDisk};
-use wire::raft::{JoinToken, TokensRequest};
+use wire::raft::{JoinToken, TokensReply, TokensRequest};
 use wire::tls::newcomers::{self, FIRST_FILE, token_name};
 use wire::tls::{AUTHORITY_FILE, Authority, NEW_AUTHORITY_FILE, TlsError};
 
@@ -35,19 +35,19 @@ Examples:
 `raft-client secure init --help` says what is to be done on the other nodes.")]
 pub struct Secure {
     #[command(subcommand)]
-    what: What,
+    action: Action,
 }
 
 #[derive(Debug, Subcommand)]
-enum What {
+enum Action {
     Init(Init),
     Close(Close),
-    Token(Kind),
+    Token(TokenOptions),
     /// Shows the join tokens, when they end, and which nodes have joined with them
     ///
     /// The cluster does not note who joins with a token that is good for any number of nodes.
     Tokens,
-    RevokeToken(Revoked),
+    RevokeToken(RevokeToken),
     NewGossipKey(NewGossipKey),
 }
 
@@ -76,7 +76,7 @@ struct Init {
     data: PathBuf,
 
     #[command(flatten)]
-    token: Kind,
+    token: TokenOptions,
 
     /// For tests: certificates of nodes end after this time, and are renewed before
     #[arg(long, value_name = "TIME", value_parser = |text: &str| duration_up_to(LIFE_MAX, text))]
@@ -128,7 +128,7 @@ DataDir, and only its user can read that.
 
 Example:
   raft-client secure token --uses 1 --credentials DIR")]
-struct Kind {
+struct TokenOptions {
     /// How many nodes may join with it [default: 16; with --standing any number]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     uses: Option<u32>,
@@ -140,7 +140,7 @@ struct Kind {
 
 /// Revokes a join token; nodes that have joined with it stay
 #[derive(Debug, Args)]
-struct Revoked {
+struct RevokeToken {
     /// Its name, as `raft-client secure tokens` shows it
     #[arg(value_parser = NonEmptyStringValueParser::new())]
     name: String,
@@ -164,7 +164,7 @@ Example:
   raft-client secure new-gossip-key")]
 struct NewGossipKey {}
 
-impl Kind {
+impl TokenOptions {
     fn token(&self) -> JoinToken {
         let (life, uses) = match self.standing {
             true => (Duration::ZERO, 0),
@@ -177,8 +177,9 @@ impl Kind {
         }
     }
 
-    /// What a person needs to know of the new token, and the line for the new nodes.
-    fn told(&self, token: &newcomers::JoinToken) -> String {
+    /// What is printed for a new join token: for how many nodes and for how long it is good, and the variable that new nodes need in their
+    /// environment.
+    fn instructions(&self, token: &newcomers::JoinToken) -> String {
         let made = self.token();
         let nodes = match made.uses {
             0 => "any number of new nodes".to_owned(),
@@ -198,51 +199,54 @@ impl Kind {
 }
 
 impl Secure {
+    /// Runs one of the subcommands of `raft-client secure`. All but `init` send a request to the cluster.
     pub(super) async fn run(&self, client: &mut Client) -> Result<Output, ClientError> {
-        let change = match &self.what {
-            What::Init(init) => return init.run(),
-            What::Close(close) => return close.run(client).await,
-            What::NewGossipKey(NewGossipKey {}) => {
+        let text = match &self.action {
+            Action::Init(init) => return init.run(),
+            Action::Close(close) => return close.run(client).await,
+            Action::NewGossipKey(NewGossipKey {}) => {
                 client.new_gossip_key().await?;
-                let sentence = "The nodes take another key for gossip. Mostly after half a minute, the old one is good for nothing";
-                return Ok(Output::line(sentence.as_bytes()));
+                "The nodes take another key for gossip. Mostly after half a minute, the old one is good for nothing".to_owned()
             }
-            What::Token(kind) => TokensRequest {
-                made: Some(kind.token()),
-                ..TokensRequest::default()
-            },
-            What::Tokens => TokensRequest::default(),
-            What::RevokeToken(Revoked { name }) => TokensRequest {
-                revoked: name.clone(),
-                ..TokensRequest::default()
-            },
-        };
-        let reply = client.tokens(change).await?;
-        let known = match reply.known.is_empty() {
-            true => "there are no join tokens".to_owned(),
-            false => reply.known.join("\n"),
-        };
-        let said = match &self.what {
-            What::Token(kind) => {
-                let token = reply.token.parse::<newcomers::JoinToken>();
-                kind.told(&token.map_err(unusable)?)
+            Action::Token(options) => {
+                let request = TokensRequest {
+                    made: Some(options.token()),
+                    ..TokensRequest::default()
+                };
+                let token = client.tokens(request).await?.token;
+                options.instructions(&token.parse().map_err(unusable)?)
             }
-            What::RevokeToken(Revoked { name }) => {
-                format!("Revoked {name}: no new node joins with it any more\n{known}")
+            Action::Tokens => token_list(client.tokens(TokensRequest::default()).await?),
+            Action::RevokeToken(RevokeToken { name }) => {
+                let request = TokensRequest {
+                    revoked: name.clone(),
+                    ..TokensRequest::default()
+                };
+                let remaining = token_list(client.tokens(request).await?);
+                format!("Revoked {name}: no new node joins with it any more\n{remaining}")
             }
-            _ => known,
         };
-        Ok(Output::line(said.as_bytes()))
+        Ok(Output::line(text.as_bytes()))
+    }
+}
+
+/// The join tokens that the cluster knows, one on each line.
+fn token_list(reply: TokensReply) -> String {
+    match reply.known.is_empty() {
+        true => "there are no join tokens".to_owned(),
+        false => reply.known.join("\n"),
     }
 }
 
 impl Init {
+    /// Runs `raft-client secure init`: makes the key of a certificate authority, and writes it into the data directory of a node. If the
+    /// node belongs to an open cluster already, that cluster finds the key and becomes secure while it runs. Otherwise the node will found
+    /// a secure cluster, and the first join token for the other nodes is made, too.
     fn run(&self) -> Result<Output, ClientError> {
-        let file = self.data.join(AUTHORITY_FILE);
         check_owner(&self.data)?;
-        // It has been a node of a cluster. One that has only waited to be taken in can begin a new one.
+        // A node that has only waited to be taken into a cluster has a folder for its log, but no identity in it.
         let log = self.data.join("raft");
-        let is_old =
+        let has_cluster =
             log.exists() && !Identity::is_empty_on(&RealDisk::read_only(log)).unwrap_or(false);
         let text = match self.certificate_life {
             None => Authority::make(),
@@ -255,12 +259,19 @@ impl Init {
                 "The cluster of this node is secure already: nothing was changed. {why}"
             ))
         };
-        if is_old && Authority::read(&self.data).map_err(refuse)?.is_none() {
+        if has_cluster && Authority::read(&self.data).map_err(refuse)?.is_none() {
             write_new(&self.data.join(NEW_AUTHORITY_FILE), text.as_bytes())?;
             let sentence = "The cluster becomes secure while it runs. `raft-client status` says what it waits for. Then give \
                             credentials to the clients on other machines, and end plain text: raft-client secure close";
             return Ok(Output::line(sentence.as_bytes()));
         }
+        self.prepare_new_cluster(&text)
+    }
+
+    /// Writes the key of the authority for a node that will found a secure cluster. Also makes the first join token, and
+    /// leaves its hash in a file, from which the node tells the cluster of it.
+    fn prepare_new_cluster(&self, key_text: &str) -> Result<Output, ClientError> {
+        let file = self.data.join(AUTHORITY_FILE);
         if let Some(folder) = file.parent() {
             let mut builder = std::fs::DirBuilder::new();
             let made = builder.recursive(true).mode(0o700).create(folder);
@@ -268,7 +279,7 @@ impl Init {
                 ClientError::Io(format!("{} cannot be made: {error}", folder.display()))
             })?;
         }
-        write_new(&file, text.as_bytes())?;
+        write_new(&file, key_text.as_bytes())?;
         let authority = Authority::read(&self.data).map_err(unusable)?;
         let token = authority.map(|authority| authority.token()).transpose();
         let Some(token) = token.map_err(unusable)? else {
@@ -279,12 +290,12 @@ impl Init {
             ..self.token.token()
         };
         write_new(&self.data.join(FIRST_FILE), &first.encode_to_vec())?;
-        let said = format!(
+        let text = format!(
             "Made {}. Start this node first: it founds the cluster.\n{}",
             file.display(),
-            self.token.told(&token)
+            self.token.instructions(&token)
         );
-        Ok(Output::line(said.as_bytes()))
+        Ok(Output::line(text.as_bytes()))
     }
 }
 
@@ -328,7 +339,7 @@ mod tests {
             }
             let init = Init {
                 data: data.path().to_owned(),
-                token: Kind {
+                token: TokenOptions {
                     uses: None,
                     standing: false,
                 },

@@ -24,16 +24,11 @@ impl SetDate {
     pub(super) async fn run(&self, client: &mut Client) -> Result<Output, ClientError> {
         let reply = client.set_date().await?;
         let (before, now) = (date(reply.before_ms), date(reply.now_ms));
+        let index = reply.index;
         let sentence = match reply.now_ms {
             // Another node leads now, and the old leader no longer knows the date.
-            0 => format!(
-                "The date is set, and counts for the entries behind {}",
-                reply.index
-            ),
-            _ => format!(
-                "The date was {before}. The entries behind {} have {now}",
-                reply.index
-            ),
+            0 => format!("The date is set, and counts for the entries behind {index}"),
+            _ => format!("The date was {before}. The entries behind {index} have {now}"),
         };
         Ok(Output::line(sentence.as_bytes()))
     }

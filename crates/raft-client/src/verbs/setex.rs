@@ -1,10 +1,10 @@
 //! `raft-client SETEX key time value...`
 
-use std::ffi::{OsStr, OsString};
+use std::ffi::OsString;
 
 use clap::Args;
 
-use super::output::{Output, joined, key, said};
+use super::output::{Output, key_command, put_entry};
 use crate::client::Client;
 use crate::error::ClientError;
 
@@ -30,14 +30,12 @@ pub struct Setex {
 
 impl Setex {
     pub(crate) fn entry(&self) -> Result<Vec<u8>, ClientError> {
-        let mut words = vec![OsStr::new("SETEX"), key(&self.key)?, &self.time];
-        words.extend(self.value.iter().map(OsString::as_os_str));
-        Ok(joined(&words))
+        let arguments = [std::slice::from_ref(&self.time), &self.value].concat();
+        key_command("SETEX", &self.key, &arguments)
     }
 
     pub(super) async fn run(&self, client: &mut Client) -> Result<Output, ClientError> {
-        client.all_know_ends().await?;
-        let reply = client.put_entry(self.entry()?.into()).await?;
-        said(reply.kind(), &reply.data, Output::line)
+        client.wait_for_expiry_support().await?;
+        put_entry(client, self.entry()?).await
     }
 }

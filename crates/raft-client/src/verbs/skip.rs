@@ -30,11 +30,9 @@ pub struct Skip {
 
 impl Skip {
     pub(super) async fn run(&self, client: &mut Client) -> Result<Output, ClientError> {
-        let reply = client.skip(self.index).await?;
-        let sentence = format!(
-            "The order not to run entry {} stands at index {}",
-            self.index, reply.index
-        );
+        let skipped = self.index;
+        let order = client.skip(skipped).await?.index;
+        let sentence = format!("The order not to run entry {skipped} stands at index {order}");
         Ok(Output::line(sentence.as_bytes()))
     }
 }

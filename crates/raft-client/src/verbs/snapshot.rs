@@ -26,11 +26,11 @@ Examples:
 `raft-client snapshot restore --help` says how a lost cluster comes back.")]
 pub struct Snapshot {
     #[command(subcommand)]
-    what: What,
+    action: Action,
 }
 
 #[derive(Debug, Subcommand)]
-enum What {
+enum Action {
     Save(Save),
     Inspect(Inspect),
     Restore(Restore),
@@ -109,10 +109,10 @@ struct Restore {
 
 impl Snapshot {
     pub(super) async fn run(&self, client: &mut Client) -> Result<Output, ClientError> {
-        match &self.what {
-            What::Save(save) => save.run(client).await,
-            What::Inspect(inspect) => inspect.run(),
-            What::Restore(restore) => restore.run(),
+        match &self.action {
+            Action::Save(save) => save.run(client).await,
+            Action::Inspect(inspect) => inspect.run(),
+            Action::Restore(restore) => restore.run(),
         }
     }
 }
@@ -122,12 +122,8 @@ impl Save {
     async fn run(&self, client: &mut Client) -> Result<Output, ClientError> {
         let mut saving = begin_private(&self.file, self.force)?;
         let info = client.save_snapshot(&mut saving, self.stale).await?;
-        let mut sentence = format!(
-            "Saved the state {}: {} bytes in {}",
-            as_of(&info),
-            info.file_bytes,
-            self.file.display()
-        );
+        let (state, bytes, file) = (as_of(&info), info.file_bytes, self.file.display());
+        let mut sentence = format!("Saved the state {state}: {bytes} bytes in {file}");
         if self.stale {
             sentence += &format!(
                 "\nThis is what one node has as of entry {}, confirmed by no majority: acknowledged writes may be \
@@ -154,10 +150,10 @@ fn begin_private(file: &Path, force: bool) -> Result<Saving, ClientError> {
 
 impl Inspect {
     fn run(&self) -> Result<Output, ClientError> {
-        let found = Found::in_file(&self.file)?;
+        let description = SnapshotDescription::in_file(&self.file)?;
         match self.json {
-            true => Output::json(&found),
-            false => Ok(Output::text(found.lines())),
+            true => Output::json(&description),
+            false => Ok(Output::text(description.lines())),
         }
     }
 }
@@ -186,7 +182,7 @@ fn as_of(info: &SnapshotInfo) -> String {
 
 /// The description of an intact snapshot.
 #[derive(Serialize)]
-struct Found {
+struct SnapshotDescription {
     index: u64,
     term: u64,
     cluster_id: String,
@@ -207,9 +203,9 @@ struct Found {
     reason: String,
 }
 
-impl Found {
+impl SnapshotDescription {
     /// Reads and checks the snapshot in a file, and collects what the person may want to know about it.
-    fn in_file(path: &Path) -> Result<Found, ClientError> {
+    fn in_file(path: &Path) -> Result<SnapshotDescription, ClientError> {
         let reader = SnapshotReader::of_file(path)?;
         reader.verify()?;
         let sessions = reader.session_count().map_err(|error| {
@@ -220,7 +216,7 @@ impl Found {
         let ids = |nodes: &std::collections::BTreeSet<raft_core::NodeId>| {
             nodes.iter().map(ToString::to_string).collect()
         };
-        Ok(Found {
+        Ok(SnapshotDescription {
             index: meta.position.index,
             term: meta.position.term,
             cluster_id: meta.cluster_id.to_string(),

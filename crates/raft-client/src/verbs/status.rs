@@ -51,7 +51,7 @@ const HEADINGS: [&str; 9] = [
     "NODE", "ADDRESS", "ROLE", "TERM", "LEADER", "COMMIT", "APPLIED", "STANDING", "HEALTH",
 ];
 
-/// The table of all nodes. Below it are the alarms, and in the last line the verdict.
+/// What `raft-client status` prints: a table of all nodes, remarks and alarms below it, and in the last line the health of the cluster.
 fn table(survey: &Survey) -> String {
     let rows = survey.nodes.iter().map(cells);
     let lines = aligned(HEADINGS.map(str::to_owned), rows, usize::MAX);
@@ -67,33 +67,34 @@ fn table(survey: &Survey) -> String {
     for alarm in &survey.alarms {
         let _ = writeln!(text, "[ALARM] {alarm}");
     }
-    for remains in &survey.verdict.remains {
-        let _ = writeln!(text, "{remains}.");
+    for missing_learner in &survey.verdict.missing_learner {
+        let _ = writeln!(text, "{missing_learner}.");
     }
     let _ = writeln!(text, "{}", survey.verdict);
     text
 }
 
+/// The cells of one node in the table of `raft-client status`, in the order of [`HEADINGS`].
 fn cells(row: &NodeRow) -> [String; 9] {
     let leader = match row.leader.as_str() {
         "" if row.answered => "nobody",
         leader => leader,
     };
     [
-        known(row, &row.node),
-        known(row, &row.address),
-        known(row, &row.role),
-        number(row, row.term),
-        known(row, leader),
-        number(row, row.commit),
-        number(row, row.applied),
-        known(row, &row.standing),
-        known(row, &row.health),
+        text_cell(row, &row.node),
+        text_cell(row, &row.address),
+        text_cell(row, &row.role),
+        number_cell(row, row.term),
+        text_cell(row, leader),
+        number_cell(row, row.commit),
+        number_cell(row, row.applied),
+        text_cell(row, &row.standing),
+        text_cell(row, &row.health),
     ]
 }
 
-/// A text of a survey, for a table. A node has a role if it runs.
-pub(super) fn known(row: &NodeRow, text: &str) -> String {
+/// A text about a node, as a cell of a table. An empty one is `unknown` if the node runs, and `-` if not. Only a node that runs has a role.
+pub(super) fn text_cell(row: &NodeRow, text: &str) -> String {
     match (text, row.role.as_str()) {
         ("", "") => "-",
         ("", _) => "unknown",
@@ -103,18 +104,19 @@ pub(super) fn known(row: &NodeRow, text: &str) -> String {
 }
 
 /// A number of a survey, for a table. Others may know it if the node did not answer.
-pub(super) fn number(row: &NodeRow, number: u64) -> String {
+pub(super) fn number_cell(row: &NodeRow, number: u64) -> String {
     match row.answered || (number > 0 && !row.role.is_empty()) {
         true => number.to_string(),
-        false => known(row, ""),
+        false => text_cell(row, ""),
     }
 }
 
-/// The lines of a table. Columns on the right are left out if there are not so many `columns` of characters.
+/// Lays out a table: returns its lines, with each column as wide as its widest cell, and two spaces between columns. Columns on the right
+/// are left out if a line would be longer than `line_width`; the first one always stays.
 pub(super) fn aligned<const N: usize>(
     headings: [String; N],
     rows: impl Iterator<Item = [String; N]>,
-    columns: usize,
+    line_width: usize,
 ) -> Vec<String> {
     let rows: Vec<[String; N]> = std::iter::once(headings).chain(rows).collect();
     let width = |column: usize| {
@@ -122,16 +124,15 @@ pub(super) fn aligned<const N: usize>(
         widths.max().unwrap_or_default()
     };
     let widths: [usize; N] = std::array::from_fn(width);
-    let mut used = 0;
-    let fits = widths.iter().take_while(|width| {
-        used += *width + 2;
-        used - 2 <= columns
-    });
-    let shown = fits.count().max(1);
+    const GAP: &str = "  ";
+    let width_of_first =
+        |count: usize| widths[..count].iter().sum::<usize>() + (count - 1) * GAP.len();
+    let shown = (1..=N).rfind(|count| width_of_first(*count) <= line_width);
+    let shown = shown.unwrap_or(1);
     let line = |row: &[String; N]| {
         let cells = row.iter().zip(widths).take(shown);
         let cells = cells.map(|(cell, width)| format!("{cell:<width$}"));
-        cells.collect::<Vec<_>>().join("  ").trim_end().to_owned()
+        cells.collect::<Vec<_>>().join(GAP).trim_end().to_owned()
     };
     rows.iter().map(line).collect()
 }

@@ -8,7 +8,7 @@ use rustix::termios::tcgetwinsize;
 use tokio::time::{Instant, sleep};
 
 use super::output::{Output, interruption};
-use super::status::{aligned, known, number};
+use super::status::{aligned, number_cell, text_cell};
 use crate::basics::duration;
 use crate::client::Client;
 use crate::error::ClientError;
@@ -70,8 +70,9 @@ impl Top {
     /// Shows the state of the cluster on the whole screen, and renews it until the person interrupts. If the
     /// output is no terminal, prints it once.
     pub(super) async fn run(&self, client: &mut Client) -> Result<Output, ClientError> {
-        let dumb = std::env::var_os("TERM").is_none_or(|term| term.is_empty() || term == "dumb");
-        if !io::stdout().is_terminal() || dumb {
+        let is_dumb_terminal =
+            std::env::var_os("TERM").is_none_or(|term| term.is_empty() || term == "dumb");
+        if !io::stdout().is_terminal() || is_dumb_terminal {
             let survey = client.status().await?;
             let lines = lines(&survey, None, (usize::MAX, usize::MAX));
             return Ok(Output::line(lines.join("\n").as_bytes()));
@@ -82,7 +83,7 @@ impl Top {
         tokio::select! {
             () = interrupted => {}
             // If the terminal can no longer be written to, the command simply ends.
-            _ = self.keep(client, &screen) => {}
+            _ = self.refresh_forever(client, &screen) => {}
         }
         drop(screen);
         Ok(Output::default())
@@ -90,7 +91,7 @@ impl Top {
 
     /// Asks for the status again and again, and shows it. The rate of entries comes from two consecutive
     /// commit indexes.
-    async fn keep(&self, client: &mut Client, screen: &Screen) -> io::Result<()> {
+    async fn refresh_forever(&self, client: &mut Client, screen: &Screen) -> io::Result<()> {
         let mut before: Option<(Instant, u64)> = None;
         loop {
             let begun = Instant::now();
@@ -128,10 +129,11 @@ fn committed(survey: &Survey) -> u64 {
     commits.max().unwrap_or_default()
 }
 
-/// The lines for the screen, cut to its size.
+/// The screen of `raft-client top`, cut to a terminal of so many `columns` and `rows`: the health of the cluster, who leads, the table of
+/// the nodes, and the alarms. `rate` is the number of entries committed in a second, if that is known yet.
 fn lines(survey: &Survey, rate: Option<f64>, (columns, rows): (usize, usize)) -> Vec<String> {
     let mut lines = wrapped(&survey.verdict.to_string(), columns);
-    let led = match survey.leader.as_str() {
+    let leadership = match survey.leader.as_str() {
         "" => "nobody leads".to_owned(),
         leader => format!(
             "{leader} leads for {}, in term {}",
@@ -142,22 +144,22 @@ fn lines(survey: &Survey, rate: Option<f64>, (columns, rows): (usize, usize)) ->
     let rate = rate.map_or(String::new(), |rate| {
         format!("; {rate:.0} entries a second")
     });
-    lines.push(cut(&format!("{led}{rate}"), columns));
+    lines.push(cut(&format!("{leadership}{rate}"), columns));
     lines.push(String::new());
     let alarms: Vec<String> = survey
         .alarms
         .iter()
         .flat_map(|alarm| wrapped(&format!("[ALARM] {alarm}"), columns))
         .collect();
-    // A long table leaves half of the window to the alarms.
+    // If not everything fits, the alarms get up to half of the free rows, and the table gets the rest.
     let free = rows.saturating_sub(lines.len());
-    let room = free - alarms.len().min(free / 2);
+    let table_rows = free - alarms.len().min(free / 2);
     let nodes = survey.nodes.iter().map(cells);
     let table = aligned(HEADINGS.map(str::to_owned), nodes, columns);
     let mut table: Vec<String> = table.iter().map(|line| cut(line, columns)).collect();
-    if table.len() > room {
-        let hidden = table.len() - room.saturating_sub(1);
-        table.truncate(room.saturating_sub(1));
+    if table.len() > table_rows {
+        // The last row says how many nodes are left out.
+        let hidden = table.split_off(table_rows.saturating_sub(1)).len();
         table.push(cut(&format!("and {hidden} more nodes"), columns));
     }
     lines.extend(table);
@@ -171,6 +173,7 @@ const HEADINGS: [&str; 8] = [
     "NODE", "ROLE", "VOTES", "APPLIED", "COMMIT", "LOG", "HEALTH", "SIZE",
 ];
 
+/// The cells of one node in the table of `raft-client top`, in the order of [`HEADINGS`]. A value that is not known is empty or 0 in `row`.
 fn cells(row: &NodeRow) -> [String; HEADINGS.len()] {
     let name = match row.node.as_str() {
         "" => &row.address,
@@ -191,14 +194,14 @@ fn cells(row: &NodeRow) -> [String; HEADINGS.len()] {
     };
     [
         name.to_owned(),
-        known(row, &row.role),
-        known(row, votes),
-        number(row, row.applied),
-        number(row, row.commit),
-        // The leader knows it of every node.
-        known(row, &last),
+        text_cell(row, &row.role),
+        text_cell(row, votes),
+        number_cell(row, row.applied),
+        number_cell(row, row.commit),
+        // Also for a node that did not answer: the leader knows how far its log is.
+        text_cell(row, &last),
         row.health.clone(),
-        known(row, &size),
+        text_cell(row, &size),
     ]
 }
 
@@ -225,19 +228,16 @@ fn cut(line: &str, columns: usize) -> String {
     line.chars().take(columns).collect()
 }
 
-/// Breaks a text into lines, at spaces if possible.
+/// Breaks a text into lines of at most `columns` characters, at spaces. A longer word is cut off.
 fn wrapped(text: &str, columns: usize) -> Vec<String> {
-    let mut lines = vec![String::new()];
+    let mut lines: Vec<String> = Vec::new();
     for word in text.split(' ') {
-        let used = lines.last().map_or(0, |line| line.chars().count());
-        if used > 0 && used.saturating_add(1 + word.chars().count()) > columns {
-            lines.push(String::new());
-        }
-        if let Some(line) = lines.last_mut() {
-            if !line.is_empty() {
-                line.push(' ');
+        match lines.last_mut() {
+            Some(line) if line.is_empty() => line.push_str(word),
+            Some(line) if line.chars().count() + " ".len() + word.chars().count() <= columns => {
+                *line += &format!(" {word}");
             }
-            line.push_str(word);
+            _ => lines.push(word.to_owned()),
         }
     }
     lines.iter().map(|line| cut(line, columns)).collect()

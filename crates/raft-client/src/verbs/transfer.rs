@@ -24,9 +24,7 @@ impl Transfer {
             None => None,
         };
         let leader = client.transfer_leadership(to).await?;
-        let name = leader
-            .map(|leader| quoted(&leader.name))
-            .unwrap_or_default();
+        let name = quoted(&leader.unwrap_or_default().name);
         Ok(Output::line(name.as_bytes()))
     }
 }

@@ -1,10 +1,10 @@
 //! `raft-client TTL key`
 
-use std::ffi::{OsStr, OsString};
+use std::ffi::OsString;
 
 use clap::Args;
 
-use super::output::{Output, joined, key, said};
+use super::output::{Output, key_command, put_entry};
 use crate::client::Client;
 use crate::error::ClientError;
 
@@ -22,9 +22,7 @@ pub struct Ttl {
 
 impl Ttl {
     pub(super) async fn run(&self, client: &mut Client) -> Result<Output, ClientError> {
-        client.all_know_ends().await?;
-        let entry = joined(&[OsStr::new("TTL"), key(&self.key)?]);
-        let reply = client.put_entry(entry.into()).await?;
-        said(reply.kind(), &reply.data, Output::line)
+        client.wait_for_expiry_support().await?;
+        put_entry(client, key_command("TTL", &self.key, &[])?).await
     }
 }

@@ -1,12 +1,12 @@
 //! `raft-client WATCH [prefix]`
 
-use std::ffi::{OsStr, OsString};
+use std::ffi::OsString;
 
 use clap::Args;
 use serde::{Serialize, Serializer};
 use serde_json::Value;
 
-use super::output::{Output, joined, key, print};
+use super::output::{Output, key_command, print};
 use crate::basics::hex;
 use crate::client::Client;
 use crate::error::ClientError;
@@ -76,11 +76,10 @@ fn text(name: &str, bytes: &[u8]) -> (String, Value) {
 
 impl Watch {
     pub(crate) fn query(&self) -> Result<Vec<u8>, ClientError> {
-        let mut words = vec![OsStr::new("WATCH")];
-        if let Some(prefix) = self.prefix.as_deref().filter(|prefix| !prefix.is_empty()) {
-            words.push(key(prefix)?);
+        match &self.prefix {
+            Some(prefix) if !prefix.is_empty() => key_command("WATCH", prefix, &[]),
+            _ => Ok(b"WATCH".into()),
         }
-        Ok(joined(&words))
     }
 
     /// Prints every change, until the person interrupts, the number of changes is reached, or the reader
@@ -97,16 +96,17 @@ impl Watch {
                 changes = watch.next() => changes?,
             };
             for event in &changes.events {
-                let is_read = print(&self.line(changes.index, event))?;
+                let is_still_read = print(&self.line(changes.index, event))?;
                 left -= 1;
-                if !is_read || left == 0 {
+                if !is_still_read || left == 0 {
                     return Ok(Output::default());
                 }
             }
         }
     }
 
-    /// One change as a line: as JSON, or as text in which control characters are escaped.
+    /// The line that is printed for one change (`event`) by the log entry at `index`: a JSON object with `--json`, or else the index and the
+    /// text of the change, in which control characters are escaped.
     fn line(&self, index: u64, event: &[u8]) -> Vec<u8> {
         if self.json {
             // Numbers and strings can always be written as JSON.
