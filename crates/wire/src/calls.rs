@@ -44,13 +44,13 @@ const IDLE: Duration = Duration::from_secs(10);
 #[derive(Clone, Debug)]
 pub struct Calls {
     raft: RaftClient<Channel>,
-    shared: Arc<Shared>,
+    shared: Arc<SharedStream>,
 }
 
 #[derive(Debug, Default)]
-struct Shared {
+struct SharedStream {
     /// The way into the stream, and its task, which ends when this is dropped.
-    stream: Mutex<Option<(mpsc::Sender<Asked>, JoinSet<()>)>>,
+    stream: Mutex<Option<(mpsc::Sender<QueuedRequest>, JoinSet<()>)>>,
     /// The node does not know `CallMany`.
     is_unary: Arc<AtomicBool>,
 }
@@ -59,7 +59,7 @@ struct Shared {
 type Caller = oneshot::Sender<Option<Result<Reply, Status>>>;
 
 #[derive(Debug)]
-struct Asked {
+struct QueuedRequest {
     request: Request,
     /// Since when the caller waits.
     since: Instant,
@@ -129,20 +129,22 @@ impl Calls {
         self.raft.query(request).await
     }
 
-    /// Sends a request on the stream, and waits for its reply. `None`: the node does not know `CallMany`.
+    /// Sends a request on the stream that all callers share, and waits for its reply. If the stream ends before the request has left, it is
+    /// queued again for a new stream. `None`: the node is too old for such streams (`CallMany`), so the caller must make a unary call.
     async fn ask(&self, request: Request) -> Option<Result<Reply, Status>> {
         let since = Instant::now();
         while !self.shared.is_unary.load(Relaxed) {
             let (caller, reply) = oneshot::channel();
-            let asked = Asked {
+            let queued = QueuedRequest {
                 request: request.clone(),
                 since,
                 caller,
             };
-            if self.requests().send(asked).await.is_err() {
+            if self.queue().send(queued).await.is_err() {
                 continue; // The stream has just ended, so the next one is asked.
             }
             match reply.await {
+                // The node has not got the request.
                 Ok(None) => {}
                 Ok(Some(reply)) => return Some(reply),
                 Err(_) => return Some(Err(Status::unavailable("the stream has ended"))),
@@ -152,7 +154,7 @@ impl Calls {
     }
 
     /// The way into the stream, which is opened if there is none.
-    fn requests(&self) -> mpsc::Sender<Asked> {
+    fn queue(&self) -> mpsc::Sender<QueuedRequest> {
         let stream = self.shared.stream.lock();
         let mut stream = stream.unwrap_or_else(PoisonError::into_inner);
         if let Some((requests, _)) = &*stream
@@ -163,7 +165,7 @@ impl Calls {
         let (requests, queue) = mpsc::channel(REQUESTS_MAX);
         let (raft, is_unary) = (self.raft.clone(), self.shared.is_unary.clone());
         let mut task = JoinSet::new();
-        task.spawn(run(raft, queue, is_unary));
+        task.spawn(run_stream(raft, queue, is_unary));
         *stream = Some((requests.clone(), task));
         requests
     }
@@ -183,11 +185,17 @@ struct Unanswered {
 }
 
 impl Unanswered {
-    /// Makes a message of requests that wait, except for those whose callers have given up.
-    fn message(&mut self, first: Asked, queue: &mut mpsc::Receiver<Asked>) -> ManyRequests {
+    /// Makes the next message for the stream: `first`, and further requests from the `queue` until the message is large enough or too many
+    /// are unanswered. Each request gets a number, under which its caller is kept until the reply comes. Requests whose callers have given
+    /// up are left out.
+    fn message(
+        &mut self,
+        first: QueuedRequest,
+        queue: &mut mpsc::Receiver<QueuedRequest>,
+    ) -> ManyRequests {
         let (mut requests, mut bytes) = (Vec::new(), 0);
         let mut next = Some(first);
-        while let Some(Asked {
+        while let Some(QueuedRequest {
             mut request,
             since,
             caller,
@@ -197,7 +205,7 @@ impl Unanswered {
                 Request::PutEntry(it) => (it.entry.len(), &mut it.timeout_ms),
                 Request::Query(it) => (it.query.len(), &mut it.timeout_ms),
             };
-            // 0 leaves the time to the node.
+            // The time in the queue is taken off the request's timeout. That must not become 0, which means "the node chooses".
             if *timeout_ms > 0 {
                 let waited = u32::try_from(since.elapsed().as_millis()).unwrap_or(u32::MAX);
                 *timeout_ms = timeout_ms.saturating_sub(waited).max(1);
@@ -218,12 +226,14 @@ impl Unanswered {
     }
 }
 
-/// Opens a stream, sends the requests in the queue, and hands the replies to their callers, until the stream ends. Ends it
-/// when nobody has waited for a reply for [`IDLE`]. If the node does not know such streams, notes that each request must be a
-/// call of its own.
-async fn run(
+/// The task of one `CallMany` stream to a node. Sends the requests from the `queue` in batches, and hands each reply to the caller that
+/// waits for it. Ends when the stream fails, or when nobody has waited for a reply for [`IDLE`].
+///
+/// Then every caller that still waits gets the error, or `None` if it may safely send its request again. If the node does not know
+/// such streams, sets `is_unary`, so that each request becomes a call of its own.
+async fn run_stream(
     mut raft: RaftClient<Channel>,
-    mut queue: mpsc::Receiver<Asked>,
+    mut queue: mpsc::Receiver<QueuedRequest>,
     is_unary: Arc<AtomicBool>,
 ) {
     let (messages, outgoing) = mpsc::channel(1);
@@ -244,12 +254,12 @@ async fn run(
                 Some(Err(status)) => break status,
                 None => break Status::unavailable("the node has ended the stream"),
             },
-            (Ok(place), Some(first)) = async { (messages.reserve().await, queue.recv().await) },
+            (Ok(permit), Some(first)) = async { (messages.reserve().await, queue.recv().await) },
                 if unanswered.callers.len() < REQUESTS_MAX =>
             {
                 let message = unanswered.message(first, &mut queue);
                 if !message.requests.is_empty() {
-                    place.send(message);
+                    permit.send(message);
                 }
             }
             () = sleep(IDLE), if unanswered.callers.is_empty() => {
@@ -258,16 +268,17 @@ async fn run(
         }
     };
     let was_opened = was_opened.load(Relaxed);
-    let is_unknown = !was_opened && why.code() == Code::Unimplemented;
-    is_unary.store(is_unknown, Relaxed);
+    let is_unsupported = !was_opened && why.code() == Code::Unimplemented;
+    is_unary.store(is_unsupported, Relaxed);
+    // These requests were sent, and may have been carried out, unless the node does not know the call.
     for caller in unanswered.callers.into_values() {
-        let _ = caller.send((!is_unknown).then(|| Err(why.clone())));
+        let _ = caller.send((!is_unsupported).then(|| Err(why.clone())));
     }
-    // The others ask on the next stream, unless the node cannot even be reached.
-    let is_down = !was_opened && !is_unknown;
+    // These were never sent. They go to the next stream, unless the node cannot even be reached.
+    let is_down = !was_opened && !is_unsupported;
     queue.close();
-    while let Ok(asked) = queue.try_recv() {
-        let _ = asked.caller.send(is_down.then(|| Err(why.clone())));
+    while let Ok(queued) = queue.try_recv() {
+        let _ = queued.caller.send(is_down.then(|| Err(why.clone())));
     }
 }
 

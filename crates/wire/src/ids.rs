@@ -27,10 +27,8 @@ pub fn id_bytes(id: u128) -> Bytes {
 /// # Errors
 /// [`BadId`] unless there are exactly 16 bytes.
 pub fn id_from_bytes(field: &'static str, bytes: &[u8]) -> Result<u128, BadId> {
-    let array = bytes.try_into().map_err(|_| BadId {
-        field,
-        length: bytes.len(),
-    })?;
+    let length = bytes.len();
+    let array = bytes.try_into().map_err(|_| BadId { field, length })?;
     Ok(u128::from_be_bytes(array))
 }
 
@@ -39,9 +37,8 @@ pub fn id_from_bytes(field: &'static str, bytes: &[u8]) -> Result<u128, BadId> {
 /// # Errors
 /// [`BadId`] when there are bytes, but not 16.
 pub fn optional_id_from_bytes(field: &'static str, bytes: &[u8]) -> Result<Option<u128>, BadId> {
-    if bytes.is_empty() {
-        Ok(None)
-    } else {
-        id_from_bytes(field, bytes).map(Some)
+    match bytes {
+        [] => Ok(None),
+        bytes => id_from_bytes(field, bytes).map(Some),
     }
 }

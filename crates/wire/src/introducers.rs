@@ -13,10 +13,10 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::transport::Endpoint;
 
-use crate::has_address;
 use crate::raft::peer_client::PeerClient;
 use crate::raft::{DiscoverRequest, ErrorKind};
 use crate::status::detail_of;
+use crate::{has_address, hex};
 
 /// A new node asks for so long. Introducers that are started together with it have founded their cluster by then.
 const PATIENCE: Duration = Duration::from_secs(30);
@@ -39,8 +39,9 @@ enum Answer {
     Secure,
 }
 
-/// Waits until an introducer says that its cluster is open, so that a new node may join it. `introducers` are hosts, with any port,
-/// and `own` is where the `raft` of this node is to listen: that of an introducer most likely has the same port.
+/// Called by a new node that has no certificate, before it joins: asks its introducers (the nodes that its configuration names) again
+/// and again, until one says that it belongs to an *open* cluster, which is one without TLS. `introducers` are hosts, whose ports are
+/// not used. `own` is where the `raft` of this node is to listen: that of an introducer most likely has the same port.
 ///
 /// # Errors
 /// The cluster is secure or becomes so; the introducers belong to several clusters; or, with the sentence `refusal`, none of them
@@ -54,7 +55,7 @@ pub async fn find_open_cluster(
     let names: Vec<&str> = introducers.iter().map(|(host, _)| host.as_str()).collect();
     let names = names.join(", ");
     for round in 0.. {
-        let Some(places) = places(introducers, own).await else {
+        let Some(addresses) = addresses_of(introducers, own).await else {
             return Err(refusal);
         };
         if round == 0 {
@@ -62,7 +63,7 @@ pub async fn find_open_cluster(
                 "this node is new and has no certificate: it asks {names} whether their cluster is open"
             );
         }
-        if let Some(cluster) = judge(&ask(places, own.ip()).await)? {
+        if let Some(cluster) = open_cluster_in(&ask(addresses, own.ip()).await)? {
             tracing::warn!(
                 "this new node joins the open cluster {cluster}: whoever reaches the node may do everything"
             );
@@ -77,32 +78,32 @@ pub async fn find_open_cluster(
 }
 
 /// Where the introducers are, without this node. `None`: there is no other.
-async fn places(introducers: &[(String, u16)], own: SocketAddr) -> Option<Vec<SocketAddr>> {
+async fn addresses_of(introducers: &[(String, u16)], own: SocketAddr) -> Option<Vec<SocketAddr>> {
     let is_own = |ip: IpAddr| ip == own.ip() || (own.ip().is_unspecified() && has_address(ip));
-    let (mut places, mut are_known) = (Vec::new(), true);
+    let (mut addresses, mut are_known) = (Vec::new(), true);
     for (host, _) in introducers {
         match timeout(ANSWER_DEADLINE, lookup_host((host.as_str(), own.port()))).await {
-            Ok(Ok(found)) => places.extend(found.filter(|place| !is_own(place.ip()))),
+            Ok(Ok(found)) => addresses.extend(found.filter(|address| !is_own(address.ip()))),
             _ => are_known = false,
         }
     }
-    places.truncate(MAX_ASKED);
-    (!are_known || !places.is_empty()).then_some(places)
+    addresses.truncate(MAX_ASKED);
+    (!are_known || !addresses.is_empty()).then_some(addresses)
 }
 
 /// Asks all of them at the same time. Those without a valid answer are left out.
-async fn ask(places: Vec<SocketAddr>, from: IpAddr) -> BTreeMap<SocketAddr, Answer> {
+async fn ask(addresses: Vec<SocketAddr>, from: IpAddr) -> BTreeMap<SocketAddr, Answer> {
     let mut asking = JoinSet::new();
-    for place in places {
-        asking.spawn(async move { Some((place, ask_one(place, from).await?)) });
+    for address in addresses {
+        asking.spawn(async move { Some((address, ask_one(address, from).await?)) });
     }
     asking.join_all().await.into_iter().flatten().collect()
 }
 
-async fn ask_one(place: SocketAddr, from: IpAddr) -> Option<Answer> {
+async fn ask_one(address: SocketAddr, from: IpAddr) -> Option<Answer> {
     // Like all connections of the node, this one comes from `BindIp`, if that is a single address.
-    let has_source = !from.is_unspecified() && from.is_ipv4() == place.is_ipv4();
-    let endpoint = Endpoint::from_shared(format!("http://{place}")).ok()?;
+    let has_source = !from.is_unspecified() && from.is_ipv4() == address.is_ipv4();
+    let endpoint = Endpoint::from_shared(format!("http://{address}")).ok()?;
     let endpoint = endpoint.local_address(has_source.then_some(from));
     let asked = async {
         let mut peer = PeerClient::new(endpoint.connect().await.ok()?);
@@ -115,27 +116,25 @@ async fn ask_one(place: SocketAddr, from: IpAddr) -> Option<Answer> {
     timeout(ANSWER_DEADLINE, asked).await.ok()?
 }
 
-/// The open cluster to which all belong that belong to one. `None`: ask again. One that wants a certificate counts more than all
-/// others, because anybody can say that a cluster is open.
-fn judge(answers: &BTreeMap<SocketAddr, Answer>) -> Result<Option<String>, String> {
+/// Decides by the answers of the introducers which open cluster (one without TLS) a new node may join, and returns its id in
+/// hexadecimal. `None`: no introducer belongs to a cluster yet. It is an error if they belong to different clusters, or if any of them
+/// wants a certificate: that counts more than all other answers, because anybody can say that a cluster is open.
+fn open_cluster_in(answers: &BTreeMap<SocketAddr, Answer>) -> Result<Option<String>, String> {
     let mut clusters = BTreeMap::new();
-    for (place, answer) in answers {
+    for (address, answer) in answers {
         match answer {
             Answer::Open(cluster) if cluster.is_empty() => {}
-            Answer::Open(cluster) => {
-                let name: String = cluster.iter().map(|byte| format!("{byte:02x}")).collect();
-                clusters.insert(name, place);
-            }
+            Answer::Open(cluster) => _ = clusters.insert(hex(cluster), address),
             Answer::Secure => {
                 return Err(format!(
-                    "the node at {place} belongs to a cluster that is secure, or becomes so. To join it, this new node needs a \
+                    "the node at {address} belongs to a cluster that is secure, or becomes so. To join it, this new node needs a \
                      token: set LEEKY_JOIN_TOKEN, as `raft-client secure token` prints it there. Nothing was written here"
                 ));
             }
         }
     }
-    if let (Some((one, here)), Some((other, there))) =
-        (clusters.first_key_value(), clusters.last_key_value())
+    if let Some((one, here)) = clusters.first_key_value()
+        && let Some((other, there)) = clusters.last_key_value()
         && one != other
     {
         return Err(format!(
@@ -152,8 +151,8 @@ mod tests {
     use super::*;
 
     fn say(answers: &[Answer]) -> Result<Option<String>, String> {
-        let places = (1..).map(|host| SocketAddr::from(([10, 0, 0, host], 6004)));
-        judge(&places.zip(answers.iter().cloned()).collect())
+        let addresses = (1..).map(|host| SocketAddr::from(([10, 0, 0, host], 6004)));
+        open_cluster_in(&addresses.zip(answers.iter().cloned()).collect())
     }
 
     #[test]

@@ -3,7 +3,7 @@
 //! A client can leave connections open, stop in the middle of a request, or ask for much and read nothing. None
 //! of this may lock out other clients, or use up the daemon's files or memory.
 //!
-//! - **Places.** The limit of open files decides how many connections a port accepts ([`descriptors`]). An idle
+//! - **Slots.** The limit of open files decides how many connections a port accepts ([`descriptors`]). An idle
 //!   connection may stay while there is room. When there is none, a new connection takes the place of an old one: the
 //!   port finds the address with the most connections, and closes the one of them that was idle for longest. So every
 //!   client gets in, even if all share one address.
@@ -20,13 +20,13 @@
 //!   longest.
 //!
 //! Closed connections and refused calls are counted ([`exposition`]), and written to the log, at most once in
-//! [`SAID_AGAIN`] for each address and reason. While there is too little room, [`Door::shortage`] has a
+//! [`LOG_REPEAT_INTERVAL`] for each address and reason. While there is too little room, [`Door::shortage`] has a
 //! sentence that says so, and what to do.
 
 mod body;
+mod connections;
 pub mod descriptors;
 mod opening;
-mod places;
 
 use std::convert::Infallible;
 use std::future::Future;
@@ -46,7 +46,7 @@ use hyper_util::service::TowerToHyperService;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 use tokio::sync::watch;
-use tokio::time::{Instant, Sleep};
+use tokio::time::{Instant, Sleep, sleep};
 use tokio_util::either::Either;
 use tonic::codegen::{Body, Bytes, Service, StdError, http};
 use tonic::transport::server::TcpConnectInfo;
@@ -54,9 +54,9 @@ use tonic::transport::server::TcpConnectInfo;
 use crate::gather::Gather;
 use crate::status::Reader;
 use body::{AnswerBody, RequestBody};
+pub use connections::{Call, Connection, Door, Held, exposition};
+use connections::{Reason, Slot};
 use opening::{Opened, may_speak, open, socket, without_certificate};
-use places::Place;
-pub use places::{Call, Connection, Door, Held, exposition};
 
 /// A new connection must begin to speak within this time: the first byte of a request on a web port, and on all other
 /// ports as many bytes as the preface of HTTP/2 has. A request over HTTP/1 has more. On a secure port, the handshake of TLS
@@ -101,7 +101,7 @@ pub const LAST_CALLS: Duration = Duration::from_secs(5);
 pub const ACCEPT_RETRY: Duration = Duration::from_millis(50);
 
 /// The log repeats the same reason for the same address no more often than this.
-pub const SAID_AGAIN: Duration = Duration::from_secs(60);
+pub const LOG_REPEAT_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The largest header of a request over HTTP/1, in bytes.
 const WEB_HEADER_BYTES: usize = 16 << 10;
@@ -249,8 +249,9 @@ fn give_up_after(stream: &impl AsFd, time: Duration) {
 }
 
 impl Door {
-    /// Serves connections until `closing` resolves. Then it accepts no more, and returns when the open calls
-    /// have ended. If this future is dropped, the connections end in the same way, but nobody waits for them.
+    /// The accept loop of a port: gives each connection of `listener` a slot and a task, in which `routers` answer its requests. When
+    /// `closing` resolves, it accepts no more, asks all connections to finish their open calls, and returns when they have ended. If
+    /// this future is dropped, the connections end in the same way, but nobody waits for them.
     pub async fn serve(
         self: Arc<Self>,
         mut listener: impl Listener,
@@ -259,7 +260,7 @@ impl Door {
     ) {
         let routers = routers.into();
         // Each connection has a copy of the receiver until it ends.
-        let (close, is_closing) = watch::channel(());
+        let (close, closing_seen) = watch::channel(());
         let mut closing = pin!(closing);
         loop {
             let accepted = tokio::select! {
@@ -268,26 +269,26 @@ impl Door {
             };
             match accepted {
                 Ok((stream, ends)) => {
-                    if let Some(place) = self.enter(ends).await {
-                        begin(Box::new(stream), ends, place, &routers, &is_closing);
+                    if let Some(slot) = self.enter(ends).await {
+                        spawn_connection(Box::new(stream), slot, &routers, &closing_seen);
                     }
                 }
                 Err(error) => {
                     self.not_accepted(&error);
-                    tokio::time::sleep(ACCEPT_RETRY).await;
+                    sleep(ACCEPT_RETRY).await;
                 }
             }
         }
         // From now on the system refuses new connections at once.
-        drop((listener, is_closing));
+        drop((listener, closing_seen));
         let _ = close.send(());
         // Waits until the last connection has ended.
         close.closed().await;
     }
 
-    /// The HTTP settings of a connection.
-    fn builder(&self) -> Builder<TokioExecutor> {
-        let limits = self.limits();
+    /// The settings with which hyper serves one connection of this port: its HTTP versions, limits and deadlines.
+    fn http_settings(&self) -> Builder<TokioExecutor> {
+        let limits = self.limits;
         let mut builder = Builder::new(TokioExecutor::new());
         builder
             .http2()
@@ -302,7 +303,7 @@ impl Door {
             .timer(TokioTimer::new())
             .max_buf_size(WEB_HEADER_BYTES)
             .header_read_timeout(HEADER_DEADLINE);
-        match self.protocol() {
+        match self.protocol {
             Protocol::Grpc => builder.http2_only(),
             Protocol::Web => builder.http1_only(),
             Protocol::Both => builder,
@@ -310,108 +311,104 @@ impl Door {
     }
 }
 
-/// Gives a connection a task of its own.
-fn begin(
-    io: Box<dyn Socket>,
-    ends: Ends,
-    place: Place,
-    routers: &Routers,
-    closing: &watch::Receiver<()>,
-) {
-    tokio::spawn(attend(io, ends, place, routers.clone(), closing.clone()));
+/// Gives a connection a task of its own. It is not generic, so the task is compiled only once for all kinds of listeners.
+fn spawn_connection(io: Box<dyn Socket>, slot: Slot, routers: &Routers, closing: &Closing) {
+    tokio::spawn(serve_connection(io, slot, routers.clone(), closing.clone()));
 }
 
-/// Answers the requests of one connection, until it ends or must make room for others.
-async fn attend(
+/// Changes when the port closes. The port waits until every copy is dropped.
+type Closing = watch::Receiver<()>;
+
+/// The task of one accepted connection. First it finds out who calls, by TLS if the port is secure. Then it serves HTTP requests
+/// until the connection ends, or until the port gives it up to make room for others.
+///
+/// When the port closes or the caller's certificate expires, the connection takes no new requests, and finishes the open ones.
+/// After an expired certificate these have only [`LAST_CALLS`].
+async fn serve_connection(
     io: Box<dyn Socket>,
-    ends: Ends,
-    place: Place,
-    routers: Routers,
-    mut closing: watch::Receiver<()>,
+    slot: Slot,
+    mut routers: Routers,
+    mut closing: Closing,
 ) {
-    let connection = place.connection().clone();
-    let door = connection.door().clone();
-    let mut greeting = Box::pin(tokio::time::sleep(door.limits().greeting));
+    let connection = slot.connection.clone();
+    let (door, from) = (&connection.door, connection.ends.from);
+    let mut greeting = Box::pin(sleep(door.limits.greeting));
     let (io, first) = match door.identity() {
         None => {
-            connection.introduce(without_certificate(ends));
+            connection.introduce(without_certificate(connection.ends));
             (Either::Left(io), None)
         }
         Some(identity) => tokio::select! {
             opened = open(io, identity, &connection) => match opened {
                 Ok(opened) => opened,
-                Err(error) => return tracing::debug!("{} did not begin: {error}", ends.from),
+                Err(error) => return tracing::debug!("{from} did not begin: {error}"),
             },
-            () = &mut greeting => return door.never_greeted(&connection),
+            () = &mut greeting => return door.close(&connection, Reason::Silent),
             () = connection.given_up() => return,
             _ = closing.changed() => return,
         },
     };
-    let may_speak = may_speak(&io);
-    let mut outlived = pin!(tokio::time::sleep(may_speak.unwrap_or_default()));
-    let mut has_outlived = false;
-    let io = Greeted {
+    let certificate_life = may_speak(&io);
+    let mut certificate_timer = pin!(sleep(certificate_life.unwrap_or_default()));
+    let io = TokioIo::new(Gather::new(CallerSocket {
         io,
         first,
+        received: 0,
         connection: connection.clone(),
         greeting: Some(greeting),
-    };
-    let attended = Attended {
-        routers,
-        ends,
-        connection: connection.clone(),
-    };
-    let builder = door.builder();
-    let io = TokioIo::new(Gather::new(io));
-    let served = builder.serve_connection(io, TowerToHyperService::new(attended));
-    let mut served = pin!(served);
-    let mut ends_soon = false;
+    }));
+    let of_requests = connection.clone();
+    let service = tower::service_fn(move |request| route(request, &of_requests, &mut routers));
+    let settings = door.http_settings();
+    let mut served = pin!(settings.serve_connection(io, TowerToHyperService::new(service)));
+    let (mut is_finishing, mut has_expired) = (false, false);
     loop {
         tokio::select! {
             ended = &mut served => {
                 if let Err(error) = ended {
-                    tracing::debug!("the connection of {} ended: {error}", ends.from);
+                    tracing::debug!("the connection of {from} ended: {error}");
                 }
                 return;
             }
             () = connection.given_up() => return,
-            () = &mut outlived, if may_speak.is_some() => {
-                if has_outlived {
+            // It fires when the certificate expires, and once more when the time for the last calls is over.
+            () = &mut certificate_timer, if certificate_life.is_some() => {
+                if has_expired {
                     return;
                 }
-                (has_outlived, ends_soon) = (true, true);
-                outlived.as_mut().reset(Instant::now() + LAST_CALLS);
-                served.as_mut().graceful_shutdown();
+                has_expired = true;
+                certificate_timer.as_mut().reset(Instant::now() + LAST_CALLS);
             }
             // This also resolves when `serve` was dropped.
-            _ = closing.changed(), if !ends_soon => {
-                ends_soon = true;
-                served.as_mut().graceful_shutdown();
-            }
+            _ = closing.changed(), if !is_finishing => {}
         }
+        is_finishing = true;
+        served.as_mut().graceful_shutdown();
     }
 }
 
 /// Counts received bytes, and ends a connection that does not begin to speak in time.
-struct Greeted {
+struct CallerSocket {
     io: Opened,
-    /// A byte that was read already.
+    /// The first byte of the caller, if it was read already to see whether the caller speaks TLS.
     first: Option<u8>,
+    /// How many bytes have arrived.
+    received: usize,
     connection: Arc<Connection>,
     /// The greeting must arrive before this. None when it has arrived.
     greeting: Option<Pin<Box<Sleep>>>,
 }
 
-impl Greeted {
-    /// Called when no bytes are there: closes the connection if the caller does not begin to speak its
-    /// protocol in time.
+impl CallerSocket {
+    /// Called while a read finds no bytes. A new connection must send its *greeting*, the first bytes of its protocol, before a
+    /// deadline. If it has not when the deadline passes, this closes the connection and returns an error. Else it stays pending.
     fn await_greeting(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let door = self.connection.door();
-        let greeting = match door.protocol() {
+        let door = &self.connection.door;
+        let greeting_bytes = match door.protocol {
             Protocol::Grpc | Protocol::Both => PREFACE_BYTES,
             Protocol::Web => 1,
         };
-        if self.connection.heard() >= greeting {
+        if self.received >= greeting_bytes {
             self.greeting = None;
         }
         let Some(deadline) = &mut self.greeting else {
@@ -419,12 +416,14 @@ impl Greeted {
         };
         ready!(deadline.as_mut().poll(cx));
         self.greeting = None;
-        door.never_greeted(&self.connection);
+        door.close(&self.connection, Reason::Silent);
         Poll::Ready(Err(io::ErrorKind::TimedOut.into()))
     }
 }
 
-impl AsyncRead for Greeted {
+impl AsyncRead for CallerSocket {
+    /// Reads from the socket of an accepted connection, beginning with the byte that was read before. It also looks at the first
+    /// bytes to see whether the caller speaks HTTP/1, and fails if the caller stays silent for too long at the beginning.
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -439,15 +438,12 @@ impl AsyncRead for Greeted {
             Poll::Pending if first.is_some() => Poll::Ready(Ok(())),
             read => read,
         };
-        let heard = &buf.filled()[before..];
-        let is_first = self.connection.heard() == 0 && !heard.is_empty();
-        if is_first && !HTTP_2.starts_with(&heard[..heard.len().min(HTTP_2.len())]) {
-            give_up_after(
-                &socket(&self.io),
-                self.connection.door().limits().reading_pause,
-            );
+        let new = &buf.filled()[before..];
+        // An HTTP/1 caller may stop reading for a while, so the kernel must not give it up as soon as other connections.
+        if self.received == 0 && !HTTP_2.starts_with(&new[..new.len().min(HTTP_2.len())]) {
+            give_up_after(&socket(&self.io), self.connection.door.limits.reading_pause);
         }
-        self.connection.hear(heard.len());
+        self.received = self.received.saturating_add(new.len());
         match read {
             Poll::Pending if self.greeting.is_some() => self.await_greeting(cx),
             read => read,
@@ -455,7 +451,7 @@ impl AsyncRead for Greeted {
     }
 }
 
-impl AsyncWrite for Greeted {
+impl AsyncWrite for CallerSocket {
     fn poll_write(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -485,70 +481,57 @@ impl AsyncWrite for Greeted {
     }
 }
 
-/// Serves the requests of one connection. Adds an `Arc<Call>` to the extensions of each request, and the
-/// caller's address, where tonic and axum look for it.
-#[derive(Clone)]
-struct Attended {
-    routers: Routers,
-    ends: Ends,
-    connection: Arc<Connection>,
-}
-
-impl Attended {
-    /// Whether a request is a call of gRPC. Where both are served, no web page can send one: browsers speak HTTP/2 only
-    /// over TLS, and there they need a credential of the cluster.
-    fn is_grpc<B>(&self, request: &http::Request<B>) -> bool {
-        let says_so = || {
-            let kind = request.headers().get(http::header::CONTENT_TYPE);
-            kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"))
-        };
-        match self.connection.door().protocol() {
-            Protocol::Grpc => true,
-            Protocol::Web => false,
-            Protocol::Both => request.version() == http::Version::HTTP_2 && says_so(),
-        }
+/// Whether a request to a port of this protocol is a call of gRPC. Where both are served, no web page can send one: browsers speak
+/// HTTP/2 only over TLS, and there they need a credential of the cluster.
+fn is_grpc<B>(request: &http::Request<B>, protocol: Protocol) -> bool {
+    let says_so = || {
+        let kind = request.headers().get(http::header::CONTENT_TYPE);
+        kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"))
+    };
+    match protocol {
+        Protocol::Grpc => true,
+        Protocol::Web => false,
+        Protocol::Both => request.version() == http::Version::HTTP_2 && says_so(),
     }
 }
 
-impl<B> Service<http::Request<B>> for Attended
+/// The future of a response.
+type Responding =
+    Pin<Box<dyn Future<Output = Result<http::Response<AnswerBody>, Infallible>> + Send>>;
+
+/// Passes one HTTP request of a connection on to the router for gRPC or to that for web pages. Wraps the bodies of the request and
+/// of the response, so that their bytes count as memory of the connection. The handlers find the caller's address and the [`Call`]
+/// in the extensions of the request. The details of a gRPC error are put into the form that the caller's library reads.
+fn route<B>(
+    request: http::Request<B>,
+    connection: &Arc<Connection>,
+    routers: &mut Routers,
+) -> Responding
 where
-    B: Body<Data = Bytes> + Send + Unpin + 'static,
-    B::Error: Into<StdError>,
+    B: Body<Data = Bytes, Error: Into<StdError>> + Send + Unpin + 'static,
 {
-    type Response = http::Response<AnswerBody>;
-    type Error = Infallible;
-    type Future = Pin<Box<dyn Future<Output = Result<Self::Response, Infallible>> + Send>>;
-
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
-        Poll::Ready(Ok(()))
-    }
-
-    /// Passes a request on to its router. Its body, and that of the answer, count the bytes that are in
-    /// memory.
-    fn call(&mut self, request: http::Request<B>) -> Self::Future {
-        let call = Call::begin(self.connection.clone());
-        let reader = Reader::of(request.headers());
-        let is_grpc = self.is_grpc(&request);
-        let mut request = request.map(|body| RequestBody::new(body, call.clone(), is_grpc));
-        let Ends { from, to } = self.ends;
-        let extensions = request.extensions_mut();
-        extensions.insert(ConnectInfo(from));
-        extensions.insert(TcpConnectInfo {
-            local_addr: Some(to),
-            remote_addr: Some(from),
-        });
-        extensions.insert(call.clone());
-        let router = match is_grpc {
-            true => &mut self.routers.grpc,
-            false => &mut self.routers.web,
-        };
-        let answered = router.call(request);
-        Box::pin(async move {
-            let mut response = answered.await?;
-            reader.translate(response.headers_mut());
-            Ok(response.map(|body| AnswerBody::new(body, call, reader)))
-        })
-    }
+    let call = Call::begin(connection.clone());
+    let reader = Reader::of(request.headers());
+    let is_grpc = is_grpc(&request, connection.door.protocol);
+    let mut request = request.map(|body| RequestBody::new(body, call.clone(), is_grpc));
+    let Ends { from, to } = connection.ends;
+    let extensions = request.extensions_mut();
+    // axum and tonic each look for the address in a type of their own.
+    extensions.insert(ConnectInfo(from));
+    extensions.insert(TcpConnectInfo {
+        local_addr: Some(to),
+        remote_addr: Some(from),
+    });
+    extensions.insert(call.clone());
+    let answered = match is_grpc {
+        true => routers.grpc.call(request),
+        false => routers.web.call(request),
+    };
+    Box::pin(async move {
+        let mut response = answered.await?;
+        reader.translate(response.headers_mut());
+        Ok(response.map(|body| AnswerBody::new(body, call, reader)))
+    })
 }
 
 #[cfg(test)]

@@ -21,16 +21,12 @@ pub fn is_local(caller: IpAddr, own: IpAddr) -> bool {
 /// The addresses at which processes of this machine reach a daemon with this `BindIp`. If the daemon listens on all
 /// addresses, these are the loopback ones. A machine may have only IPv4 or only IPv6, so callers try them in turn.
 pub fn own_places(bind_ip: IpAddr, port: u16) -> Vec<SocketAddr> {
-    let ips: Vec<IpAddr> = match bind_ip {
-        IpAddr::V4(ip) if ip.is_unspecified() => vec![Ipv4Addr::LOCALHOST.into()],
-        IpAddr::V6(ip) if ip.is_unspecified() => {
-            vec![Ipv6Addr::LOCALHOST.into(), Ipv4Addr::LOCALHOST.into()]
-        }
-        one => vec![one],
-    };
-    ips.into_iter()
-        .map(|ip| SocketAddr::new(ip, port))
-        .collect()
+    let (v4, v6) = (Ipv4Addr::LOCALHOST, Ipv6Addr::LOCALHOST);
+    match bind_ip {
+        IpAddr::V4(Ipv4Addr::UNSPECIFIED) => vec![(v4, port).into()],
+        IpAddr::V6(Ipv6Addr::UNSPECIFIED) => vec![(v6, port).into(), (v4, port).into()],
+        one => vec![(one, port).into()],
+    }
 }
 
 /// Whether this machine has the address `ip` now, so that a process can listen on it.

@@ -27,12 +27,14 @@ pub struct ProcessGroup {
     guard: Child,
     /// What [`ProcessGroup::start`] has started, if the guard is only a shell.
     program: Option<Child>,
-    /// The other guard starts the program itself, and ends as it does. It ends everything when this is closed.
-    order: Option<PipeReader>,
+    /// A pipe to the guard, if that is not a shell but a copy of this program (module `guard`). Such a guard starts the program
+    /// itself, and ends as it does. It ends everything when this pipe is closed.
+    lifeline: Option<PipeReader>,
 }
 
 impl ProcessGroup {
-    /// Makes an empty group.
+    /// Makes a process group that has no program yet. Its leader is a small shell script, the *guard*, which reads a pipe from this
+    /// process. When this process ends in any way, the pipe closes, and the guard kills the whole group.
     ///
     /// # Errors
     /// When `sh` cannot be started.
@@ -51,7 +53,7 @@ impl ProcessGroup {
         Ok(ProcessGroup {
             guard,
             program: None,
-            order: None,
+            lifeline: None,
         })
     }
 
@@ -74,17 +76,19 @@ impl ProcessGroup {
         Self::try_start(words, set_up).map_err(|error| explain_start(program, error))
     }
 
+    /// Starts a program (`words` are its command line) under a *guard*, a process that kills it when this process ends. The better guard is a
+    /// copy of this program, which also finds processes that have left the group. Where that is not possible, it is a shell script.
     fn try_start(
         words: &[impl AsRef<OsStr>],
         set_up: impl FnOnce(&mut Command),
     ) -> io::Result<ProcessGroup> {
         #[cfg(target_os = "linux")]
         if guard::is_possible() {
-            let (guard, order) = guard::start(None, words, set_up)?;
+            let (guard, lifeline) = guard::start(guard::NO_GROUP, words, set_up)?;
             return Ok(ProcessGroup {
                 guard,
                 program: None,
-                order: Some(order),
+                lifeline: Some(lifeline),
             });
         }
         let mut group = ProcessGroup::new()?;
@@ -129,16 +133,19 @@ impl ProcessGroup {
         let _ = kill_process_group(Pid::from_child(&self.guard), signal);
     }
 
-    /// Kills the program and all that it has started, and returns when they have ended.
+    /// Kills the program and all that it has started, and returns when they have ended. A guard that is a copy of this program does the
+    /// killing when its pipe closes. With a shell as guard, the whole group gets SIGKILL.
     pub fn end(&mut self) {
-        let signal = match self.order.take() {
-            Some(order) => {
-                drop(order);
+        let signal = match self.lifeline.take() {
+            Some(lifeline) => {
+                drop(lifeline);
+                // The guard may have been stopped, and must run to notice it.
                 Signal::CONT
             }
             None => Signal::KILL,
         };
         self.signal(signal);
+        // NOWAIT leaves the guard a zombie, so that no other group can get its number while this value exists.
         let options = WaitIdOptions::EXITED | WaitIdOptions::NOWAIT;
         let _ = waitid(WaitId::Pid(Pid::from_child(&self.guard)), options);
         if let Some(program) = &mut self.program {

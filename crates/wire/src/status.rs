@@ -1,7 +1,7 @@
 //! Errors on the wire: a gRPC status whose details say which error it is.
 //!
 //! The sentence is for people and may change at any time; the [`ErrorKind`] is for programs. A
-//! daemon makes every error with [`error_status`], a client reads it with [`detail_of`].
+//! daemon makes every error with [`kind_status`], a client reads it with [`detail_of`].
 //!
 //! Our programs read an [`ErrorDetail`] in the header `grpc-status-details-bin`. The ordinary libraries of gRPC expect
 //! a `google.rpc.Status` there. So every port answers each caller in the form that the caller reads: see `Reader`.
@@ -32,37 +32,27 @@ const NO_ERROR_DETAIL: [u8; 3] = [0x12, 1, 7];
 /// on: they repeat a call after `Unavailable` and `ResourceExhausted` by themselves. So these two
 /// belong only to kinds that say that nothing was appended, or that never speak of an entry.
 fn meaning_of(kind: ErrorKind) -> (Code, bool) {
+    use ErrorKind::*;
     const UNWRITTEN: bool = true;
     const UNKNOWN: bool = false;
     match kind {
-        ErrorKind::NoLeader => (Code::Unavailable, UNWRITTEN),
-        ErrorKind::NoCluster => (Code::Unavailable, UNWRITTEN),
-        ErrorKind::NoSnapshot => (Code::Unavailable, UNWRITTEN),
-        ErrorKind::Founding => (Code::Unavailable, UNWRITTEN),
-        ErrorKind::WatchEnded => (Code::Unavailable, UNWRITTEN),
-        ErrorKind::NotLeader => (Code::FailedPrecondition, UNWRITTEN),
-        ErrorKind::SessionWindow => (Code::FailedPrecondition, UNWRITTEN),
-        ErrorKind::NoRecovery => (Code::FailedPrecondition, UNWRITTEN),
-        ErrorKind::OtherCluster => (Code::FailedPrecondition, UNWRITTEN),
-        ErrorKind::TooLarge => (Code::InvalidArgument, UNWRITTEN),
-        ErrorKind::Invalid => (Code::InvalidArgument, UNWRITTEN),
-        ErrorKind::Denied => (Code::Unauthenticated, UNWRITTEN),
-        ErrorKind::Overloaded => (Code::ResourceExhausted, UNWRITTEN),
-        ErrorKind::LogFull => (Code::ResourceExhausted, UNWRITTEN),
-        ErrorKind::WatchCompacted => (Code::OutOfRange, UNWRITTEN),
-        ErrorKind::Unsupported => (Code::Unimplemented, UNWRITTEN),
+        NoLeader | NoCluster | NoSnapshot | Founding | WatchEnded => (Code::Unavailable, UNWRITTEN),
+        NotLeader | SessionWindow => (Code::FailedPrecondition, UNWRITTEN),
+        NoRecovery | OtherCluster => (Code::FailedPrecondition, UNWRITTEN),
+        TooLarge | Invalid => (Code::InvalidArgument, UNWRITTEN),
+        Denied => (Code::Unauthenticated, UNWRITTEN),
+        Overloaded | LogFull => (Code::ResourceExhausted, UNWRITTEN),
+        WatchCompacted => (Code::OutOfRange, UNWRITTEN),
+        Unsupported => (Code::Unimplemented, UNWRITTEN),
         // A node can say these after it has appended the entry.
-        ErrorKind::NoQuorum => (Code::Unavailable, UNKNOWN),
-        ErrorKind::StateMachineDown => (Code::Unavailable, UNKNOWN),
-        ErrorKind::SessionExpired => (Code::FailedPrecondition, UNKNOWN),
-        ErrorKind::StaleSequence => (Code::FailedPrecondition, UNKNOWN),
-        ErrorKind::OutcomeUnknown => (Code::Unknown, UNKNOWN),
-        ErrorKind::Unspecified => (Code::Unknown, UNKNOWN),
+        NoQuorum | StateMachineDown => (Code::Unavailable, UNKNOWN),
+        SessionExpired | StaleSequence => (Code::FailedPrecondition, UNKNOWN),
+        OutcomeUnknown | Unspecified => (Code::Unknown, UNKNOWN),
     }
 }
 
 /// The gRPC code that goes with a kind of error.
-pub fn code_of(kind: ErrorKind) -> Code {
+fn code_of(kind: ErrorKind) -> Code {
     meaning_of(kind).0
 }
 
@@ -80,16 +70,10 @@ pub fn name_of(kind: ErrorKind) -> &'static str {
     name.strip_prefix("ERROR_KIND_").unwrap_or(name)
 }
 
-/// An error status: a code, a sentence for people, and the detail for programs.
-///
-/// Most callers want [`kind_status`], which picks the code.
-pub fn error_status(code: Code, sentence: &str, detail: ErrorDetail) -> Status {
-    Status::with_details(code, sentence, detail.encode_to_vec().into())
-}
-
-/// [`error_status`] with the code that belongs to the detail's kind.
+/// An error status: the gRPC code that goes with the detail's kind, a sentence for people, and the detail for programs.
 pub fn kind_status(sentence: &str, detail: ErrorDetail) -> Status {
-    error_status(code_of(detail.kind()), sentence, detail)
+    let code = code_of(detail.kind());
+    Status::with_details(code, sentence, detail.encode_to_vec().into())
 }
 
 /// The detail that a daemon put into a status.
@@ -98,9 +82,7 @@ pub fn kind_status(sentence: &str, detail: ErrorDetail) -> Status {
 /// than this program: the status was then made by something else (a proxy, tonic itself), and
 /// only its code can be relied on.
 pub fn detail_of(status: &Status) -> Option<ErrorDetail> {
-    if status.details().is_empty() {
-        return None;
-    }
+    // No bytes decode as a detail whose kind is unspecified.
     let detail = ErrorDetail::decode(status.details()).ok()?;
     (detail.kind() != ErrorKind::Unspecified).then_some(detail)
 }
@@ -122,9 +104,7 @@ pub(crate) enum Reader {
 impl Reader {
     /// Finds out who has sent a request with these headers.
     pub(crate) fn of(headers: &HeaderMap) -> Reader {
-        let agent = headers
-            .get(USER_AGENT)
-            .and_then(|agent| agent.to_str().ok());
+        let agent = headers.get(USER_AGENT).and_then(|it| it.to_str().ok());
         match agent.unwrap_or_default() {
             ours if ours.contains("tonic/") => Reader::Ours,
             // Other libraries for Python have similar names, and not the core of `grpcio`.
@@ -135,46 +115,44 @@ impl Reader {
         }
     }
 
-    /// Puts the details of an error into the form for this caller. `headers` are those that end a call; if they have
-    /// no [`ErrorDetail`], they stay as they are.
+    /// Rewrites the details of a gRPC error into the form that this caller's library reads. `headers` are those that end a call. Our
+    /// handlers always put an [`ErrorDetail`] there; ordinary libraries get a `google.rpc.Status` instead. Headers without an
+    /// `ErrorDetail` stay as they are.
     pub(crate) fn translate(self, headers: &mut HeaderMap) {
-        if self == Reader::Ours {
-            return;
-        }
-        let Some(ours) = headers.get(Status::GRPC_STATUS_DETAILS).cloned() else {
-            return;
-        };
-        let Some(status) = Status::from_header_map(headers) else {
-            return;
-        };
-        let Some(detail) = detail_of(&status) else {
-            return;
-        };
-        let details = common_details(&status, &detail).into();
-        let common = Status::with_details(status.code(), status.message(), details);
-        // Base64 can always be a header.
-        if common.add_header(headers).is_ok() && self == Reader::Python {
-            headers.append(Status::GRPC_STATUS_DETAILS, ours);
+        if self != Reader::Ours
+            && let Some(ours) = headers.get(Status::GRPC_STATUS_DETAILS).cloned()
+            && let Some(status) = Status::from_header_map(headers)
+            && let Some(detail) = detail_of(&status)
+        {
+            let details = common_details(&status, &detail).into();
+            let common = Status::with_details(status.code(), status.message(), details);
+            // This replaces our details. It cannot fail, because Base64 can always be a header. Python gets both forms.
+            if common.add_header(headers).is_ok() && self == Reader::Python {
+                headers.append(Status::GRPC_STATUS_DETAILS, ours);
+            }
         }
     }
 }
 
-/// A `google.rpc.Status` with the kind of the error, what became of the entry, and when to try again.
+/// Encodes one of our errors as the standard `google.rpc.Status`, which the ordinary libraries of gRPC can read. Its `ErrorInfo` has the
+/// kind of the error, whether the client's entry was `written`, and the log index if the error has one. A `RetryInfo` says when to try
+/// again.
 fn common_details(status: &Status, detail: &ErrorDetail) -> Vec<u8> {
     let written = match is_surely_unwritten(detail.kind()) {
         true => "no",
         false => "unknown",
     };
-    let mut about = HashMap::from([("written".to_owned(), written.to_owned())]);
+    let mut metadata = HashMap::from([("written".to_owned(), written.to_owned())]);
     if detail.index > 0 {
-        about.insert("index".to_owned(), detail.index.to_string());
+        metadata.insert("index".to_owned(), detail.index.to_string());
     }
-    let mut details = vec![ErrorInfo::new(name_of(detail.kind()), DOMAIN, about).into()];
+    let mut details = vec![ErrorInfo::new(name_of(detail.kind()), DOMAIN, metadata).into()];
     if detail.retry_after_ms > 0 {
         let delay = Duration::from_millis(detail.retry_after_ms);
         details.push(RetryInfo::new(Some(delay)).into());
     }
     let common = Status::with_error_details_vec(status.code(), status.message(), details);
+    // Libraries ignore this prefix. It makes sure that nobody can decode these bytes as an `ErrorDetail` by mistake.
     [&NO_ERROR_DETAIL[..], common.details()].concat()
 }
 

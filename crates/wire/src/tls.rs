@@ -13,6 +13,7 @@
 use std::fmt;
 use std::future::poll_fn;
 use std::io;
+use std::io::ErrorKind::{NotADirectory, NotFound, PermissionDenied};
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -21,9 +22,10 @@ use std::task::Poll;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
+use rcgen::ExtendedKeyUsagePurpose::{self, ClientAuth, ServerAuth};
 use rcgen::{
-    BasicConstraints, CertificateParams, CertifiedIssuer, DnType, ExtendedKeyUsagePurpose, IsCa,
-    KeyPair, KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, PublicKeyData, date_time_ymd,
+    BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair, KeyUsagePurpose,
+    PKCS_ECDSA_P256_SHA256, PublicKeyData, date_time_ymd,
 };
 use ring::digest::{SHA256, digest};
 use rustls::client::{ResolvesClientCert, Resumption};
@@ -43,9 +45,9 @@ use rustls::{
 use tokio::io::{AsyncBufRead as _, AsyncRead, AsyncWrite};
 use tokio_rustls::{TlsAcceptor, TlsConnector, server};
 
-use crate::date;
 use crate::raft::Role;
 use crate::tls::gossip::GossipKeys;
+use crate::{date, hex};
 
 pub mod gossip;
 pub mod newcomers;
@@ -223,17 +225,16 @@ pub struct Authority {
 }
 
 /// What the certificate of the authority with this public key says. It follows from the key, so that all nodes make the same.
-fn about_authority(public_key: &[u8]) -> CertificateParams {
-    let mut about = CertificateParams::default();
+fn authority_params(public_key: &[u8]) -> CertificateParams {
+    let mut params = CertificateParams::default();
     // A certificate names its authority. Two authorities never have the same name.
-    let digits = public_key.iter().skip(1).take(8);
-    let digits: String = digits.map(|byte| format!("{byte:02x}")).collect();
+    let digits = hex(public_key.get(1..9).unwrap_or_default());
     let name = format!("Leeky Raft authority {digits}");
-    about.distinguished_name.push(DnType::CommonName, name);
-    about.not_before = date_time_ymd(1970, 1, 1);
-    about.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-    about.key_usages = vec![KeyUsagePurpose::KeyCertSign];
-    about
+    params.distinguished_name.push(DnType::CommonName, name);
+    params.not_before = date_time_ymd(1970, 1, 1);
+    params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+    params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
+    params
 }
 
 impl Authority {
@@ -250,15 +251,12 @@ impl Authority {
     /// # Errors
     /// The system has no random numbers.
     pub fn make_for(life: Duration) -> Result<String, TlsError> {
-        let line = format!("{LIFE_LINE}{}\n", life.as_millis());
-        Ok(line + &Authority::make()?)
+        Ok(life_line(life) + &Authority::make()?)
     }
 
     /// The content of its [`AUTHORITY_FILE`].
     pub fn text(&self) -> String {
-        let life = self
-            .life
-            .map(|it| format!("{LIFE_LINE}{}\n", it.as_millis()));
+        let life = self.life.map(life_line);
         let gossip_keys = match self.gossip_keys == self.first_gossip_key() {
             true => String::new(),
             false => gossip::lines(&self.gossip_keys),
@@ -266,7 +264,8 @@ impl Authority {
         gossip_keys + &life.unwrap_or_default() + &self.issuer.key().serialize_pem()
     }
 
-    /// Reads the authority of the node with this data directory. `None`: its cluster is not secure.
+    /// Reads the key of the cluster's certificate authority from the data directory of a node. `None`: the cluster is not secure, and
+    /// speaks plain text.
     ///
     /// # Errors
     /// The file cannot be read, or is damaged. If it is missing, and its folder or the [`SECURED_FILE`] is there, that is an
@@ -278,6 +277,7 @@ impl Authority {
         let path = data.join(AUTHORITY_FILE).display().to_string();
         // The folder may be a link to a place that does not exist yet.
         let is_there = |name: &str| data.join(name).symlink_metadata().is_ok();
+        // The node has a certificate that another node has signed. Only voters have the key.
         if is_there(newcomers::NODE_FILE) {
             return Err(TlsError::OfVoters { path });
         }
@@ -300,30 +300,31 @@ impl Authority {
         let file = data.join(name);
         let path = file.display().to_string();
         match std::fs::read(&file) {
-            Ok(text) => {
-                let authority = Authority::parse(&text);
-                authority.ok_or(TlsError::Damaged { path }).map(Some)
-            }
-            Err(error) => match error.kind() {
-                // If the data directory itself is a file, whoever opens it says so.
-                io::ErrorKind::NotFound | io::ErrorKind::NotADirectory => Ok(None),
-                _ => Err(TlsError::Unreadable { path, error }),
+            Ok(text) => match Authority::parse(&text) {
+                Some(authority) => Ok(Some(authority)),
+                None => Err(TlsError::Damaged { path }),
             },
+            // If the data directory itself is a file, whoever opens it says so.
+            Err(error) if matches!(error.kind(), NotFound | NotADirectory) => Ok(None),
+            Err(error) => Err(TlsError::Unreadable { path, error }),
         }
     }
 
-    /// Reads the content of an [`AUTHORITY_FILE`]. `None`: it is damaged.
+    /// Reads the content of an [`AUTHORITY_FILE`]. It has the private key of the certificate authority as PEM, and perhaps lines with the
+    /// lifetime of certificates and with the keys for gossip. The authority's own certificate is not stored, but made anew from the key.
+    /// `None`: the file is damaged.
     fn parse(text: &[u8]) -> Option<Authority> {
         let key = key_in(text)?;
         let text = String::from_utf8_lossy(text);
         let life = text.lines().find_map(|line| line.strip_prefix(LIFE_LINE));
         let life = life.and_then(|life| life.trim().parse().ok());
-        let about = about_authority(key.public_key_raw());
+        let params = authority_params(key.public_key_raw());
         let mut authority = Authority {
-            issuer: CertifiedIssuer::self_signed(about, key).ok()?,
+            issuer: CertifiedIssuer::self_signed(params, key).ok()?,
             life: life.map(Duration::from_millis),
             gossip_keys: gossip::keys_in(&text)?,
         };
+        // The first gossip key of a cluster is derived from the authority's key, and so it is not in the file.
         if authority.gossip_keys.is_empty() {
             authority.gossip_keys = authority.first_gossip_key();
         }
@@ -340,8 +341,8 @@ impl Authority {
         &self.gossip_keys
     }
 
-    /// A new certificate for this public key. It ends at `end`, which counts from 1970. It begins in 1970, because the clocks
-    /// of two machines differ.
+    /// Makes a certificate for this public key, signed by the authority. It has these DNS names or IP addresses, and is valid until `end`,
+    /// which counts from 1970; `None`: for ever. It is valid from 1970 on, because the clocks of two machines differ.
     fn sign(
         &self,
         key: &impl PublicKeyData,
@@ -349,22 +350,22 @@ impl Authority {
         usages: Vec<ExtendedKeyUsagePurpose>,
         end: Option<Duration>,
     ) -> Result<rcgen::Certificate, TlsError> {
-        let mut about = CertificateParams::new(names)?;
-        about
-            .distinguished_name
-            .push(DnType::CommonName, "Leeky Raft");
-        about.not_before = date_time_ymd(1970, 1, 1);
+        let mut params = CertificateParams::new(names)?;
+        let subject = &mut params.distinguished_name;
+        subject.push(DnType::CommonName, "Leeky Raft");
+        params.not_before = date_time_ymd(1970, 1, 1);
         if let Some(end) = end {
-            about.not_after = about.not_before + end;
+            params.not_after = params.not_before + end;
         }
-        about.extended_key_usages = usages;
+        params.extended_key_usages = usages;
         // Strict libraries want to read by which key it was signed, such as `ssl` since Python 3.13.
-        about.use_authority_key_identifier_extension = true;
-        Ok(about.signed_by(key, &self.issuer)?)
+        params.use_authority_key_identifier_extension = true;
+        Ok(params.signed_by(key, &self.issuer)?)
     }
 
-    /// A new certificate for the node `id`, which has this key. It always names the node, and may have `more` names. What cannot be a
-    /// name in a certificate is left out.
+    /// Makes a certificate for the node `id`, which has this public key, as a server and as a client. It is valid for the time `life`;
+    /// `None`: for ever. It has a name with the node's id, the names that every node has, and `more` names; those of them that are no valid
+    /// DNS names or IP addresses are left out.
     fn sign_node(
         &self,
         id: u128,
@@ -372,10 +373,7 @@ impl Authority {
         life: Option<Duration>,
         more: &[String],
     ) -> Result<rcgen::Certificate, TlsError> {
-        let usages = vec![
-            ExtendedKeyUsagePurpose::ServerAuth,
-            ExtendedKeyUsagePurpose::ClientAuth,
-        ];
+        let usages = vec![ServerAuth, ClientAuth];
         let mut names = vec![format!("{id:032x}{OF_NODE}"), ANY_NODE.to_owned()];
         names.extend(OWN_MACHINE.map(str::to_owned));
         let is_name = |name: &&String| ServerName::try_from(name.as_str()).is_ok();
@@ -399,13 +397,8 @@ impl Authority {
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
         let names = [&[SIGNER.to_owned()], names].concat();
         let certificate = self.sign_node(id, &key, self.life, &names)?;
-        let is_endless = self.life.is_none();
-        Identity::new(
-            certificate.into(),
-            key.into(),
-            self.issuer.der(),
-            is_endless,
-        )
+        let (authority, is_endless) = (self.issuer.der(), self.life.is_none());
+        Identity::new(certificate.into(), key.into(), authority, is_endless)
     }
 
     /// Makes a credential for a client, which is good for the time `life`. Returns the content of its file: certificate
@@ -421,12 +414,23 @@ impl Authority {
         if name != LOCAL_CLIENT && !may_be_client(name) {
             return Err(TlsError::Name(name.to_owned()));
         }
-        let usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
+        let usages = vec![ClientAuth];
         let names = vec![format!("{name}.{}{OF_CLIENT}", role.name())];
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
         let certificate = self.sign(&key, names, usages, Some(end))?;
         Ok([certificate.pem(), key.serialize_pem(), self.issuer.pem()].concat())
     }
+}
+
+/// The [`LIFE_LINE`] that says this time.
+fn life_line(life: Duration) -> String {
+    format!("{LIFE_LINE}{}\n", life.as_millis())
+}
+
+/// The certificates in the text of a file: that of its owner, and that of the authority. `None` unless there are exactly two.
+fn certificates_in(text: &[u8]) -> Option<[CertificateDer<'static>; 2]> {
+    let certificates: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(text).collect();
+    certificates.ok()?.try_into().ok()
 }
 
 /// The private key in the text of a file.
@@ -440,20 +444,19 @@ fn since_1970() -> Duration {
     now.unwrap_or_default()
 }
 
-/// How long this certificate is still good.
+/// How long this certificate is still valid. Zero if it has expired, or cannot be read.
+///
+/// `webpki` has no function for the end of a certificate, but its error for an expired one names it. So this verifies the
+/// certificate at the latest possible time, which always fails.
 fn left(certificate: &CertificateDer<'_>) -> Duration {
-    let read = webpki::EndEntityCert::try_from(certificate);
-    // The library tells the end of a certificate only when it refuses the certificate because of that.
-    let refused = read.and_then(|certificate| {
-        let late = UnixTime::since_unix_epoch(Duration::MAX);
-        let usage = webpki::KeyUsage::client_auth();
-        certificate
-            .verify_for_usage(&[], &[], &[], late, usage, None, None)
-            .map(|_| ())
-    });
-    match refused {
+    let Ok(certificate) = webpki::EndEntityCert::try_from(certificate) else {
+        return Duration::ZERO;
+    };
+    let end_of_time = UnixTime::since_unix_epoch(Duration::MAX);
+    let usage = webpki::KeyUsage::client_auth();
+    match certificate.verify_for_usage(&[], &[], &[], end_of_time, usage, None, None) {
         Err(webpki::Error::CertExpired { not_after, .. }) => {
-            // It is good in the whole of its last second.
+            // It is valid during the whole of its last second.
             let end = Duration::from_secs(not_after.as_secs().saturating_add(1));
             end.saturating_sub(since_1970())
         }
@@ -526,19 +529,22 @@ pub struct Credential {
 }
 
 impl Credential {
+    /// The TLS settings of a caller that trusts only nodes with a certificate of this `authority`. `own_certificate` is what the caller shows
+    /// to them; a new node has none yet. `is_endless`: that certificate never expires.
     fn new(
         authority: &CertificateDer<'_>,
-        shown: Option<Arc<Shown>>,
+        own_certificate: Option<Arc<OwnCertificate>>,
         is_endless: bool,
     ) -> Result<Credential, TlsError> {
         let config = ClientConfig::builder_with_provider(provider())
             .with_protocol_versions(&[&TLS13])?
             .with_root_certificates(roots(authority)?);
-        let mut config = match shown {
-            Some(shown) => config.with_client_cert_resolver(shown),
+        let mut config = match own_certificate {
+            Some(own_certificate) => config.with_client_cert_resolver(own_certificate),
             None => config.with_no_client_auth(),
         };
         config.alpn_protocols = vec![b"h2".to_vec()];
+        // A resumed session would skip the check of the certificates.
         config.resumption = Resumption::disabled();
         Ok(Credential {
             config: Arc::new(config),
@@ -558,9 +564,8 @@ impl Credential {
     #[must_use]
     pub fn to_signers(&self) -> Credential {
         Credential {
-            config: self.config.clone(),
-            is_endless: self.is_endless,
             any: SIGNER,
+            ..self.clone()
         }
     }
 
@@ -569,15 +574,12 @@ impl Credential {
     /// # Errors
     /// The text is something else, or damaged.
     pub fn parse(text: &[u8]) -> Result<Credential, TlsError> {
-        let certificates: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(text).collect();
-        let certificates = certificates.map_err(|_| TlsError::NoCredential)?;
+        let [own, authority] = certificates_in(text).ok_or(TlsError::NoCredential)?;
         let key = PrivateKeyDer::from_pem_slice(text).map_err(|_| TlsError::NoCredential)?;
-        let [own, authority] = <[CertificateDer<'_>; 2]>::try_from(certificates)
-            .map_err(|_| TlsError::NoCredential)?;
         if let Some(Speaker::Node(_)) = speaker(&own) {
             return Err(TlsError::OfNode);
         }
-        Credential::new(&authority, Some(Shown::new(own, key)?), false)
+        Credential::new(&authority, Some(OwnCertificate::new(own, key)?), false)
     }
 
     /// Begins to speak TLS on a connection to `node`; `None`: to any node of the cluster. The caller has a deadline.
@@ -594,7 +596,7 @@ impl Credential {
         let connecting = TlsConnector::from(self.config.clone()).connect(name, io);
         let mut stream = connecting.await.map_err(explained)?;
         if !self.is_endless {
-            accepted(&mut stream).await.map_err(explained)?;
+            await_acceptance(&mut stream).await.map_err(explained)?;
         }
         Ok(stream)
     }
@@ -614,20 +616,22 @@ pub fn believing(authorities: &[u8]) -> Result<ClientConfig, TlsError> {
     Ok(config.with_root_certificates(roots).with_no_client_auth())
 }
 
-/// Waits until the node has accepted the certificate of this client. TLS does not wait for that: a client learns of a
-/// refusal when it has already sent a request, and would not know what became of it.
-async fn accepted<IO>(stream: &mut SecuredStream<IO>) -> io::Result<()>
+/// After the TLS handshake of a client: waits until the node has accepted the client's certificate. In TLS 1.3 the client's side of the
+/// handshake ends before the server has checked that. Without this wait, the client would learn of a refusal only when it has sent a
+/// request, and would not know what became of it. The sign of acceptance is a session ticket, which every node sends, or any data.
+async fn await_acceptance<IO>(stream: &mut SecuredStream<IO>) -> io::Result<()>
 where
     IO: AsyncRead + AsyncWrite + Unpin,
 {
     poll_fn(|cx| {
-        let heard = Pin::new(&mut *stream).poll_fill_buf(cx);
-        match heard.map_ok(|bytes| !bytes.is_empty()) {
-            Poll::Ready(Ok(true)) => Poll::Ready(Ok(())),
-            Poll::Ready(Ok(false)) => Poll::Ready(Err(io::ErrorKind::UnexpectedEof.into())),
-            Poll::Ready(Err(error)) => Poll::Ready(Err(error)),
-            Poll::Pending if stream.get_ref().1.tls13_tickets_received() > 0 => Poll::Ready(Ok(())),
-            Poll::Pending => Poll::Pending,
+        // This processes what has arrived, and leaves the data for the next reader. A refusal is an error here.
+        let is_closed = Pin::new(&mut *stream)
+            .poll_fill_buf(cx)?
+            .map(<[u8]>::is_empty);
+        match is_closed {
+            Poll::Ready(true) => Poll::Ready(Err(io::ErrorKind::UnexpectedEof.into())),
+            Poll::Pending if stream.get_ref().1.tls13_tickets_received() == 0 => Poll::Pending,
+            _ => Poll::Ready(Ok(())),
         }
     })
     .await
@@ -647,12 +651,13 @@ pub fn is_plain_text(error: &io::Error) -> bool {
     cause.is_some_and(|cause| cause.is::<PlainText>())
 }
 
-/// Says what it means for the caller that one side did not accept the certificate of the other.
+/// Takes the error of a failed TLS handshake with a node. If it means that one side does not accept the other, returns an error of the
+/// kind `PermissionDenied` with a sentence for people, in which "it" is the node. Any other error is returned as it is.
 fn explained(error: io::Error) -> io::Error {
     let cause = error.get_ref();
     let sentence = match cause.and_then(|cause| cause.downcast_ref()) {
         Some(rustls::Error::InvalidMessage(_)) => {
-            return io::Error::new(io::ErrorKind::PermissionDenied, PlainText);
+            return io::Error::new(PermissionDenied, PlainText);
         }
         Some(rustls::Error::InvalidCertificate(
             CertificateError::UnknownIssuer | CertificateError::BadSignature,
@@ -671,7 +676,7 @@ fn explained(error: io::Error) -> io::Error {
                 date(not_after),
                 date(time)
             );
-            return io::Error::new(io::ErrorKind::PermissionDenied, sentence);
+            return io::Error::new(PermissionDenied, sentence);
         }
         Some(rustls::Error::AlertReceived(AlertDescription::CertificateExpired)) => {
             "the credential has ended, by the clock there. Make a new one (raft-client credentials create); or, if it \
@@ -685,20 +690,22 @@ fn explained(error: io::Error) -> io::Error {
         )) => "it does not accept the credential, which is of another authority",
         _ => return error,
     };
-    io::Error::new(io::ErrorKind::PermissionDenied, sentence)
+    io::Error::new(PermissionDenied, sentence)
 }
 
 /// The certificate that is shown to others, with its key.
 #[derive(Debug)]
-struct Shown(RwLock<Arc<CertifiedKey>>);
+struct OwnCertificate(RwLock<Arc<CertifiedKey>>);
 
-impl Shown {
+impl OwnCertificate {
     fn new(
         certificate: CertificateDer<'static>,
         key: PrivateKeyDer<'static>,
-    ) -> Result<Arc<Shown>, TlsError> {
-        let shown = CertifiedKey::from_der(vec![certificate], key, &provider())?;
-        Ok(Arc::new(Shown(RwLock::new(Arc::new(shown)))))
+    ) -> Result<Arc<OwnCertificate>, TlsError> {
+        let own_certificate = CertifiedKey::from_der(vec![certificate], key, &provider())?;
+        Ok(Arc::new(OwnCertificate(RwLock::new(Arc::new(
+            own_certificate,
+        )))))
     }
 
     fn present(&self) -> Arc<CertifiedKey> {
@@ -707,13 +714,13 @@ impl Shown {
     }
 }
 
-impl ResolvesServerCert for Shown {
+impl ResolvesServerCert for OwnCertificate {
     fn resolve(&self, _: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         Some(self.present())
     }
 }
 
-impl ResolvesClientCert for Shown {
+impl ResolvesClientCert for OwnCertificate {
     fn resolve(&self, _: &[&[u8]], _: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
         Some(self.present())
     }
@@ -731,19 +738,21 @@ pub struct Identity {
     /// Of the authority. Another authority has another one.
     pub fingerprint: Bytes,
     config: Arc<ServerConfig>,
-    shown: Arc<Shown>,
+    own_certificate: Arc<OwnCertificate>,
     authority: CertificateDer<'static>,
     renewals: AtomicU64,
 }
 
 impl Identity {
+    /// The TLS settings of a node with this `certificate` and `key`, as a server and as a client. In both roles it trusts only certificates of
+    /// this `authority`. `is_endless`: its certificate never expires.
     fn new(
         certificate: CertificateDer<'static>,
         key: PrivateKeyDer<'static>,
         authority: &CertificateDer<'_>,
         is_endless: bool,
     ) -> Result<Identity, TlsError> {
-        let shown = Shown::new(certificate, key)?;
+        let own_certificate = OwnCertificate::new(certificate, key)?;
         let roots = roots(authority)?;
         let fingerprint = fingerprint(&roots);
         let callers = WebPkiClientVerifier::builder_with_provider(roots, provider());
@@ -751,16 +760,16 @@ impl Identity {
             .with_protocol_versions(&[&TLS13])?
             // A new node has no certificate yet. What others may do without one is decided behind the port.
             .with_client_cert_verifier(callers.allow_unauthenticated().build()?)
-            .with_cert_resolver(shown.clone());
+            .with_cert_resolver(own_certificate.clone());
         config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
-        // The ticket tells a client that its certificate was accepted: see `accepted`. It is good for nothing else.
+        // The ticket tells a client that its certificate was accepted: see `await_acceptance`. It is good for nothing else.
         config.send_tls13_tickets = 1;
         config.session_storage = Arc::new(NoSessions);
         Ok(Identity {
-            credential: Credential::new(authority, Some(shown.clone()), is_endless)?,
+            credential: Credential::new(authority, Some(own_certificate.clone()), is_endless)?,
             fingerprint,
             config: Arc::new(config),
-            shown,
+            own_certificate,
             authority: authority.clone().into_owned(),
             renewals: AtomicU64::new(0),
         })
@@ -775,8 +784,8 @@ impl Identity {
 
     /// From now on, new connections show the certificate of `newer`, which must be of the same authority.
     pub fn renew(&self, newer: &Identity) {
-        let present = self.shown.0.write();
-        *present.unwrap_or_else(PoisonError::into_inner) = newer.shown.present();
+        let present = self.own_certificate.0.write();
+        *present.unwrap_or_else(PoisonError::into_inner) = newer.own_certificate.present();
         self.renewals.fetch_add(1, Relaxed);
     }
 
@@ -788,11 +797,14 @@ impl Identity {
 
     /// How long the certificate is still good.
     pub fn left(&self) -> Duration {
-        let shown = self.shown.present();
-        shown.end_entity_cert().map_or(Duration::ZERO, left)
+        let own_certificate = self.own_certificate.present();
+        own_certificate
+            .end_entity_cert()
+            .map_or(Duration::ZERO, left)
     }
 
-    /// Answers the handshake of a caller, whose `first` byte was read already, and finds out who it is.
+    /// Does the server's side of a TLS handshake on `io`, and finds out from the caller's certificate who it is. The `first` byte of the
+    /// handshake was read from `io` already, to see that this is TLS.
     ///
     /// # Errors
     /// If no handshake comes about, also returns the connection. The caller may not have read the reason yet.
@@ -806,7 +818,7 @@ impl Identity {
     {
         let acceptor = TlsAcceptor::from(self.config.clone());
         let accepting = acceptor.accept_with(io, |session| {
-            // It always takes so little.
+            // Hands TLS the byte that it has missed. One byte always fits into its buffer.
             let _ = session.read_tls(&mut &[first][..]);
         });
         let stream = accepting.into_fallible().await?;

@@ -29,9 +29,12 @@ impl CalledNames {
         CalledNames(names.filter_map(|name| host(name)).collect())
     }
 
-    /// Returns why a request is refused if a web page may have sent it. The browser names the page in `Origin`, or says in
-    /// `Sec-Fetch-Site` that the page comes from another site. A page may also have given its own name the address of this
-    /// node ("DNS rebinding"); then that name is the called one. Who names nobody is no browser.
+    /// Protects a node from requests that a browser sends for some web page. Returns the sentence with which to refuse such a request, and
+    /// `None` for any other.
+    ///
+    /// A browser names the page in `Origin`, or says in `Sec-Fetch-Site` that the page comes from another site. A page can avoid both by
+    /// giving its own host name the address of this node ("DNS rebinding"). So the host name in the request must be one of this node's. A
+    /// request without any host name is not from a browser.
     pub fn refusal(&self, request: &Parts) -> Option<&'static str> {
         let headers = &request.headers;
         let is_elsewhere = |site: &HeaderValue| site == "cross-site" || site == "same-site";
@@ -41,16 +44,14 @@ impl CalledNames {
                  was done",
             );
         }
-        // Who has shown a certificate speaks TLS, and has made sure by himself that a node answers.
+        // A caller with a certificate speaks TLS, and has checked the name of the node by itself.
         let call = request.extensions.get::<Arc<Call>>();
         let speaker = call.and_then(|call| call.connection().speaker());
         if let Some(Speaker::Node(_) | Speaker::Client(..)) = speaker {
             return None;
         }
         // HTTP/2 has the name in the address instead of a header.
-        let called = headers
-            .get(HOST)
-            .map(|host| host.to_str().unwrap_or_default());
+        let called = headers.get(HOST).map(|it| it.to_str().unwrap_or_default());
         let called = called.or_else(|| request.uri.authority().map(Authority::as_str))?;
         let ends = request.extensions.get::<TcpConnectInfo>();
         let to = ends.and_then(|ends| ends.local_addr);

@@ -6,12 +6,12 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use http_body::{Frame, SizeHint};
-use tokio::time::Sleep;
+use tokio::time::{Sleep, sleep};
 use tonic::Status;
 use tonic::codegen::{Body, Bytes, StdError};
 
 use super::BODY_PIECE;
-use super::places::{Call, Reason};
+use super::connections::{Call, Reason};
 use crate::raft::{ErrorDetail, ErrorKind};
 use crate::status::{Reader, kind_status};
 
@@ -45,7 +45,7 @@ pub(super) struct RequestBody<B> {
     head: Head,
     /// The missing bytes of the incomplete message, as they were reported to [`Connection::announce`].
     ///
-    /// [`Connection::announce`]: super::places::Connection::announce
+    /// [`Connection::announce`]: super::connections::Connection::announce
     announced: usize,
     /// All bytes are passed on at once: this is no gRPC, or the decoder will refuse the message for its length.
     is_unchecked: bool,
@@ -64,7 +64,7 @@ pub(super) struct RequestBody<B> {
 #[derive(Default)]
 struct Head {
     bytes: [u8; HEAD_BYTES],
-    have: usize,
+    filled: usize,
     /// The missing bytes of the message, once its head is complete.
     left: usize,
 }
@@ -72,15 +72,15 @@ struct Head {
 impl Head {
     /// Reads bytes of the head or of the message. Returns how many it used.
     fn take(&mut self, data: &[u8]) -> usize {
-        if self.have == HEAD_BYTES {
+        if self.filled == HEAD_BYTES {
             let taken = self.left.min(data.len());
             self.left -= taken;
             return taken;
         }
-        let taken = data.len().min(HEAD_BYTES - self.have);
-        self.bytes[self.have..self.have + taken].copy_from_slice(&data[..taken]);
-        self.have += taken;
-        if self.have == HEAD_BYTES {
+        let taken = data.len().min(HEAD_BYTES - self.filled);
+        self.bytes[self.filled..self.filled + taken].copy_from_slice(&data[..taken]);
+        self.filled += taken;
+        if self.filled == HEAD_BYTES {
             let [_, length @ ..] = self.bytes;
             self.left = usize::try_from(u32::from_be_bytes(length)).unwrap_or(usize::MAX);
         }
@@ -88,12 +88,13 @@ impl Head {
     }
 
     fn has_begun(&self) -> bool {
-        self.have > 0
+        self.filled > 0
     }
 }
 
 impl<B> RequestBody<B> {
-    /// The body of a call, from which nothing was read yet.
+    /// Wraps the body (`inner`) of a request from which nothing was read yet. Only if the request `is_grpc` are its messages held back
+    /// until they are complete.
     pub(super) fn new(inner: B, call: Arc<Call>, is_grpc: bool) -> RequestBody<B> {
         RequestBody {
             inner,
@@ -117,17 +118,22 @@ impl<B> RequestBody<B> {
         &mut self.inner
     }
 
-    /// Divides new bytes into complete messages, which are passed on, and the beginning of another, which waits.
-    fn sort(&mut self, data: Bytes) -> Result<(), Status> {
-        let max_message_bytes = self.call.connection().door().limits().message_bytes;
+    /// Takes the next bytes of a gRPC request. Those that complete a message go to `self.complete`, where the decoder gets them. Those of a
+    /// message whose end has not come yet wait in `self.incomplete`, and count as memory of the connection.
+    ///
+    /// Each message begins with a head of five bytes that announces its length. Fails if the incomplete messages of the connection announce
+    /// too many bytes together.
+    fn split_messages(&mut self, data: Bytes) -> Result<(), Status> {
+        let max_message_bytes = self.call.connection.door.limits.message_bytes;
         // How many bytes of `data` were looked at, and how many of them belong to complete messages.
         let (mut seen, mut complete) = (0, 0);
         while seen < data.len() {
-            let was_in_head = self.head.have < HEAD_BYTES;
+            let was_in_head = self.head.filled < HEAD_BYTES;
             seen += self.head.take(&data[seen..]);
-            if self.head.have < HEAD_BYTES {
+            if self.head.filled < HEAD_BYTES {
                 break;
             }
+            // With `was_in_head`, the head has just become complete, so `left` is the length of the whole message.
             if was_in_head && self.head.left > max_message_bytes {
                 // The decoder refuses the message as soon as it sees this length.
                 self.is_unchecked = true;
@@ -138,7 +144,7 @@ impl<B> RequestBody<B> {
             if was_in_head && self.head.left > data.len() - seen {
                 // The end of the message comes later.
                 self.announced = self.head.left;
-                if !self.call.connection().announce(self.announced) {
+                if !self.call.connection.announce(self.announced) {
                     return Err(self.refuse(Reason::Announced));
                 }
             }
@@ -154,7 +160,7 @@ impl<B> RequestBody<B> {
         }
         let rest = data.slice(complete..);
         if !rest.is_empty() {
-            self.call.connection().hold(rest.len());
+            self.call.connection.hold(rest.len());
             self.incomplete_bytes += rest.len();
             self.incomplete.push(match rest.len() {
                 short if short < COPIED_BYTES => Bytes::copy_from_slice(&rest),
@@ -170,7 +176,7 @@ impl<B> RequestBody<B> {
         self.deadline = None;
         self.complete.extend(self.incomplete.drain(..));
         self.release_memory();
-        self.call.connection().note_use();
+        self.call.connection.note_use();
     }
 
     /// The parts of the incomplete message no longer count as memory in use.
@@ -179,20 +185,20 @@ impl<B> RequestBody<B> {
         if std::mem::take(&mut self.is_awaited) {
             bytes += AWAITED_BYTES;
         }
-        self.call.connection().release(bytes);
+        self.call.connection.release(bytes);
     }
 
     fn end_announcement(&mut self) {
         let announced = std::mem::take(&mut self.announced);
-        self.call.connection().end_announced(announced);
+        self.call.connection.end_announced(announced);
     }
 
-    /// Ends the request, and returns the error for its caller. Nothing of the request was done, because its
-    /// message was never complete.
+    /// Stops reading a request, because its message is too late or there is no room for it. Reports that to the port, and returns the gRPC
+    /// error for the caller. Nothing of the request was done, because its message was never complete.
     fn refuse(&mut self, reason: Reason) -> Status {
         self.is_over = true;
-        let connection = self.call.connection();
-        connection.door().report(connection, reason);
+        let connection = &self.call.connection;
+        connection.door.report(connection, reason);
         let (kind, sentence) = match reason {
             Reason::Announced => (
                 ErrorKind::Overloaded,
@@ -218,12 +224,10 @@ impl<B> RequestBody<B> {
         }
         if !self.had_message && !self.is_awaited {
             self.is_awaited = true;
-            self.call.connection().hold(AWAITED_BYTES);
+            self.call.connection.hold(AWAITED_BYTES);
         }
-        let body = self.call.connection().door().limits().body;
-        let deadline = self
-            .deadline
-            .get_or_insert_with(|| Box::pin(tokio::time::sleep(body)));
+        let body = self.call.connection.door.limits.body;
+        let deadline = self.deadline.get_or_insert_with(|| Box::pin(sleep(body)));
         ready!(deadline.as_mut().poll(cx));
         Poll::Ready(self.refuse(Reason::Body))
     }
@@ -237,7 +241,8 @@ where
     type Data = Bytes;
     type Error = StdError;
 
-    /// Gives the decoder the next bytes of a complete message, or the error that ended the request.
+    /// Gives the handler of a request the next bytes of its body. For gRPC it reads from the connection until a whole message has come, so
+    /// that the decoder reserves no memory for a message that never arrives. Fails if the caller stops sending in the middle of a message.
     fn poll_frame(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -249,12 +254,9 @@ where
             if self.is_over {
                 return Poll::Ready(None);
             }
-            let frame = match Pin::new(&mut self.inner).poll_frame(cx) {
-                Poll::Ready(frame) => frame,
-                Poll::Pending => {
-                    let late = ready!(self.poll_deadline(cx));
-                    return Poll::Ready(Some(Err(late.into())));
-                }
+            let Poll::Ready(frame) = Pin::new(&mut self.inner).poll_frame(cx) else {
+                let late = ready!(self.poll_deadline(cx));
+                return Poll::Ready(Some(Err(late.into())));
             };
             let data = match frame {
                 Some(Ok(frame)) => match frame.into_data() {
@@ -275,12 +277,13 @@ where
                 self.recent_bytes = 0;
                 self.deadline = None;
             }
+            // No gRPC, or a message that the decoder will refuse: nothing is held back, but the bytes still count as memory.
             if self.is_unchecked {
-                self.call.connection().hold(data.len());
+                self.call.connection.hold(data.len());
                 self.incomplete_bytes += data.len();
                 return Poll::Ready(Some(Ok(Frame::data(data))));
             }
-            if let Err(refused) = self.sort(data) {
+            if let Err(refused) = self.split_messages(data) {
                 return Poll::Ready(Some(Err(refused.into())));
             }
         }
@@ -343,8 +346,9 @@ impl Body for AnswerBody {
     type Data = Bytes;
     type Error = axum::Error;
 
-    /// Returns the next piece of the answer. The connection asks for it only when it has sent the piece
-    /// before.
+    /// Gives the HTTP connection the next piece of a response. Large data are cut into pieces, and the connection asks for the next piece
+    /// only when it has sent the one before. So the port knows how much the caller has not read yet, and counts that as memory in use.
+    /// Trailers have the details of a gRPC error, which are put into the form that the caller's library reads.
     fn poll_frame(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -352,28 +356,25 @@ impl Body for AnswerBody {
         // The connection asks for more, so the last piece was sent.
         let given = std::mem::take(&mut self.given);
         if given > 0 {
-            self.call.connection().release(given);
+            self.call.connection.release(given);
             self.call.piece_was_taken();
         }
-        if !self.rest.is_empty() {
-            return Poll::Ready(Some(Ok(self.piece())));
-        }
-        match ready!(Pin::new(&mut self.inner).poll_frame(cx)) {
-            Some(Ok(frame)) => match frame.into_data() {
-                Ok(data) => {
-                    self.call.connection().hold(data.len());
-                    self.rest = data;
-                    Poll::Ready(Some(Ok(self.piece())))
-                }
+        if self.rest.is_empty() {
+            let Some(frame) = ready!(Pin::new(&mut self.inner).poll_frame(cx)?) else {
+                return Poll::Ready(None);
+            };
+            self.rest = match frame.into_data() {
+                Ok(data) => data,
                 Err(mut trailers) => {
                     if let Some(headers) = trailers.trailers_mut() {
                         self.reader.translate(headers);
                     }
-                    Poll::Ready(Some(Ok(trailers)))
+                    return Poll::Ready(Some(Ok(trailers)));
                 }
-            },
-            ended => Poll::Ready(ended),
+            };
+            self.call.connection.hold(self.rest.len());
         }
+        Poll::Ready(Some(Ok(self.piece())))
     }
 
     fn is_end_stream(&self) -> bool {
@@ -391,6 +392,6 @@ impl Body for AnswerBody {
 impl Drop for AnswerBody {
     fn drop(&mut self) {
         let held = self.rest.len() + self.given;
-        self.call.connection().release(held);
+        self.call.connection.release(held);
     }
 }

@@ -3,6 +3,7 @@
 //! Each connection takes a descriptor, and so do the files of the log, snapshots, and peers. If clients could
 //! take all of them, one client with too many connections would stop the daemon.
 
+use rustix::io::Errno;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 /// Descriptors for the daemon's own files and for connections that it opens itself. Clients never get them. If
@@ -23,10 +24,9 @@ pub fn raise() {
 
 /// How many files this process may have open now.
 pub fn in_force() -> usize {
-    let current = getrlimit(Resource::Nofile).current;
-    current.map_or(usize::MAX, |limit| {
-        usize::try_from(limit).unwrap_or(usize::MAX)
-    })
+    // `None` means that there is no limit.
+    let limit = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
+    usize::try_from(limit).unwrap_or(usize::MAX)
 }
 
 /// How many descriptors are reserved for the daemon.
@@ -42,7 +42,8 @@ pub fn for_connections() -> usize {
 /// Whether an error means that too many files are open, in this process or in the whole system. Such an error
 /// passes, and says nothing about a disk or a connection.
 pub fn are_short(error: &std::io::Error) -> bool {
-    use rustix::io::Errno;
-    let code = error.raw_os_error();
-    code == Some(Errno::MFILE.raw_os_error()) || code == Some(Errno::NFILE.raw_os_error())
+    matches!(
+        Errno::from_io_error(error),
+        Some(Errno::MFILE | Errno::NFILE)
+    )
 }

@@ -9,7 +9,7 @@ use tokio::time::timeout;
 use tokio_rustls::server::TlsStream;
 use tokio_util::either::Either;
 
-use super::places::{Connection, Reason};
+use super::connections::{Connection, Reason};
 use super::{Ends, Socket};
 use crate::is_local;
 use crate::tls::{self, Identity, Speaker};
@@ -50,8 +50,11 @@ pub(super) fn without_certificate(Ends { from, to }: Ends) -> Speaker {
     }
 }
 
-/// Answers the caller's handshake if it speaks TLS, and notes at the connection who it is. Also returns the first byte of
-/// plain text, which had to be read. The caller of this function has a deadline.
+/// Begins a connection to a secure port. Its first byte shows whether the caller speaks TLS or plain text. For TLS, answers the
+/// handshake with the node's `identity`. In both cases, notes in `connection` who the caller is.
+///
+/// Returns the stream, and for plain text also that first byte, which belongs to the request. There is no deadline here: whoever calls
+/// this function has one.
 pub(super) async fn open(
     mut io: Box<dyn Socket>,
     identity: &Identity,
@@ -59,10 +62,11 @@ pub(super) async fn open(
 ) -> io::Result<(Opened, Option<u8>)> {
     let first = io.read_u8().await?;
     if first != HANDSHAKE {
-        connection.introduce(without_certificate(connection.ends()));
+        connection.introduce(without_certificate(connection.ends));
         return Ok((Either::Left(io), Some(first)));
     }
-    // If the deadline ends this first, all memory of the connection is given back with its place.
+    // The handshake counts as memory of the connection. If this future is dropped before the release, the connection ends, and
+    // that releases all its memory.
     connection.hold(HANDSHAKE_BYTES);
     let accepted = identity.accept(first, io).await;
     connection.release(HANDSHAKE_BYTES);
@@ -72,10 +76,10 @@ pub(super) async fn open(
             Ok((Either::Right(Box::new(tls)), None))
         }
         Err((error, io)) => {
-            // Otherwise the caller has only broken off, perhaps because its time was up.
+            // Only an error of TLS is a refusal. With any other, the caller has just broken off, perhaps because its time was up.
             let cause = error.get_ref();
             if cause.is_some_and(|cause| cause.is::<rustls::Error>()) {
-                connection.door().report(connection, Reason::Untrusted);
+                connection.door.report(connection, Reason::Untrusted);
                 linger(io).await;
             }
             Err(error)

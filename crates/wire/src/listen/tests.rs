@@ -97,24 +97,24 @@ async fn what_is_kept_stays_and_is_no_more_than_half() {
         from: ([10, 0, 0, 1], 1).into(),
         to: NOWHERE,
     };
-    let mut places = Vec::new();
+    let mut slots = Vec::new();
     for _ in 0..4 {
-        let place = door.enter(ends).await.unwrap();
-        place.connection().keep();
-        places.push(place);
+        let slot = door.enter(ends).await.unwrap();
+        slot.connection.keep();
+        slots.push(slot);
     }
     for _ in 0..2 {
         let newcomer = door.clone();
         let entering = tokio::spawn(async move { newcomer.enter(ends).await });
         // The first two connections are kept.
-        let gone = places.remove(2);
-        tokio::time::timeout(SOON, gone.connection().given_up())
+        let gone = slots.remove(2);
+        tokio::time::timeout(SOON, gone.connection.given_up())
             .await
             .unwrap();
         drop(gone);
-        places.push(entering.await.unwrap().unwrap());
+        slots.push(entering.await.unwrap().unwrap());
     }
-    assert!(!places[0].connection().is_lost() && !places[1].connection().is_lost());
+    assert!(!slots[0].connection.is_lost() && !slots[1].connection.is_lost());
 }
 
 #[tokio::test]
@@ -197,10 +197,10 @@ impl Body for Parts {
 async fn grpc_call(limits: Limits) -> Arc<Call> {
     let door = Door::new("RPCPort", Protocol::Grpc, limits);
     let (from, to) = (NOWHERE, NOWHERE);
-    let place = door.enter(Ends { from, to }).await.unwrap();
-    let call = Call::begin(place.connection().clone());
+    let slot = door.enter(Ends { from, to }).await.unwrap();
+    let call = Call::begin(slot.connection.clone());
     // Keep the connection open.
-    std::mem::forget(place);
+    std::mem::forget(slot);
     call
 }
 
@@ -233,32 +233,32 @@ async fn messages_come_whole_and_in_order_however_they_were_cut() {
         .flat_map(message)
         .collect();
     let call = grpc_call(Limits::default()).await;
-    let before = call.connection().is_holding();
+    let before = call.connection.is_holding();
     for size in [1, 2, 4, 5, 7, 1000, 16_384, sent.len()] {
         let parts = sent.chunks(size).map(Bytes::copy_from_slice).collect();
         let mut body = RequestBody::new(Parts(parts, true), call.clone(), true);
         assert!(frames(&mut body).await.concat() == sent, "parts of {size}");
-        assert_eq!(call.connection().is_holding(), before);
+        assert_eq!(call.connection.is_holding(), before);
     }
 }
 
 #[tokio::test]
 async fn nothing_of_a_message_is_given_on_before_it_is_whole() {
     let call = grpc_call(Limits::default()).await;
-    let before = call.connection().is_holding();
+    let before = call.connection.is_holding();
     let sent = [message(10), message(1 << 20)].concat();
     let cut = sent[..sent.len() - 1].chunks(16_384);
     let parts: VecDeque<_> = cut.map(Bytes::copy_from_slice).collect();
     let mut body = RequestBody::new(Parts(parts, false), call.clone(), true);
     assert!(frames(&mut body).await.concat() == message(10));
     assert_eq!(
-        call.connection().is_holding() - before,
+        call.connection.is_holding() - before,
         5 + (1 << 20) - 1,
         "what has come is counted, and not what was announced"
     );
     body.close_after(sent[sent.len() - 1..].to_vec());
     assert!(frames(&mut body).await.concat() == message(1 << 20));
-    assert_eq!(call.connection().is_holding(), before);
+    assert_eq!(call.connection.is_holding(), before);
     // The decoder refuses a message that is too large, by its announced length.
     let parts = VecDeque::from([Bytes::from(vec![0, 0x7f, 0, 0, 0, 1])]);
     let mut body = RequestBody::new(Parts(parts, false), call.clone(), true);
@@ -278,25 +278,25 @@ async fn who_holds_too_much_is_closed_and_the_idlest_first() {
         ..few(9)
     };
     let door = Door::new("RPCPort", Protocol::Grpc, limits);
-    let mut places = Vec::new();
+    let mut slots = Vec::new();
     for from in [1, 1, 1, 2] {
         let from = ([10, 0, 0, from], 1).into();
-        places.push(door.enter(Ends { from, to: NOWHERE }).await.unwrap());
+        slots.push(door.enter(Ends { from, to: NOWHERE }).await.unwrap());
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
-    let lost = |places: &[Place]| -> Vec<bool> {
-        let connections = places.iter().map(Place::connection);
+    let lost = |slots: &[Slot]| -> Vec<bool> {
+        let connections = slots.iter().map(|slot| &slot.connection);
         connections.map(|connection| connection.is_lost()).collect()
     };
     // The first connection holds no bytes.
-    places[3].connection().hold(500_000);
-    places[1].connection().hold(300_000);
-    assert_eq!(lost(&places), [false; 4]);
-    places[2].connection().hold(300_000);
-    assert_eq!(lost(&places), [false, true, false, false]);
-    places[2].connection().hold(300_000);
-    assert_eq!(lost(&places), [false, true, true, false]);
+    slots[3].connection.hold(500_000);
+    slots[1].connection.hold(300_000);
+    assert_eq!(lost(&slots), [false; 4]);
+    slots[2].connection.hold(300_000);
+    assert_eq!(lost(&slots), [false, true, false, false]);
+    slots[2].connection.hold(300_000);
+    assert_eq!(lost(&slots), [false, true, true, false]);
     let begun = Instant::now();
-    places[1].connection().given_up().await;
+    slots[1].connection.given_up().await;
     assert!(begun.elapsed() < SOON);
 }

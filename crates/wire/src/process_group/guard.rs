@@ -39,6 +39,9 @@ use super::command;
 /// The first argument of a guard.
 const WORD: &str = "--guard-of-a-program";
 
+/// The process group that the first guard is told: the program has none yet.
+pub(super) const NO_GROUP: i32 = 0;
+
 /// This program, whatever has become of its file since it was started.
 const THIS_PROGRAM: &str = "/proc/self/exe";
 
@@ -66,7 +69,10 @@ const PASSED_ON: [Signal; 11] = [
 /// Whether `main` of this process begins with [`begin_if_asked`].
 static IS_OFFERED: AtomicBool = AtomicBool::new(false);
 
-/// Becomes a guard if the arguments of this process ask for one.
+/// Called at the beginning of `main`. If this process was started as a *guard*, a copy of the program that watches over another program,
+/// it does that work and never returns. Otherwise it only notes that this program can be started as one.
+///
+/// The arguments of a guard are [`WORD`], the path of a pipe to its parent, a process group, and the command line to run.
 pub(super) fn begin_if_asked() {
     IS_OFFERED.store(true, Ordering::Relaxed);
     let mut words = env::args_os().skip(1);
@@ -76,7 +82,8 @@ pub(super) fn begin_if_asked() {
     let (report, group) = (words.next(), words.next());
     let group = group.and_then(|number| number.to_str()?.parse().ok());
     let words: Vec<OsString> = words.collect();
-    match guard(&report.unwrap_or_default(), group, &words) {
+    let report = report.unwrap_or_default();
+    match guard(&report, group.unwrap_or(NO_GROUP), &words) {
         Ok(status) => end_like(status),
         Err(error) => {
             let _ = writeln!(io::stderr(), "the guard of {words:?} cannot work: {error}");
@@ -92,34 +99,38 @@ pub(super) fn is_possible() -> bool {
     IS_OFFERED.load(Ordering::Relaxed) && is_shown()
 }
 
-/// Starts the first guard; or the second one, for a program in the group with this number. Returns when the program runs. The
-/// guard ends as the program does, and ends everything when the returned pipe is closed.
+/// Starts a copy of this program as a *guard*: a process that runs the command line `words`, ends as that program does, and kills
+/// everything below it when the returned pipe is closed. `group` is the process group for the program, or [`NO_GROUP`] for the first of
+/// the two guards. `set_up` sets folder, variables, input and output.
+///
+/// Waits until the guard reports through the pipe whether the program could be started: 0, or an error number.
 pub(super) fn start(
-    group: Option<i32>,
+    group: i32,
     words: &[impl AsRef<OsStr>],
     set_up: impl FnOnce(&mut Command),
 ) -> io::Result<(Child, PipeReader)> {
-    let (mut order, report) = io::pipe()?;
-    let report_at = format!("/proc/{}/fd/{}", process::id(), report.as_raw_fd());
+    let (mut lifeline, report) = io::pipe()?;
+    // The guard opens the writing end by this path, so the program does not inherit it.
+    let report_path = format!("/proc/{}/fd/{}", process::id(), report.as_raw_fd());
     let mut command = Command::new(THIS_PROGRAM);
     command
         .arg0(env::args_os().next().unwrap_or_default())
-        .args([WORD, &report_at, &group.unwrap_or_default().to_string()])
+        .args([WORD, &report_path, &group.to_string()])
         .args(words)
         .process_group(0);
     set_up(&mut command);
     let mut guard = command.spawn()?;
     let options = WaitIdOptions::EXITED | WaitIdOptions::NOWAIT | WaitIdOptions::NOHANG;
     loop {
-        // It may end right after its report, so this comes first.
+        // The guard may end right after its report. So first look whether it has ended, and then whether the pipe has bytes.
         let end = waitid(WaitId::Pid(Pid::from_child(&guard)), options)?;
-        if ioctl_fionread(&order)? > 0 {
+        if ioctl_fionread(&lifeline)? > 0 {
             break;
         }
         match end {
             None => thread::sleep(PAUSE),
             // A program that kills its group at once kills this guard, too, before it has reported that the program runs.
-            Some(end) if end.terminating_signal().is_some() => return Ok((guard, order)),
+            Some(end) if end.terminating_signal().is_some() => return Ok((guard, lifeline)),
             Some(_) => {
                 let status = guard.wait()?;
                 return Err(io::Error::other(format!("its guard ended ({status})")));
@@ -127,9 +138,9 @@ pub(super) fn start(
         }
     }
     let mut code = [0; size_of::<i32>()];
-    order.read_exact(&mut code)?;
+    lifeline.read_exact(&mut code)?;
     match i32::from_ne_bytes(code) {
-        0 => Ok((guard, order)),
+        0 => Ok((guard, lifeline)),
         code => {
             guard.wait()?;
             Err(io::Error::from_raw_os_error(code))
@@ -137,11 +148,16 @@ pub(super) fn start(
     }
 }
 
-/// Starts the program, through another guard if it has no group yet. Returns how it has ended, when nothing is left of it.
+/// The work of a guard process. It starts the program (`words`), passes signals on to it, and waits until it ends or the guard's own
+/// parent is gone. Then it kills every process that is left below it, and returns how the program has ended.
+///
+/// There are two guards, in case one is killed: the first, with [`NO_GROUP`], starts the second, which starts the program in `group`.
+/// `report` is the path of a pipe to the parent, which gets the error number of the start, or 0.
 #[tokio::main(flavor = "current_thread")]
-async fn guard(report: &OsStr, group: Option<i32>, words: &[OsString]) -> io::Result<ExitStatus> {
+async fn guard(report: &OsStr, group: i32, words: &[OsString]) -> io::Result<ExitStatus> {
     let mut caller = pipe::OpenOptions::new().open_sender(report)?;
-    let nothing = File::options().read(true).write(true).open("/dev/null")?;
+    let dev_null = File::options().read(true).write(true).open("/dev/null")?;
+    // A process below this one whose parent ends becomes a child of this one, so none can escape.
     set_child_subreaper(Some(getpid()))?;
     let child_ended = signal(SignalKind::child())?;
     let mut passed_on = Vec::new();
@@ -150,25 +166,23 @@ async fn guard(report: &OsStr, group: Option<i32>, words: &[OsString]) -> io::Re
     }
     let own = getpid().as_raw_nonzero().get();
     let started = match group {
-        None | Some(0) => {
-            start(Some(own), words, |_| ()).map(|(guard, order)| (guard, Some(order)))
-        }
-        Some(group) => command(words)
+        NO_GROUP => start(own, words, |_| ()).map(|(guard, lifeline)| (guard, Some(lifeline))),
+        group => command(words)
             .and_then(|mut command| command.process_group(group).spawn())
             .map(|program| (program, None)),
     };
     let code = |error: &io::Error| error.raw_os_error().unwrap_or(Errno::INVAL.raw_os_error());
     let code = started.as_ref().err().map_or(0, code);
-    // If the caller has ended, `end_of` notices.
+    // If the caller has ended, `wait_for_child` notices.
     let _ = caller.write_all(&code.to_ne_bytes()).await;
-    let Ok((child, _order)) = started else {
-        // The caller says it.
+    let Ok((child, _lifeline)) = started else {
+        // The parent reports the error. This is the status of exit code 1.
         return Ok(ExitStatus::from_raw(1 << 8));
     };
-    // Others want to see that the program has closed them.
-    let _ = dup2_stdin(&nothing);
-    let _ = dup2_stdout(&nothing);
-    let _ = dup2_stderr(&nothing);
+    // The guard has inherited the program's input and output. While it keeps them open, nobody sees that the program has closed them.
+    let _ = dup2_stdin(&dev_null);
+    let _ = dup2_stdout(&dev_null);
+    let _ = dup2_stderr(&dev_null);
     let child = Pid::from_child(&child);
     for (number, mut signals) in passed_on {
         tokio::spawn(async move {
@@ -178,14 +192,15 @@ async fn guard(report: &OsStr, group: Option<i32>, words: &[OsString]) -> io::Re
             }
         });
     }
-    let status = end_of(child, child_ended, &caller).await;
-    let rest = end_all(child);
+    let status = wait_for_child(child, child_ended, &caller).await;
+    let rest = kill_all_children(child);
     let killed = || ExitStatus::from_raw(Signal::KILL.as_raw());
     Ok(status.or(rest).unwrap_or_else(killed))
 }
 
-/// Waits until the child has ended, and says how; `None`: the caller wants the end, or has ended itself.
-async fn end_of(
+/// Waits in a guard process until its `child` has ended, and returns how. `child_ended` is SIGCHLD, which also comes for orphans that the
+/// guard has adopted. `None`: the parent of the guard has closed the pipe `caller`, because it wants the end or has ended itself.
+async fn wait_for_child(
     child: Pid,
     mut child_ended: unix::Signal,
     caller: &pipe::Sender,
@@ -195,15 +210,14 @@ async fn end_of(
             _ = caller.ready(Interest::ERROR) => return None,
             _ = child_ended.recv() => {}
         }
-        let status = status_of(child, &ended_children()?);
-        if status.is_some() {
-            return status;
+        if let Some(status) = status_of(child, &ended_children()?) {
+            return Some(status);
         }
     }
 }
 
 /// Kills all that is left. Says how the child has ended, if it is among them.
-fn end_all(child: Pid) -> Option<ExitStatus> {
+fn kill_all_children(child: Pid) -> Option<ExitStatus> {
     let own = process::id().to_string();
     let (mut status, mut pause) = (None, PAUSE);
     while let Some(ended) = ended_children() {
@@ -235,7 +249,8 @@ fn status_of(child: Pid, ended: &[(Pid, ExitStatus)]) -> Option<ExitStatus> {
     found.map(|(_, status)| *status)
 }
 
-/// Kills each child as soon as it is found: one that only starts another one and ends lives for a moment.
+/// Sends SIGKILL to every process in `/proc` whose parent is this process; `own` is our process id. Each is killed as soon as it is found,
+/// and not after a list was made: a child that only starts another one and ends lives for just a moment.
 fn kill_children(own: &str) {
     for entry in fs::read_dir("/proc").into_iter().flatten().flatten() {
         let name = entry.file_name();
@@ -245,9 +260,9 @@ fn kill_children(own: &str) {
         };
         let line = fs::read(entry.path().join("stat")).unwrap_or_default();
         let line = String::from_utf8_lossy(&line);
-        // Behind the name, in which anything may stand: the state, and the parent.
-        let behind = line.rsplit(')').next().unwrap_or_default();
-        if behind.split_whitespace().nth(1) == Some(own) {
+        // The line is "PID (NAME) STATE PARENT ...". The name may contain anything, also brackets.
+        let after_name = line.rsplit(')').next().unwrap_or_default();
+        if after_name.split_whitespace().nth(1) == Some(own) {
             let _ = kill_process(pid, Signal::KILL);
         }
     }

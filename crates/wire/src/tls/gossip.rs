@@ -11,7 +11,7 @@ use ring::hkdf::{HKDF_SHA256, Salt};
 use super::newcomers::{NodeFile, Secrets};
 use super::{Authority, TlsError};
 use crate::raft::{CertifyReply, GossipKey};
-use crate::unix_ms;
+use crate::{hex, unix_ms};
 
 /// The keys in force, each with its number. A node seals with the first one, and reads what is sealed with any of them.
 pub type GossipKeys = Vec<(u32, [u8; 32])>;
@@ -49,13 +49,9 @@ pub fn is_newer(keys: &[u32], than: &[u32]) -> bool {
 
 /// The lines of a file with these keys.
 pub(super) fn lines(keys: &GossipKeys) -> String {
-    let line = |(number, key): &(u32, [u8; 32])| {
-        let number = match *number {
-            FIRST => String::new(),
-            number => format!("{number} "),
-        };
-        let digits: String = key.iter().map(|it| format!("{it:02x}")).collect();
-        format!("{LINE}{number}{digits}\n")
+    let line = |(number, key): &(u32, [u8; 32])| match *number {
+        FIRST => format!("{LINE}{}\n", hex(key)),
+        number => format!("{LINE}{number} {}\n", hex(key)),
     };
     keys.iter().map(line).collect()
 }
@@ -87,17 +83,15 @@ impl CertifyReply {
     /// This answer, with these keys.
     #[must_use]
     pub fn with_gossip_keys(self, keys: &GossipKeys) -> CertifyReply {
-        let told = keys.iter().map(|(number, key)| GossipKey {
+        let offered = keys.iter().map(|(number, key)| GossipKey {
             number: *number,
             key: key.to_vec().into(),
         });
+        // Older programs read only this one.
+        let first = keys.first().map(|(_, key)| key.to_vec());
         CertifyReply {
-            gossip_key: keys
-                .first()
-                .map(|(_, key)| key.to_vec())
-                .unwrap_or_default()
-                .into(),
-            gossip_keys: told.collect(),
+            gossip_key: first.unwrap_or_default().into(),
+            gossip_keys: offered.collect(),
             ..self
         }
     }
@@ -105,12 +99,12 @@ impl CertifyReply {
     /// This answer, with the numbers of these keys. Each datagram shows them to everybody.
     #[must_use]
     pub fn with_gossip_numbers(self, keys: &GossipKeys) -> CertifyReply {
-        let told = keys.iter().map(|(number, _)| GossipKey {
+        let offered = keys.iter().map(|(number, _)| GossipKey {
             number: *number,
             ..GossipKey::default()
         });
         CertifyReply {
-            gossip_keys: told.collect(),
+            gossip_keys: offered.collect(),
             ..self
         }
     }
@@ -169,15 +163,14 @@ impl Secrets {
         reply: &CertifyReply,
         agreed: &[u32],
     ) -> Result<GossipKeys, TlsError> {
-        let told: Vec<u32> = reply.gossip_keys.iter().map(|it| it.number).collect();
+        let offered: Vec<u32> = reply.gossip_keys.iter().map(|it| it.number).collect();
         let latest = new_number().saturating_add(AHEAD);
         let is_possible = |number: &u32| *number <= latest || agreed.contains(number);
-        match is_newer(&told, &numbers(self.gossip_keys())) && told.iter().all(is_possible) {
-            true => Ok(self
-                .gossip_keys_with(&told)
-                .unwrap_or_else(|| keys_of(reply))),
-            false => Err(TlsError::NotYet),
+        if !is_newer(&offered, &numbers(self.gossip_keys())) || !offered.iter().all(is_possible) {
+            return Err(TlsError::NotYet);
         }
+        let derived = self.gossip_keys_with(&offered);
+        Ok(derived.unwrap_or_else(|| keys_of(reply)))
     }
 
     /// The same secrets, with these keys in the place of the present ones.

@@ -26,10 +26,10 @@ use rustls::server::WebPkiClientVerifier;
 use super::gossip::{self, GossipKeys};
 use super::{
     AUTHORITY_FILE, Authority, Credential, Identity, LOCAL_CLIENT, NODE_LIFE, Speaker, TlsError,
-    about_authority, fingerprint, key_in, left, provider, roots, speaker,
+    authority_params, certificates_in, fingerprint, key_in, left, provider, roots, speaker,
 };
 use crate::raft::{CertifyReply, CertifyRequest, Role};
-use crate::{date, unix_ms};
+use crate::{date, hex, unix_ms};
 
 /// Key and certificate of a node that has not got the key of the authority, in its data directory.
 pub const NODE_FILE: &str = "secure/node.pem";
@@ -54,9 +54,11 @@ const KEY_MARK: u8 = 4;
 struct PublicKey([u8; KEY_BYTES]);
 
 impl PublicKey {
-    fn new(bytes: &[u8]) -> Option<PublicKey> {
-        let key = bytes.try_into().ok().map(PublicKey);
-        key.filter(|PublicKey(key)| key[0] == KEY_MARK)
+    fn new(bytes: &[u8]) -> Result<PublicKey, rcgen::Error> {
+        match bytes.try_into() {
+            Ok(key) if bytes[0] == KEY_MARK => Ok(PublicKey(key)),
+            _ => Err(rcgen::Error::UnsupportedSignatureAlgorithm),
+        }
     }
 
     /// The key in a certificate.
@@ -64,15 +66,15 @@ impl PublicKey {
         let certificate = webpki::EndEntityCert::try_from(certificate).ok()?;
         // Keys of this kind are at the end.
         let info = certificate.subject_public_key_info();
-        PublicKey::new(info.last_chunk::<KEY_BYTES>()?)
+        PublicKey::new(info.last_chunk::<KEY_BYTES>()?).ok()
     }
 
     /// A certificate that says the same as that of the authority with this key. Only its signature is another one, and nobody
     /// looks at that.
     fn authority(&self) -> Result<rcgen::Certificate, TlsError> {
-        let about = about_authority(&self.0);
+        let params = authority_params(&self.0);
         let signer = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
-        Ok(about.signed_by(self, &Issuer::new(about.clone(), signer))?)
+        Ok(params.signed_by(self, &Issuer::new(params.clone(), signer))?)
     }
 }
 
@@ -112,8 +114,7 @@ impl JoinToken {
 
 /// What people call the token whose secret has this hash.
 pub fn token_name(secret_hash: &[u8]) -> String {
-    let digits = secret_hash.iter().take(4);
-    digits.map(|byte| format!("{byte:02x}")).collect()
+    hex(&secret_hash[..secret_hash.len().min(4)])
 }
 
 /// The hash of a secret, or of a public key that nobody else must know yet.
@@ -126,8 +127,7 @@ pub fn hash(secret: &[u8]) -> Vec<u8> {
 /// # Errors
 /// That is no public key.
 pub fn fingerprint_of(public_key: &[u8]) -> Result<Bytes, TlsError> {
-    let key = PublicKey::new(public_key).ok_or(rcgen::Error::UnsupportedSignatureAlgorithm)?;
-    let roots = roots(key.authority()?.der())?;
+    let roots = roots(PublicKey::new(public_key)?.authority()?.der())?;
     Ok(fingerprint(&roots))
 }
 
@@ -148,7 +148,7 @@ impl FromStr for JoinToken {
             let bytes = bytes.ok()?;
             let (key, secret) = bytes.split_at_checked(KEY_BYTES - 1)?;
             Some(JoinToken {
-                authority: PublicKey::new(&[&[KEY_MARK], key].concat())?,
+                authority: PublicKey::new(&[&[KEY_MARK], key].concat()).ok()?,
                 secret: secret.try_into().ok()?,
             })
         };
@@ -175,7 +175,7 @@ impl Authority {
         public_key: &[u8],
         names: &[String],
     ) -> Result<String, TlsError> {
-        let key = PublicKey::new(public_key).ok_or(rcgen::Error::UnsupportedSignatureAlgorithm)?;
+        let key = PublicKey::new(public_key)?;
         let life = self.life.unwrap_or(NODE_LIFE);
         Ok(self.sign_node(id, &key, Some(life), names)?.pem())
     }
@@ -186,7 +186,8 @@ impl Authority {
     }
 }
 
-/// The node, and its public key, in a certificate of this authority. It may have ended.
+/// Checks that `certificate` is that of a node and was signed by this `authority`, and returns the node's id and public key. It does not
+/// matter whether the certificate has expired: a node shows an old one to get a new one.
 fn node_in(
     certificate: &CertificateDer<'_>,
     authority: &CertificateDer<'_>,
@@ -197,7 +198,7 @@ fn node_in(
     };
     let public_key = PublicKey::of(certificate)?;
     let verifier = WebPkiClientVerifier::builder_with_provider(roots(authority).ok()?, provider());
-    // All certificates begin in 1970, and were good then.
+    // All our certificates are valid from 1970 on. So a check at that time ignores their end.
     let then = UnixTime::since_unix_epoch(Duration::ZERO);
     let verifier = verifier.build().ok()?;
     verifier.verify_client_cert(certificate, &[], then).ok()?;
@@ -241,11 +242,11 @@ impl Applicant {
     /// # Errors
     /// That is no public key.
     pub fn of_member(authority_key: &[u8]) -> Result<Applicant, TlsError> {
-        let authority = PublicKey::new(authority_key);
-        let authority = authority.ok_or(rcgen::Error::UnsupportedSignatureAlgorithm)?;
-        Applicant::new(&authority, Vec::new())
+        Applicant::new(&PublicKey::new(authority_key)?, Vec::new())
     }
 
+    /// A node that asks for its first certificate. It makes a new key pair, and trusts only nodes of the `authority` with this public key.
+    /// `secret` is that of its join token; empty for a member of an open cluster that becomes secure.
     fn new(authority: &PublicKey, secret: Vec<u8>) -> Result<Applicant, TlsError> {
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
         let request = CertifyRequest {
@@ -263,8 +264,9 @@ impl Applicant {
         })
     }
 
-    /// The [`NODE_FILE`] of the node `id` that follows from the answer. The authority stays the one that the applicant knew
-    /// before it asked: any node can answer, and what it says is written down for good.
+    /// Checks the `reply` to the request of the node `id` for a certificate, and makes the content of its [`NODE_FILE`]: gossip keys, its
+    /// private key, the new certificate, and that of the authority. The authority is the one that the node knew before it asked, and never
+    /// one from the reply: any node can answer, and the file is kept for good.
     ///
     /// # Errors
     /// The answer holds no certificate of that authority for this node, or one that has ended.
@@ -282,9 +284,8 @@ impl Applicant {
             return Err(TlsError::NotSigned);
         }
         if left(&file.certificate).is_zero() {
-            return Err(TlsError::Clocks {
-                now: date(unix_ms()),
-            });
+            let now = date(unix_ms());
+            return Err(TlsError::Clocks { now });
         }
         Ok(file)
     }
@@ -302,11 +303,10 @@ pub struct NodeFile {
 }
 
 impl NodeFile {
+    /// Reads the text of a [`NODE_FILE`]. It must have the certificate of a node, then that of the authority, and at least one gossip key.
+    /// `None`: it is damaged. The private key in it is only read when it is needed.
     pub(super) fn parse(text: String) -> Option<NodeFile> {
-        let certificates: Result<Vec<_>, _> =
-            CertificateDer::pem_slice_iter(text.as_bytes()).collect();
-        let [certificate, authority] =
-            <[CertificateDer<'static>; 2]>::try_from(certificates.ok()?).ok()?;
+        let [certificate, authority] = certificates_in(text.as_bytes())?;
         let Speaker::Node(id) = speaker(&certificate)? else {
             return None;
         };
@@ -346,8 +346,9 @@ impl NodeFile {
         authority.ok_or(TlsError::NotSigned)
     }
 
-    /// The node asks for another certificate. If it has another id now, that of the earlier one may have been taken out of the
-    /// cluster. Then `token` counts; empty: there is none.
+    /// Prepares the request with which this node asks for a new certificate for its present key. It shows its old certificate as proof. It
+    /// also sends the secret of its join `token`, unless that is empty: if the node has a new id, its old one may have been removed from the
+    /// cluster, and then only the token counts.
     ///
     /// # Errors
     /// The file is damaged, or the token is not whole.
@@ -380,13 +381,15 @@ pub enum Secrets {
 }
 
 impl Secrets {
-    /// Reads them in the data directory of a node. `None`: its cluster is not secure, or the node has this join token, and will
-    /// get them from others.
+    /// Reads the secrets of a node from its data directory: the key of the certificate authority if it has that, or else its own key and
+    /// certificate. `None`: the cluster is not secure; or the secrets are missing, but the node has a join `token` (not empty) with which it
+    /// will get new ones.
     ///
     /// # Errors
     /// See [`Authority::read`].
     pub fn read(data: &Path, token: &str) -> Result<Option<Secrets>, TlsError> {
         match Authority::read(data) {
+            // The node has no key of the authority, but a certificate of its own, which is read below.
             Err(TlsError::OfVoters { .. }) => {}
             Err(TlsError::Missing { .. }) if !token.is_empty() => return Ok(None),
             authority => return Ok(authority?.map(Box::new).map(Secrets::Authority)),

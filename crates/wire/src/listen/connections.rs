@@ -1,8 +1,7 @@
-//! The places for connections, the memory that each connection uses, and which one is closed when there is too
-//! little.
+//! The open connections of a port: how many there may be, the memory that each uses, and which one is closed when there is too
+//! little room.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::fmt::Write as _;
 use std::io;
 use std::net::{IpAddr, Ipv6Addr};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::Relaxed};
@@ -11,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 
-use super::{Ends, GIVING_WAY, Limits, Protocol, SAID_AGAIN, descriptors};
+use super::{Ends, GIVING_WAY, LOG_REPEAT_INTERVAL, Limits, Protocol, descriptors};
 use crate::tls::{Identity, Speaker};
 
 /// The memory that an open call counts for, besides its bytes.
@@ -21,20 +20,20 @@ const CALL_BYTES: usize = 2 << 10;
 const STEP_BYTES: usize = 16 << 10;
 
 /// For how many addresses the last log lines are remembered.
-const MAX_SAID: usize = 1024;
+const LOGGED_MAX: usize = 1024;
 
 /// Why a connection was closed, or a call or a new connection was refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Reason {
     /// The connection did not begin to speak in time.
     Silent,
-    /// A new connection took its place.
+    /// A new connection took its slot.
     Places,
     /// All connections together used too much memory, and this one had a share in it.
     Bytes,
     /// The process had no free file descriptor.
     Descriptors,
-    /// All places belong to connections that must be kept, so the newcomer was refused.
+    /// All slots belong to connections that must be kept, so the newcomer was refused.
     Kept,
     /// A message stopped in its middle.
     Body,
@@ -45,6 +44,7 @@ pub(super) enum Reason {
 }
 
 impl Reason {
+    /// Every reason with its label in the metrics, in the order of the enum.
     const ALL: [(Reason, &str); 8] = [
         (Reason::Silent, "silent"),
         (Reason::Places, "places"),
@@ -66,13 +66,13 @@ impl Reason {
 #[derive(Debug)]
 pub struct Door {
     key: &'static str,
-    protocol: Protocol,
-    limits: Limits,
+    pub(super) protocol: Protocol,
+    pub(super) limits: Limits,
     /// If there is one, callers may speak TLS, and this port finds out who they are.
     identity: OnceLock<Arc<Identity>>,
     began: Instant,
-    places: Arc<Semaphore>,
-    inside: Mutex<Inside>,
+    slots: Arc<Semaphore>,
+    open: Mutex<OpenConnections>,
     /// How many connections were closed or refused, by reason.
     ended: [AtomicU64; Reason::ALL.len()],
     /// When each reason was last logged for each address.
@@ -83,10 +83,10 @@ pub struct Door {
 
 /// The connections of a port.
 #[derive(Debug, Default)]
-struct Inside {
+struct OpenConnections {
     connections: BTreeMap<u64, Arc<Connection>>,
     /// The number of the last connection.
-    entered: u64,
+    last_serial: u64,
     /// The sum of their `charged`.
     held: usize,
 }
@@ -94,13 +94,11 @@ struct Inside {
 /// An open connection.
 #[derive(Debug)]
 pub struct Connection {
-    door: Arc<Door>,
+    pub(super) door: Arc<Door>,
     serial: u64,
-    ends: Ends,
+    pub(super) ends: Ends,
     origin: IpAddr,
     speaker: OnceLock<Speaker>,
-    /// How many bytes have arrived.
-    heard: AtomicUsize,
     /// When the last request was complete, or the last answer read: milliseconds since the door was made.
     used: AtomicU64,
     /// How many bytes of memory it uses.
@@ -118,16 +116,16 @@ pub struct Connection {
     given_up: Notify,
 }
 
-/// A connection's place, which is free again when this value is dropped.
-pub(super) struct Place {
-    connection: Arc<Connection>,
-    _permit: Option<OwnedSemaphorePermit>,
+/// A port has a limited number of slots, one for each open connection. The slot is free again when this value is dropped.
+pub(super) struct Slot {
+    pub(super) connection: Arc<Connection>,
+    permit: Option<OwnedSemaphorePermit>,
 }
 
 /// One call, from its header to the end of its answer.
 #[derive(Debug)]
 pub struct Call {
-    connection: Arc<Connection>,
+    pub(super) connection: Arc<Connection>,
     /// Since when the caller has not taken the last piece of an answer; 0: the caller has taken everything.
     given: AtomicU64,
 }
@@ -151,28 +149,23 @@ fn origin(ip: IpAddr) -> IpAddr {
     }
 }
 
-/// The connection to close when there is too little room. `share` is what each one uses. First the address with
-/// the largest sum is found, and then its connection that was used longest ago. `None` if all of them must be
-/// kept.
-fn loser(
+/// Chooses the connection that a port closes when it has too little room. `share` is how much of that room a connection uses: one
+/// slot, or its bytes. The IP address whose connections use most together loses the one that was idle for longest. So one greedy
+/// client does not push out the others. `None`: no connection may be closed.
+fn choose_to_close(
     connections: &BTreeMap<u64, Arc<Connection>>,
     share: impl Fn(&Connection) -> usize,
 ) -> Option<Arc<Connection>> {
-    let all = || {
-        let may_go = |connection: &&Arc<Connection>| {
-            !connection.kept.load(Relaxed) && !connection.lost.load(Relaxed)
-        };
-        let all = connections.values().filter(may_go);
-        all.filter(|connection| share(connection) > 0)
-    };
+    let may_go =
+        |it: &&Arc<Connection>| !it.kept.load(Relaxed) && !it.lost.load(Relaxed) && share(it) > 0;
+    let candidates = connections.values().filter(may_go);
     let mut sums: HashMap<IpAddr, usize> = HashMap::new();
-    for connection in all() {
+    for connection in candidates.clone() {
         *sums.entry(connection.origin).or_default() += share(connection);
     }
-    let most = sums.values().copied().max()?;
-    let of_most = all().filter(|connection| sums.get(&connection.origin) == Some(&most));
-    let idlest =
-        of_most.min_by_key(|connection| (connection.used.load(Relaxed), connection.serial));
+    let most = sums.values().max()?;
+    let of_most = candidates.filter(|it| sums.get(&it.origin) == Some(most));
+    let idlest = of_most.min_by_key(|it| (it.used.load(Relaxed), it.serial));
     idlest.cloned()
 }
 
@@ -182,7 +175,8 @@ impl Door {
         Door::secured(key, protocol, limits, None)
     }
 
-    /// Like [`Door::new`], for a node that may have an identity.
+    /// A port without connections, on which callers may speak TLS if the node has an `identity` (its certificate). `key` is the name of
+    /// the port in the configuration, for the log and the metrics.
     pub fn secured(
         key: &'static str,
         protocol: Protocol,
@@ -195,8 +189,8 @@ impl Door {
             limits,
             identity: identity.map_or_else(OnceLock::new, OnceLock::from),
             began: Instant::now(),
-            places: Arc::new(Semaphore::new(limits.connections)),
-            inside: Mutex::default(),
+            slots: Arc::new(Semaphore::new(limits.connections)),
+            open: Mutex::default(),
             ended: Default::default(),
             logged: Mutex::default(),
             shortage: Mutex::default(),
@@ -205,24 +199,13 @@ impl Door {
 
     /// The number of open connections.
     pub fn connections(&self) -> usize {
-        locked(&self.inside).connections.len()
+        locked(&self.open).connections.len()
     }
 
     /// A sentence for people while there is too little room for clients, and for a minute after that.
     pub fn shortage(&self) -> Option<String> {
-        let shortage = locked(&self.shortage);
-        let recent = shortage
-            .as_ref()
-            .filter(|(at, _)| at.elapsed() < SAID_AGAIN);
-        recent.map(|(_, sentence)| sentence.clone())
-    }
-
-    pub(super) fn limits(&self) -> &Limits {
-        &self.limits
-    }
-
-    pub(super) fn protocol(&self) -> Protocol {
-        self.protocol
+        let (time, sentence) = locked(&self.shortage).clone()?;
+        (time.elapsed() < LOG_REPEAT_INTERVAL).then_some(sentence)
     }
 
     pub(super) fn identity(&self) -> Option<&Identity> {
@@ -236,13 +219,11 @@ impl Door {
 
     /// The IP addresses of callers on open connections for whom this is true: see [`Connection::note_caller`].
     pub fn callers(&self, is_meant: impl Fn(&Speaker) -> bool) -> BTreeSet<IpAddr> {
-        let inside = locked(&self.inside);
-        let all = inside.connections.values();
-        let all = all.filter(|connection| connection.is_caller.load(Relaxed));
-        let meant = all.filter(|connection| connection.speaker().is_some_and(&is_meant));
-        meant
-            .map(|connection| connection.ends.from.ip().to_canonical())
-            .collect()
+        let open = locked(&self.open);
+        let all = open.connections.values();
+        let callers = all.filter(|it| it.is_caller.load(Relaxed));
+        let meant = callers.filter(|it| it.speaker().is_some_and(&is_meant));
+        meant.map(|it| it.ends.from.ip().to_canonical()).collect()
     }
 
     fn now(&self) -> u64 {
@@ -250,50 +231,50 @@ impl Door {
         u64::try_from(self.began.elapsed().as_millis()).map_or(u64::MAX, |now| now + 1)
     }
 
-    /// Gives a new connection a place; if all are taken, closes another connection. Returns `None` if no other may be
-    /// closed, or none ends in time. Then the new one is closed.
-    pub(super) async fn enter(self: &Arc<Self>, ends: Ends) -> Option<Place> {
-        let connection = {
-            let mut inside = locked(&self.inside);
-            inside.entered += 1;
-            let connection = Arc::new(Connection {
-                door: self.clone(),
-                serial: inside.entered,
-                ends,
-                origin: origin(ends.from.ip()),
-                speaker: OnceLock::new(),
-                heard: AtomicUsize::new(0),
-                used: AtomicU64::new(self.now()),
-                held: AtomicUsize::new(0),
-                charged: AtomicUsize::new(0),
-                announced: AtomicUsize::new(0),
-                kept: AtomicBool::new(false),
-                is_caller: AtomicBool::new(false),
-                lost: AtomicBool::new(false),
-                given_up: Notify::new(),
-            });
-            let (serial, newcomer) = (connection.serial, connection.clone());
-            inside.connections.insert(serial, newcomer);
-            connection
-        };
-        let mut place = Place {
+    /// Adds a new connection to those of the port. It has no permit for its slot yet.
+    fn register(self: &Arc<Self>, ends: Ends) -> Slot {
+        let mut open = locked(&self.open);
+        open.last_serial += 1;
+        let serial = open.last_serial;
+        let connection = Arc::new(Connection {
+            door: self.clone(),
+            serial,
+            ends,
+            origin: origin(ends.from.ip()),
+            speaker: OnceLock::new(),
+            used: AtomicU64::new(self.now()),
+            held: AtomicUsize::new(0),
+            charged: AtomicUsize::new(0),
+            announced: AtomicUsize::new(0),
+            kept: AtomicBool::new(false),
+            is_caller: AtomicBool::new(false),
+            lost: AtomicBool::new(false),
+            given_up: Notify::new(),
+        });
+        open.connections.insert(serial, connection.clone());
+        Slot {
             connection,
-            _permit: None,
-        };
-        if let Ok(permit) = self.places.clone().try_acquire_owned() {
-            place._permit = Some(permit);
-            return Some(place);
+            permit: None,
         }
-        let loser = loser(&locked(&self.inside).connections, |_| 1);
-        let loser = loser.unwrap_or_else(|| place.connection.clone());
-        if loser.serial == place.connection.serial {
-            self.close(&loser, Reason::Kept);
-            return None;
+    }
+
+    /// Gives a connection that was just accepted one of the slots of the port. If all are taken, closes another connection, and
+    /// waits for its slot. Returns `None` if no other may be closed, or if it does not end in time. Then the new one is refused.
+    pub(super) async fn enter(self: &Arc<Self>, ends: Ends) -> Option<Slot> {
+        let mut slot = self.register(ends);
+        slot.permit = self.slots.clone().try_acquire_owned().ok();
+        if slot.permit.is_none() {
+            // The new connection is among the candidates. It is chosen only if all others must be kept.
+            let loser = choose_to_close(&locked(&self.open).connections, |_| 1);
+            let Some(loser) = loser.filter(|it| it.serial != slot.connection.serial) else {
+                self.close(&slot.connection, Reason::Kept);
+                return None;
+            };
+            self.close(&loser, Reason::Places);
+            let permit = tokio::time::timeout(GIVING_WAY, self.slots.clone().acquire_owned());
+            slot.permit = Some(permit.await.ok()?.ok()?);
         }
-        self.close(&loser, Reason::Places);
-        let permit = tokio::time::timeout(GIVING_WAY, self.places.clone().acquire_owned());
-        place._permit = Some(permit.await.ok()?.ok()?);
-        Some(place)
+        Some(slot)
     }
 
     /// The system could not accept a connection. If too many files are open, closes one.
@@ -302,61 +283,53 @@ impl Door {
             tracing::debug!("a connection could not be accepted: {error}");
             return;
         }
-        let loser = loser(&locked(&self.inside).connections, |_| 1);
+        let loser = choose_to_close(&locked(&self.open).connections, |_| 1);
         if let Some(loser) = loser {
             self.close(&loser, Reason::Descriptors);
         }
     }
 
-    pub(super) fn never_greeted(&self, connection: &Connection) {
-        self.close(connection, Reason::Silent);
-    }
-
     /// Closes the connections of callers for whom this is true. They may not come back: the service behind the port refuses
     /// them from now on.
     pub fn turn_out(&self, is_meant: impl Fn(&Speaker) -> bool) {
-        for connection in locked(&self.inside).connections.values() {
+        for connection in locked(&self.open).connections.values() {
             if connection.speaker().is_some_and(&is_meant) && !connection.lost.swap(true, Relaxed) {
                 connection.given_up.notify_one();
             }
         }
     }
 
-    /// Closes a connection, and reports why. Its place is free when its task has ended.
-    fn close(&self, connection: &Connection, reason: Reason) {
+    /// Closes a connection, and reports why. Its slot is free when its task has ended.
+    pub(super) fn close(&self, connection: &Connection, reason: Reason) {
         if !connection.lost.swap(true, Relaxed) {
             connection.given_up.notify_one();
             self.report(connection, reason);
         }
     }
 
-    /// Counts a closed connection or a refused call. Writes it to the log, unless the same reason was logged for the
-    /// same address just before.
+    /// Counts a closed connection or a refused call for the metrics, and writes it to the log. The log gets the same reason for the
+    /// same address only once in [`LOG_REPEAT_INTERVAL`], so that a client cannot flood it. If the reason is a lack of room, the sentence is
+    /// also kept for [`Door::shortage`].
     pub(super) fn report(&self, connection: &Connection, reason: Reason) {
-        if let Some(at) = Reason::ALL.iter().position(|(known, _)| *known == reason) {
-            self.ended[at].fetch_add(1, Relaxed);
-        }
-        let known = (connection.origin, reason);
-        {
-            let mut logged = locked(&self.logged);
-            if logged
-                .get(&known)
-                .is_some_and(|at| at.elapsed() < SAID_AGAIN)
+        self.ended[reason as usize].fetch_add(1, Relaxed);
+        let event = (connection.origin, reason);
+        let is_recent = |time: &Instant| time.elapsed() < LOG_REPEAT_INTERVAL;
+        let mut logged = locked(&self.logged);
+        if logged.get(&event).is_some_and(is_recent) {
+            // The shortage that was logged continues.
+            if reason.is_shortage()
+                && let Some((time, _)) = &mut *locked(&self.shortage)
             {
-                // The shortage that was logged continues.
-                if reason.is_shortage()
-                    && let Some((at, _)) = &mut *locked(&self.shortage)
-                {
-                    *at = Instant::now();
-                }
-                return;
+                *time = Instant::now();
             }
-            logged.retain(|_, at| at.elapsed() < SAID_AGAIN);
-            if logged.len() >= MAX_SAID {
-                return;
-            }
-            logged.insert(known, Instant::now());
+            return;
         }
+        logged.retain(|_, time| is_recent(time));
+        if logged.len() >= LOGGED_MAX {
+            return;
+        }
+        logged.insert(event, Instant::now());
+        drop(logged);
         let sentence = self.sentence(connection, reason);
         if reason.is_shortage() {
             tracing::warn!(event = "CONNERROR", "{sentence}");
@@ -371,13 +344,12 @@ impl Door {
     fn sentence(&self, connection: &Connection, reason: Reason) -> String {
         let (key, limits) = (self.key, &self.limits);
         let from = connection.ends.from.ip().to_canonical();
-        let of_origin = || {
-            let inside = locked(&self.inside);
-            let all = inside.connections.values();
-            all.filter(|other| other.origin == connection.origin)
-                .count()
+        let connections_of_caller = || {
+            let open = locked(&self.open);
+            let all = open.connections.values();
+            all.filter(|it| it.origin == connection.origin).count()
         };
-        let files = descriptors::in_force();
+        let files_max = descriptors::in_force();
         match reason {
             Reason::Silent => format!(
                 "a connection of {from} to {key} was closed: it said nothing that makes sense for {} s",
@@ -386,9 +358,9 @@ impl Door {
             Reason::Places => format!(
                 "all {} places for connections to {key} are taken, {} of them by {from}: whoever comes now takes \
                  the place of a connection that was idle for longest. Close connections that are not used, or \
-                 raise the limit of open files (ulimit -n), which is {files}",
+                 raise the limit of open files (ulimit -n), which is {files_max}",
                 limits.connections,
-                of_origin()
+                connections_of_caller()
             ),
             Reason::Bytes => format!(
                 "clients have begun to send, or do not read, more than {} MiB on {key}, and {from} has most of it: \
@@ -398,11 +370,11 @@ impl Door {
             ),
             Reason::Descriptors => format!(
                 "no more files can be opened: a connection of {from} to {key} was closed. Raise the limit of open \
-                 files (ulimit -n), which is {files}, or that of the whole system (fs.file-max)"
+                 files (ulimit -n), which is {files_max}, or that of the whole system (fs.file-max)"
             ),
             Reason::Kept => format!(
                 "a connection of {from} to {key} was refused: all {} places belong to this node's own peers. Raise \
-                 the limit of open files (ulimit -n), which is {files}",
+                 the limit of open files (ulimit -n), which is {files_max}",
                 limits.connections
             ),
             Reason::Body => format!(
@@ -426,28 +398,28 @@ impl Door {
         self.limits.held_bytes / 2
     }
 
-    /// Updates the door's sum for a connection, and closes others if the sum is too large.
+    /// Brings the port's sum of memory up to date with what this connection uses now (`held`). The part of it that is in the sum is
+    /// its `charged`. While the sum is above the limit of the port, closes connections of the addresses that use most.
     fn charge(&self, connection: &Connection) {
-        let mut losers = Vec::new();
-        {
-            let mut inside = locked(&self.inside);
-            // A call may end later than its connection.
-            let gone = !inside.connections.contains_key(&connection.serial);
-            if gone || connection.lost.load(Relaxed) {
-                return;
-            }
-            let held = connection.held.load(Relaxed);
-            let before = connection.charged.swap(held, Relaxed);
-            inside.held = (inside.held + held).saturating_sub(before);
-            while inside.held > self.limits.held_bytes {
-                let loser = loser(&inside.connections, |other| other.charged.load(Relaxed));
-                let Some(loser) = loser else { break };
-                let freed = loser.charged.swap(0, Relaxed);
-                inside.held = inside.held.saturating_sub(freed);
-                loser.lost.store(true, Relaxed);
-                losers.push(loser);
-            }
+        let mut open = locked(&self.open);
+        // A call may end later than its connection.
+        let gone = !open.connections.contains_key(&connection.serial);
+        if gone || connection.lost.load(Relaxed) {
+            return;
         }
+        let held = connection.held.load(Relaxed);
+        let before = connection.charged.swap(held, Relaxed);
+        open.held = (open.held + held).saturating_sub(before);
+        let mut losers = Vec::new();
+        while open.held > self.limits.held_bytes
+            && let Some(loser) = choose_to_close(&open.connections, |it| it.charged.load(Relaxed))
+        {
+            open.held = open.held.saturating_sub(loser.charged.swap(0, Relaxed));
+            loser.lost.store(true, Relaxed);
+            losers.push(loser);
+        }
+        // The report takes this lock, too.
+        drop(open);
         for loser in losers {
             loser.given_up.notify_one();
             self.report(&loser, Reason::Bytes);
@@ -455,18 +427,12 @@ impl Door {
     }
 }
 
-impl Place {
-    pub(super) fn connection(&self) -> &Arc<Connection> {
-        &self.connection
-    }
-}
-
-impl Drop for Place {
+impl Drop for Slot {
     fn drop(&mut self) {
-        let mut inside = locked(&self.connection.door.inside);
-        inside.connections.remove(&self.connection.serial);
+        let mut open = locked(&self.connection.door.open);
+        open.connections.remove(&self.connection.serial);
         let charged = self.connection.charged.swap(0, Relaxed);
-        inside.held = inside.held.saturating_sub(charged);
+        open.held = open.held.saturating_sub(charged);
     }
 }
 
@@ -478,10 +444,10 @@ impl Connection {
     }
 
     /// The node needs this connection: from now on it is not closed to make room for another. At most half of
-    /// the places are kept in this way.
+    /// the slots are kept in this way.
     pub fn keep(&self) {
-        let inside = locked(&self.door.inside);
-        let all = inside.connections.values();
+        let open = locked(&self.door.open);
+        let all = open.connections.values();
         let kept = all.filter(|other| other.kept.load(Relaxed)).count();
         if kept < self.door.limits.connections / 2 {
             self.kept.store(true, Relaxed);
@@ -497,22 +463,6 @@ impl Connection {
     pub(super) fn introduce(&self, speaker: Speaker) {
         // This happens once, when the connection begins.
         let _ = self.speaker.set(speaker);
-    }
-
-    pub(super) fn ends(&self) -> Ends {
-        self.ends
-    }
-
-    pub(super) fn door(&self) -> &Arc<Door> {
-        &self.door
-    }
-
-    pub(super) fn heard(&self) -> usize {
-        self.heard.load(Relaxed)
-    }
-
-    pub(super) fn hear(&self, bytes: usize) {
-        self.heard.fetch_add(bytes, Relaxed);
     }
 
     /// Resolves when the connection must end.
@@ -598,9 +548,7 @@ impl Call {
             self.connection.note_use();
         }
     }
-}
 
-impl Call {
     /// Counts so many bytes as memory of this call, until the returned value is dropped.
     pub fn hold(&self, bytes: usize) -> Held {
         self.connection.hold(bytes);
@@ -632,28 +580,25 @@ impl Drop for Call {
     }
 }
 
-/// The connections of these ports, and what was closed or refused, in Prometheus' text format.
+/// The metrics of these ports (`doors`) in Prometheus' text format: how many connections each has open, and how many it has closed or
+/// refused for each reason. The names of the metrics begin with `prefix`.
 pub fn exposition(prefix: &str, doors: &[&Door]) -> String {
     let mut text = format!(
         "# HELP {prefix}_connections Connections that are open.\n# TYPE {prefix}_connections gauge\n"
     );
-    // Writing into a String cannot fail.
     for door in doors {
         let (key, open) = (door.key, door.connections());
-        let _ = writeln!(text, "{prefix}_connections{{port=\"{key}\"}} {open}");
+        text += &format!("{prefix}_connections{{port=\"{key}\"}} {open}\n");
     }
-    let _ = write!(
-        text,
+    text += &format!(
         "# HELP {prefix}_refused Connections closed, and calls and newcomers refused.\n\
          # TYPE {prefix}_refused counter\n"
     );
     for door in doors {
         for ((_, reason), count) in Reason::ALL.iter().zip(&door.ended) {
             let (key, count) = (door.key, count.load(Relaxed));
-            let _ = writeln!(
-                text,
-                "{prefix}_refused_total{{port=\"{key}\",reason=\"{reason}\"}} {count}"
-            );
+            text +=
+                &format!("{prefix}_refused_total{{port=\"{key}\",reason=\"{reason}\"}} {count}\n");
         }
     }
     text
