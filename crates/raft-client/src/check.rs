@@ -9,11 +9,13 @@ mod checks;
 mod machine;
 mod trial;
 
+use std::rc::Rc;
+
 use bytes::Bytes;
 use tempfile::TempDir;
 
 use crate::error::ClientError;
-use trial::{Log, Trial};
+use trial::{Daemon, Log, Trial};
 
 pub use checks::{CHECKS, Check};
 pub use trial::{End, Fault, Program};
@@ -56,9 +58,11 @@ pub async fn run(plan: Plan, mut tell: impl FnMut(&Found)) -> Result<(), ClientE
         program: plan.program,
         before: plan.before,
         log: Log::new(plan.commands, plan.queries),
-        cluster_id: rand::random(),
-        node_id: rand::random(),
-        epoch: 0,
+        daemon: Rc::new(Daemon {
+            cluster_id: rand::random(),
+            node_id: rand::random(),
+            epoch: 0.into(),
+        }),
         folder,
         data_directories: 0,
     };

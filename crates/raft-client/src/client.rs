@@ -270,10 +270,7 @@ impl Client {
             without_absent,
             ..SecureRequest::default()
         };
-        match self.ask(Request::Secure(request)).await? {
-            Reply::Secure(_) => Ok(()),
-            _ => Err(mixed_up()),
-        }
+        self.ask(Request::Secure(request)).await.map(drop)
     }
 
     /// Orders another key with which the nodes of a secure cluster seal their gossip. They take it within half a minute.
@@ -281,10 +278,7 @@ impl Client {
     /// # Errors
     /// [`ClientError::OutcomeUnknown`] when they may take it.
     pub async fn new_gossip_key(&mut self) -> Result<(), ClientError> {
-        match self.ask(Request::NewGossipKey).await? {
-            Reply::Secure(_) => Ok(()),
-            _ => Err(mixed_up()),
-        }
+        self.ask(Request::NewGossipKey).await.map(drop)
     }
 
     pub(crate) fn notify(&mut self, notice: Notice) {
@@ -415,8 +409,7 @@ impl Client {
                 return Some(Err((address, failure)));
             }
             self.leader.take_if(|leader| leader.address == address);
-            self.last_answered
-                .take_if(|last_answered| *last_answered == address);
+            self.last_answered.take_if(|last| *last == address);
             if let CallFailure::Refused(refusal) = failure
                 && refusal.kind == ErrorKind::NotLeader
                 && let Some(leader) = refusal.leader
@@ -530,19 +523,18 @@ impl Client {
     pub(crate) fn pin_cluster(
         &mut self,
         address: SocketAddr,
-        cluster_id: &Bytes,
+        id: &Bytes,
     ) -> Result<(), CallFailure> {
-        if cluster_id.is_empty() {
+        if id.is_empty() {
             return Ok(());
         }
-        let pinned = self.shared.cluster_id.get_or_init(|| cluster_id.clone());
-        if cluster_id == pinned {
+        let pinned = self.shared.cluster_id.get_or_init(|| id.clone());
+        if id == pinned {
             return Ok(());
         }
+        let (id, pinned) = (hex(id), hex(pinned));
         let sentence = format!(
-            "{address} belongs to cluster {}, and the first answer came from cluster {}",
-            hex(cluster_id),
-            hex(pinned)
+            "{address} belongs to cluster {id}, and the first answer came from cluster {pinned}"
         );
         Err(CallFailure::of_kind(ErrorKind::OtherCluster, sentence))
     }
@@ -556,9 +548,8 @@ impl Client {
         if leader.address == answered {
             self.leader = Some(leader);
         } else if self.denied_by != Some(leader.address) {
-            self.shared
-                .connections
-                .connect_in_background(leader.address);
+            let connections = &self.shared.connections;
+            connections.connect_in_background(leader.address);
             self.approached = Some(leader);
         }
     }

@@ -14,7 +14,7 @@ use tokio::time::timeout;
 use tonic::Status;
 use tonic::transport::{Channel, Endpoint};
 use wire::calls::Calls;
-use wire::connect::{Io, Opening};
+use wire::connect::Opening;
 use wire::raft::raft_client::RaftClient;
 
 use crate::basics::locked;
@@ -213,8 +213,7 @@ pub(crate) async fn open_channel(
             let accepted = timeout(deadline, TcpStream::connect(address)).await;
             let stream = accepted.map_err(|_| io::Error::other(silent(deadline).reason))??;
             stream.set_nodelay(true)?;
-            let stream = credentials.show(address, stream).await?;
-            Ok(Box::new(stream) as Box<dyn Io>)
+            credentials.start_tls(address, stream).await
         })
     };
     let connected = timeout(patience, wire::connect::connect(endpoint, Box::new(open))).await;

@@ -7,9 +7,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::net::TcpStream;
-use tokio_util::either::Either;
+use wire::connect::Io;
 use wire::tls::newcomers::Secrets;
-use wire::tls::{Credential, SecuredStream, TlsError};
+use wire::tls::{Credential, TlsError};
 
 use crate::error::ClientError;
 
@@ -63,16 +63,16 @@ impl Credentials {
     /// Begins to speak TLS on a new connection to a node, if there is a credential.
     pub(crate) async fn start_tls(
         &self,
-        address: SocketAddr,
-        stream: TcpStream,
-    ) -> io::Result<Either<TcpStream, SecuredStream<TcpStream>>> {
+        to: SocketAddr,
+        tcp: TcpStream,
+    ) -> io::Result<Box<dyn Io>> {
         let Some(credential) = &self.0 else {
-            return Ok(Either::Left(stream));
+            return Ok(Box::new(tcp));
         };
-        let secured = credential.connect(None, stream).await;
-        let secured =
-            secured.map_err(|why| io::Error::new(why.kind(), format!("{address}: {why}")))?;
-        Ok(Either::Right(secured))
+        match credential.connect(None, tcp).await {
+            Ok(secured) => Ok(Box::new(secured)),
+            Err(why) => Err(io::Error::new(why.kind(), format!("{to}: {why}"))),
+        }
     }
 }
 
@@ -87,12 +87,12 @@ pub(crate) fn write_new(path: &Path, content: &[u8]) -> Result<(), ClientError> 
         file.persist_noclobber(path)?;
         io::Result::Ok(())
     };
+    let path = path.display();
     write().map_err(|error| match error.kind() {
-        io::ErrorKind::AlreadyExists => ClientError::InTheWay(format!(
-            "{} is there already: nothing was changed",
-            path.display()
-        )),
-        _ => ClientError::Io(format!("{} cannot be written: {error}", path.display())),
+        io::ErrorKind::AlreadyExists => {
+            ClientError::InTheWay(format!("{path} is there already: nothing was changed"))
+        }
+        _ => ClientError::Io(format!("{path} cannot be written: {error}")),
     })
 }
 

@@ -16,6 +16,19 @@ use crate::error::ClientError;
 /// The longest pause that a daemon may ask for.
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(1);
 
+/// Refusals that every further attempt would get, too.
+const FINAL: [ErrorKind; 9] = [
+    ErrorKind::TooLarge,
+    ErrorKind::SessionExpired,
+    ErrorKind::OtherCluster,
+    ErrorKind::Invalid,
+    ErrorKind::StaleSequence,
+    ErrorKind::SessionWindow,
+    ErrorKind::LogFull,
+    ErrorKind::NoRecovery,
+    ErrorKind::Unsupported,
+];
+
 /// How one attempt at one address failed.
 #[derive(Debug, Clone)]
 pub(crate) enum CallFailure {
@@ -106,15 +119,12 @@ impl CallFailure {
         if let Some(error) = never_connected(status) {
             return error.into();
         }
-        let sentence = match std::error::Error::source(status) {
-            Some(source) => quoted(&deepest(source)),
-            None => quoted(status.message()),
-        };
-        let sentence = match sentence.is_empty() {
-            // An old daemon answers an unknown call with an empty message.
-            true => status.code().description().to_owned(),
-            false => sentence,
-        };
+        let source = std::error::Error::source(status);
+        let mut sentence = quoted(&source.map_or(status.message().to_owned(), deepest));
+        // An old daemon answers an unknown call with an empty message.
+        if sentence.is_empty() {
+            sentence = status.code().description().to_owned();
+        }
         match status.code() {
             // tonic refuses a message that is too large before the daemon sees it.
             Code::OutOfRange => Self::of_kind(ErrorKind::TooLarge, sentence),
@@ -125,12 +135,18 @@ impl CallFailure {
         }
     }
 
+    /// What the node has answered, if it has refused the request.
+    pub(crate) fn refusal(&self) -> Option<&Refusal> {
+        match self {
+            Self::Refused(refusal) => Some(refusal),
+            _ => None,
+        }
+    }
+
     /// How long the node asks the client to wait before the next attempt; zero if it does not say.
     pub(crate) fn retry_after(&self) -> Duration {
-        match self {
-            Self::Refused(refusal) => refusal.retry_after.min(RETRY_AFTER_MAX),
-            _ => Duration::ZERO,
-        }
+        let wanted = self.refusal().map_or(Duration::ZERO, |it| it.retry_after);
+        wanted.min(RETRY_AFTER_MAX)
     }
 
     /// Whether the request may have been carried out, or may still be.
@@ -147,22 +163,7 @@ impl CallFailure {
 
     /// Whether a retry is useless, at this node or at any other: the node has refused the request for a reason that does not pass.
     pub(crate) fn is_final(&self) -> bool {
-        use ErrorKind::*;
-        let Self::Refused(refusal) = self else {
-            return false;
-        };
-        matches!(
-            refusal.kind,
-            TooLarge
-                | SessionExpired
-                | OtherCluster
-                | Invalid
-                | StaleSequence
-                | SessionWindow
-                | LogFull
-                | NoRecovery
-                | Unsupported
-        )
+        self.refusal().is_some_and(|it| FINAL.contains(&it.kind))
     }
 
     /// Whether waiting is useless: the machine answers, but no raft daemon runs there, or it takes no calls of this client.

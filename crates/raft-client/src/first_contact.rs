@@ -37,12 +37,12 @@ pub(crate) const STATUS_DEADLINE: Duration = Duration::from_secs(1);
 
 /// Asks one node for its status; also returns the connection.
 pub(crate) async fn ask_for_status(
-    credentials: &Credentials,
+    credentials: Credentials,
     address: SocketAddr,
     deadline: Instant,
 ) -> Result<(Channel, StatusReply), CallFailure> {
     let patience = until(deadline).min(CONNECT_DEADLINE);
-    let channel = connect(credentials, address, patience).await?;
+    let channel = connect(&credentials, address, patience).await?;
     let mut raft = service(channel.clone());
     let patience = until(deadline).min(STATUS_DEADLINE);
     let reply = answer_or_failure(timeout(patience, raft.status(StatusRequest {})).await)?;
@@ -92,9 +92,9 @@ impl Client {
             }
             return Ok(Some(resolved));
         }
-        let statuses = self
-            .quick_statuses(&resolved.addresses, deadline, left)
-            .await;
+        let first_by = Instant::now() + FIRST_ANSWER.min(left / 4);
+        let addresses = &resolved.addresses;
+        let statuses = self.quick_statuses(addresses, first_by, deadline).await;
         // If no node takes part in its cluster, a recovery is under way. Then the index belongs to the log with which the new
         // cluster begins, so the ids of the old cluster count.
         let is_recovery = needs_cluster_id && statuses.values().all(|it| cluster_of(it).is_empty());
@@ -113,25 +113,19 @@ impl Client {
         Ok(Some(resolved))
     }
 
-    /// Asks these addresses for their status at the same time, and keeps the connections. Waits only a short part of the time
-    /// that is `left` for the first answer, and [`GRACE`] for the others. Addresses without an answer are left out.
+    /// Asks these addresses for their status at the same time, and keeps the connections. Waits for the first answer until
+    /// `wait_until`, and then [`GRACE`] for the others. Addresses without an answer by then are left out.
     async fn quick_statuses(
         &mut self,
         addresses: &[SocketAddr],
+        mut wait_until: Instant,
         deadline: Instant,
-        left: Duration,
     ) -> BTreeMap<SocketAddr, StatusReply> {
         let mut asking = JoinSet::new();
         for address in addresses.iter().copied().take(ASKED_MAX) {
-            let credentials = self.options.credentials.clone();
-            asking.spawn(async move {
-                (
-                    address,
-                    ask_for_status(&credentials, address, deadline).await,
-                )
-            });
+            let status = ask_for_status(self.options.credentials.clone(), address, deadline);
+            asking.spawn(async move { (address, status.await) });
         }
-        let mut wait_until = Instant::now() + FIRST_ANSWER.min(left / 4);
         let mut statuses = BTreeMap::new();
         while let Ok(Some(answer)) = timeout_at(wait_until, asking.join_next()).await {
             if let Ok((address, Ok((channel, status)))) = answer {

@@ -83,9 +83,8 @@ impl NodeLog {
     /// answer is missing or malformed.
     fn new(address: SocketAddr, reply: RecoverReply) -> Option<(NodeId, NodeLog)> {
         let node = NodeId(wire::id_from_bytes("node_id", &reply.node.as_ref()?.node_id).ok()?);
-        let ends = reply.ends?;
+        let wire::raft::Position { index, term } = reply.ends?;
         let configuration = Configuration::decode(&mut reply.configuration.clone()).ok()?;
-        let (index, term) = (ends.index, ends.term);
         let survivor = Survivor {
             ends: Position { index, term },
             configuration: Arc::new(configuration),
@@ -266,10 +265,10 @@ struct UnseenNode {
 }
 
 impl Survivors {
+    /// What [`raft_core::recovery`] needs to know of each log.
     fn survivors(&self) -> BTreeMap<NodeId, Survivor> {
-        let logs = self.logs.iter();
-        logs.map(|(node, log)| (*node, log.survivor.clone()))
-            .collect()
+        let survivor = |(node, log): (&NodeId, &NodeLog)| (*node, log.survivor.clone());
+        self.logs.iter().map(survivor).collect()
     }
 
     /// Forgets the logs of running nodes that belong to another cluster, and counts their addresses as silent. Notes it if such
@@ -519,19 +518,17 @@ impl Survivors {
     /// # Errors
     /// The source refuses. The promises stay, so the call can be repeated.
     pub async fn begin(&mut self, deadline: Instant) -> Result<String, ClientError> {
-        let about_others = "The others join it with empty data directories";
+        let advice = "The others join it with empty data directories";
         let (request, successor) = (self.request(RecoverStep::Begin), hex(&self.successor));
         if let Some(stopped) = &mut self.stopped {
             let id = wire::id_from_bytes("successor", &self.successor);
             let id = ClusterId(id.map_err(|error| ClientError::Invalid(error.to_string()))?);
-            let begun = stopped.begin(id, request.note);
-            begun.map_err(|failure| {
-                ClientError::Io(format!(
-                    "{failure}. Say the same once more when it can be written"
-                ))
-            })?;
+            if let Err(failure) = stopped.begin(id, request.note) {
+                let sentence = format!("{failure}. Say the same once more when it can be written");
+                return Err(ClientError::Io(sentence));
+            }
             return Ok(format!(
-                "Cluster {successor} begins with {} when its node is started. Start it now. {about_others}",
+                "Cluster {successor} begins with {} when its node is started. Start it now. {advice}",
                 stopped.path()
             ));
         }
@@ -539,21 +536,16 @@ impl Survivors {
         source.ask(&self.credentials, request).await?;
         let name = source.name();
         while Instant::reply() < deadline {
-            let reply = source
-                .ask(&self.credentials, look_request())
-                .await
-                .ok()
-                .flatten();
-            if reply.is_some_and(|reply| reply.cluster_id == self.successor) {
-                return Ok(format!(
-                    "{name} has begun cluster {successor}. {about_others}"
-                ));
+            if let Ok(Some(reply)) = source.ask(&self.credentials, look_request()).await
+                && reply.cluster_id == self.successor
+            {
+                return Ok(format!("{name} has begun cluster {successor}. {advice}"));
             }
             sleep(PAUSE).await;
         }
         Ok(format!(
             "{name} writes down its state and starts again, to begin cluster {successor}; raft-client status shows \
-             when it serves. {about_others}"
+             when it serves. {advice}"
         ))
     }
 

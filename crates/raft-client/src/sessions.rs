@@ -122,9 +122,7 @@ mod tests {
     use super::*;
 
     fn numbers(sessions: &Arc<Sessions>, count: usize) -> Vec<Number> {
-        (0..count)
-            .map(|_| sessions.take_number().unwrap())
-            .collect()
+        Vec::from_iter((0..count).map(|_| sessions.take_number().unwrap()))
     }
 
     #[test]

@@ -141,12 +141,9 @@ impl Client {
     pub async fn status(&mut self) -> Result<Survey, ClientError> {
         let deadline = self.deadline();
         let mut found = self.survey(ROUNDS_MAX, deadline).await?;
-        found
-            .await_fresh_contacts(&self.options.credentials, deadline)
-            .await;
-        found
-            .find_idle_voters(&self.options.credentials, deadline)
-            .await;
+        let credentials = &self.options.credentials;
+        found.await_fresh_contacts(credentials, deadline).await;
+        found.find_idle_voters(credentials, deadline).await;
         Ok(summary(&found))
     }
 
@@ -264,15 +261,12 @@ impl Client {
     /// [`ClientError::Usage`] when there are several endpoints, since it is not clear which one is meant.
     pub async fn node_behind_endpoint(&mut self) -> Result<NodeReference, ClientError> {
         let found = self.survey(1, self.deadline()).await?;
-        match found.answers.as_slice() {
-            [(_, answer)] if found.silent.is_empty() => answer
-                .node
-                .clone()
-                .ok_or_else(|| ClientError::Invalid("the node does not say who it is".to_owned())),
-            _ => Err(ClientError::Usage(
-                "There are several endpoints: say which node is meant, by its name".to_owned(),
-            )),
-        }
+        let ([(_, answer)], true) = (found.answers.as_slice(), found.silent.is_empty()) else {
+            let sentence = "There are several endpoints: say which node is meant, by its name";
+            return Err(ClientError::Usage(sentence.to_owned()));
+        };
+        let nameless = || ClientError::Invalid("the node does not say who it is".to_owned());
+        answer.node.clone().ok_or_else(nameless)
     }
 
     /// Asks every address of every endpoint whether it serves, by the standard gRPC health check. Returns the addresses if all do.
@@ -386,7 +380,7 @@ async fn status_of(
     address: SocketAddr,
     deadline: Instant,
 ) -> Result<StatusReply, CallFailure> {
-    Ok(ask_for_status(&credentials, address, deadline).await?.1)
+    Ok(ask_for_status(credentials, address, deadline).await?.1)
 }
 
 impl Answers {
@@ -487,8 +481,7 @@ impl Answers {
 
     /// The addresses at which a machine answered that no process listens.
     fn refused(&self) -> BTreeSet<SocketAddr> {
-        let refuses =
-            |failure: &CallFailure| matches!(failure, CallFailure::Connect(error) if error.refused);
+        let refuses = |it: &CallFailure| matches!(it, CallFailure::Connect(error) if error.refused);
         let refused = self.silent.iter().filter(|(_, failure)| refuses(failure));
         refused.map(|(address, _)| *address).collect()
     }
@@ -504,12 +497,11 @@ fn named_without_answer(answers: &[(SocketAddr, StatusReply)]) -> Vec<SocketAddr
 }
 
 fn leader_of(found: &Answers) -> Option<&NodeReference> {
-    let is_named = |answer: &&StatusReply| {
-        let leader = answer.leader.as_ref();
-        leader.is_some_and(|leader| !leader.name.is_empty())
-    };
-    let latest = found.all().filter(is_named).max_by_key(|it| it.term);
-    latest?.leader.as_ref()
+    let named = found
+        .all()
+        .filter_map(|it| Some((it.term, it.leader.as_ref()?)));
+    let named = named.filter(|(_, leader)| !leader.name.is_empty());
+    Some(named.max_by_key(|(term, _)| *term)?.1)
 }
 
 /// Whether this node has a key-value store that refuses keys that expire. They came with its version 2.
@@ -527,21 +519,19 @@ fn summary(found: &Answers) -> Survey {
         idle: found.idle.clone(),
     };
     let verdict = judge(&answers, &seen_by_client);
-    let mut clusters = found.all().map(|answer| &answer.cluster_id);
-    let cluster_id = clusters.find(|cluster_id| !cluster_id.is_empty());
-    let mut recovered = found.all().map(|answer| &answer.recovered);
-    let recovered = recovered.find(|recovered| !recovered.is_empty());
+    let in_cluster = found.all().find(|it| !it.cluster_id.is_empty());
+    let recovered = found.all().find(|it| !it.recovered.is_empty());
     let formats = found.all().map(|answer| answer.log_format);
     let versions = found.all().map(|answer| answer.machine_version);
     Survey {
-        cluster_id: cluster_id.map_or(String::new(), |cluster_id| hex(cluster_id)),
+        cluster_id: in_cluster.map_or(String::new(), |it| hex(&it.cluster_id)),
         leader: name_of(leader_of(found)),
         // Older programs do not send the format, which reads as 0.
         log_format: formats.max().unwrap_or_default().max(1),
         machine_version: versions.max().unwrap_or_default(),
         term: view.map_or(0, |view| view.term),
         leader_for_ms: view.map_or(0, |view| view.leader_for_ms),
-        recovered: recovered.map_or(String::new(), |recovered| quoted(recovered)),
+        recovered: recovered.map_or(String::new(), |it| quoted(&it.recovered)),
         is_open: found.all().any(|answer| answer.is_open),
         nodes: rows(found, view),
         alarms: alarms(found, &verdict),
@@ -669,12 +659,11 @@ fn absent_row(node: &NodeReference, view: Option<&StatusReply>, found: &Answers)
     // does run, so its row is filled with what `view` knows.
     if failure.is_some_and(CallFailure::is_denial) {
         let leader = view.leader.as_ref();
-        row.role = match leader.map(|leader| leader.node_id == node.node_id) {
-            Some(true) => "leader",
-            Some(false) => "follower",
-            None => "unknown",
-        }
-        .to_owned();
+        row.role = match leader {
+            Some(leader) if leader.node_id == node.node_id => "leader".to_owned(),
+            Some(_) => "follower".to_owned(),
+            None => "unknown".to_owned(),
+        };
         (row.term, row.leader) = (view.term, name_of(leader));
         row.commit = status.match_index.min(view.commit_index);
         row.applied = status.applied_index;

@@ -209,7 +209,7 @@ pub fn judge(answers: &[&StatusReply], seen_by_client: &Seen) -> ClusterHealth {
     troubles.extend(cluster.nodes_that_do_not_serve());
     troubles.extend(cluster.duplicate_names());
     troubles.extend(cluster.answers.iter().flat_map(|answer| alarms_of(answer)));
-    sum_up(troubles, voters, cluster.living, missing_learners)
+    sum_up(troubles, voters, cluster.living(), missing_learners)
 }
 
 /// Makes the health of a cluster from its troubles. The worst one decides the state and comes first, and each is listed once.
@@ -254,50 +254,40 @@ struct ClusterView<'a> {
     answers: Vec<&'a StatusReply>,
     /// The nodes that `view` names.
     nodes: Vec<NodeView<'a>>,
-    /// How many voters live and take part.
-    living: usize,
-    /// Whether enough voters live, or no voter is known.
-    has_majority: bool,
 }
 
 impl<'a> ClusterView<'a> {
-    /// Decides for each node that `view` names whether it lives, and counts whether the voters that take part are a majority.
-    /// `view` is the answer that is believed about the other nodes, and `answers` are those of all nodes of its cluster.
-    fn new(
-        view: &'a StatusReply,
-        answers: Vec<&'a StatusReply>,
-        seen_by_client: &Seen,
-    ) -> ClusterView<'a> {
+    /// Decides for each node that `view` names whether it lives and takes part. `view` is the answer that is believed about the
+    /// other nodes, `answers` are those of all nodes of its cluster, and `seen` is what this client has found out by itself.
+    fn new(view: &'a StatusReply, answers: Vec<&'a StatusReply>, seen: &Seen) -> Self {
         let node = |status: &'a NodeStatus| {
             let node = status.node.as_ref()?;
             let answer = answers.iter().find(|answer| is_own(answer, node));
             Some(NodeView {
                 node,
                 status,
-                lives: lives(
-                    node,
-                    status,
-                    view,
-                    answer.is_some(),
-                    &seen_by_client.refused,
-                ),
+                lives: lives(node, status, view, answer.is_some(), &seen.refused),
                 takes_no_part: answer.is_some_and(|answer| answer.takes_no_part),
-                is_idle: seen_by_client.idle.contains(&node.node_id),
+                is_idle: seen.idle.contains(&node.node_id),
             })
         };
-        let nodes = view.nodes.iter().filter_map(node).collect();
-        let mut cluster = ClusterView {
+        Self {
             view,
+            nodes: view.nodes.iter().filter_map(node).collect(),
             answers,
-            nodes,
-            living: 0,
-            has_majority: true,
-        };
+        }
+    }
+
+    /// How many voters live and take part.
+    fn living(&self) -> usize {
         let takes_part = |it: &&NodeView| it.lives && !it.takes_no_part && !it.is_idle;
-        cluster.living = cluster.voters().filter(takes_part).count();
-        let voters = cluster.voters().count();
-        cluster.has_majority = voters == 0 || cluster.living >= majority_of(voters);
-        cluster
+        self.voters().filter(takes_part).count()
+    }
+
+    /// Whether enough voters live, or no voter is known.
+    fn has_majority(&self) -> bool {
+        let voters = self.voters().count();
+        voters == 0 || self.living() >= majority_of(voters)
     }
 
     fn voters(&self) -> impl Iterator<Item = &NodeView<'a>> {
@@ -327,7 +317,7 @@ impl<'a> ClusterView<'a> {
                 !old.name.is_empty() && new.name == old.name && new.node_id != old.node_id
             };
             // Without a majority no node can be taken out, so another node with the same name replaces nobody.
-            if self.has_majority && self.living_nodes().any(has_its_name) {
+            if self.has_majority() && self.living_nodes().any(has_its_name) {
                 let address = quoted(&old.address);
                 let what = format!(
                     "the {name} that was at {address} does not answer, and another node has its name now"
@@ -359,7 +349,7 @@ impl<'a> ClusterView<'a> {
             _ => ("do", "them"),
         };
         let names = listed(dead.iter().map(|node| called(node)).collect());
-        let advice = match self.has_majority {
+        let advice = match self.has_majority() {
             true => {
                 let leave = self.leave_commands(dead);
                 format!("start {them} again, or take {them} out for good with {leave}")
@@ -372,7 +362,7 @@ impl<'a> ClusterView<'a> {
 
     /// How bad it is if one node does not serve: without a majority, nothing is served.
     fn look_or_down(&self) -> State {
-        match self.has_majority {
+        match self.has_majority() {
             true => State::Look,
             false => State::Down,
         }
@@ -388,7 +378,7 @@ impl<'a> ClusterView<'a> {
 
     /// Enough voters live, and there is no leader all the same, or the leader does not serve.
     fn trouble_with_leader(&self) -> Option<RatedTrouble> {
-        if !self.has_majority {
+        if !self.has_majority() {
             return None;
         }
         let Some(leader) = self.leader() else {
@@ -405,7 +395,7 @@ impl<'a> ClusterView<'a> {
     /// The nodes, except the leader, that say that they do not serve. Without a leader no node serves, and all give the
     /// same reason. Then only those are named that take no part in the cluster, because they may be the cause.
     fn nodes_that_do_not_serve(&self) -> impl Iterator<Item = RatedTrouble> {
-        let is_served = self.has_majority && self.leader().is_some();
+        let is_served = self.has_majority() && self.leader().is_some();
         let leader = self.view.leader.as_ref();
         let answers = self.answers.iter().filter(move |answer| {
             let is_leader = leader.is_some_and(|leader| is_own(answer, leader));
@@ -455,12 +445,9 @@ impl<'a> ClusterView<'a> {
 /// The trouble that an endpoint leads to a node of another cluster.
 fn belongs_elsewhere(stranger: &StatusReply) -> RatedTrouble {
     let node = stranger.node.clone().unwrap_or_default();
-    let what = format!(
-        "{} at {} belongs to another cluster, {}",
-        called(&node),
-        quoted(&node.address),
-        hex(&stranger.cluster_id)
-    );
+    let (name, address) = (called(&node), quoted(&node.address));
+    let cluster_id = hex(&stranger.cluster_id);
+    let what = format!("{name} at {address} belongs to another cluster, {cluster_id}");
     let advice = "name nodes of one cluster alone as endpoints";
     rated(State::Look, what, advice)
 }

@@ -121,9 +121,8 @@ impl Watch<'_> {
     /// The stream has ended. Unless the node itself has refused, its connection is closed, too.
     fn note_failure(&mut self, failure: CallFailure) {
         if let Some(open) = self.open.take() {
-            if !matches!(failure, CallFailure::Refused(_)) {
-                let connections = &self.client.shared.connections;
-                connections.close(open.address, None);
+            if failure.refusal().is_none() {
+                self.client.shared.connections.close(open.address, None);
             }
             if open.since.elapsed() >= SETTLED {
                 self.reset_retries();
@@ -158,10 +157,8 @@ impl Watch<'_> {
         let (mut pause, mut compacted) = (PAUSE_MIN, None);
         loop {
             // An index is only valid in its own cluster.
-            let needs_cluster_id = self.next != 0;
-            self.client
-                .first_contact(deadline, needs_cluster_id)
-                .await?;
+            let names_index = self.next != 0;
+            self.client.first_contact(deadline, names_index).await?;
             let mut round = Round::default();
             let addresses = self.addresses(deadline, &mut round).await;
             for (tried, &address) in addresses.iter().enumerate() {
@@ -192,9 +189,8 @@ impl Watch<'_> {
         let resolved = resolve(&self.client.options.endpoints, until(deadline)).await;
         round.unresolved = resolved.unresolved;
         let mut addresses = resolved.addresses;
-        let last_node = addresses.iter().position(|it| Some(*it) == self.last_node);
-        if let Some(last_node) = last_node {
-            addresses.rotate_left(last_node + 1);
+        if let Some(last) = addresses.iter().position(|it| Some(*it) == self.last_node) {
+            addresses.rotate_left(last + 1);
         }
         addresses
     }
@@ -259,10 +255,6 @@ fn all_compacted(round: &Round) -> bool {
 
 /// The first index that a node still keeps, if it refused the watch as compacted.
 fn first_kept(failure: &CallFailure) -> Option<u64> {
-    match failure {
-        CallFailure::Refused(refusal) => {
-            (refusal.kind == ErrorKind::WatchCompacted).then_some(refusal.index)
-        }
-        _ => None,
-    }
+    let refusal = failure.refusal()?;
+    (refusal.kind == ErrorKind::WatchCompacted).then_some(refusal.index)
 }

@@ -195,28 +195,23 @@ impl Unanswered {
     ) -> ManyRequests {
         let (mut requests, mut bytes) = (Vec::new(), 0);
         let mut next = Some(first);
-        while let Some(QueuedRequest {
-            mut request,
-            since,
-            caller,
-        }) = next
-        {
-            let (length, timeout_ms) = match &mut request {
+        while let Some(mut queued) = next {
+            let (length, timeout_ms) = match &mut queued.request {
                 Request::PutEntry(it) => (it.entry.len(), &mut it.timeout_ms),
                 Request::Query(it) => (it.query.len(), &mut it.timeout_ms),
             };
             // The time in the queue is taken off the request's timeout. That must not become 0, which means "the node chooses".
             if *timeout_ms > 0 {
-                let waited = u32::try_from(since.elapsed().as_millis()).unwrap_or(u32::MAX);
+                let waited = u32::try_from(queued.since.elapsed().as_millis()).unwrap_or(u32::MAX);
                 *timeout_ms = timeout_ms.saturating_sub(waited).max(1);
             }
-            if !caller.is_closed() {
+            if !queued.caller.is_closed() {
                 bytes += length;
                 self.number += 1;
-                self.callers.insert(self.number, caller);
+                self.callers.insert(self.number, queued.caller);
                 requests.push(NumberedRequest {
                     number: self.number,
-                    request: Some(request),
+                    request: Some(queued.request),
                 });
             }
             let has_room = bytes < MESSAGE_BYTES && self.callers.len() < REQUESTS_MAX;

@@ -7,8 +7,12 @@ const LATEST_MS: u64 = 253_402_300_799_000;
 
 /// What the clock of this machine shows, in milliseconds since 1970. 0: it was never set.
 pub fn unix_ms() -> u64 {
-    let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
-    u64::try_from(since.unwrap_or_default().as_millis()).unwrap_or(u64::MAX)
+    u64::try_from(since_1970().as_millis()).unwrap_or(u64::MAX)
+}
+
+/// The same as a duration.
+pub(crate) fn since_1970() -> Duration {
+    SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default()
 }
 
 /// The date of that moment as a text, such as `Tue, 22 Dec 2026 00:48:32 GMT`.

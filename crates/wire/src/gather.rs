@@ -50,37 +50,29 @@ impl<IO: AsyncWrite + Unpin> Gather<IO> {
         self.turns = 0;
         Poll::Ready(Ok(()))
     }
-
-    /// Makes room for `bytes` bytes. Returns whether they should be joined with others.
-    fn poll_room(&mut self, cx: &mut Context<'_>, bytes: usize) -> Poll<io::Result<bool>> {
-        if self.gathered.len() + bytes > GATHER_BYTES {
-            ready!(self.poll_drain(cx))?;
-        }
-        Poll::Ready(Ok(bytes <= GATHER_BYTES))
-    }
 }
 
 impl<IO: AsyncWrite + Unpin> AsyncWrite for Gather<IO> {
     fn poll_write(
-        mut self: Pin<&mut Self>,
+        self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        if !ready!(self.poll_room(cx, bytes.len()))? {
-            return Pin::new(&mut self.io).poll_write(cx, bytes);
-        }
-        self.gathered.extend_from_slice(bytes);
-        self.grown = true;
-        Poll::Ready(Ok(bytes.len()))
+        self.poll_write_vectored(cx, &[IoSlice::new(bytes)])
     }
 
+    /// Copies a small write into a buffer, which the next flush sends. If it does not fit, the buffer is sent first. A write that is larger
+    /// than the whole buffer goes to the connection at once.
     fn poll_write_vectored(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let bytes = slices.iter().map(|slice| slice.len()).sum();
-        if !ready!(self.poll_room(cx, bytes))? {
+        if self.gathered.len() + bytes > GATHER_BYTES {
+            ready!(self.poll_drain(cx))?;
+        }
+        if bytes > GATHER_BYTES {
             return Pin::new(&mut self.io).poll_write_vectored(cx, slices);
         }
         for slice in slices {

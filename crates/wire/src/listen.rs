@@ -475,10 +475,6 @@ impl AsyncWrite for CallerSocket {
     ) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.io).poll_write_vectored(cx, bufs)
     }
-
-    fn is_write_vectored(&self) -> bool {
-        self.io.is_write_vectored()
-    }
 }
 
 /// Whether a request to a port of this protocol is a call of gRPC. Where both are served, no web page can send one: browsers speak

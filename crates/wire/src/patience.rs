@@ -26,9 +26,8 @@ pub fn patience(headers: &MetadataMap) -> Option<Duration> {
 
 /// [`patience`] in milliseconds, as requests have it in `timeout_ms`; 0: the caller has given no deadline.
 pub fn patience_ms(headers: &MetadataMap) -> u32 {
-    let most = u128::from(u32::MAX);
-    let ms = |it: Duration| it.as_millis().clamp(1, most);
-    u32::try_from(patience(headers).map_or(0, ms)).unwrap_or(u32::MAX)
+    let ms = patience(headers).map_or(0, |it| it.as_millis().max(1));
+    u32::try_from(ms).unwrap_or(u32::MAX)
 }
 
 fn parse(text: &str) -> Option<Duration> {

@@ -19,7 +19,7 @@ use std::pin::Pin;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, PoisonError, RwLock};
 use std::task::Poll;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use bytes::Bytes;
 use rcgen::ExtendedKeyUsagePurpose::{self, ClientAuth, ServerAuth};
@@ -27,7 +27,7 @@ use rcgen::{
     BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair, KeyUsagePurpose,
     PKCS_ECDSA_P256_SHA256, PublicKeyData, date_time_ymd,
 };
-use ring::digest::{SHA256, digest};
+use ring::digest;
 use rustls::client::{ResolvesClientCert, Resumption};
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::pem::PemObject as _;
@@ -45,6 +45,7 @@ use rustls::{
 use tokio::io::{AsyncBufRead as _, AsyncRead, AsyncWrite};
 use tokio_rustls::{TlsAcceptor, TlsConnector, server};
 
+use crate::dates::since_1970;
 use crate::raft::Role;
 use crate::tls::gossip::GossipKeys;
 use crate::{date, hex};
@@ -439,11 +440,6 @@ fn key_in(text: &[u8]) -> Option<KeyPair> {
     KeyPair::from_pkcs8_der_and_sign_algo(&key, &PKCS_ECDSA_P256_SHA256).ok()
 }
 
-fn since_1970() -> Duration {
-    let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
-    now.unwrap_or_default()
-}
-
 /// How long this certificate is still valid. Zero if it has expired, or cannot be read.
 ///
 /// `webpki` has no function for the end of a certificate, but its error for an expired one names it. So this verifies the
@@ -489,11 +485,11 @@ fn roots(authority: &CertificateDer<'_>) -> Result<Arc<RootCertStore>, TlsError>
 
 /// SHA-256 of the public key of the authority.
 fn fingerprint(roots: &RootCertStore) -> Bytes {
-    let keys = roots.roots.iter();
-    let keys: Vec<&[u8]> = keys
-        .map(|root| root.subject_public_key_info.as_ref())
-        .collect();
-    Bytes::copy_from_slice(digest(&SHA256, &keys.concat()).as_ref())
+    let mut hash = digest::Context::new(&digest::SHA256);
+    for root in &roots.roots {
+        hash.update(&root.subject_public_key_info);
+    }
+    Bytes::copy_from_slice(hash.finish().as_ref())
 }
 
 /// No session is ever resumed, because that would skip the check of the certificate.

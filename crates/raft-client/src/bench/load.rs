@@ -369,17 +369,9 @@ impl UnaryCaller {
     }
 
     async fn ask(&self, calls: &Calls, request: Request) -> Result<Reply, CallFailure> {
-        let (cluster_id, patience) = (self.settings.cluster_id.clone(), self.settings.timeout);
-        let reply = exchange(
-            calls.clone(),
-            &request,
-            cluster_id,
-            patience,
-            Via::UnaryCall,
-        );
-        reply
-            .await
-            .map_err(|status| CallFailure::from_status(&status))
+        let (cluster_id, left) = (self.settings.cluster_id.clone(), self.settings.timeout);
+        let reply = exchange(calls.clone(), &request, cluster_id, left, Via::UnaryCall).await;
+        reply.map_err(|status| CallFailure::from_status(&status))
     }
 
     /// The session and the next sequence in it; the first one opens the session.

@@ -162,10 +162,8 @@ impl Plan {
     /// # Errors
     /// [`ClientError::Usage`] that says which do not.
     pub(super) fn check(&self) -> Result<(), ClientError> {
-        let (reads, writes) = (
-            self.operation != Operation::Put,
-            self.operation != Operation::Get,
-        );
+        let reads = self.operation != Operation::Put;
+        let writes = self.operation != Operation::Get;
         let has_unary_flags =
             self.connections.is_some() || self.session || self.through == Through::Any;
         let values_bytes = u64::from(self.callers) * u64::from(self.value_bytes);
@@ -200,13 +198,11 @@ impl Plan {
     /// the true values.
     pub(super) fn fill_in_defaults(&mut self, nodes: usize) {
         // All clones of the library's client share one connection, and they always write within sessions.
-        let is_library = self.calls == Calls::Library;
-        self.connections = Some(if is_library {
-            1
-        } else {
-            self.connections(nodes)
-        });
-        self.session |= is_library && self.operation != Operation::Get;
+        if self.calls == Calls::Library {
+            self.connections = Some(1);
+            self.session = self.operation != Operation::Get;
+        }
+        self.connections = Some(self.connections(nodes));
         self.reads = Some(self.reads_percent());
     }
 

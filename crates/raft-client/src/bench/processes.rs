@@ -88,7 +88,7 @@ impl Listener {
 /// Measures the CPU time and the memory of the nodes' processes, and of this process.
 pub(super) struct ProcessMeter {
     /// The processes, and what they had used at the beginning.
-    nodes: Vec<(Listener, Option<Usage>)>,
+    nodes: Vec<(Option<Usage>, Listener)>,
     own: Option<Usage>,
     notes: Vec<String>,
 }
@@ -111,12 +111,9 @@ impl ProcessMeter {
             Ok(listeners) => nodes(addresses, &listeners, is_here),
             Err(sentence) => (Vec::new(), vec![sentence]),
         };
-        let nodes = processes.into_iter().map(|process| {
-            let before = usage(&process.pid.to_string());
-            (process, before)
-        });
+        let with_usage = |process: Listener| (usage(&process.pid.to_string()), process);
         Self {
-            nodes: nodes.collect(),
+            nodes: processes.into_iter().map(with_usage).collect(),
             own: usage("self"),
             notes,
         }
@@ -130,7 +127,7 @@ impl ProcessMeter {
             servers: Vec::new(),
             notes: self.notes,
         };
-        for (process, before) in self.nodes {
+        for (before, process) in self.nodes {
             let Listener { pid, name, .. } = process;
             match usage_since(before, &pid.to_string()) {
                 Some(usage) => used.servers.push(Server {
@@ -257,11 +254,8 @@ fn listeners() -> Result<Vec<Listener>, String> {
 }
 
 fn inode_of(target: &str) -> Option<u64> {
-    target
-        .strip_prefix("socket:[")?
-        .strip_suffix(']')?
-        .parse()
-        .ok()
+    let digits = target.strip_prefix("socket:[")?.strip_suffix(']')?;
+    digits.parse().ok()
 }
 
 /// One line of `/proc/net/tcp`: the inode and the address of a socket that listens.

@@ -194,16 +194,12 @@ impl Report {
     }
 
     fn errors_in_words(&self) -> String {
-        let all: u64 = self.errors.values().sum();
-        if all == 0 {
-            return "none".to_owned();
+        let kinds = self.errors.iter();
+        let kinds: Vec<_> = kinds.map(|(kind, n)| format!("{n} {kind}")).collect();
+        match self.errors.values().sum::<u64>() {
+            0 => "none".to_owned(),
+            all => format!("{all}: {}", kinds.join(", ")),
         }
-        let kinds: Vec<String> = self
-            .errors
-            .iter()
-            .map(|(kind, count)| format!("{count} {kind}"))
-            .collect();
-        format!("{all}: {}", kinds.join(", "))
     }
 }
 
@@ -232,12 +228,10 @@ impl Stage {
 
 impl Usage {
     fn text(&self, seconds: f64) -> String {
-        let cores = self.cpu_seconds / seconds.max(f64::MIN_POSITIVE);
+        let cpu = self.cpu_seconds;
+        let cores = cpu / seconds.max(f64::MIN_POSITIVE);
         let mib = self.resident_bytes as f64 / f64::from(1 << 20);
-        format!(
-            "{:.2} s of CPU ({cores:.2} cores), {mib:.0} MiB",
-            self.cpu_seconds
-        )
+        format!("{cpu:.2} s of CPU ({cores:.2} cores), {mib:.0} MiB")
     }
 }
 

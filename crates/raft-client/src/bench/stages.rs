@@ -61,12 +61,8 @@ impl StageMeter {
     /// # Errors
     /// A sentence that says why the stages are not known.
     pub(super) async fn end(self) -> Result<Vec<Stage>, String> {
-        let pages = match self.before {
-            Ok(before) => read(self.page).await.map(|after| (before, after)),
-            Err(reason) => Err(reason),
-        };
-        let stages = pages.and_then(|(before, after)| difference(&before, &after));
         let page = self.page;
+        let stages = async { difference(&self.before?, &read(page).await?) }.await;
         stages.map_err(|reason| {
             format!("where the time of a PUT went is not known: http://{page}/metrics {reason}")
         })
@@ -93,11 +89,8 @@ async fn read(page: SocketAddr) -> Result<String, String> {
 /// completes a sentence that begins with the address of the page.
 fn difference(before: &str, after: &str) -> Result<Vec<Stage>, String> {
     let leads = after.lines().any(|line| line == "leeky_raft_is_leader 1");
-    let term = |page: &str| {
-        let mut lines = page.lines().map(str::to_owned);
-        lines.find(|line| line.starts_with("leeky_raft_term "))
-    };
-    if !leads || term(before) != term(after) {
+    let is_term = |line: &&str| line.starts_with("leeky_raft_term ");
+    if !leads || before.lines().find(is_term) != after.lines().find(is_term) {
         return Err("is that of a node that did not lead all the time".to_owned());
     }
     let mut stages = Vec::with_capacity(STAGES.len());
@@ -152,11 +145,8 @@ fn quantile(buckets: &[(f64, u64)], share: f64) -> Option<f64> {
         if count as f64 >= rank && count > count_before {
             let part = (rank - count_before as f64) / (count - count_before) as f64;
             // The last bucket has no end.
-            return Some(if end.is_finite() {
-                begin + (end - begin) * part
-            } else {
-                begin
-            });
+            let width = if end.is_finite() { end - begin } else { 0.0 };
+            return Some(begin + width * part);
         }
         (begin, count_before) = (end, count);
     }

@@ -3,7 +3,6 @@
 //! Each check acts as the `raft` daemon of the state-machine program under test. Everywhere, `done` says in words what the check
 //! has just done: the report of a fault shows that.
 
-use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 use std::pin::Pin;
 use std::time::Duration;
@@ -14,11 +13,11 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status};
 use wire::state_machine::entry::Payload;
 use wire::state_machine::{
-    Empty, Entry, HandshakeReply, OutcomeKind, QueryRequest, RestoreChunk, SnapshotRequest,
+    Empty, Entry, HandshakeReply, OutcomeKind, RestoreChunk, SnapshotRequest,
 };
 
 use super::machine::{
-    BATCH_ENTRIES_MAX, Machine, Surroundings, compare, described_status, versions_of, with_deadline,
+    BATCH_ENTRIES_MAX, Machine, Surroundings, described_status, versions_of, with_deadline,
 };
 use super::trial::{
     Answer, ENTRIES_MIN, End, Log, Program, Trial, described, expect_same, fault, term_of,
@@ -62,7 +61,7 @@ macro_rules! check {
             name: $name,
             look: $look,
             is_base: $is_base,
-            run: |trial| Box::pin($run(trial)),
+            run: |trial| Box::pin($run()),
         }
     };
 }
@@ -187,19 +186,18 @@ async fn first_run(trial: &mut Trial) -> Result<(), End> {
     let mut machine = trial.machine().await?;
     let done = "sent each entry in a batch of its own";
     for _ in 0..trial.log.length() {
-        machine.apply_next(trial, 1, done).await?;
+        machine.apply_next(1, done).await?;
     }
-    machine.ask_queries(trial, "sent all entries").await
+    machine.ask_queries("sent all entries").await
 }
 
 /// At least one command must be accepted. Otherwise the other checks would show nothing.
 async fn understood(trial: &mut Trial) -> Result<(), End> {
-    let mut outcomes = trial.log.outcomes.values();
-    if outcomes.any(|outcome| outcome.0 == OutcomeKind::Ok) {
+    let outcomes = trial.log.outcomes.borrow();
+    if outcomes.values().any(|it| it.0 == OutcomeKind::Ok) {
         return Ok(());
     }
-    let first = trial.log.outcomes.iter().next();
-    let came = first.map(|(index, outcome)| {
+    let came = outcomes.first_key_value().map(|(index, outcome)| {
         let entry = described(&trial.log.entry(*index));
         format!("{entry} is answered by {outcome}, and the others likewise")
     });
@@ -212,17 +210,17 @@ async fn elsewhere(trial: &mut Trial) -> Result<(), End> {
     // A program that asks for the time in seconds must get another answer than the first process.
     sleep(Duration::from_millis(1100)).await;
     let done = "sent the same entries to another process, in larger batches";
-    machine.apply_and_ask(trial, trial.log.length(), done).await
+    machine.apply_and_ask(trial.log.length(), done).await
 }
 
 async fn only_asked(trial: &mut Trial) -> Result<(), End> {
     let mut machine = trial.machine().await?;
     let done = "asked all queries twice between two entries";
     for _ in 0..ENTRIES_MIN {
-        machine.ask_queries(trial, done).await?;
-        machine.ask_queries(trial, done).await?;
-        machine.ask_queries_at_once(trial).await?;
-        machine.apply_next(trial, 1, done).await?;
+        machine.ask_queries(done).await?;
+        machine.ask_queries(done).await?;
+        machine.ask_queries_at_once().await?;
+        machine.apply_next(1, done).await?;
     }
     Ok(())
 }
@@ -231,9 +229,8 @@ async fn only_asked(trial: &mut Trial) -> Result<(), End> {
 /// place of each command that the first process refused. It must give the same outcomes and answers as the first one.
 async fn refused(trial: &mut Trial) -> Result<(), End> {
     let is_refused = |kind| matches!(kind, OutcomeKind::Rejected | OutcomeKind::NotFound);
-    let outcomes = trial.log.outcomes.iter();
-    let refused = outcomes.filter(|(_, outcome)| is_refused(outcome.0));
-    let refused: BTreeSet<u64> = refused.map(|(index, _)| *index).collect();
+    let mut refused = trial.log.outcomes.borrow().clone();
+    refused.retain(|_, outcome| is_refused(outcome.0));
     if refused.is_empty() {
         return Err(End::NotTried("the program has refused no command"));
     }
@@ -241,12 +238,12 @@ async fn refused(trial: &mut Trial) -> Result<(), End> {
     let done = "sent the same entries, but none of those that were REJECTED or NOT_FOUND";
     for index in 1..=trial.log.length() {
         let mut entry = trial.log.entry(index);
-        if refused.contains(&index) {
+        if refused.contains_key(&index) {
             entry.payload = Some(Payload::Empty(Empty {}));
         }
-        machine.run(trial, &[entry], done).await?;
+        machine.run(&[entry], done).await?;
     }
-    machine.ask_queries(trial, done).await
+    machine.ask_queries(done).await
 }
 
 /// Texts that programs often fail over. The longest has `largest` bytes.
@@ -312,18 +309,15 @@ async fn nonsense(trial: &mut Trial) -> Result<(), End> {
 async fn repeated(trial: &mut Trial) -> Result<(), End> {
     let mut machine = trial.machine().await?;
     let first = machine.applied + 1;
-    machine
-        .apply_and_ask(trial, FEW, "sent some entries")
-        .await?;
+    machine.apply_and_ask(FEW, "sent some entries").await?;
 
     let end = machine.applied;
     let done = "shook hands again, and sent entries a second time, with a new one behind them";
     // First only old entries. Then a few old ones and a new one in the same batch.
     for indices in [first..=end, end - 3..=end + 1] {
-        machine.shake_hands(trial).await?;
-        let entries = trial.log.entries(indices);
-        machine.run(trial, &entries, done).await?;
-        machine.ask_queries(trial, done).await?;
+        machine.shake_hands().await?;
+        machine.run(&trial.log.entries(indices), done).await?;
+        machine.ask_queries(done).await?;
     }
 
     // The next new entry allows the program to forget the first half of the outcomes.
@@ -332,8 +326,8 @@ async fn repeated(trial: &mut Trial) -> Result<(), End> {
         format!("sent an entry with results_floor {floor}, and then entries before it again");
     let entries = [trial.log.entry(end + 2)];
     let reply = machine.execute(&entries, floor, &done).await?;
-    compare(trial, &entries, reply, &done)?;
-    machine.shake_hands(trial).await?;
+    trial.log.compare_batch(&entries, reply, &done)?;
+    machine.shake_hands().await?;
     let entries = trial.log.entries(first..=end);
     let reply = machine.execute(&entries, floor, &done).await?;
     for (entry, outcome) in entries.iter().zip(reply.outcomes) {
@@ -342,46 +336,43 @@ async fn repeated(trial: &mut Trial) -> Result<(), End> {
             trial.log.compare(entry, outcome, &done)?;
         }
     }
-    machine.apply_and_ask(trial, FEW, &done).await
+    machine.apply_and_ask(FEW, &done).await
 }
 
 async fn gap(trial: &mut Trial) -> Result<(), End> {
     let mut machine = trial.machine().await?;
-    machine.apply_next(trial, FEW, "sent some entries").await?;
+    machine.apply_next(FEW, "sent some entries").await?;
     let applied = machine.applied;
     let done = format!("sent entry {} when {applied} was applied", applied + 2);
     let batch = machine.batch(vec![trial.log.entry(applied + 2)], 0);
     let answer = with_deadline(machine.client().execute(batch)).await;
-    expect_refusal(trial, &mut machine, answer, Code::FailedPrecondition, &done).await
+    expect_refusal(&mut machine, answer, Code::FailedPrecondition, &done).await
 }
 
 /// Checks that the state machine refuses what comes late from an old connection. Each handshake opens a new epoch. After it, a batch
 /// and a query of the epoch before must be refused, and so must a handshake whose epoch is not higher.
 async fn old_epoch(trial: &mut Trial) -> Result<(), End> {
     let mut machine = trial.machine().await?;
-    machine.apply_next(trial, FEW, "sent some entries").await?;
+    machine.apply_next(FEW, "sent some entries").await?;
     // These two are made now, and sent after the next handshake.
     let batch = machine.batch(vec![trial.log.entry(machine.applied + 1)], 0);
-    let query = QueryRequest {
-        epoch: machine.epoch,
-        min_index: 0,
-        query: trial.log.queries.first().cloned().unwrap_or_default(),
-    };
-    machine.shake_hands(trial).await?;
+    let mut query = machine.query(trial.log.queries.first().cloned().unwrap_or_default());
+    query.min_index = 0;
+    machine.shake_hands().await?;
     let latest = machine.epoch;
     let answer = with_deadline(machine.client().execute(batch)).await;
     let done = format!("sent a batch of an older epoch than {latest}");
-    expect_refusal(trial, &mut machine, answer, Code::Aborted, &done).await?;
+    expect_refusal(&mut machine, answer, Code::Aborted, &done).await?;
     let answer = with_deadline(machine.client().query(query)).await;
     let done = format!("sent a query of an older epoch than {latest}");
-    expect_refusal(trial, &mut machine, answer, Code::Aborted, &done).await?;
+    expect_refusal(&mut machine, answer, Code::Aborted, &done).await?;
     // Each check of a refusal has shaken hands again.
     let latest = machine.epoch;
-    let mut again = machine.next_handshake(trial);
+    let mut again = machine.next_handshake();
     again.epoch = latest;
     let answer = with_deadline(machine.client().handshake(again)).await;
     let done = format!("shook hands with epoch {latest} again");
-    expect_refusal(trial, &mut machine, answer, Code::Aborted, &done).await
+    expect_refusal(&mut machine, answer, Code::Aborted, &done).await
 }
 
 /// Checks that a batch of an old epoch does not run after a newer handshake was answered. Sends a batch and a handshake at nearly the
@@ -390,8 +381,8 @@ async fn old_epoch(trial: &mut Trial) -> Result<(), End> {
 async fn overtaken(trial: &mut Trial) -> Result<(), End> {
     let mut machine = trial.machine().await?;
     for round in 0..ROUNDS {
-        let batch = machine.batch(machine.next_entries(trial, FEW / 2), 0);
-        let call = machine.next_handshake(trial);
+        let batch = machine.batch(machine.next_entries(FEW / 2), 0);
+        let call = machine.next_handshake();
         let (mut one, mut other) = (machine.client(), machine.client());
         let (_, hello) = tokio::join!(with_deadline(one.execute(batch)), async {
             sleep(Duration::from_millis(u64::from(round))).await;
@@ -399,7 +390,7 @@ async fn overtaken(trial: &mut Trial) -> Result<(), End> {
         });
         let done = "sent a batch, and shook hands before it was answered";
         let hello: HandshakeReply = machine.expect_answer(hello, done, "an answer").await?;
-        machine.shake_hands(trial).await?;
+        machine.shake_hands().await?;
         if machine.applied != hello.applied_index {
             let expected = format!(
                 "applied_index {}, as this handshake was answered, until a batch of its own epoch comes",
@@ -409,25 +400,25 @@ async fn overtaken(trial: &mut Trial) -> Result<(), End> {
             return fault(done, expected, came);
         }
     }
-    expect_unchanged(trial, &mut machine, "shook hands while batches ran").await
+    expect_unchanged(&mut machine, "shook hands while batches ran").await
 }
 
 /// Checks that the state machine belongs to the node that first shook hands with it: it must refuse a handshake with another cluster id
 /// or another node id.
 async fn one_owner(trial: &mut Trial) -> Result<(), End> {
     let mut machine = trial.machine().await?;
-    let (cluster, node) = (trial.cluster_id, trial.node_id);
+    let (cluster, node) = (trial.daemon.cluster_id, trial.daemon.node_id);
     // `^ 1` makes a different id.
     for (cluster_id, node_id, another) in [
         (cluster ^ 1, node, "cluster_id"),
         (cluster, node ^ 1, "node_id"),
     ] {
-        let mut call = machine.next_handshake(trial);
+        let mut call = machine.next_handshake();
         call.cluster_id = wire::id_bytes(cluster_id);
         call.node_id = wire::id_bytes(node_id);
         let answer = with_deadline(machine.client().handshake(call)).await;
         let done = format!("shook hands for another {another}");
-        expect_refusal(trial, &mut machine, answer, Code::FailedPrecondition, &done).await?;
+        expect_refusal(&mut machine, answer, Code::FailedPrecondition, &done).await?;
     }
     Ok(())
 }
@@ -440,25 +431,24 @@ async fn streamed(trial: &mut Trial) -> Result<(), End> {
     }
     let done = "sent batches on one ExecuteStream";
     let (sender, batches) = tokio::sync::mpsc::channel(1);
-    let mut entries = machine.next_entries(trial, FEW / 4);
+    let mut entries = machine.next_entries(FEW / 4);
     // The first batch is queued before the call begins: some servers do not open the stream before they have a message.
     let _ = sender.send(machine.batch(entries.clone(), 0)).await;
     let call = ReceiverStream::new(batches);
     let answer = with_deadline(machine.client().execute_stream(call)).await;
     let mut replies = machine.expect_answer(answer, done, "a stream").await?;
     for round in 1.. {
-        let reply = machine
-            .next_message(&mut replies, done, "an answer to each batch")
-            .await?;
+        let reply = machine.next_message(&mut replies, done, "an answer to each batch");
+        let reply = reply.await?;
         let reply = machine.check_reply(&entries, reply, done)?;
-        compare(trial, &entries, reply, done)?;
+        trial.log.compare_batch(&entries, reply, done)?;
         if round == ROUNDS {
             break;
         }
-        entries = machine.next_entries(trial, FEW / 4);
+        entries = machine.next_entries(FEW / 4);
         let _ = sender.send(machine.batch(entries.clone(), 0)).await;
     }
-    machine.ask_queries(trial, done).await
+    machine.ask_queries(done).await
 }
 
 /// Checks that the state machine survives `kill -9` between two batches. After a restart it must have the state after one of the
@@ -468,37 +458,34 @@ async fn killed(trial: &mut Trial) -> Result<(), End> {
     for round in 0..KILLS {
         let done =
             "killed the process with SIGKILL after a batch was answered, and started it again";
-        machine.apply_next(trial, FEW / 2, done).await?;
+        machine.apply_next(FEW / 2, done).await?;
         if round == KILLS / 2 {
             // A program may sync later than it answers. Wait for that once, so that not every restart begins with an empty state.
-            wait_for_sync(trial, &mut machine).await?;
+            wait_for_sync(&mut machine).await?;
         }
         let (applied, durable) = (machine.applied, machine.durable);
         machine.kill_9();
         machine.start_again(trial).await?;
-        check_after_restart(trial, &mut machine, durable..=applied, done).await?;
+        check_after_restart(&mut machine, durable..=applied, done).await?;
     }
     Ok(())
 }
 
 /// Finds how many entries a batch needs to take about [`CUT_TIME`], and sends [`KILLS`] such batches to a process that nobody kills.
 /// Its outcomes are the ones that a killed process must give later. Returns the number of entries, and how long the last batch took.
-async fn time_large_batches(
-    trial: &mut Trial,
-    machine: &mut Machine,
-) -> Result<(u64, Duration), End> {
+async fn time_large_batches(machine: &mut Machine) -> Result<(u64, Duration), End> {
     let begun = Instant::now();
-    machine.apply_next(trial, FEW, "sent some entries").await?;
+    machine.apply_next(FEW, "sent some entries").await?;
     let time_per_entry = begun.elapsed() / u32::try_from(FEW).unwrap_or(1);
     let count = CUT_TIME.as_nanos() / time_per_entry.as_nanos().max(1);
     let count = count.clamp(FEW.into(), BATCH_ENTRIES_MAX as u128) as u64;
     let mut took = Duration::ZERO;
     for _ in 0..KILLS {
-        let entries = machine.next_entries(trial, count);
+        let entries = machine.next_entries(count);
         let (begun, done) = (Instant::now(), "sent large batches");
-        machine.run(trial, &entries, done).await?;
+        machine.run(&entries, done).await?;
         took = begun.elapsed();
-        machine.ask_queries(trial, done).await?;
+        machine.ask_queries(done).await?;
     }
     Ok((count, took))
 }
@@ -511,12 +498,12 @@ async fn cut_off(trial: &mut Trial) -> Result<(), End> {
         let reason = "the program is in memory, and begins at 0 after a crash";
         return Err(End::NotTried(reason));
     }
-    let (count, took) = time_large_batches(trial, &mut reference).await?;
+    let (count, took) = time_large_batches(&mut reference).await?;
     let mut machine = trial.new_machine(Surroundings::Usual).await?;
-    machine.apply_next(trial, FEW, "sent some entries").await?;
+    machine.apply_next(FEW, "sent some entries").await?;
     for round in 0..KILLS {
         let before = machine.applied;
-        let entries = machine.next_entries(trial, count);
+        let entries = machine.next_entries(count);
         let end = entries.last().map_or(before, |entry| entry.index);
         let done = format!(
             "killed the process with SIGKILL while it ran entries {} to {end}, and started it again",
@@ -536,7 +523,7 @@ async fn cut_off(trial: &mut Trial) -> Result<(), End> {
             let expected = format!("applied_index {before} or {end}");
             return fault(&done, expected, format!("applied_index {applied}"));
         }
-        check_after_restart(trial, &mut machine, durable..=end, &done).await?;
+        check_after_restart(&mut machine, durable..=end, &done).await?;
     }
     Ok(())
 }
@@ -545,31 +532,30 @@ async fn cut_off(trial: &mut Trial) -> Result<(), End> {
 async fn terminated(trial: &mut Trial) -> Result<(), End> {
     let mut machine = trial.new_machine(Surroundings::Usual).await?;
     let done = "sent SIGTERM after a batch was answered";
-    machine.apply_next(trial, FEW, done).await?;
+    machine.apply_next(FEW, done).await?;
     let (applied, status) = (machine.applied, machine.terminate().await?);
     if status.code() != Some(0) {
         return fault(done, "the process exits with 0", status.to_string());
     }
     let done = "sent SIGTERM after a batch was answered, and started the program again";
     machine.start_again(trial).await?;
-    check_after_restart(trial, &mut machine, applied..=applied, done).await
+    check_after_restart(&mut machine, applied..=applied, done).await
 }
 
 /// Checks that a snapshot has the whole state. A second process restores the snapshot of the first one, and must then give the same
 /// answers. If the program keeps its state on disk, the restored state must also survive `kill -9`.
 async fn snapshot(trial: &mut Trial) -> Result<(), End> {
     let mut old = trial.machine().await?;
-    old.apply_and_ask(trial, 2 * FEW, "sent some entries")
-        .await?;
+    old.apply_and_ask(2 * FEW, "sent some entries").await?;
     let index = old.applied;
-    let chunks = take_snapshot(trial, &mut old).await?;
+    let chunks = take_snapshot(&mut old).await?;
 
     let mut new = trial.new_machine(Surroundings::Usual).await?;
     let done = format!(
         "gave the snapshot as of entry {index} to another process, which had applied a few entries"
     );
-    new.apply_next(trial, FEW / 4, "sent some entries").await?;
-    restore_and_check(trial, &mut new, &chunks, &done).await?;
+    new.apply_next(FEW / 4, "sent some entries").await?;
+    restore_and_check(&mut new, &chunks, &done).await?;
     if new.hello.durable {
         new.kill_9();
         new.start_again(trial).await?;
@@ -579,7 +565,7 @@ async fn snapshot(trial: &mut Trial) -> Result<(), End> {
             let came = format!("applied_index {}", new.applied);
             return fault(&done, expected, came);
         }
-        new.apply_and_ask(trial, FEW, &done).await?;
+        new.apply_and_ask(FEW, &done).await?;
     }
     Ok(())
 }
@@ -587,7 +573,6 @@ async fn snapshot(trial: &mut Trial) -> Result<(), End> {
 /// Sends the `chunks` of a snapshot to the state machine. Afterwards its applied index must be that of the snapshot, and it must answer
 /// queries and further entries like the process that made the snapshot. `done` says in the report of a fault what the check has done.
 async fn restore_and_check(
-    trial: &mut Trial,
     machine: &mut Machine,
     chunks: &[RestoreChunk],
     done: &str,
@@ -596,26 +581,24 @@ async fn restore_and_check(
     let answer = machine.restore(chunks).await;
     let reply = machine.expect_answer(answer, done, "an answer to Restore");
     let restored = reply.await?.applied_index;
-    machine.shake_hands(trial).await?;
+    machine.shake_hands().await?;
     let applied = machine.applied;
     if restored != index || applied != index {
         let came = format!("{restored} from Restore, and {applied} in the next handshake");
         return fault(done, format!("applied_index {index}"), came);
     }
-    machine.ask_queries(trial, done).await?;
-    machine.apply_and_ask(trial, FEW, done).await
+    machine.ask_queries(done).await?;
+    machine.apply_and_ask(FEW, done).await
 }
 
 /// Checks that the state machine refuses a snapshot that is incomplete, damaged or older than its own state, and that it keeps its state
 /// then.
 async fn bad_snapshot(trial: &mut Trial) -> Result<(), End> {
     let mut old = trial.machine().await?;
-    old.apply_next(trial, FEW, "sent some entries").await?;
-    let good = take_snapshot(trial, &mut old).await?;
+    old.apply_next(FEW, "sent some entries").await?;
+    let good = take_snapshot(&mut old).await?;
     let mut machine = trial.new_machine(Surroundings::Usual).await?;
-    machine
-        .apply_next(trial, FEW / 2, "sent some entries")
-        .await?;
+    machine.apply_next(FEW / 2, "sent some entries").await?;
 
     let (mut unfinished, mut damaged) = (good.clone(), good.clone());
     for chunk in &mut unfinished {
@@ -630,14 +613,14 @@ async fn bad_snapshot(trial: &mut Trial) -> Result<(), End> {
     ] {
         let done = format!("sent a snapshot {what}");
         let answer = machine.restore(&chunks).await;
-        expect_refusal(trial, &mut machine, answer, Code::DataLoss, &done).await?;
+        expect_refusal(&mut machine, answer, Code::DataLoss, &done).await?;
     }
-    machine.apply_next(trial, FEW, "sent some entries").await?;
+    machine.apply_next(FEW, "sent some entries").await?;
     // Now the process is ahead of the intact snapshot.
     let applied = machine.applied;
     let done = format!("sent a snapshot as of entry {FEW} when {applied} was applied");
     let answer = machine.restore(&good).await;
-    expect_refusal(trial, &mut machine, answer, Code::FailedPrecondition, &done).await
+    expect_refusal(&mut machine, answer, Code::FailedPrecondition, &done).await
 }
 
 /// Checks that a changed state-machine program can replace the earlier one (`--before`) in a running cluster. The earlier program
@@ -651,15 +634,15 @@ async fn changed(trial: &mut Trial) -> Result<(), End> {
     let changed_program = std::mem::replace(&mut trial.program, before);
     let mut old = trial.new_machine(Surroundings::Usual).await?;
     let done = "sent all entries to the program as it was";
-    old.apply_and_ask(trial, trial.log.length(), done).await?;
-    let chunks = match take_snapshot(trial, &mut old).await {
+    old.apply_and_ask(trial.log.length(), done).await?;
+    let chunks = match take_snapshot(&mut old).await {
         Err(End::NotTried(_)) => None,
         chunks => Some(chunks?),
     };
 
     trial.program = changed_program;
     // Timers are not compared: the changed program may have one that the earlier program does not know.
-    trial.log.timers.clear();
+    trial.log.timers.borrow_mut().clear();
     let mut new = trial.new_machine(Surroundings::Usual).await?;
     let done = "sent the entries of the program as it was to the changed one";
     let version = trial.log.entry(trial.log.length()).version;
@@ -669,18 +652,18 @@ async fn changed(trial: &mut Trial) -> Result<(), End> {
         let came = format!("it can run versions {lowest} to {highest}");
         return fault(done, expected, came);
     }
-    new.apply_and_ask(trial, trial.log.length(), done).await?;
+    new.apply_and_ask(trial.log.length(), done).await?;
     if let Some(chunks) = chunks {
         let mut new = trial.new_machine(Surroundings::Usual).await?;
         let done = "gave a snapshot of the program as it was to the changed one";
-        restore_and_check(trial, &mut new, &chunks, done).await?;
+        restore_and_check(&mut new, &chunks, done).await?;
     }
     Ok(())
 }
 
 /// Asks the state machine for a snapshot, and returns its chunks in the form in which they are restored. Checks the index, term, number
 /// and checksum of each. After the first chunk it sends further entries, as the daemon may: they must not get into the snapshot.
-async fn take_snapshot(trial: &mut Trial, machine: &mut Machine) -> Result<Vec<RestoreChunk>, End> {
+async fn take_snapshot(machine: &mut Machine) -> Result<Vec<RestoreChunk>, End> {
     let Some(format) = machine.hello.snapshot_formats.first().cloned() else {
         return Err(End::NotTried(
             "the program offers no snapshots, so a node keeps its whole log",
@@ -721,22 +704,20 @@ async fn take_snapshot(trial: &mut Trial, machine: &mut Machine) -> Result<Vec<R
             last: chunk.last,
         });
         if number == 0 {
-            machine.apply_next(trial, FEW / 2, &done).await?;
+            machine.apply_next(FEW / 2, &done).await?;
         }
     }
     Ok(chunks)
 }
 
 /// Sends entries until the program says that what it had applied before is on disk; not for ever.
-async fn wait_for_sync(trial: &mut Trial, machine: &mut Machine) -> Result<(), End> {
+async fn wait_for_sync(machine: &mut Machine) -> Result<(), End> {
     const WAIT: Duration = Duration::from_secs(5);
     const PAUSE: Duration = Duration::from_millis(100);
     let (applied, until) = (machine.applied, Instant::now() + WAIT);
     while machine.hello.durable && machine.durable < applied && Instant::now() < until {
         sleep(PAUSE).await;
-        machine
-            .apply_next(trial, 1, "sent entries one by one")
-            .await?;
+        machine.apply_next(1, "sent entries one by one").await?;
     }
     Ok(())
 }
@@ -745,7 +726,6 @@ async fn wait_for_sync(trial: &mut Trial, machine: &mut Machine) -> Result<(), E
 /// else it must be 0. It must still know the outcomes up to there. Then it gets the entries that it has lost again. `done` says in the
 /// report of a fault what the check has done.
 async fn check_after_restart(
-    trial: &mut Trial,
     machine: &mut Machine,
     possible: RangeInclusive<u64>,
     done: &str,
@@ -766,23 +746,22 @@ async fn check_after_restart(
         return fault(done, expected, format!("applied_index {applied}"));
     }
     if applied > 0 {
-        let entries = trial.log.entries(1..=applied);
-        machine.run(trial, &entries, done).await?;
-        machine.shake_hands(trial).await?;
+        machine.run(&machine.log.entries(1..=applied), done).await?;
+        machine.shake_hands().await?;
     }
-    machine.apply_and_ask(trial, end - applied, done).await
+    machine.apply_and_ask(end - applied, done).await
 }
 
 /// After a call that was refused: the program has applied nothing, and goes on.
-async fn expect_unchanged(trial: &mut Trial, machine: &mut Machine, done: &str) -> Result<(), End> {
+async fn expect_unchanged(machine: &mut Machine, done: &str) -> Result<(), End> {
     let applied = machine.applied;
-    machine.shake_hands(trial).await?;
+    machine.shake_hands().await?;
     if machine.applied != applied {
         let expected = format!("applied_index {applied}, as before");
         let came = format!("applied_index {}", machine.applied);
         return fault(done, expected, came);
     }
-    machine.apply_and_ask(trial, FEW / 4, done).await
+    machine.apply_and_ask(FEW / 4, done).await
 }
 
 /// Checks that the `answer` of the state machine to a wrong call is a refusal with this gRPC `code`, and that the call has changed
@@ -796,7 +775,7 @@ async fn expect_refusal<T>(
 ) -> Result<(), End> {
     let came = match answer {
         Err(status) if status.code() == code => {
-            return expect_unchanged(trial, machine, done).await;
+            return expect_unchanged(machine, done).await;
         }
         Err(status) => described_status(&status),
         Ok(_) => "it was accepted".to_owned(),

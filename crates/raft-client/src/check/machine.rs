@@ -6,6 +6,7 @@ use std::io;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::process::{ExitStatus, Stdio};
+use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -21,7 +22,7 @@ use wire::state_machine::{
     QueryManyRequest, QueryReply, QueryRequest, RestoreChunk, RestoreReply,
 };
 
-use super::trial::{Answer, End, Program, Trial, described, fault, shown, term_of};
+use super::trial::{Daemon, End, Log, Program, Trial, described, fault, shown, term_of};
 use crate::basics::label_of;
 use crate::connection::open_channel;
 use crate::credentials::Credentials;
@@ -47,6 +48,9 @@ pub(super) const BATCH_ENTRIES_MAX: usize = 200;
 /// How many of the program's last lines a sentence repeats.
 const LAST_LINES: usize = 5;
 
+/// A connection to the program.
+type Client = StateMachineClient<Channel>;
+
 /// What a process can see of its machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Surroundings {
@@ -58,8 +62,10 @@ pub(super) enum Surroundings {
 
 /// A state machine, as the daemon knows it.
 pub(super) struct Machine {
-    client: StateMachineClient<Channel>,
+    client: Client,
     process: Option<Process>,
+    daemon: Rc<Daemon>,
+    pub log: Rc<Log>,
     /// The answer to the latest handshake.
     pub hello: HandshakeReply,
     pub epoch: u64,
@@ -95,8 +101,7 @@ impl Trial {
         self.data_directories += 1;
         let data_directory = self.folder.path().join(self.data_directories.to_string());
         let (process, client) = start_program(self, data_directory, surroundings).await?;
-        let mut machine = Machine::new(client, Some(process));
-        machine.shake_hands(self).await?;
+        let machine = Machine::new(self, client, Some(process)).await?;
         if machine.applied != 0 {
             let done = "started the program with an empty LEEKY_DATA_DIR";
             let expected = "applied_index 0 in the answer to the handshake";
@@ -109,17 +114,12 @@ impl Trial {
 impl Machine {
     /// Connects to a state-machine program that the user has started at this port, and shakes hands with it as the daemon would.
     pub async fn connect_to(trial: &mut Trial, port: u16) -> Result<Self, End> {
-        let client = match connect((Ipv4Addr::LOCALHOST, port).into()).await {
-            Ok(client) => client,
-            Err(came) => {
-                let done = format!("connected to 127.0.0.1:{port}");
-                return fault(&done, "a state machine listens there", came);
-            }
-        };
-        let mut machine = Self::new(client, None);
-        machine.shake_hands(trial).await?;
+        let done = format!("connected to 127.0.0.1:{port}");
+        let client = connect((Ipv4Addr::LOCALHOST, port).into()).await;
+        let client = client.or_else(|came| fault(&done, "a state machine listens there", came))?;
+        let machine = Self::new(trial, client, None).await?;
         // No check has sent a command yet, so what the program has applied is somebody else's state. The checks would spoil it.
-        if trial.log.outcomes.is_empty() && machine.applied != 0 {
+        if trial.log.outcomes.borrow().is_empty() && machine.applied != 0 {
             let expected = "a program that has applied nothing yet";
             let came = format!("applied_index {}", machine.applied);
             return fault("shook hands", expected, came);
@@ -127,19 +127,24 @@ impl Machine {
         Ok(machine)
     }
 
-    fn new(client: StateMachineClient<Channel>, process: Option<Process>) -> Self {
-        Self {
+    /// Shakes hands with the program at the other end of a new connection.
+    async fn new(trial: &Trial, client: Client, process: Option<Process>) -> Result<Self, End> {
+        let mut machine = Self {
             client,
             process,
+            daemon: trial.daemon.clone(),
+            log: trial.log.clone(),
             hello: HandshakeReply::default(),
             epoch: 0,
             applied: 0,
             durable: 0,
-        }
+        };
+        machine.shake_hands().await?;
+        Ok(machine)
     }
 
     /// A second connection to the same process.
-    pub fn client(&self) -> StateMachineClient<Channel> {
+    pub fn client(&self) -> Client {
         self.client.clone()
     }
 
@@ -160,8 +165,7 @@ impl Machine {
         let directory = old.data_directory.clone();
         let (process, client) = start_program(trial, directory, old.surroundings).await?;
         let nonce = self.hello.nonce;
-        *self = Self::new(client, Some(process));
-        self.shake_hands(trial).await?;
+        *self = Self::new(trial, client, Some(process)).await?;
         if self.hello.nonce == nonce {
             let done = "ended the process, started another one, and shook hands";
             let expected = "another nonce, because it is another process";
@@ -170,38 +174,34 @@ impl Machine {
         Ok(())
     }
 
-    /// Sends SIGTERM, and waits for the end of the process.
+    /// Sends SIGTERM to the process that [`Trial::new_machine`] has started, and waits for its end.
     pub async fn terminate(&mut self) -> Result<ExitStatus, End> {
-        let came = match &mut self.process {
-            Some(process) => {
-                process.group.signal(Signal::TERM);
-                match process.ended_within(END_WAIT).await {
-                    Some(status) => return Ok(status),
-                    None => "it goes on",
-                }
+        if let Some(process) = &mut self.process {
+            process.group.signal(Signal::TERM);
+            if let Some(status) = process.ended_within(END_WAIT).await {
+                return Ok(status);
             }
-            None => "there is no process",
-        };
+        }
         let expected = format!("the process ends within {} s", END_WAIT.as_secs());
-        fault("sent SIGTERM", expected, came)
+        fault("sent SIGTERM", expected, "it goes on")
     }
 
     /// A handshake as the daemon sends it: with a larger epoch, and always the same owner.
-    pub fn next_handshake(&self, trial: &mut Trial) -> HandshakeRequest {
-        trial.epoch += 1;
+    pub fn next_handshake(&self) -> HandshakeRequest {
+        self.daemon.epoch.update(|epoch| epoch + 1);
         HandshakeRequest {
             protocol_min: 1,
             protocol_max: 1,
-            cluster_id: wire::id_bytes(trial.cluster_id),
-            node_id: wire::id_bytes(trial.node_id),
-            epoch: trial.epoch,
+            cluster_id: wire::id_bytes(self.daemon.cluster_id),
+            node_id: wire::id_bytes(self.daemon.node_id),
+            epoch: self.daemon.epoch.get(),
         }
     }
 
     /// Sends the program a handshake with a new epoch, as the daemon does on each new connection. Checks the reply against the contract,
     /// and remembers it with the epoch and the program's applied index.
-    pub async fn shake_hands(&mut self, trial: &mut Trial) -> Result<(), End> {
-        let call = self.next_handshake(trial);
+    pub async fn shake_hands(&mut self) -> Result<(), End> {
+        let call = self.next_handshake();
         let epoch = call.epoch;
         let done = "shook hands";
         let answer = with_deadline(self.client.handshake(call)).await;
@@ -210,13 +210,13 @@ impl Machine {
         let expected = if hello.protocol != 1 {
             "protocol 1, which is the only one there is"
         } else if !hello.cluster_id.is_empty()
-            && hello.cluster_id != wire::id_bytes(trial.cluster_id)
+            && hello.cluster_id != wire::id_bytes(self.daemon.cluster_id)
         {
             "the cluster_id of the call, which the state belongs to from now on"
         } else if hello.applied_index > 0 && hello.applied_term != term_of(hello.applied_index) {
             "in applied_term the term of the entry at applied_index"
         } else {
-            trial.log.versions.get_or_insert(versions_of(&hello));
+            self.log.versions.get_or_init(|| versions_of(&hello));
             (self.hello, self.epoch, self.applied) = (hello.clone(), epoch, hello.applied_index);
             return Ok(());
         };
@@ -317,10 +317,8 @@ impl Machine {
         let sent: Vec<u64> = entries.iter().map(|it| it.index).collect();
         let answered: Vec<u64> = reply.outcomes.iter().map(|it| it.index).collect();
         if answered != sent {
-            let expected = format!(
-                "an outcome for each of {}, with its index",
-                described_batch(entries)
-            );
+            let batch = described_batch(entries);
+            let expected = format!("an outcome for each of {batch}, with its index");
             return fault(done, expected, format!("outcomes for {answered:?}"));
         }
         let mut outcomes = reply.outcomes.iter();
@@ -379,50 +377,35 @@ impl Machine {
     }
 
     /// The next entries for one batch: `count`, or as many as the program takes.
-    pub fn next_entries(&self, trial: &Trial, count: u64) -> Vec<Entry> {
+    pub fn next_entries(&self, count: u64) -> Vec<Entry> {
         let next = self.applied + 1;
-        let mut entries = trial.log.entries(next..next + count);
+        let mut entries = self.log.entries(next..next + count);
         entries.truncate(self.batch_length(&entries));
         entries
     }
 
     /// Sends these entries. Each outcome must be the same as the first one that any process has given for its entry.
-    pub async fn run(
-        &mut self,
-        trial: &mut Trial,
-        entries: &[Entry],
-        done: &str,
-    ) -> Result<(), End> {
+    pub async fn run(&mut self, entries: &[Entry], done: &str) -> Result<(), End> {
         let reply = self.execute(entries, 0, done).await?;
-        compare(trial, entries, reply, done)
+        self.log.compare_batch(entries, reply, done)
     }
 
     /// Sends the next entries, in small batches.
-    pub async fn apply_next(
-        &mut self,
-        trial: &mut Trial,
-        count: u64,
-        done: &str,
-    ) -> Result<(), End> {
+    pub async fn apply_next(&mut self, count: u64, done: &str) -> Result<(), End> {
         const BATCH_ENTRIES: u64 = 7;
         let end = self.applied + count;
         while self.applied < end {
             let last = end.min(self.applied + BATCH_ENTRIES);
-            let entries = trial.log.entries(self.applied + 1..=last);
-            self.run(trial, &entries, done).await?;
+            let entries = self.log.entries(self.applied + 1..=last);
+            self.run(&entries, done).await?;
         }
         Ok(())
     }
 
     /// The same, and then [`Machine::ask_queries`].
-    pub async fn apply_and_ask(
-        &mut self,
-        trial: &mut Trial,
-        count: u64,
-        done: &str,
-    ) -> Result<(), End> {
-        self.apply_next(trial, count, done).await?;
-        self.ask_queries(trial, done).await
+    pub async fn apply_and_ask(&mut self, count: u64, done: &str) -> Result<(), End> {
+        self.apply_next(count, done).await?;
+        self.ask_queries(done).await
     }
 
     /// A query of the latest epoch about the present state.
@@ -435,12 +418,12 @@ impl Machine {
     }
 
     /// Asks all queries. Each answer must be the same as the first one that any process has given at this applied index.
-    pub async fn ask_queries(&mut self, trial: &mut Trial, done: &str) -> Result<(), End> {
-        for (number, query) in trial.log.queries.clone().into_iter().enumerate() {
+    pub async fn ask_queries(&mut self, done: &str) -> Result<(), End> {
+        for (number, query) in self.log.queries.clone().into_iter().enumerate() {
             let answer = with_deadline(self.client.query(self.query(query.clone()))).await;
             let expected = format!("an answer to the query {}", shown(&query));
             let reply = self.expect_answer(answer, done, &expected).await?;
-            self.check_answer(trial, number, reply, done)?;
+            self.check_answer(number, reply, done)?;
         }
         Ok(())
     }
@@ -448,9 +431,9 @@ impl Machine {
     /// Asks the queries in one `QueryMany` call, as many as the program takes there; nothing if it does not offer that call. The answers
     /// come on a stream in any order. Each query must get exactly one, and it must be the same as the first one that any process has
     /// given at this applied index.
-    pub async fn ask_queries_at_once(&mut self, trial: &mut Trial) -> Result<(), End> {
+    pub async fn ask_queries_at_once(&mut self) -> Result<(), End> {
         let done = "asked all queries in one QueryMany";
-        let queries = trial.log.queries.iter();
+        let queries = self.log.queries.iter();
         let queries = queries.take(self.hello.max_queries as usize).cloned();
         let call = QueryManyRequest {
             epoch: self.epoch,
@@ -472,7 +455,7 @@ impl Machine {
                 if !unanswered.remove(&number) {
                     return fault(done, expected, format!("number {number}"));
                 }
-                self.check_answer(trial, number, reply, done)?;
+                self.check_answer(number, reply, done)?;
             }
         }
         Ok(())
@@ -481,21 +464,14 @@ impl Machine {
     /// Checks the program's `reply` to the query with this `number`: it must be about the present state, come from the present process,
     /// and say the same as the first answer to this query at this applied index. `done` says in the report of a fault what the check has
     /// done.
-    fn check_answer(
-        &self,
-        trial: &mut Trial,
-        number: usize,
-        reply: QueryReply,
-        done: &str,
-    ) -> Result<(), End> {
+    fn check_answer(&self, number: usize, reply: QueryReply, done: &str) -> Result<(), End> {
         if reply.applied_index != self.applied {
             let expected = format!("an answer as of applied_index {}", self.applied);
             let came = format!("one as of {}", reply.applied_index);
             return fault(done, expected, came);
         }
         self.check_source(reply.epoch, reply.nonce, done)?;
-        let answer = Answer(reply.kind(), reply.data);
-        trial.log.compare_answer(self.applied, number, answer, done)
+        self.log.compare_answer(number, reply, done)
     }
 
     /// Sends a snapshot.
@@ -514,21 +490,6 @@ impl Machine {
 /// The lowest and the highest version of its commands that a program can run. One that does not say it has only version 1.
 pub(super) fn versions_of(hello: &HandshakeReply) -> (u32, u32) {
     (hello.version_min.max(1), hello.version_max.max(1))
-}
-
-/// Compares the outcomes of a batch with the first ones of its entries, and the timer after it.
-pub(super) fn compare(
-    trial: &mut Trial,
-    entries: &[Entry],
-    reply: ExecuteReply,
-    done: &str,
-) -> Result<(), End> {
-    for (entry, outcome) in entries.iter().zip(reply.outcomes) {
-        let answer = Answer(outcome.kind(), outcome.data);
-        trial.log.compare(entry, answer, done)?;
-    }
-    let (applied, timer) = (reply.applied_index, reply.wake_at_log_time_ms);
-    trial.log.compare_timer(applied, timer, done)
 }
 
 /// Gives up a call that takes longer than the daemon would wait.
@@ -557,7 +518,7 @@ fn described_batch(entries: &[Entry]) -> String {
     }
 }
 
-async fn connect(address: SocketAddr) -> Result<StateMachineClient<Channel>, String> {
+async fn connect(address: SocketAddr) -> Result<Client, String> {
     // A program may be busy for long, and then it answers no pings.
     let channel = open_channel(&Credentials::default(), address, CALL_WAIT, false).await;
     let client = StateMachineClient::new(channel.map_err(|error| error.reason)?);
@@ -570,7 +531,7 @@ async fn start_program(
     trial: &Trial,
     data_directory: PathBuf,
     surroundings: Surroundings,
-) -> Result<(Process, StateMachineClient<Channel>), End> {
+) -> Result<(Process, Client), End> {
     let Program::Start(words) = &trial.program else {
         unreachable!("only a program that can be started has a data directory");
     };
@@ -608,10 +569,8 @@ impl Process {
     ) -> io::Result<(Self, SocketAddr)> {
         fs::create_dir_all(&data_directory)?;
         let address = free_address()?;
-        let output = File::options()
-            .create(true)
-            .append(true)
-            .open(log_of(&data_directory))?;
+        let log = log_of(&data_directory);
+        let output = File::options().create(true).append(true).open(log)?;
         let errors = output.try_clone()?;
         let group = ProcessGroup::start(words, |command| {
             command

@@ -1,12 +1,14 @@
 //! What all checks share: the log, and what the program has answered first.
 
+use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::BTreeMap;
 use std::ffi::OsString;
+use std::rc::Rc;
 
 use bytes::Bytes;
 use tempfile::TempDir;
 use wire::state_machine::entry::Payload;
-use wire::state_machine::{Empty, Entry, OutcomeKind};
+use wire::state_machine::{Empty, Entry, ExecuteReply, OutcomeKind, QueryReply};
 
 /// How many entries the log has at least. A short list of commands is repeated.
 pub(super) const ENTRIES_MIN: u64 = 120;
@@ -79,29 +81,35 @@ pub(super) fn fault<T>(
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Answer(pub OutcomeKind, pub Bytes);
 
-/// The entries, and what the program has answered to them first.
+/// The entries, and what the program has answered to them first. All processes of the program are compared with one log.
 #[derive(Default)]
 pub(super) struct Log {
     pub commands: Vec<Bytes>,
     pub queries: Vec<Bytes>,
-    pub outcomes: BTreeMap<u64, Answer>,
+    /// By the index of the entry.
+    pub outcomes: RefCell<BTreeMap<u64, Answer>>,
     /// By the applied index, and the number of the query.
-    pub answers: BTreeMap<(u64, usize), Answer>,
+    answers: RefCell<BTreeMap<(u64, usize), Answer>>,
     /// By the applied index: the log time at which the program wants to be called next; 0: never.
-    pub timers: BTreeMap<u64, u64>,
+    pub timers: RefCell<BTreeMap<u64, u64>>,
     /// The lowest and the highest version that the first program can run.
-    pub versions: Option<(u32, u32)>,
+    pub versions: OnceCell<(u32, u32)>,
+}
+
+/// The `raft` daemon that the checks pretend to be.
+pub(super) struct Daemon {
+    pub cluster_id: u128,
+    pub node_id: u128,
+    /// The latest epoch of any connection.
+    pub epoch: Cell<u64>,
 }
 
 /// All that the checks share.
 pub(super) struct Trial {
     pub program: Program,
     pub before: Option<Program>,
-    pub log: Log,
-    pub cluster_id: u128,
-    pub node_id: u128,
-    /// The latest epoch of any connection.
-    pub epoch: u64,
+    pub log: Rc<Log>,
+    pub daemon: Rc<Daemon>,
     /// Has a folder for each data directory, and the program's output.
     pub folder: TempDir,
     /// How many data directories there are.
@@ -109,12 +117,12 @@ pub(super) struct Trial {
 }
 
 impl Log {
-    pub fn new(commands: Vec<Bytes>, queries: Vec<Bytes>) -> Self {
-        Self {
+    pub fn new(commands: Vec<Bytes>, queries: Vec<Bytes>) -> Rc<Self> {
+        Rc::new(Self {
             commands,
             queries,
             ..Self::default()
-        }
+        })
     }
 
     /// How many entries the first process gets.
@@ -136,7 +144,7 @@ impl Log {
             let commands_before = usize::try_from(entries_before - term).unwrap_or(usize::MAX);
             Payload::Command(self.commands[commands_before % self.commands.len()].clone())
         };
-        let (lowest, highest) = self.versions.unwrap_or((1, 1));
+        let (lowest, highest) = *self.versions.get().unwrap_or(&(1, 1));
         Entry {
             index,
             term,
@@ -156,18 +164,29 @@ impl Log {
     }
 
     /// Compares an outcome with the first one of this entry, if there is one.
-    pub fn compare(&mut self, entry: &Entry, answer: Answer, done: &str) -> Result<(), End> {
+    pub fn compare(&self, entry: &Entry, answer: Answer, done: &str) -> Result<(), End> {
         if !matches!(entry.payload, Some(Payload::Command(_))) {
             return Ok(());
         }
-        let first = self.outcomes.entry(entry.index);
-        let first = first.or_insert_with(|| answer.clone());
+        let mut outcomes = self.outcomes.borrow_mut();
+        let first = outcomes
+            .entry(entry.index)
+            .or_insert_with(|| answer.clone());
         expect_same(first, &answer, &described(entry), done)
     }
 
-    /// Compares a timer with the first one after this entry, if there is one.
-    pub fn compare_timer(&mut self, applied: u64, timer: u64, done: &str) -> Result<(), End> {
-        let first = *self.timers.entry(applied).or_insert(timer);
+    /// Compares the outcomes of a batch with the first ones of its entries, and its timer with the first one after the same entry.
+    pub fn compare_batch(
+        &self,
+        entries: &[Entry],
+        reply: ExecuteReply,
+        done: &str,
+    ) -> Result<(), End> {
+        for (entry, outcome) in entries.iter().zip(reply.outcomes) {
+            self.compare(entry, Answer(outcome.kind(), outcome.data), done)?;
+        }
+        let (applied, timer) = (reply.applied_index, reply.wake_at_log_time_ms);
+        let first = *self.timers.borrow_mut().entry(applied).or_insert(timer);
         if first == timer {
             return Ok(());
         }
@@ -176,16 +195,11 @@ impl Log {
         fault(done, expected, timer.to_string())
     }
 
-    /// Compares an answer with the first one that the query with this `number` got when `applied` was the last entry.
-    pub fn compare_answer(
-        &mut self,
-        applied: u64,
-        number: usize,
-        answer: Answer,
-        done: &str,
-    ) -> Result<(), End> {
-        let first = self.answers.entry((applied, number));
-        let first = first.or_insert_with(|| answer.clone());
+    /// Compares a reply with the first one that the query with this `number` got at the same applied index.
+    pub fn compare_answer(&self, number: usize, reply: QueryReply, done: &str) -> Result<(), End> {
+        let (applied, answer) = (reply.applied_index, Answer(reply.kind(), reply.data));
+        let mut answers = self.answers.borrow_mut();
+        let first = answers.entry((applied, number)).or_insert(answer.clone());
         let query = shown(&self.queries[number]);
         let what = format!("the query {query} after entry {applied}");
         expect_same(first, &answer, &what, done)

@@ -92,13 +92,8 @@ fn sorted(root: &Command, arguments: &[OsString]) -> Option<Vec<OsString>> {
 /// The flag with exactly that name, and whether its value follows after `=`.
 fn flag_of<'a>(command: &'a Command, word: &OsStr) -> Option<(&'a Arg, bool)> {
     let name = word.to_str()?.strip_prefix("--")?;
-    let (name, has_value) = match name.split_once('=') {
-        Some((name, _)) => (name, true),
-        None => (name, false),
-    };
-    let flag = command
-        .get_arguments()
-        .find(|flag| flag.get_long() == Some(name))?;
+    let (name, has_value) = (name.split('=').next(), name.contains('='));
+    let flag = command.get_arguments().find(|it| it.get_long() == name)?;
     Some((flag, has_value))
 }
 
@@ -108,18 +103,13 @@ fn asks_for_help(flag: &Arg) -> bool {
 
 /// The argument that takes the next word after `words` words; the last argument may take many.
 fn positional_after(command: &Command, words: usize) -> Option<&Arg> {
-    let mut positionals = command.get_positionals();
-    let last = command
-        .get_positionals()
-        .last()
-        .filter(|last| is_many(last));
-    positionals.nth(words).or(last)
+    let last = command.get_positionals().last().filter(|it| is_many(it));
+    command.get_positionals().nth(words).or(last)
 }
 
 fn is_many(positional: &Arg) -> bool {
-    positional
-        .get_num_args()
-        .is_some_and(|count| count.max_values() > 1)
+    let count = positional.get_num_args();
+    count.is_some_and(|count| count.max_values() > 1)
 }
 
 /// Whether the next word after `words` words belongs to a text of any words, which has begun.
@@ -130,12 +120,9 @@ fn is_within_text(command: &Command, words: usize) -> bool {
 }
 
 fn takes_hyphen(positional: &Arg, word: &OsStr) -> bool {
-    let is_number = || {
-        word.to_str()
-            .is_some_and(|word| word.parse::<f64>().is_ok())
-    };
+    let is_number = word.to_str().is_some_and(|it| it.parse::<f64>().is_ok());
     positional.is_allow_hyphen_values_set()
-        || (positional.is_allow_negative_numbers_set() && is_number())
+        || (positional.is_allow_negative_numbers_set() && is_number)
 }
 
 #[cfg(test)]

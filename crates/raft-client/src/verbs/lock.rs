@@ -120,10 +120,7 @@ impl Lock {
         // From here on a signal does not end this process before it has given the lock back.
         let interrupted = interruption()?;
         let ran = match LockedCommand::start(&self.command, &held.token) {
-            Ok(running) => {
-                self.hold_while_running(client, &held, running, interrupted)
-                    .await
-            }
+            Ok(running) => self.supervise(client, &held, running, interrupted).await,
             Err(error) => Err(error),
         };
         let succeeded = ran.as_ref().is_ok_and(ExitStatus::success);
@@ -131,10 +128,7 @@ impl Lock {
             Some(time) if succeeded => self.keep_after_success(client, &held, time).await?,
             _ if matches!(ran, Err(ClientError::LockLost(_))) => {}
             // If the lock cannot be given back, it ends by itself.
-            _ => drop(
-                self.send_command(client, "UNLOCK", &[held.token.into()])
-                    .await,
-            ),
+            _ => drop(self.send(client, "UNLOCK", &[held.token.into()]).await),
         }
         let status = ran?;
         // As in a shell, a signal counts as 128 and its number.
@@ -161,7 +155,7 @@ impl Lock {
     }
 
     /// Sends a command of the key-value store about this lock.
-    async fn send_command(
+    async fn send(
         &self,
         client: &mut Client,
         verb: &str,
@@ -182,7 +176,7 @@ impl Lock {
         loop {
             let sent = Cell::new(now());
             let words = [milliseconds(self.ttl), holder.clone().into()];
-            let (kind, data) = self.send_command(client, "LOCK", &words).await?;
+            let (kind, data) = self.send(client, "LOCK", &words).await?;
             let refusal = match token_in(kind, &data) {
                 Err(ClientError::Rejected(refusal)) => refusal,
                 token => return token.map(|token| HeldLock { token, sent }),
@@ -204,7 +198,7 @@ impl Lock {
     /// Whether somebody holds the lock. A LOCK is also refused for other reasons, and then perhaps nobody does. Every lock
     /// ends. A key that does not end is no lock: somebody has given it a value, and it would stay in the way for ever.
     async fn is_held(&self, client: &mut Client) -> Result<bool, ClientError> {
-        let (kind, left) = self.send_command(client, "TTL", &[]).await?;
+        let (kind, left) = self.send(client, "TTL", &[]).await?;
         Ok(kind == ResultKind::Ok && left != "-1")
     }
 
@@ -217,7 +211,7 @@ impl Lock {
         time: Duration,
     ) -> Result<(), ClientError> {
         let words = [held.token.clone().into(), milliseconds(time)];
-        let (kind, data) = self.send_command(client, "RENEW", &words).await?;
+        let (kind, data) = self.send(client, "RENEW", &words).await?;
         match token_in(kind, &data) {
             Err(ClientError::Rejected(sentence)) => Err(ClientError::LockLost(sentence)),
             renewed => renewed.map(drop),
@@ -246,7 +240,7 @@ impl Lock {
 
     /// Waits for the end of the user's command, and renews the lock meanwhile. If this process is `interrupted`, asks the command to end,
     /// and goes on waiting. If the lock is lost, the command gets SIGTERM, and SIGKILL before another machine can get the lock.
-    async fn hold_while_running(
+    async fn supervise(
         &self,
         client: &mut Client,
         held: &HeldLock,

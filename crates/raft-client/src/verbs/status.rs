@@ -54,7 +54,7 @@ const HEADINGS: [&str; 9] = [
 /// What `raft-client status` prints: a table of all nodes, remarks and alarms below it, and in the last line the health of the cluster.
 fn table(survey: &Survey) -> String {
     let rows = survey.nodes.iter().map(cells);
-    let lines = aligned(HEADINGS.map(str::to_owned), rows, usize::MAX);
+    let lines = aligned(HEADINGS, rows, usize::MAX);
     let mut text = lines.join("\n") + "\n";
     if !survey.recovered.is_empty() {
         let _ = writeln!(text, "This cluster was {}", survey.recovered);
@@ -114,10 +114,11 @@ pub(super) fn number_cell(row: &NodeRow, number: u64) -> String {
 /// Lays out a table: returns its lines, with each column as wide as its widest cell, and two spaces between columns. Columns on the right
 /// are left out if a line would be longer than `line_width`; the first one always stays.
 pub(super) fn aligned<const N: usize>(
-    headings: [String; N],
+    headings: [&str; N],
     rows: impl Iterator<Item = [String; N]>,
     line_width: usize,
 ) -> Vec<String> {
+    let headings = headings.map(str::to_owned);
     let rows: Vec<[String; N]> = std::iter::once(headings).chain(rows).collect();
     let width = |column: usize| {
         let widths = rows.iter().map(|row| row[column].chars().count());

@@ -48,9 +48,7 @@ impl Screen {
 
     fn show(&self, lines: &[String]) -> io::Result<()> {
         // Overwrites the old text instead of clearing the screen, which would flicker.
-        let mut text = String::from("\x1b[H");
-        text.push_str(&lines.join("\x1b[K\r\n"));
-        text.push_str("\x1b[K\x1b[J");
+        let text = format!("\x1b[H{}\x1b[K\x1b[J", lines.join("\x1b[K\r\n"));
         let mut out = io::stdout().lock();
         out.write_all(text.as_bytes())?;
         out.flush()
@@ -60,9 +58,8 @@ impl Screen {
 impl Drop for Screen {
     fn drop(&mut self) {
         // Ignore errors: the terminal may be closed.
-        let _ = io::stdout()
-            .write_all(END.as_bytes())
-            .and_then(|()| io::stdout().flush());
+        let _ = io::stdout().write_all(END.as_bytes());
+        let _ = io::stdout().flush();
     }
 }
 
@@ -98,7 +95,7 @@ impl Top {
             let size = size();
             let shown = match client.status().await {
                 Ok(survey) => {
-                    let commit = committed(&survey);
+                    let commit = survey.nodes.iter().map(|row| row.commit).max().unwrap_or(0);
                     let rate = before.map(|(then, old)| {
                         let seconds = begun.duration_since(then).as_secs_f64();
                         commit.saturating_sub(old) as f64 / seconds.max(0.001)
@@ -124,11 +121,6 @@ fn size() -> (usize, usize) {
     }
 }
 
-fn committed(survey: &Survey) -> u64 {
-    let commits = survey.nodes.iter().map(|row| row.commit);
-    commits.max().unwrap_or_default()
-}
-
 /// The screen of `raft-client top`, cut to a terminal of so many `columns` and `rows`: the health of the cluster, who leads, the table of
 /// the nodes, and the alarms. `rate` is the number of entries committed in a second, if that is known yet.
 fn lines(survey: &Survey, rate: Option<f64>, (columns, rows): (usize, usize)) -> Vec<String> {
@@ -144,28 +136,23 @@ fn lines(survey: &Survey, rate: Option<f64>, (columns, rows): (usize, usize)) ->
     let rate = rate.map_or(String::new(), |rate| {
         format!("; {rate:.0} entries a second")
     });
-    lines.push(cut(&format!("{leadership}{rate}"), columns));
+    lines.push(format!("{leadership}{rate}"));
     lines.push(String::new());
-    let alarms: Vec<String> = survey
-        .alarms
-        .iter()
-        .flat_map(|alarm| wrapped(&format!("[ALARM] {alarm}"), columns))
-        .collect();
+    let alarms = survey.alarms.iter().map(|it| format!("[ALARM] {it}"));
+    let alarms: Vec<String> = alarms.flat_map(|it| wrapped(&it, columns)).collect();
     // If not everything fits, the alarms get up to half of the free rows, and the table gets the rest.
     let free = rows.saturating_sub(lines.len());
     let table_rows = free - alarms.len().min(free / 2);
     let nodes = survey.nodes.iter().map(cells);
-    let table = aligned(HEADINGS.map(str::to_owned), nodes, columns);
-    let mut table: Vec<String> = table.iter().map(|line| cut(line, columns)).collect();
+    let mut table = aligned(HEADINGS, nodes, columns);
     if table.len() > table_rows {
         // The last row says how many nodes are left out.
         let hidden = table.split_off(table_rows.saturating_sub(1)).len();
-        table.push(cut(&format!("and {hidden} more nodes"), columns));
+        table.push(format!("and {hidden} more nodes"));
     }
     lines.extend(table);
     lines.extend(alarms);
-    lines.truncate(rows);
-    lines
+    lines.iter().take(rows).map(|it| cut(it, columns)).collect()
 }
 
 /// The columns, the most important first, because a narrow window cuts off the last ones.
