@@ -291,6 +291,7 @@ impl Client {
         Instant::now() + self.options.timeout.min(TIMEOUT_MAX)
     }
 
+    /// The least time that must be left for another attempt: see [`LAST_ATTEMPT_MIN`].
     fn shortest_attempt(&self) -> Duration {
         LAST_ATTEMPT_MIN.min(self.options.timeout / 4)
     }
@@ -378,7 +379,7 @@ impl Client {
     ) -> Option<Result<Reply, (SocketAddr, CallFailure)>> {
         // The addresses that are still to try. The last one is next.
         let mut to_try = self.known_node();
-        let (mut tried, mut has_endpoints, mut redirects) = (to_try.clone(), false, 0);
+        let (mut tried, mut has_listed_endpoints, mut redirects) = (to_try.clone(), false, 0);
         loop {
             let min_left = match attempts.most_informative {
                 // Without any failure to report, even a short attempt is better than none.
@@ -389,7 +390,8 @@ impl Client {
                 return None;
             }
             let Some(address) = to_try.pop() else {
-                if std::mem::replace(&mut has_endpoints, true) {
+                // The first time, the list is filled with the addresses of the endpoints. The second time, all were tried.
+                if std::mem::replace(&mut has_listed_endpoints, true) {
                     return None;
                 }
                 to_try = self.candidates(deadline, attempts, looked_up.take()).await;
@@ -404,6 +406,7 @@ impl Client {
                 Err(failure) => failure,
             };
             attempts.note_failure(request, address, &failure);
+            // After a failure that "leaves doubt", the node may have carried out the request.
             let repeatable = request.may_repeat() || !failure.leaves_doubt();
             if failure.is_final() || !repeatable {
                 return Some(Err((address, failure)));
@@ -512,6 +515,7 @@ impl Client {
             connections.close(address, Some(&calls));
             return Err(failure);
         };
+        // The node has answered, so the connection stays. Its refusal also says which cluster it belongs to.
         if failure.is_denial() {
             self.denied_by = Some(address);
         }
@@ -519,7 +523,8 @@ impl Client {
         Err(failure)
     }
 
-    /// Remembers the cluster that answered first, and refuses any other (rule: only the first introducer founds).
+    /// Checks the cluster `id` in an answer of the node at `address`. The client remembers the first id that it sees, and an answer with any
+    /// other one is a failure. An empty id says nothing. (Rule: only the first introducer founds.)
     pub(crate) fn pin_cluster(
         &mut self,
         address: SocketAddr,

@@ -535,7 +535,7 @@ impl Survivors {
         let source = self.source();
         source.ask(&self.credentials, request).await?;
         let name = source.name();
-        while Instant::reply() < deadline {
+        while Instant::now() < deadline {
             if let Ok(Some(reply)) = source.ask(&self.credentials, look_request()).await
                 && reply.cluster_id == self.successor
             {

@@ -37,8 +37,8 @@ pub(crate) struct Round {
 }
 
 impl Round {
-    /// Whether the retries that have `begun` should end before their deadline, because they would go on until `next_attempt`
-    /// although every address has refused for good. Only for a request that no node has ever answered.
+    /// Whether to give up before the deadline: in this round every address has refused for good, and the `next_attempt` would come more than
+    /// [`REFUSED_PATIENCE`] after the retries have `begun`. Only for a request that no node has ever answered.
     pub(crate) fn is_hopeless(&self, begun: Instant, next_attempt: Instant) -> bool {
         let mut failures = self.failures.iter();
         self.unresolved.is_empty()

@@ -76,8 +76,9 @@ impl Client {
 }
 
 impl Watch<'_> {
-    /// Waits for the next change, or for news that the index advanced. When the node fails, the watch continues at
-    /// another node after the last delivered index. It is safe to drop the returned future and call again.
+    /// Waits for the changes of the next log entry that concerns this watch, or for news that the index has advanced. If no node serves the
+    /// watch, or its node fails, it is opened at another node, after the last index that was delivered. It is safe to drop the returned
+    /// future and call again.
     ///
     /// # Errors
     /// [`ClientError::Compacted`] when no node keeps the changes from the next index on; any other error when no node

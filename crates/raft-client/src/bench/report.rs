@@ -159,7 +159,7 @@ impl Report {
         text
     }
 
-    /// The first line of the report: what was done, by how many callers, over which connections.
+    /// The first line of the report of a benchmark, such as `put by 64 callers, over 8 connections to 3 endpoints; 256 bytes; 1000 keys`.
     fn load_in_words(&self) -> String {
         let plan = &self.plan;
         let mut what = format!(

@@ -61,7 +61,7 @@ macro_rules! check {
             name: $name,
             look: $look,
             is_base: $is_base,
-            run: |trial| Box::pin($run()),
+            run: |trial| Box::pin($run(trial)),
         }
     };
 }
@@ -767,7 +767,6 @@ async fn expect_unchanged(machine: &mut Machine, done: &str) -> Result<(), End> 
 /// Checks that the `answer` of the state machine to a wrong call is a refusal with this gRPC `code`, and that the call has changed
 /// nothing. `done` says in the report of a fault what the check has sent.
 async fn expect_refusal<T>(
-    trial: &mut Trial,
     machine: &mut Machine,
     answer: Result<T, Status>,
     code: Code,

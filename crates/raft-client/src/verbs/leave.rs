@@ -21,12 +21,14 @@ pub struct Leave {
 }
 
 impl Leave {
-    /// Takes a node out of the cluster for good: the named one, or the one at the endpoint.
+    /// Runs `raft-client leave`: asks the leader to remove a node from the cluster for good. It is the node that the user has named, or else
+    /// the one at the endpoint. The leader may refuse because it needs the node as a voter; then the exit code is 1.
     pub(super) async fn run(&self, client: &mut Client) -> Result<Output, ClientError> {
         let node = match &self.node {
             Some(word) => client.node_called(word).await?,
             None => client.node_behind_endpoint().await?,
         };
+        // A node without a name is called by the beginning of its id, which is then not shown twice.
         let name = match called(&node) {
             name if name == short_id(&node) => name,
             name => format!("{name} ({})", short_id(&node)),

@@ -51,9 +51,11 @@ pub struct Recover {
 }
 
 impl Recover {
-    /// Shows what is left of the cluster and what will be lost, asks for a confirmation, and begins a new
-    /// cluster with the best log. With `--withdraw` it takes the promises of an earlier attempt back.
+    /// Runs `raft-client recover`, for a cluster that has lost the majority of its voters for good. Shows what is left of it and what will be
+    /// lost, asks for a confirmation, makes all surviving nodes promise to take part, and begins a new cluster with the best log. With
+    /// `--withdraw` it only releases the nodes from the promises of an earlier attempt.
     pub(super) async fn run(&self, client: &mut Client) -> Result<Output, ClientError> {
+        // `--data` names the directory of a node that does not run, whose log is to be used.
         let stopped = self.data.as_deref().map(Stopped::open).transpose();
         let stopped = stopped.map_err(|error| ClientError::NoRecovery(error.to_string()))?;
         let mut survivors = client.survivors(stopped).await?;

@@ -204,7 +204,7 @@ struct SnapshotDescription {
 }
 
 impl SnapshotDescription {
-    /// Reads and checks the snapshot in a file, and collects what the person may want to know about it.
+    /// Verifies every checksum of a saved snapshot file, and collects from it what `raft-client snapshot inspect` shows.
     fn in_file(path: &Path) -> Result<SnapshotDescription, ClientError> {
         let reader = SnapshotReader::of_file(path)?;
         reader.verify()?;

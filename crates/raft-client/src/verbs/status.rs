@@ -67,7 +67,7 @@ fn table(survey: &Survey) -> String {
     for alarm in &survey.alarms {
         let _ = writeln!(text, "[ALARM] {alarm}");
     }
-    for missing_learner in &survey.verdict.missing_learner {
+    for missing_learner in &survey.verdict.remains {
         let _ = writeln!(text, "{missing_learner}.");
     }
     let _ = writeln!(text, "{}", survey.verdict);

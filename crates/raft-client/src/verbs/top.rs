@@ -86,8 +86,8 @@ impl Top {
         Ok(Output::default())
     }
 
-    /// Asks for the status again and again, and shows it. The rate of entries comes from two consecutive
-    /// commit indexes.
+    /// The loop of `raft-client top`: asks the cluster for its status once in each interval, and draws it on the screen. It computes the rate
+    /// of entries from the commit index of this round and of the one `before`. Returns only when the terminal cannot be written.
     async fn refresh_forever(&self, client: &mut Client, screen: &Screen) -> io::Result<()> {
         let mut before: Option<(Instant, u64)> = None;
         loop {

@@ -82,8 +82,8 @@ impl Watch {
         }
     }
 
-    /// Prints every change, until the person interrupts, the number of changes is reached, or the reader
-    /// closes the output.
+    /// Runs `raft-client WATCH`: prints every change of the keys, until the person interrupts, `--count` changes are printed, or the reader of
+    /// the output has closed it.
     pub(super) async fn run(&self, client: &mut Client) -> Result<Output, ClientError> {
         let mut left = self.count.unwrap_or(u64::MAX);
         let mut watch = client.watch(self.query()?.into(), self.from);
