@@ -27,6 +27,7 @@ mod body;
 mod connections;
 pub mod descriptors;
 mod opening;
+mod settings;
 
 use std::convert::Infallible;
 use std::future::Future;
@@ -54,54 +55,11 @@ use tonic::transport::server::TcpConnectInfo;
 use crate::gather::Gather;
 use crate::status::Reader;
 use body::{AnswerBody, RequestBody};
-pub use connections::{Call, Connection, Door, Held, exposition};
+pub use connections::{Call, Connection, Door, Ends, Held, exposition};
 use connections::{Reason, Slot};
+pub use opening::Socket;
 use opening::{Opened, may_speak, open, socket, without_certificate};
-
-/// A new connection must begin to speak within this time: the first byte of a request on a web port, and on all other
-/// ports as many bytes as the preface of HTTP/2 has. A request over HTTP/1 has more. On a secure port, the handshake of TLS
-/// must be over by then, too.
-pub const GREETING_DEADLINE: Duration = Duration::from_secs(5);
-
-/// The header of a request over HTTP/1 must be complete within this time after the previous request. So idle
-/// connections end, too. (Over HTTP/2, an incomplete header stops the caller from answering pings, and [`KEEP_ALIVE`]
-/// ends the connection.)
-pub const HEADER_DEADLINE: Duration = Duration::from_secs(75);
-
-/// Within this time [`BODY_PIECE`] more bytes of a message must arrive, or its end. The first message begins
-/// with the call.
-pub const BODY_DEADLINE: Duration = Duration::from_secs(10);
-
-/// See [`BODY_DEADLINE`].
-pub const BODY_PIECE: usize = 16 << 10;
-
-/// How often HTTP/2 sends a ping, and how long it waits for the answer.
-pub const KEEP_ALIVE: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(5));
-
-/// The kernel gives up a connection whose data is not acknowledged for this long. So after a network failure a
-/// new connection is tried soon, instead of waiting until the old one sends again.
-pub const UNACKNOWLEDGED: Duration = Duration::from_secs(3);
-
-/// A caller over HTTP/1 may stop reading for so long, as a program does that was stopped with Ctrl-Z, or that writes to a
-/// slow terminal. To the kernel such a caller looks like one that does not acknowledge, so [`UNACKNOWLEDGED`] would end its
-/// connection. (Over HTTP/2, a caller that stops reading answers no pings, and [`KEEP_ALIVE`] ends the connection.)
-pub const READING_PAUSE: Duration = Duration::from_secs(60);
-
-/// How many bytes the system may hold for a connection before they are sent. A later message on the same
-/// connection waits behind no more than these.
-pub const UNSENT_BYTES: u32 = 128 << 10;
-
-/// How long a newcomer waits until the connection that must make room is closed.
-pub const GIVING_WAY: Duration = Duration::from_secs(1);
-
-/// When the certificate of a caller has ended, calls that have begun on its connection may take so much longer.
-pub const LAST_CALLS: Duration = Duration::from_secs(5);
-
-/// Pause after an error that concerns the whole process, such as too many open files.
-pub const ACCEPT_RETRY: Duration = Duration::from_millis(50);
-
-/// The log repeats the same reason for the same address no more often than this.
-pub const LOG_REPEAT_INTERVAL: Duration = Duration::from_secs(60);
+pub use settings::*;
 
 /// The largest header of a request over HTTP/1, in bytes.
 const WEB_HEADER_BYTES: usize = 16 << 10;
@@ -111,17 +69,6 @@ const HTTP_2: &[u8] = b"PRI";
 
 /// The preface of HTTP/2, and the head of the frame that must follow it.
 const PREFACE_BYTES: usize = 24 + 9;
-
-/// The protocol of a port.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Protocol {
-    /// gRPC, only over HTTP/2.
-    Grpc,
-    /// Web pages, over HTTP/1.
-    Web,
-    /// gRPC over HTTP/2, and other requests over HTTP/1 or HTTP/2.
-    Both,
-}
 
 /// Who answers the requests of a port.
 #[derive(Clone)]
@@ -140,57 +87,6 @@ impl From<Router> for Routers {
         }
     }
 }
-
-/// The limits of a port.
-#[derive(Clone, Copy, Debug)]
-pub struct Limits {
-    /// Connections at the same time.
-    pub connections: usize,
-    /// Bytes in memory, of all connections together: of requests that are not complete, and of answers that are
-    /// not read.
-    pub held_bytes: usize,
-    /// The largest message. A larger one is refused as soon as its length is known.
-    pub message_bytes: usize,
-    /// Calls that one connection may have open.
-    pub streams: u32,
-    /// HTTP/2 windows: of one call, and of a connection, in bytes.
-    pub windows: (u32, u32),
-    /// See [`GREETING_DEADLINE`].
-    pub greeting: Duration,
-    /// See [`BODY_DEADLINE`].
-    pub body: Duration,
-    /// See [`READING_PAUSE`].
-    pub reading_pause: Duration,
-}
-
-impl Default for Limits {
-    fn default() -> Limits {
-        Limits {
-            connections: 256,
-            held_bytes: 16 << 20,
-            message_bytes: 4 << 20,
-            streams: 256,
-            windows: (64 << 10, 1 << 20),
-            greeting: GREETING_DEADLINE,
-            body: BODY_DEADLINE,
-            reading_pause: READING_PAUSE,
-        }
-    }
-}
-
-/// The two addresses of an accepted connection.
-#[derive(Clone, Copy, Debug)]
-pub struct Ends {
-    /// The caller.
-    pub from: SocketAddr,
-    /// The address that it called.
-    pub to: SocketAddr,
-}
-
-/// What a connection is made of. Everything above it is compiled for any socket: once, and not for each kind and program.
-pub trait Socket: AsyncRead + AsyncWrite + AsFd + Send + Unpin {}
-
-impl<IO: AsyncRead + AsyncWrite + AsFd + Send + Unpin> Socket for IO {}
 
 /// A source of connections.
 pub trait Listener: Send + 'static {

@@ -10,8 +10,8 @@ use tokio::time::{Sleep, sleep};
 use tonic::Status;
 use tonic::codegen::{Body, Bytes, StdError};
 
-use super::BODY_PIECE;
 use super::connections::{Call, Reason};
+use super::settings::BODY_PIECE;
 use crate::raft::{ErrorDetail, ErrorKind};
 use crate::status::{Reader, kind_status};
 

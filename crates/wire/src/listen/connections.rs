@@ -3,14 +3,15 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io;
-use std::net::{IpAddr, Ipv6Addr};
+use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 
-use super::{Ends, GIVING_WAY, LOG_REPEAT_INTERVAL, Limits, Protocol, descriptors};
+use super::descriptors;
+use super::settings::{GIVING_WAY, LOG_REPEAT_INTERVAL, Limits, Protocol};
 use crate::tls::{Identity, Speaker};
 
 /// The memory that an open call counts for, besides its bytes.
@@ -89,6 +90,15 @@ struct OpenConnections {
     last_serial: u64,
     /// The sum of their `charged`.
     held: usize,
+}
+
+/// The two addresses of an accepted connection.
+#[derive(Clone, Copy, Debug)]
+pub struct Ends {
+    /// The caller.
+    pub from: SocketAddr,
+    /// The address that it called.
+    pub to: SocketAddr,
 }
 
 /// An open connection.

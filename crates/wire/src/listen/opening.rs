@@ -1,16 +1,15 @@
 //! How a connection to a secure port begins: with TLS, or with plain text. So the port learns who calls.
 
 use std::io;
-use std::os::fd::{AsFd as _, BorrowedFd};
+use std::os::fd::{AsFd, BorrowedFd};
 use std::time::Duration;
 
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, copy, sink};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, copy, sink};
 use tokio::time::timeout;
 use tokio_rustls::server::TlsStream;
 use tokio_util::either::Either;
 
-use super::connections::{Connection, Reason};
-use super::{Ends, Socket};
+use super::connections::{Connection, Ends, Reason};
 use crate::is_local;
 use crate::tls::{self, Identity, Speaker};
 
@@ -22,6 +21,11 @@ const HANDSHAKE_BYTES: usize = 64 << 10;
 
 /// How long, and for how many bytes, a refused caller may go on sending before its connection is closed.
 const LINGER: (Duration, u64) = (Duration::from_secs(1), 64 << 10);
+
+/// What a connection is made of. Everything above it is compiled for any socket: once, and not for each kind and program.
+pub trait Socket: AsyncRead + AsyncWrite + AsFd + Send + Unpin {}
+
+impl<IO: AsyncRead + AsyncWrite + AsFd + Send + Unpin> Socket for IO {}
 
 /// A connection with plain text, or with TLS.
 pub(super) type Opened = Either<Box<dyn Socket>, Box<TlsStream<Box<dyn Socket>>>>;

@@ -66,7 +66,7 @@ async fn a_newcomer_takes_the_place_of_the_idlest_of_the_address_that_has_most()
         let mut stream = dial(2, address).await;
         ask(&mut stream).await.unwrap();
         leaked.push(stream);
-        tokio::time::sleep(Duration::from_millis(5)).await;
+        sleep(Duration::from_millis(5)).await;
     }
     assert_eq!(door.shortage(), None);
     ask(&mut leaked[0]).await.unwrap();
@@ -130,7 +130,7 @@ async fn who_says_nothing_goes_and_who_has_spoken_may_stay() {
     let mut answer = Vec::new();
     let closed = tokio::time::timeout(SOON, silent.read_to_end(&mut answer));
     assert_eq!(closed.await.unwrap().unwrap(), 0);
-    tokio::time::sleep(Duration::from_millis(100)).await;
+    sleep(Duration::from_millis(100)).await;
     ask(&mut honest).await.unwrap();
 }
 
@@ -168,7 +168,7 @@ async fn a_reader_may_pause_but_not_for_ever() {
         ..Limits::default()
     };
     let (door, _silent) = ask(short).await;
-    tokio::time::sleep(UNACKNOWLEDGED * 2).await;
+    sleep(UNACKNOWLEDGED * 2).await;
     assert_eq!(door.connections(), 0);
     let mut answer = Vec::new();
     let read = tokio::time::timeout(SOON, pausing.read_to_end(&mut answer));
@@ -282,7 +282,7 @@ async fn who_holds_too_much_is_closed_and_the_idlest_first() {
     for from in [1, 1, 1, 2] {
         let from = ([10, 0, 0, from], 1).into();
         slots.push(door.enter(Ends { from, to: NOWHERE }).await.unwrap());
-        tokio::time::sleep(Duration::from_millis(5)).await;
+        sleep(Duration::from_millis(5)).await;
     }
     let lost = |slots: &[Slot]| -> Vec<bool> {
         let connections = slots.iter().map(|slot| &slot.connection);

@@ -48,7 +48,7 @@ fn every_certificate_says_which_key_has_signed_it() {
     let client = authority.credential("shop", Role::Writer, HOUR).unwrap();
     let applicant = Applicant::with_token(&authority.token().unwrap().to_string()).unwrap();
     let joined = applicant.file(ID, &certify(&authority, &applicant, ID));
-    let node = authority.node(ID).unwrap().shown.present();
+    let node = authority.node(ID).unwrap().own_certificate.present();
     let node = node.end_entity_cert().unwrap().clone();
     let in_file = |text: &str| -> Vec<CertificateDer<'static>> {
         CertificateDer::pem_slice_iter(text.as_bytes())
@@ -180,13 +180,13 @@ async fn who_is_refused_hears_why() {
     let foreign = Credential::parse(text.as_bytes()).unwrap();
     for credential in [&foreign, &theirs.node(9).unwrap().credential] {
         let error = refusal(credential, None).await;
-        assert_eq!(error.kind(), io::ErrorKind::PermissionDenied);
+        assert_eq!(error.kind(), PermissionDenied);
         assert!(error.to_string().contains("another authority"), "{error}");
     }
     let ended = ours.credential_until("shop", Role::Writer, HOUR).unwrap();
     let ended = Credential::parse(ended.as_bytes()).unwrap();
     let error = refusal(&ended, None).await;
-    assert_eq!(error.kind(), io::ErrorKind::PermissionDenied);
+    assert_eq!(error.kind(), PermissionDenied);
     assert!(error.to_string().contains("has ended"), "{error}");
     let node = ours.node(9).unwrap().credential;
     let error = refusal(&node, Some(8)).await;
