@@ -127,7 +127,7 @@ struct Answers {
     answers: Vec<(SocketAddr, StatusReply)>,
     silent: BTreeMap<SocketAddr, CallFailure>,
     unresolved: Vec<String>,
-    /// See [`Answers::find_idle`].
+    /// See [`Answers::find_idle_voters`].
     idle: BTreeSet<Bytes>,
 }
 
