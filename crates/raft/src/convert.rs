@@ -140,7 +140,7 @@ pub fn receipts(receipts: Receipts) -> Option<pb::Receipts> {
 }
 
 /// The place for receipts in a message to a peer. `None`: such a message has none.
-pub fn place_of_receipts(message: &mut pb::PeerMessage) -> Option<&mut Option<pb::Receipts>> {
+pub fn receipts_field(message: &mut pb::PeerMessage) -> Option<&mut Option<pb::Receipts>> {
     match message.body.as_mut()? {
         Body::AppendEntries(append) => Some(&mut append.receipts),
         Body::AppendEntriesReply(reply) => Some(&mut reply.receipts),

@@ -4,12 +4,12 @@
 //! commits, and hands what is committed to the state machine beside it. Consensus itself is
 //! [`raft_core`], a value; this crate gives it a clock, a disk, peers, clients and a state machine.
 //!
-//! ## The rooms
+//! ## The modules
 //!
 //! Imports go one way: each of these uses those below it, and none above it. A test holds them to that.
 //!
 //! 1. [`server`] starts everything, and stops it in the right order.
-//! 2. [`standby`]: a node whose core does not run, because its log is damaged or missing, or because a person took
+//! 2. [`out_of_service`]: a node whose core does not run, because its log is damaged or missing, or because a person took
 //!    the node out of the cluster. It answers `status`, and nothing else.
 //! 3. [`clients`]: what clients ask. Any node answers; what only the leader can do is forwarded.
 //! 4. [`reports`]: what people see. Status, health, metrics, and why requests are not served.
@@ -24,7 +24,7 @@
 //! ## The path of one entry
 //!
 //! 1. [`clients::service`]: `put_entry` takes the request on any node, from a call, from a stream of many requests
-//!    ([`clients::many`]) or over HTTP ([`clients::web`]); a follower forwards it to the leader ([`clients::forward`]). The request waits for an answer with the outcome of its entry.
+//!    ([`clients::call_stream`]) or over HTTP ([`clients::web`]); a follower forwards it to the leader ([`clients::forward`]). The request waits for an answer with the outcome of its entry.
 //! 2. [`node::driver`]: the one loop. All entries that wait become one batch (**digest_entries**), one step of the
 //!    core. The core's effects leave at once: AppendEntries to every peer ([`node::links`]), one write to the disk's
 //!    thread ([`node::disk`]). Neither waits for the other.
@@ -47,7 +47,7 @@
 //!   when its identity has left the cluster (rule: removed for good), or when its disk has lost promises (rule:
 //!   receipts).
 //!
-//! In a secure cluster ([`wire::tls`]), [`shared::connections`] and the port show certificates, and [`clients::speakers`]
+//! In a secure cluster ([`wire::tls`]), [`shared::connections`] and the port show certificates, and [`clients::access`]
 //! refuses who may not ask.
 
 #![allow(rustdoc::private_intra_doc_links)] // This page is for readers of the sources.
@@ -59,15 +59,15 @@ pub use shared::Ending;
 
 /// What clients ask.
 mod clients {
+    pub mod access;
+    pub mod call_stream;
     pub mod certify;
     pub mod credentials;
     pub mod forward;
     pub mod gossip_key;
-    pub mod many;
     pub mod reads;
     pub mod securing;
     pub mod service;
-    pub mod speakers;
     pub mod tokens;
     pub mod watch;
     pub mod web;
@@ -77,9 +77,9 @@ mod clients {
 mod cluster {
     pub mod certificates;
     pub mod founding;
-    pub mod hints;
     pub mod membership;
-    pub mod others;
+    pub mod newcomers;
+    pub mod other_clusters;
     pub mod recovery;
 }
 
@@ -90,12 +90,12 @@ mod node {
     pub mod committed;
     pub mod directory;
     pub mod disk;
+    pub mod disk_space;
     pub mod driver;
     pub mod events;
     pub mod inbound;
     pub mod links;
     pub mod probes;
-    pub mod room;
     pub mod waiters;
 }
 
@@ -128,9 +128,9 @@ pub mod convert;
 mod limits;
 mod logging;
 mod net;
+mod out_of_service;
 mod server;
 mod shared;
-mod standby;
 
 /// Locks `mutex`, also when a holder has panicked: every critical section of this crate is a single assignment or
 /// insertion, so the value is whole.

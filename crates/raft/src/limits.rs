@@ -16,7 +16,7 @@ pub const INBOX_BATCH: usize = 1024;
 
 /// A node that has learned of the end of its cluster runs on for so long, so that the other nodes can learn of it
 /// from their leader (rule: when a cluster may dissolve).
-pub const LAST_WORDS: Duration = Duration::from_secs(1);
+pub const DISSOLVE_DELAY: Duration = Duration::from_secs(1);
 
 // ---- messages and streams between nodes ----
 
@@ -37,7 +37,7 @@ pub const BULK_QUEUE_MARGIN: usize = 64;
 pub const CONNECT_DEADLINE: Duration = Duration::from_secs(1);
 
 /// If a node may be at several addresses, the next one is tried when the previous one has not answered for so long.
-pub const NEXT_PLACE: Duration = Duration::from_millis(100);
+pub const NEXT_ADDRESS: Duration = Duration::from_millis(100);
 
 /// Refused streams of one address are logged at most this often. All of them are counted.
 pub const REFUSALS_LOGGED: Duration = Duration::from_secs(10);
@@ -188,7 +188,7 @@ pub const WATCH_WINDOW_BYTES: (u32, u32) = (64 << 10, 64 << 10);
 pub const WATCH_WAIT: Duration = Duration::from_secs(30);
 
 /// How often slow clients are looked for.
-pub const WATCH_LOOK: Duration = Duration::from_secs(1);
+pub const WATCH_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A watch ends at a node that has known no leader for so long.
 pub const WATCH_LEADERLESS: Duration = Duration::from_secs(3);
@@ -209,7 +209,7 @@ pub const EXECUTE_DEADLINE: Duration = Duration::from_secs(10);
 pub const HANDSHAKE_DEADLINE: Duration = Duration::from_secs(12);
 
 /// The state machine is asked this often whether it still answers. So a process that hangs is noticed when all is quiet, too.
-pub const MACHINE_LOOK: Duration = Duration::from_secs(10);
+pub const MACHINE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// If it does not answer that for so long, the epoch ends. A program may do nothing else while it reads or writes a large state.
 pub const MACHINE_SILENCE: Duration = Duration::from_secs(60);

@@ -51,7 +51,7 @@ fn main() -> ExitCode {
 }
 
 /// Runs the daemon. If it does not end because it was told to, says why.
-fn run(config: config::Config) -> Result<(), output::Failure> {
+fn run(config: config::Config) -> Result<(), output::ClientError> {
     Err(match raft::run(config) {
         Ok(Ending::Stopped) => return Ok(()),
         Ok(Ending::Retired(sentence)) => {

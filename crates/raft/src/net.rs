@@ -17,7 +17,7 @@ use tonic::transport::{Channel, Endpoint};
 use wire::connect::{Io, Opening, connect};
 use wire::listen::{KEEP_ALIVE, prepare};
 
-use crate::limits::{NEXT_PLACE, WINDOW_BYTES};
+use crate::limits::{NEXT_ADDRESS, WINDOW_BYTES};
 
 /// Opens a TCP connection from the address `bind`, unless that is unspecified. So a firewall rule for this address cuts
 /// the node off in both directions.
@@ -37,22 +37,22 @@ pub async fn dial(address: SocketAddr, bind: IpAddr, deadline: Duration) -> io::
     Ok(stream)
 }
 
-/// Opens a TCP connection to the first of `places` that accepts one. They should all belong to the same process. The
+/// Opens a TCP connection to the first of `addresses` that accepts one. They should all belong to the same process. The
 /// caller must check who answers.
 pub async fn dial_any(
-    places: &[SocketAddr],
+    addresses: &[SocketAddr],
     bind: IpAddr,
     deadline: Duration,
 ) -> io::Result<TcpStream> {
-    let attempts = places.iter().zip(0..).map(|(place, earlier)| {
+    let attempts = addresses.iter().zip(0..).map(|(address, earlier)| {
         Box::pin(async move {
             if earlier > 0 {
-                tokio::time::sleep(NEXT_PLACE * earlier).await;
+                tokio::time::sleep(NEXT_ADDRESS * earlier).await;
             }
-            dial(*place, bind, deadline).await
+            dial(*address, bind, deadline).await
         })
     });
-    match places {
+    match addresses {
         [] => Err(io::ErrorKind::AddrNotAvailable.into()),
         [one] => dial(*one, bind, deadline).await,
         _ => select_ok(attempts).await.map(|(stream, _)| stream),

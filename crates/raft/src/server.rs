@@ -23,18 +23,18 @@ use wire::raft::raft_server::RaftServer;
 use wire::raft::{self as pb, Role};
 use wire::tls::newcomers::Secrets;
 
+use crate::clients::access;
 use crate::clients::certify::CertificateService;
 use crate::clients::gossip_key;
 use crate::clients::securing;
 use crate::clients::service::ClientService;
-use crate::clients::speakers;
 use crate::clients::tokens;
 use crate::clients::web;
 use crate::cluster::certificates;
 use crate::cluster::founding;
-use crate::cluster::hints;
-use crate::cluster::membership::{self, View};
-use crate::cluster::others;
+use crate::cluster::membership::{self, MemberView};
+use crate::cluster::newcomers;
+use crate::cluster::other_clusters;
 use crate::cluster::recovery;
 use crate::limits::{FAREWELL, INBOX, LEAVE_DEADLINE, MAX_MESSAGE_BYTES};
 use crate::locked;
@@ -43,21 +43,21 @@ use crate::node::ask::{Ask, ask};
 use crate::node::committed::Committed;
 use crate::node::directory::{self, Directory, Opened};
 use crate::node::disk::Disk;
+use crate::node::disk_space::DiskSpace;
 use crate::node::driver::{Driver, Parts};
 use crate::node::inbound::Streams;
-use crate::node::room::Room;
 use crate::node::waiters::Waiters;
+use crate::out_of_service::joining;
+use crate::out_of_service::lost_log;
+use crate::out_of_service::repair;
+use crate::out_of_service::taken_out;
 use crate::peers::service::PeerService;
 use crate::peers::stopping;
 use crate::reports::http;
 use crate::say;
 use crate::shared::receipts;
 use crate::shared::securing::{note_plain_text, without_certificate};
-use crate::shared::{Ending, Shared};
-use crate::standby::joining;
-use crate::standby::memory;
-use crate::standby::repair;
-use crate::standby::taken_out;
+use crate::shared::{DaemonState, Ending};
 use crate::state_machine::apply::Apply;
 use crate::state_machine::comparison::Comparison;
 use crate::state_machine::snapshots::Snapshots;
@@ -120,7 +120,7 @@ pub fn run(config: Config) -> anyhow::Result<Ending> {
 }
 
 /// The ports for gRPC and for the web pages.
-type Ports = (std::net::TcpListener, std::net::TcpListener);
+type Listeners = (std::net::TcpListener, std::net::TcpListener);
 
 /// Runs the daemon until `shutdown` resolves, or until it must end by itself.
 async fn run_until(
@@ -143,12 +143,12 @@ async fn run_until(
         (config.introducer, config.found_alone) = (false, false);
     }
     let config = Arc::new(config);
-    let (directory, member, ports) = match prepare(&config, &level, shutdown.as_mut()).await? {
+    let (directory, member, listeners) = match prepare(&config, &level, shutdown.as_mut()).await? {
         Continue(prepared) => prepared,
         Break(ending) => return Ok(ending),
     };
     if let Some(id) = directory.node_id()?.or(member) {
-        let joined = joining::join(id, &config, (&ports.0, &ports.1), level.clone());
+        let joined = joining::join(id, &config, (&listeners.0, &listeners.1), level.clone());
         tokio::select! {
             joined = joined => joined?,
             () = shutdown.as_mut() => return Ok(Ending::Stopped),
@@ -159,7 +159,7 @@ async fn run_until(
         &config,
         directory,
         member,
-        &ports,
+        &listeners,
         &level,
         shutdown.as_mut(),
     );
@@ -170,7 +170,7 @@ async fn run_until(
     let daemon = Daemon::start(config, directory, opened, began)?;
     daemon.shared.metrics.log_damages.inc_by(repairs);
     daemon.shared.metrics.log_repairs.inc_by(repairs);
-    daemon.serve_until(ports, level, shutdown).await
+    daemon.serve_until(listeners, level, shutdown).await
 }
 
 /// Takes the ports and locks the data directory. Returns them, with the id that `member` gives this node if its disk is
@@ -182,7 +182,7 @@ async fn prepare(
     config: &Arc<Config>,
     level: &LevelHandle,
     mut shutdown: Pin<&mut impl Future<Output = ()>>,
-) -> anyhow::Result<ControlFlow<Ending, (Directory, Option<NodeId>, Ports)>> {
+) -> anyhow::Result<ControlFlow<Ending, (Directory, Option<NodeId>, Listeners)>> {
     tokio::select! {
         () = wire::await_address(config.bind_ip, |sentence| say!(warn, "SELF", "{sentence}")) => {}
         () = shutdown.as_mut() => return Ok(Break(Ending::Stopped)),
@@ -200,7 +200,7 @@ async fn prepare(
         }
     }
     // The folder is read before the ports are taken, and a node without its folder still answers `status` there.
-    let directory = match memory::look(config)? {
+    let directory = match lost_log::look(config)? {
         Some(lost) => Err(lost),
         None => Ok(Directory::open(config)?),
     };
@@ -209,7 +209,7 @@ async fn prepare(
     let directory = match directory {
         Ok(directory) => directory,
         Err(lost) => {
-            let ending = memory::wait(lost, config, (&rpc, &web), level.clone(), shutdown).await;
+            let ending = lost_log::wait(lost, config, (&rpc, &web), level.clone(), shutdown).await;
             return ending.map(Break);
         }
     };
@@ -241,7 +241,7 @@ async fn open_or_repair(
     config: &Arc<Config>,
     mut directory: Directory,
     member: Option<NodeId>,
-    (rpc, web): &Ports,
+    (rpc, web): &Listeners,
     level: &LevelHandle,
     mut shutdown: Pin<&mut impl Future<Output = ()>>,
 ) -> anyhow::Result<ControlFlow<Ending, (Directory, Opened, u64)>> {
@@ -253,9 +253,10 @@ async fn open_or_repair(
             Ok(opened) => return Ok(Continue((directory, opened, repairs))),
             Err(error) => error,
         };
-        let error = match memory::lost(error) {
+        let error = match lost_log::lost(error) {
             Ok(lost) => {
-                let ending = memory::wait(lost, config, (rpc, web), level.clone(), shutdown).await;
+                let ending =
+                    lost_log::wait(lost, config, (rpc, web), level.clone(), shutdown).await;
                 return ending.map(Break);
             }
             Err(error) => error,
@@ -291,7 +292,7 @@ async fn open(
 }
 
 struct Daemon {
-    shared: Arc<Shared>,
+    shared: Arc<DaemonState>,
     inbox: mpsc::Sender<Ask>,
     clients: Arc<ClientService>,
     peers: PeerService,
@@ -318,10 +319,10 @@ impl Daemon {
         let (id, boot) = (identity.node_id(), identity.boot());
         logging::set_pid(id);
         let addresses = directory::addresses(&config);
-        let mut shared = Shared::new(id, boot, config.clone(), addresses)?;
+        let mut shared = DaemonState::new(id, boot, config.clone(), addresses)?;
         shared.receipts = receipts;
         if let Some((index, newest)) = recovered.configurations.last() {
-            shared.go_by(&newest.agreement);
+            shared.adopt_agreement(&newest.agreement);
             // Who is no member is refused from the beginning.
             let newest = (*index, newest.clone());
             shared
@@ -341,13 +342,13 @@ impl Daemon {
         tokio::spawn(disk.clone().keep_witness(durable.clone()));
         tokio::spawn(receipts::write(shared.clone(), directory.disk()));
         let folder = directory.path().to_owned();
-        let room = Room::new(
+        let space = DiskSpace::new(
             folder,
             config.max_log_bytes,
             config.segment_bytes,
             disk.usage(),
         );
-        let room = Arc::new(room);
+        let space = Arc::new(space);
         say!(
             info,
             "ONLINE",
@@ -367,7 +368,7 @@ impl Daemon {
             shared.clone(),
             inbox.clone(),
             disk.clone(),
-            room.clone(),
+            space.clone(),
             streams.clone(),
         );
         // These two carry committed entries from the core to the state machine, and results back to the
@@ -396,7 +397,7 @@ impl Daemon {
             durable,
             waiters: waiters.clone(),
             committed: committed.clone(),
-            room: room.clone(),
+            space: space.clone(),
             fetch_snapshot: Box::new(move |from, position| fetcher.pull(from, position)),
         };
         let driver = Driver::new(raft, parts);
@@ -425,7 +426,7 @@ impl Daemon {
             peers: PeerService::new(
                 shared.clone(),
                 inbox.clone(),
-                room,
+                space,
                 snapshots,
                 streams,
                 disk.clone(),
@@ -441,7 +442,7 @@ impl Daemon {
     /// stopped in the right order. Returns why the daemon ends.
     async fn serve_until(
         self,
-        (rpc, web): Ports,
+        (rpc, web): Listeners,
         level: LevelHandle,
         shutdown: impl Future<Output = ()>,
     ) -> anyhow::Result<Ending> {
@@ -464,7 +465,7 @@ impl Daemon {
             async move { clients.not_ready().await }
         };
         let pages = http::router(self.shared.clone(), self.clients.clone(), not_ready, level);
-        let door = self.shared.doors.web.clone();
+        let door = self.shared.ports.web.clone();
         let web = tokio::spawn(door.serve(web, pages, std::future::pending()));
         let mut ending = self.shared.ending.subscribe();
         let ended = tokio::select! {
@@ -514,8 +515,8 @@ impl Daemon {
             grpc: routes.prepare().into_axum_router(),
             web: web::router(self.clients.clone(), &self.shared.config),
         };
-        let routers = speakers::guard(&self.shared, routers);
-        let door = self.shared.doors.rpc.clone();
+        let routers = access::guard(&self.shared, routers);
+        let door = self.shared.ports.rpc.clone();
         tokio::spawn(async move {
             // Dropping the reporter would end the streams of those who watch the health.
             let _health = health;
@@ -588,13 +589,13 @@ impl Daemon {
 
 /// Starts the tasks that run as long as the daemon. Returns what `member` knows.
 fn spawn_tasks(
-    shared: &Arc<Shared>,
+    shared: &Arc<DaemonState>,
     inbox: &mpsc::Sender<Ask>,
     driver: Driver,
     apply: Apply,
     comparison: Comparison,
-) -> watch::Receiver<Arc<View>> {
-    let (view_sender, view) = watch::channel(Arc::new(View::default()));
+) -> watch::Receiver<Arc<MemberView>> {
+    let (view_sender, view) = watch::channel(Arc::new(MemberView::default()));
     let guard = |name, task: tokio::task::JoinHandle<()>| guard(name, task, shared.clone());
     guard(
         "the driver",
@@ -603,19 +604,19 @@ fn spawn_tasks(
     guard("digest_commits", tokio::spawn(apply.run()));
     let members = membership::run(shared.clone(), view_sender);
     guard("the view of the members", tokio::spawn(members));
-    let hints = hints::run(shared.clone(), inbox.clone(), view.clone());
+    let hints = newcomers::run(shared.clone(), inbox.clone(), view.clone());
     guard("the hints for the reconciler", tokio::spawn(hints));
     let lobby = founding::run(shared.clone(), inbox.clone(), view.clone());
     guard("the lobby", tokio::spawn(lobby));
     guard("the comparison of outcomes", tokio::spawn(comparison.run()));
-    let others = others::run(shared.clone(), inbox.clone(), view.clone());
+    let others = other_clusters::run(shared.clone(), inbox.clone(), view.clone());
     guard("the watch for other clusters", tokio::spawn(others));
     view
 }
 
 /// Ends the daemon when one of its tasks panics. Then an invariant is broken, and going on could spread the damage. A
 /// crash is safe.
-fn guard(name: &'static str, task: tokio::task::JoinHandle<()>, shared: Arc<Shared>) {
+fn guard(name: &'static str, task: tokio::task::JoinHandle<()>, shared: Arc<DaemonState>) {
     tokio::spawn(async move {
         if let Err(error) = task.await
             && error.is_panic()

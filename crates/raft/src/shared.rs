@@ -3,8 +3,8 @@
 pub mod addresses;
 pub mod connections;
 pub mod credentials;
-pub mod doors;
 pub mod metrics;
+pub mod ports;
 pub mod queries;
 pub mod receipts;
 pub mod securing;
@@ -36,8 +36,8 @@ use crate::limits::{COMPARED_INDICES, MAX_PEERS};
 use crate::locked;
 use crate::shared::addresses::AddressBook;
 use crate::shared::credentials::{is_revoked, under};
-use crate::shared::doors::Doors;
 use crate::shared::metrics::Metrics;
+use crate::shared::ports::Ports;
 use crate::shared::queries::Queries;
 use crate::shared::receipts::ReceiptBook;
 use crate::shared::securing::note_plain_text;
@@ -125,7 +125,7 @@ impl CoreView {
 
 /// What is known of the state machine beside this node. digest_commits publishes it.
 #[derive(Clone, Debug, Default)]
-pub struct Machine {
+pub struct MachineView {
     /// The epoch (rule: epoch of a state machine); 0: none was ever opened.
     pub epoch: u64,
     /// The way for clients' queries. None between two epochs, and when the state machine must not answer clients.
@@ -162,7 +162,7 @@ pub struct Machine {
     pub right: Option<NodeId>,
 }
 
-impl Machine {
+impl MachineView {
     /// The state machine can answer for everything up to here. None: it does not answer, or its disk is full.
     pub fn served(&self) -> Option<Index> {
         (self.queries.is_some() && !self.lacks_room).then_some(self.applied.min(self.recorded))
@@ -187,14 +187,14 @@ pub enum Ending {
 /// Reads something in the session table, and sends it to the task that has asked.
 pub type LookAtSessions = Box<dyn FnOnce(&SessionTable) + Send>;
 
-pub struct Shared {
+pub struct DaemonState {
     pub id: NodeId,
     /// The number of starts of `raft` on this data directory.
     pub boot: Boot,
     pub config: Arc<Config>,
-    /// See [`Shared::identity`].
+    /// See [`DaemonState::identity`].
     identity: OnceLock<Arc<Identity>>,
-    /// See [`Shared::secrets`].
+    /// See [`DaemonState::secrets`].
     pub secrets: Mutex<Option<Arc<Secrets>>>,
     /// Who speaks plain text may do everything. So it is in an open cluster, and also while that becomes a secure one (rule:
     /// secure while it runs).
@@ -209,7 +209,7 @@ pub struct Shared {
     pub core: watch::Sender<CoreView>,
     /// The cluster that this node belongs to: the founding entry is on its disk (rule: bound to a cluster).
     pub cluster: watch::Sender<Option<ClusterId>>,
-    pub machine: watch::Sender<Machine>,
+    pub machine: watch::Sender<MachineView>,
     /// What all nodes have agreed on, by the newest configuration in this node's log, committed or not (rule: agreed one after
     /// the other).
     pub agreement: watch::Sender<Arc<pb::Agreement>>,
@@ -232,8 +232,8 @@ pub struct Shared {
     /// Counters for Prometheus.
     pub metrics: Metrics,
     /// The ports, and who is connected to them.
-    pub doors: Doors,
-    /// Makes the secret words of this process: see [`Shared::word_for`].
+    pub ports: Ports,
+    /// Makes the secret words of this process: see [`DaemonState::word_for`].
     words: RandomState,
     alarms: Mutex<BTreeMap<Cow<'static, str>, Alarm>>,
 }
@@ -265,7 +265,7 @@ pub struct OtherClusters {
     pub recovering: tokio::sync::Mutex<()>,
 }
 
-impl Shared {
+impl DaemonState {
     /// What all tasks of the daemon share, for the node `id`, which has started `boot` times.
     ///
     /// # Errors
@@ -275,31 +275,31 @@ impl Shared {
         boot: Boot,
         config: Arc<Config>,
         addresses: AddressBook,
-    ) -> anyhow::Result<Shared> {
+    ) -> anyhow::Result<DaemonState> {
         // Only a node that is about to join may do without its certificate. Any other one that has lost it would speak plain
         // text, and believe it.
         let secrets = Secrets::read(&config.data_dir, "")?;
         if secrets.is_some() && !config.data_dir.join(SECURED_FILE).exists() {
             note_plain_text(&config.data_dir, false);
         }
-        Shared::known_by(secrets, id, boot, config, addresses)
+        DaemonState::with_secrets(secrets, id, boot, config, addresses)
     }
 
-    /// Like [`Shared::new`], for a node that has these secrets.
+    /// Like [`DaemonState::new`], for a node that has these secrets.
     ///
     /// # Errors
     /// They are those of another node.
-    pub fn known_by(
+    pub fn with_secrets(
         secrets: Option<Secrets>,
         id: NodeId,
         boot: Boot,
         config: Arc<Config>,
         addresses: AddressBook,
-    ) -> anyhow::Result<Shared> {
+    ) -> anyhow::Result<DaemonState> {
         let identity = secrets.as_ref().map(|secrets| secrets.identity(id.0));
         let identity = identity.transpose()?.map(Arc::new);
         let is_open = identity.is_none() || heard_plain_text(&config.data_dir);
-        Ok(Shared {
+        Ok(DaemonState {
             id,
             boot,
             config,
@@ -317,7 +317,7 @@ impl Shared {
             receipts: ReceiptBook::new((Secret(rand::random()), false), Book::default()),
             others: OtherClusters::default(),
             metrics: Metrics::default(),
-            doors: Doors::new(identity.clone()),
+            ports: Ports::new(identity.clone()),
             identity: identity.map_or_else(OnceLock::new, OnceLock::from),
             secrets: Mutex::new(secrets.map(Arc::new)),
             hears_plain_text: watch::Sender::new(is_open),
@@ -343,7 +343,7 @@ impl Shared {
         note_plain_text(&self.config.data_dir, true);
         *locked(&self.secrets) = Some(Arc::new(secrets));
         let _ = self.identity.set(identity.clone());
-        self.doors.rpc.secure(identity);
+        self.ports.rpc.secure(identity);
         Ok(())
     }
 
@@ -365,7 +365,7 @@ impl Shared {
     ///
     /// # Errors
     /// It cannot be read.
-    pub fn read(&self, agreement: &Agreement) -> Result<pb::Agreement, Failure> {
+    pub fn decode_agreement(&self, agreement: &Agreement) -> Result<pb::Agreement, ClientError> {
         match (pb::Agreement::decode(&*agreement.content), self.identity()) {
             (Ok(agreement), Some(identity)) => Ok(under(&identity.fingerprint, agreement)),
             (Ok(agreement), None) => Ok(agreement),
@@ -380,9 +380,9 @@ impl Shared {
 
     /// The newest configuration in the log has this agreement. From now on this node goes by it. Clients whose credentials it
     /// revokes lose their connections.
-    pub fn go_by(&self, agreement: &Agreement) {
+    pub fn adopt_agreement(&self, agreement: &Agreement) {
         let number = agreement.number;
-        match self.read(agreement) {
+        match self.decode_agreement(agreement) {
             Ok(agreement) => {
                 let agreement = Arc::new(agreement);
                 if !agreement.authority_key.is_empty() {
@@ -394,7 +394,7 @@ impl Shared {
                 }
                 // New calls are refused before the open ones end.
                 self.agreement.send_replace(agreement.clone());
-                self.doors.rpc.turn_out(|speaker| {
+                self.ports.rpc.turn_out(|speaker| {
                     matches!(speaker, Speaker::Client(name, _) if is_revoked(&agreement, name))
                 });
             }
@@ -438,14 +438,14 @@ impl Shared {
         self.words.hash_one(node.0) | 1
     }
 
-    /// The cluster of the log. Unlike [`Shared::cluster_id`], this may not be on the disk yet. Nodes of other clusters
+    /// The cluster of the log. Unlike [`DaemonState::cluster_id`], this may not be on the disk yet. Nodes of other clusters
     /// are refused.
     pub fn log_cluster(&self) -> Option<ClusterId> {
         self.cluster_id().or_else(|| self.core.borrow().log_cluster)
     }
 
     /// The promise to a recovery that binds this node, if there is one.
-    pub fn promised(&self) -> Option<Recovery> {
+    pub fn recovery_promise(&self) -> Option<Recovery> {
         let recovery = locked(&self.others.recovery).clone();
         recovery.filter(|recovery| recovery.binds(self.id, self.cluster_id()))
     }
@@ -458,7 +458,7 @@ impl Shared {
         let told = convert::from_receipts(told);
         let claim = self.core.borrow().claim;
         let lost = self.receipts.secret.lost(&told, self.boot, claim);
-        if let Some(lost) = lost.filter(|_| self.promised().is_none()) {
+        if let Some(lost) = lost.filter(|_| self.recovery_promise().is_none()) {
             let _ = self.receipts.lost.set(lost);
             self.end(Ending::Again(format!(
                 "the disk of node {} was put back to an older state: it has lost votes, or entries that it had \
@@ -486,7 +486,7 @@ impl Shared {
     }
 
     /// `peer` reports less than it did before. From now on its streams are refused (rule: rolled-back disk).
-    pub fn roll_back(&self, peer: NodeId) {
+    pub fn note_rolled_back(&self, peer: NodeId) {
         let is_new = self.core.send_if_modified(|core| {
             core.rolled_back.len() < MAX_PEERS && Arc::make_mut(&mut core.rolled_back).insert(peer)
         });
@@ -537,7 +537,7 @@ impl Shared {
         let alarms = locked(&self.alarms);
         let present = alarms.values().filter(|alarm| !alarm.is_over());
         let mut alarms: Vec<_> = present.map(|alarm| alarm.sentence.clone()).collect();
-        alarms.extend(self.doors.all().into_iter().filter_map(Door::shortage));
+        alarms.extend(self.ports.all().into_iter().filter_map(Door::shortage));
         alarms
     }
 
@@ -599,7 +599,7 @@ impl Shared {
 const MAX_ALARMS: usize = 64;
 
 /// An error for a client: its kind, and a sentence for people.
-pub type Failure = (ErrorKind, String);
+pub type ClientError = (ErrorKind, String);
 
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
@@ -619,7 +619,7 @@ mod tests {
                 ..Config::default()
             };
             let addresses = AddressBook::open(Path::new("none")).never_saved();
-            Shared::new(NodeId(1), 1, Arc::new(config), addresses)
+            DaemonState::new(NodeId(1), 1, Arc::new(config), addresses)
         };
         assert!(known("").is_ok(), "the cluster is open");
         std::fs::write(data.path().join(SECURED_FILE), "").unwrap();
@@ -631,7 +631,7 @@ mod tests {
     #[test]
     fn who_is_in_no_configuration_is_outside() {
         let addresses = AddressBook::open(Path::new("none")).never_saved();
-        let shared = Shared::new(NodeId(1), 1, Arc::default(), addresses).unwrap();
+        let shared = DaemonState::new(NodeId(1), 1, Arc::default(), addresses).unwrap();
         assert!(!shared.is_outside(NodeId(2)), "nobody is known yet");
         let latest = Configuration::founding(NodeId(1), true);
         shared.core.send_modify(|core| core.latest = latest.into());

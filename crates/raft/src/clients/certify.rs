@@ -33,10 +33,10 @@ use crate::clients::tokens;
 use crate::limits::{CERTIFY_DEADLINE, HELLO_DEADLINE};
 use crate::node::ask::{Ask, confirm};
 use crate::say;
-use crate::shared::{Failure, Shared};
+use crate::shared::{ClientError, DaemonState};
 
 pub struct CertificateService {
-    pub shared: Arc<Shared>,
+    pub shared: Arc<DaemonState>,
     pub inbox: mpsc::Sender<Ask>,
 }
 
@@ -50,13 +50,13 @@ impl Certificates for CertificateService {
         let speaker = call.and_then(|call| call.connection().speaker().cloned());
         let from = request.remote_addr().map(|from| from.ip().to_canonical());
         let answer = self.answer(speaker, from, request.into_inner()).await;
-        let status = |(kind, sentence): Failure| error_status(&self.shared, kind, &sentence, 0);
+        let status = |(kind, sentence): ClientError| error_status(&self.shared, kind, &sentence, 0);
         answer.map(Response::new).map_err(status)
     }
 }
 
 /// Another node may be able to answer.
-fn behind() -> Failure {
+fn behind() -> ClientError {
     let sentence = "this node does not know yet what all have agreed on: ask again";
     (ErrorKind::NotLeader, sentence.to_owned())
 }
@@ -67,7 +67,7 @@ impl CertificateService {
         speaker: Option<Speaker>,
         from: Option<IpAddr>,
         request: CertifyRequest,
-    ) -> Result<CertifyReply, Failure> {
+    ) -> Result<CertifyReply, ClientError> {
         let shared = &self.shared;
         let node = wire::id_from_bytes("node_id", &request.node_id);
         let node = node.map_err(|error| (ErrorKind::Invalid, error.to_string()))?;
@@ -92,9 +92,9 @@ impl CertificateService {
                 self.check_new(node).await?;
                 &no_keys
             }
-            None if request.secret.is_empty() && shared.unready().contains(&node) => {
+            None if request.secret.is_empty() && shared.members_without_tls().contains(&node) => {
                 // After a start, this node may not know yet that plain text has ended.
-                if !self.is_present().await || !shared.unready().contains(&node) {
+                if !self.is_present().await || !shared.members_without_tls().contains(&node) {
                     return Err(behind());
                 }
                 securing::check_member(shared, node, &public_key).await?;
@@ -124,9 +124,11 @@ impl CertificateService {
         authority: &Authority,
         node: NodeId,
         secret: &[u8],
-    ) -> Result<CertifyReply, Failure> {
+    ) -> Result<CertifyReply, ClientError> {
         let (shared, keys) = (&self.shared, authority.gossip_keys());
-        let agreed = shared.read(&shared.core().latest.agreement)?.gossip_keys;
+        let agreed = shared
+            .decode_agreement(&shared.core().latest.agreement)?
+            .gossip_keys;
         // If this node got its keys by asking, its log may not say yet who was taken out before they were made.
         if is_newer(&numbers(keys), &agreed) && !self.is_present().await {
             return Err(behind());
@@ -153,7 +155,7 @@ impl CertificateService {
     }
 
     /// Only a leader that is confirmed surely knows all nodes.
-    async fn check_new(&self, node: NodeId) -> Result<(), Failure> {
+    async fn check_new(&self, node: NodeId) -> Result<(), ClientError> {
         let deadline = Instant::now() + CERTIFY_DEADLINE;
         let confirmed = confirm(&self.inbox, deadline).await;
         if !self.shared.leads() || !matches!(confirmed, Some(Ok(_))) {
@@ -186,7 +188,7 @@ mod tests {
             ..Config::default()
         };
         let addresses = AddressBook::open(data.path()).never_saved();
-        let shared = Arc::new(Shared::new(NodeId(1), 1, config.into(), addresses).unwrap());
+        let shared = Arc::new(DaemonState::new(NodeId(1), 1, config.into(), addresses).unwrap());
         let members = Configuration {
             voters: [NodeId(1)].into(),
             learners: [NodeId(2)].into(),

@@ -8,7 +8,7 @@ use wire::tls::{LOCAL_CLIENT, may_be_client};
 use crate::node::agreement;
 use crate::node::ask::{Ask, look};
 use crate::shared::credentials::list;
-use crate::shared::{Failure, Shared};
+use crate::shared::{ClientError, DaemonState};
 
 /// What is asked, for the log.
 pub fn order(changed: Option<&ListedCredential>) -> String {
@@ -21,14 +21,18 @@ pub fn order(changed: Option<&ListedCredential>) -> String {
 
 /// Answers with the list, after this change. This node leads.
 pub async fn answer(
-    shared: &Shared,
+    shared: &DaemonState,
     inbox: &mpsc::Sender<Ask>,
     changed: Option<ListedCredential>,
     deadline: Instant,
-) -> Result<pb::CredentialsReply, Failure> {
+) -> Result<pb::CredentialsReply, ClientError> {
     let credentials = match changed {
         // What is not committed may be taken back.
-        None => shared.read(&shared.core().committed.agreement)?.credentials,
+        None => {
+            shared
+                .decode_agreement(&shared.core().committed.agreement)?
+                .credentials
+        }
         Some(it) if !may_be_client(&it.name) => {
             let sentence = format!(
                 "no client has the name {:?}: nothing was changed. Whoever can read the data directory of a node is \

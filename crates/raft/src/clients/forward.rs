@@ -28,18 +28,18 @@ use crate::limits::{
 use crate::locked;
 use crate::net;
 use crate::say;
-use crate::shared::Shared;
+use crate::shared::DaemonState;
 
 pub struct Forwarder {
-    shared: Arc<Shared>,
+    shared: Arc<DaemonState>,
     /// Callers that need the same connection wait for it together, and learn together that it failed.
-    leaders: Mutex<HashMap<NodeId, Place>>,
-    /// The value of [`Shared::renewals`] when they were opened.
+    leaders: Mutex<HashMap<NodeId, LeaderConnection>>,
+    /// The value of [`DaemonState::renewals`] when they were opened.
     renewals: AtomicU64,
 }
 
 /// The connection to a node, or why it could not be opened. Empty while it is being opened.
-type Place = Arc<OnceCell<Result<Calls, String>>>;
+type LeaderConnection = Arc<OnceCell<Result<Calls, String>>>;
 
 /// Where a call is answered.
 pub enum Route {
@@ -49,7 +49,7 @@ pub enum Route {
 
 /// What to do when the connection breaks during a call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Broken {
+pub enum IfBroken {
     /// Try again. A second arrival does no harm, and the outcome of the first does not matter.
     Harmless,
     /// Try again. A second arrival does no harm.
@@ -72,7 +72,7 @@ const ANSWER_MARGIN: Duration = Duration::from_millis(100);
 
 /// Makes an error for the client, with everything that may help it: who leads, how long to wait before the
 /// next attempt, and an index. `kind` decides what `index` means; 0 means that there is none.
-pub fn error_status(shared: &Shared, kind: ErrorKind, sentence: &str, index: Index) -> Status {
+pub fn error_status(shared: &DaemonState, kind: ErrorKind, sentence: &str, index: Index) -> Status {
     let retry_after_ms = match kind {
         ErrorKind::NoLeader
         | ErrorKind::NotLeader
@@ -93,7 +93,7 @@ pub fn error_status(shared: &Shared, kind: ErrorKind, sentence: &str, index: Ind
 }
 
 impl Forwarder {
-    pub fn new(shared: Arc<Shared>) -> Forwarder {
+    pub fn new(shared: Arc<DaemonState>) -> Forwarder {
         Forwarder {
             shared,
             leaders: Mutex::default(),
@@ -155,7 +155,7 @@ impl Forwarder {
         &self,
         leader: NodeId,
         deadline: Instant,
-        broken: Broken,
+        broken: IfBroken,
         call: impl FnOnce(Calls, u32) -> F,
     ) -> Result<Result<Response<T>, Again>, Status>
     where
@@ -174,7 +174,7 @@ impl Forwarder {
                         answer.unwrap_or_else(|_| Err(Status::deadline_exceeded("the leader did not answer")))
                     }
                     // If a leader hangs, there is another one long before the deadline.
-                    () = self.another_leader(leader), if broken != Broken::Unknown => {
+                    () = self.another_leader(leader), if broken != IfBroken::Unknown => {
                         Err(Status::unavailable("another node leads now"))
                     }
                 };
@@ -203,7 +203,7 @@ impl Forwarder {
         leader: NodeId,
         calls: &Calls,
         deadline: Instant,
-        broken: Broken,
+        broken: IfBroken,
         status: Status,
     ) -> Result<Again, Status> {
         match detail_of(&status).map(|detail| detail.kind()) {
@@ -211,7 +211,7 @@ impl Forwarder {
             // Close to the deadline there is no time for another attempt. The leader's own sentence says
             // most, so the client gets that.
             Some(ErrorKind::OutcomeUnknown)
-                if broken != Broken::Unknown && Instant::now() + FORWARD_RETRY < deadline =>
+                if broken != IfBroken::Unknown && Instant::now() + FORWARD_RETRY < deadline =>
             {
                 return Ok(Again::MaybeSent);
             }
@@ -232,8 +232,8 @@ impl Forwarder {
         let sentence = format!("the call to the leader {leader} broke: {reason}");
         say!(debug, "CONNERROR", "{sentence}");
         match broken {
-            Broken::Harmless | Broken::Retry => Ok(Again::MaybeSent),
-            Broken::Unknown => Err(self.status(
+            IfBroken::Harmless | IfBroken::Retry => Ok(Again::MaybeSent),
+            IfBroken::Unknown => Err(self.status(
                 ErrorKind::OutcomeUnknown,
                 "the connection to the leader broke after the request had been sent: it may or may not have been carried out",
             )),
@@ -280,12 +280,12 @@ impl Forwarder {
     /// Returns the open connection to a node, or opens one. Up to [`MAX_PEERS`] connections are kept.
     async fn connect(&self, node: NodeId, deadline: Instant) -> Result<Calls, String> {
         let late = || "no connection in time".to_owned();
-        let place = self.place(node);
+        let cell = self.cell_of(node);
         let open = async {
             let opened = timeout(CONNECT_DEADLINE, self.open(node)).await;
             opened.unwrap_or_else(|_| Err(late()))
         };
-        let opened = timeout_at(deadline, place.get_or_init(|| open)).await;
+        let opened = timeout_at(deadline, cell.get_or_init(|| open)).await;
         let opened = opened.map_err(|_| late())?.clone();
         if opened.is_err() {
             self.forget(node, Result::is_err);
@@ -293,7 +293,7 @@ impl Forwarder {
         opened
     }
 
-    fn place(&self, node: NodeId) -> Place {
+    fn cell_of(&self, node: NodeId) -> LeaderConnection {
         let mut leaders = locked(&self.leaders);
         let renewals = self.shared.renewals();
         let is_renewed = self.renewals.swap(renewals, Relaxed) != renewals;
@@ -306,15 +306,17 @@ impl Forwarder {
     /// Forgets the connection to a node if it is the one that failed. The next call opens another.
     fn forget(&self, node: NodeId, failed: impl Fn(&Result<Calls, String>) -> bool) {
         let mut leaders = locked(&self.leaders);
-        let opened = leaders.get(&node).and_then(|place| place.get());
+        let opened = leaders.get(&node).and_then(|cell| cell.get());
         if opened.is_some_and(failed) {
             leaders.remove(&node);
         }
     }
 
     async fn open(&self, node: NodeId) -> Result<Calls, String> {
-        let places = self.shared.addresses.places(node);
-        let connecting = self.shared.connect(Some(node), &places, CONNECT_DEADLINE);
+        let addresses = self.shared.addresses.all_of(node);
+        let connecting = self
+            .shared
+            .connect(Some(node), &addresses, CONNECT_DEADLINE);
         let channel = connecting.await?;
         let client = RaftClient::new(channel)
             .max_decoding_message_size(MAX_MESSAGE_BYTES)

@@ -19,10 +19,10 @@ use crate::clients::securing::heard;
 use crate::limits::{CERTIFY_DEADLINE, GOSSIP_KEY_PATIENCE, GOSSIP_KEY_PAUSE, MAX_GOSSIP_KEYS};
 use crate::node::agreement;
 use crate::node::ask::Ask;
-use crate::shared::{Failure, Shared};
+use crate::shared::{ClientError, DaemonState};
 
 /// While this node leads, takes the steps that are the leader's. Runs as long as the daemon.
-pub async fn run(shared: Arc<Shared>, inbox: mpsc::Sender<Ask>) {
+pub async fn run(shared: Arc<DaemonState>, inbox: mpsc::Sender<Ask>) {
     let mut agreement = shared.agreement.subscribe();
     let mut since = Instant::now();
     loop {
@@ -58,10 +58,10 @@ pub async fn run(shared: Arc<Shared>, inbox: mpsc::Sender<Ask>) {
 
 /// A person orders another key. This node leads.
 pub async fn answer(
-    shared: &Shared,
+    shared: &DaemonState,
     inbox: &mpsc::Sender<Ask>,
     deadline: Instant,
-) -> Result<pb::SecureReply, Failure> {
+) -> Result<pb::SecureReply, ClientError> {
     let refuse = |sentence: &str| Err((ErrorKind::Unsupported, sentence.to_owned()));
     let known = shared.secrets().map(|it| numbers(it.gossip_keys()));
     let known = known.unwrap_or_default();

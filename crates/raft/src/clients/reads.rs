@@ -20,20 +20,20 @@ use crate::net;
 use crate::node::ask::{Ask, confirm, inspect};
 use crate::reports::readiness::Facts;
 use crate::shared::queries::Queries;
-use crate::shared::{Failure, Shared};
+use crate::shared::{ClientError, DaemonState};
 use crate::state_machine::connection::machine_in_use;
 
 /// The pause before a query is repeated.
 const QUERY_RETRY: Duration = Duration::from_millis(20);
 
 pub struct Reads {
-    shared: Arc<Shared>,
+    shared: Arc<DaemonState>,
     inbox: mpsc::Sender<Ask>,
     places: Semaphore,
 }
 
 impl Reads {
-    pub fn new(shared: Arc<Shared>, inbox: mpsc::Sender<Ask>) -> Reads {
+    pub fn new(shared: Arc<DaemonState>, inbox: mpsc::Sender<Ask>) -> Reads {
         Reads {
             shared,
             inbox,
@@ -48,7 +48,7 @@ impl Reads {
         query: Bytes,
         stale: bool,
         deadline: Instant,
-    ) -> Result<pb::QueryReply, Failure> {
+    ) -> Result<pb::QueryReply, ClientError> {
         let _place = self.places.try_acquire().map_err(|_| {
             (
                 ErrorKind::Overloaded,
@@ -90,7 +90,7 @@ impl Reads {
 
     /// Asks the leader for an index that contains everything acknowledged before this call (rule: confirmed
     /// reads).
-    pub async fn read_index(&self, deadline: Instant) -> Result<Index, Failure> {
+    pub async fn read_index(&self, deadline: Instant) -> Result<Index, ClientError> {
         match confirm(&self.inbox, deadline).await {
             Some(Ok(index)) => Ok(index),
             Some(Err(refusal)) => Err(self.refused(&refusal).await),
@@ -99,7 +99,7 @@ impl Reads {
     }
 
     /// Explains why a read was not confirmed. "No majority" is said only if the leader does not reach one.
-    async fn refused(&self, refusal: &Refusal) -> Failure {
+    async fn refused(&self, refusal: &Refusal) -> ClientError {
         let leader = self.shared.core().leader;
         match (refusal, leader) {
             (Refusal::Overloaded, _) => (ErrorKind::Overloaded, refusal.to_string()),
@@ -136,7 +136,7 @@ impl Reads {
         &self,
         index: Index,
         deadline: Instant,
-    ) -> Result<Option<Queries>, Failure> {
+    ) -> Result<Option<Queries>, ClientError> {
         let mut machine = machine_in_use(&self.shared, deadline).await?;
         let ready = machine.wait_for(|m| m.queries.is_none() || m.applied >= index || m.lacks_room);
         match timeout_at(deadline, ready).await {
@@ -156,7 +156,7 @@ impl Reads {
     }
 }
 
-fn late() -> Failure {
+fn late() -> ClientError {
     (
         ErrorKind::StateMachineDown,
         "the state machine did not answer in time".to_owned(),

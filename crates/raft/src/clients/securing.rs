@@ -34,10 +34,10 @@ use crate::node::ask::{Ask, inspect};
 use crate::node::links::connect;
 use crate::say;
 use crate::shared::securing::{note_plain_text, without_certificate};
-use crate::shared::{Ending, Failure, Shared};
+use crate::shared::{ClientError, DaemonState, Ending};
 
 /// Takes the steps that are this node's, for as long as the daemon runs.
-pub async fn run(shared: Arc<Shared>, inbox: mpsc::Sender<Ask>, clients: Arc<ClientService>) {
+pub async fn run(shared: Arc<DaemonState>, inbox: mpsc::Sender<Ask>, clients: Arc<ClientService>) {
     let began = Instant::now();
     let mut changes = shared.agreement.subscribe();
     loop {
@@ -55,7 +55,7 @@ pub async fn run(shared: Arc<Shared>, inbox: mpsc::Sender<Ask>, clients: Arc<Cli
 
 /// Takes the next step, if it is one of this node. The error says what it waits for.
 async fn step(
-    shared: &Arc<Shared>,
+    shared: &Arc<DaemonState>,
     inbox: &mpsc::Sender<Ask>,
     clients: &ClientService,
     began: Instant,
@@ -80,12 +80,12 @@ async fn step(
 }
 
 /// Whether plain text has ended for good.
-fn is_closed(shared: &Shared) -> bool {
+fn is_closed(shared: &DaemonState) -> bool {
     shared.settled_agreement().is_some_and(|it| it.closed)
 }
 
 /// If a person has put the key of an authority here, asks the leader to begin.
-async fn order(shared: &Shared, clients: &ClientService) -> anyhow::Result<()> {
+async fn order(shared: &DaemonState, clients: &ClientService) -> anyhow::Result<()> {
     if let Some(authority) = Authority::read_new(&shared.config.data_dir)? {
         let authority_key = authority.public_key();
         *locked(&shared.key_hash) = hash(&named(&authority_key));
@@ -102,7 +102,7 @@ async fn order(shared: &Shared, clients: &ClientService) -> anyhow::Result<()> {
 
 /// Gets what makes this node one of the secure cluster: the key of the authority, if it lies here, or else a certificate that
 /// another node signs.
-async fn get_certificate(shared: &Arc<Shared>) -> anyhow::Result<()> {
+async fn get_certificate(shared: &Arc<DaemonState>) -> anyhow::Result<()> {
     let agreement = shared.settled_agreement().unwrap_or_default();
     let key = agreement.authority_key;
     if key.is_empty() {
@@ -147,18 +147,21 @@ async fn get_certificate(shared: &Arc<Shared>) -> anyhow::Result<()> {
 }
 
 /// Notes in the agreement which nodes speak TLS by now. This node leads.
-async fn note_ready(shared: &Shared, inbox: &mpsc::Sender<Ask>) -> anyhow::Result<()> {
+async fn note_ready(shared: &DaemonState, inbox: &mpsc::Sender<Ask>) -> anyhow::Result<()> {
     let Some(identity) = shared.identity() else {
         return Ok(());
     };
-    let asked = shared.unready().into_iter().map(|node| async move {
-        let (shown, places) = (Some(&identity.credential), shared.addresses.places(node));
-        let speaks_tls = node == shared.id || {
-            let opened = shared.connect_as(shown, Some(node), &places, CONNECT_DEADLINE);
-            opened.await.is_ok()
-        };
-        speaks_tls.then(|| wire::id_bytes(node.0))
-    });
+    let asked = shared
+        .members_without_tls()
+        .into_iter()
+        .map(|node| async move {
+            let (shown, addresses) = (Some(&identity.credential), shared.addresses.all_of(node));
+            let speaks_tls = node == shared.id || {
+                let opened = shared.connect_as(shown, Some(node), &addresses, CONNECT_DEADLINE);
+                opened.await.is_ok()
+            };
+            speaks_tls.then(|| wire::id_bytes(node.0))
+        });
     let ready: Vec<_> = join_all(asked).await.into_iter().flatten().collect();
     if ready.is_empty() {
         return Ok(());
@@ -179,13 +182,13 @@ async fn note_ready(shared: &Shared, inbox: &mpsc::Sender<Ask>) -> anyhow::Resul
 
 /// The agreement says that plain text has ended. Calls that have begun may still end. This node has run since `began`: if it was
 /// away when that was agreed, there are no such calls.
-async fn end_plain_text(shared: &Shared, began: Instant) {
+async fn end_plain_text(shared: &DaemonState, began: Instant) {
     sleep(LAST_CALLS.min(began.elapsed())).await;
     if is_closed(shared) {
         shared.hears_plain_text.send_replace(false);
         note_plain_text(&shared.config.data_dir, false);
         let is_stranger = |speaker: &Speaker| *speaker == Speaker::Stranger;
-        shared.doors.rpc.turn_out(is_stranger);
+        shared.ports.rpc.turn_out(is_stranger);
         say!(
             info,
             "SELF",
@@ -196,11 +199,11 @@ async fn end_plain_text(shared: &Shared, began: Instant) {
 
 /// Carries out a request that a person or a node has made. This node leads.
 pub async fn answer(
-    shared: &Shared,
+    shared: &DaemonState,
     inbox: &mpsc::Sender<Ask>,
     request: pb::SecureRequest,
     deadline: Instant,
-) -> Result<pb::SecureReply, Failure> {
+) -> Result<pb::SecureReply, ClientError> {
     match request.authority_key.is_empty() {
         true => close(shared, inbox, request.without_absent, deadline).await?,
         false => begin(shared, inbox, request, deadline).await?,
@@ -216,11 +219,11 @@ fn named(authority_key: &[u8]) -> Vec<u8> {
 
 /// Names the authority of the cluster, if it has none. Each node then asks for its certificate.
 async fn begin(
-    shared: &Shared,
+    shared: &DaemonState,
     inbox: &mpsc::Sender<Ask>,
     request: pb::SecureRequest,
     deadline: Instant,
-) -> Result<(), Failure> {
+) -> Result<(), ClientError> {
     let key = request.authority_key;
     let authority = fingerprint_of(&key).map_err(|it| (ErrorKind::Invalid, it.to_string()))?;
     let holder = wire::id_from_bytes("key_holder", &request.key_holder);
@@ -245,11 +248,11 @@ async fn begin(
 
 /// Ends plain text, unless that would cut off a node that runs.
 async fn close(
-    shared: &Shared,
+    shared: &DaemonState,
     inbox: &mpsc::Sender<Ask>,
     without_absent: bool,
     deadline: Instant,
-) -> Result<(), Failure> {
+) -> Result<(), ClientError> {
     if shared.agreement.borrow().authority_key.is_empty() {
         if shared.identity().is_none() {
             let sentence = "this cluster is open: nothing was changed. If you have just said `raft-client secure init`, wait until \
@@ -260,7 +263,7 @@ async fn close(
             return Ok(());
         }
     }
-    let unready = shared.unready();
+    let unready = shared.members_without_tls();
     let heard = heard(shared, inbox).await;
     let running: BTreeSet<NodeId> = unready.intersection(&heard).copied().collect();
     let refuse = |why: String| {
@@ -293,7 +296,7 @@ async fn close(
 }
 
 /// The nodes that run, as far as this leader knows. Those that it has not heard yet may run.
-pub async fn heard(shared: &Shared, inbox: &mpsc::Sender<Ask>) -> BTreeSet<NodeId> {
+pub async fn heard(shared: &DaemonState, inbox: &mpsc::Sender<Ask>) -> BTreeSet<NodeId> {
     let mut heard = BTreeSet::from([shared.id]);
     if let Some(inspection) = inspect(inbox).await {
         let patience = shared.config.elect_timeout_max * 2;
@@ -306,7 +309,11 @@ pub async fn heard(shared: &Shared, inbox: &mpsc::Sender<Ask>) -> BTreeSet<NodeI
 
 /// Checks that somebody who shows no certificate and no token speaks for `node`: it must be a member, and confirm that it has just
 /// said something about this public key. So who only listens gets nothing.
-pub async fn check_member(shared: &Shared, node: NodeId, public_key: &[u8]) -> Result<(), Failure> {
+pub async fn check_member(
+    shared: &DaemonState,
+    node: NodeId,
+    public_key: &[u8],
+) -> Result<(), ClientError> {
     let asked = async {
         if !shared.core().latest.contains(node) {
             return Err("it is no member of the cluster".to_owned());

@@ -15,14 +15,14 @@ use wire::raft::raft_server::Raft;
 use wire::raft::{self as pb, ErrorKind, RecoverStep, Role};
 use wire::state_machine::OutcomeKind as Kind;
 
-use crate::clients::forward::{Again, Broken, Forwarder, Route};
-use crate::clients::many::{self, ManyReplies};
+use crate::clients::access::{self, ordered};
+use crate::clients::call_stream::{self, ManyReplies};
+use crate::clients::forward::{Again, Forwarder, IfBroken, Route};
 use crate::clients::reads::Reads;
-use crate::clients::speakers::{self, ordered};
 use crate::clients::watch::{Replies, Watches};
 use crate::clients::{credentials, gossip_key, securing, tokens};
-use crate::cluster::membership::View;
-use crate::cluster::recovery::{self, is_aside};
+use crate::cluster::membership::MemberView;
+use crate::cluster::recovery::{self, stands_aside};
 use crate::limits::{
     LAST_ANSWERS, LEAVE_WAIT, MAX_CLIENT_WAIT, MAX_SAVE_WAIT, SAVE_CONFIRM, TRANSFER_DEADLINE,
 };
@@ -32,7 +32,7 @@ use crate::reports::readiness::{Facts, READY_DEADLINE};
 use crate::reports::status;
 use crate::say;
 use crate::shared::stages::Stage;
-use crate::shared::{Failure, Shared};
+use crate::shared::{ClientError, DaemonState};
 use crate::state_machine::sessions::has_room;
 use crate::state_machine::snapshots::{SavedParts, Saver, Snapshots};
 
@@ -42,7 +42,7 @@ type Answered<T> = Result<Response<T>, Status>;
 pub struct ClientService {
     /// This service, for the tasks of streams.
     this: Weak<ClientService>,
-    shared: Arc<Shared>,
+    shared: Arc<DaemonState>,
     inbox: mpsc::Sender<Ask>,
     forwarder: Forwarder,
     reads: Arc<Reads>,
@@ -50,7 +50,7 @@ pub struct ClientService {
     waiters: Arc<Waiters>,
     watches: Watches,
     snapshots: Snapshots,
-    view: tokio::sync::watch::Receiver<Arc<View>>,
+    view: tokio::sync::watch::Receiver<Arc<MemberView>>,
 }
 
 /// A request that this node may carry out, or forward to the leader.
@@ -68,11 +68,11 @@ struct Asked {
 impl ClientService {
     /// Makes the service from the parts of the daemon that it uses.
     pub fn new(
-        shared: Arc<Shared>,
+        shared: Arc<DaemonState>,
         inbox: mpsc::Sender<Ask>,
         waiters: Arc<Waiters>,
         snapshots: Snapshots,
-        view: tokio::sync::watch::Receiver<Arc<View>>,
+        view: tokio::sync::watch::Receiver<Arc<MemberView>>,
     ) -> Arc<ClientService> {
         let reads = Arc::new(Reads::new(shared.clone(), inbox.clone()));
         let config = shared.config.clone();
@@ -127,7 +127,7 @@ impl ClientService {
     }
 
     /// The answer to a client.
-    fn answered<T>(&self, answer: Result<T, Failure>) -> Answered<T> {
+    fn answered<T>(&self, answer: Result<T, ClientError>) -> Answered<T> {
         let answer = answer.map(Response::new);
         answer.or_else(|(kind, sentence)| self.refuse(kind, &sentence))
     }
@@ -140,7 +140,7 @@ impl ClientService {
         request: &mut impl Fields,
     ) -> Result<Asked, Status> {
         let forwarded = request.forwarded().copied().unwrap_or_default();
-        speakers::check(call, role, forwarded)?;
+        access::check(call, role, forwarded)?;
         let deadline = self.deadline(request.timeout_ms().copied().unwrap_or_default());
         let pinned = request.cluster_id().cloned().unwrap_or_default();
         Ok(Asked {
@@ -169,7 +169,7 @@ impl ClientService {
                 "this node belongs to no cluster yet: it waits to found one or to be taken in",
             ),
             // The client may mean the cluster that took the place of this one. Another node knows.
-            (Some(ours), Some(pinned)) if ours.0 != pinned && is_aside(&self.shared) => self
+            (Some(ours), Some(pinned)) if ours.0 != pinned && stands_aside(&self.shared) => self
                 .refuse(
                     ErrorKind::NoLeader,
                     &format!("this node takes no part in its cluster, {ours}, any more"),
@@ -303,7 +303,7 @@ impl ClientService {
             return None;
         }
         // Writes also need the leader's state machine.
-        let asked = self.forwarder.call(leader, deadline, Broken::Unknown, {
+        let asked = self.forwarder.call(leader, deadline, IfBroken::Unknown, {
             |mut client, _| async move { client.status(pb::StatusRequest {}).await }
         });
         let name = self.shared.name_of(leader);
@@ -439,7 +439,7 @@ impl ClientService {
         &self,
         asked: &Asked,
         request: &Q,
-        broken: Broken,
+        broken: IfBroken,
         there: impl Fn(Calls, Q) -> F,
         here: impl FnOnce() -> G,
     ) -> Answered<T>
@@ -473,7 +473,7 @@ impl ClientService {
             match Box::pin(called).await {
                 Ok(Ok(reply)) => break Ok(reply),
                 Ok(Err(again)) => {
-                    sent |= again == Again::MaybeSent && broken != Broken::Harmless;
+                    sent |= again == Again::MaybeSent && broken != IfBroken::Harmless;
                 }
                 Err(status) => break Err(status),
             }
@@ -552,7 +552,7 @@ fn message_of<T: Fields>(request: Request<T>) -> T {
 
 impl ClientService {
     fn role_of<T>(&self, request: &Request<T>) -> Role {
-        speakers::role_of(&self.shared, request.extensions())
+        access::role_of(&self.shared, request.extensions())
     }
 
     /// A node in an order, for the log.
@@ -568,9 +568,9 @@ impl ClientService {
         }
     }
 
-    /// See [`speakers::check_again`].
+    /// See [`access::check_again`].
     pub fn check_again(&self, call: Option<&Call>) -> Result<(), Status> {
-        speakers::check_again(&self.shared, call)
+        access::check_again(&self.shared, call)
     }
 
     /// Appends an entry of a client and answers with its outcome. If the client has a session, a retry with
@@ -590,13 +590,13 @@ impl ClientService {
         );
         let asked = self.admit("PutEntry", role, &mut request).await?;
         self.check_entry(&request.entry)?;
-        let mut broken = Broken::Unknown;
+        let mut broken = IfBroken::Unknown;
         if request.session != 0 {
             self.check_number("a session", &request.cluster_id)?;
             if request.sequence == 0 {
                 return self.refuse(ErrorKind::Invalid, "sequences of a session begin with 1");
             }
-            broken = Broken::Retry;
+            broken = IfBroken::Retry;
         }
         let there = |mut raft: Calls, request| async move { raft.put_entry(request).await };
         self.at_leader(&asked, &request, broken, there, || async {
@@ -644,8 +644,8 @@ impl ClientService {
         // If the connection breaks, a call without a target must not be sent again: the new leader would hand
         // over, too.
         let broken = match to {
-            Some(_) => Broken::Retry,
-            None => Broken::Unknown,
+            Some(_) => IfBroken::Retry,
+            None => IfBroken::Unknown,
         };
         let there =
             |mut raft: Calls, request| async move { raft.transfer_leadership(request).await };
@@ -678,7 +678,7 @@ impl ClientService {
         let node = node.map_or(self.shared.id, NodeId);
         request.node_id = wire::id_bytes(node.0);
         let there = |mut raft: Calls, request| async move { raft.leave(request).await };
-        self.at_leader(&asked, &request, Broken::Retry, there, || async {
+        self.at_leader(&asked, &request, IfBroken::Retry, there, || async {
             let stay_out = request.stay_out;
             let votes = self.shared.core().latest.is_voter(node);
             let asked = ask(&self.inbox, |reply| Ask::Leave {
@@ -725,7 +725,7 @@ impl ClientService {
             token = new.to_string();
         }
         let there = |mut raft: Calls, request| async move { raft.tokens(request).await };
-        let answered = self.at_leader(&asked, &request, Broken::Retry, there, || async {
+        let answered = self.at_leader(&asked, &request, IfBroken::Retry, there, || async {
             let request = request.clone();
             let answer = tokens::answer(&self.shared, &self.inbox, request, asked.deadline);
             self.answered(answer.await)
@@ -743,7 +743,7 @@ impl ClientService {
     ) -> Answered<pb::SecureReply> {
         let asked = self.admit("Secure", role, &mut request).await?;
         let there = |mut raft: Calls, request| async move { raft.secure(request).await };
-        self.at_leader(&asked, &request, Broken::Retry, there, || async {
+        self.at_leader(&asked, &request, IfBroken::Retry, there, || async {
             let request = request.clone();
             let answer = securing::answer(&self.shared, &self.inbox, request, asked.deadline);
             self.answered(answer.await)
@@ -792,7 +792,7 @@ impl Raft for ClientService {
             return self.refuse(ErrorKind::NoLeader, "this node is stopping");
         };
         let role = self.role_of(&requests);
-        Ok(Response::new(many::serve(this, role, requests)))
+        Ok(Response::new(call_stream::serve(this, role, requests)))
     }
 
     /// Opens a session for a client. The session's id is the index of the entry that opens it.
@@ -804,7 +804,7 @@ impl Raft for ClientService {
         let asked = self.admit("RegisterSession", role, &mut request).await?;
         // If the answer is lost, the session stays unused, and ends when its place is needed.
         let there = |mut raft: Calls, request| async move { raft.register_session(request).await };
-        self.at_leader(&asked, &request, Broken::Harmless, there, || async {
+        self.at_leader(&asked, &request, IfBroken::Harmless, there, || async {
             let opened = self.append(Payload::RegisterSession, asked.deadline);
             Ok(Response::new(pb::RegisterSessionReply {
                 session: opened.await?.0.index,
@@ -824,7 +824,7 @@ impl Raft for ClientService {
         let asked = self.admit("KeepAlive", role, &mut request).await?;
         self.check_number("a session", &request.cluster_id)?;
         let there = |mut raft: Calls, request| async move { raft.keep_alive(request).await };
-        self.at_leader(&asked, &request, Broken::Harmless, there, || async {
+        self.at_leader(&asked, &request, IfBroken::Harmless, there, || async {
             let payload = Payload::KeepAlive {
                 session: request.session,
                 acked_below: request.acked_below,
@@ -837,7 +837,7 @@ impl Raft for ClientService {
     }
 
     async fn skip(&self, request: Request<pb::SkipRequest>) -> Answered<pb::SkipReply> {
-        let (who, role) = (speakers::name_of(&request), self.role_of(&request));
+        let (who, role) = (access::name_of(&request), self.role_of(&request));
         let mut request = message_of(request);
         let order = format!("skip entry {}", request.index);
         let skipped = async {
@@ -848,7 +848,7 @@ impl Raft for ClientService {
                 return here().await;
             }
             let there = |mut raft: Calls, request| async move { raft.skip(request).await };
-            self.at_leader(&asked, &request, Broken::Retry, there, here)
+            self.at_leader(&asked, &request, IfBroken::Retry, there, here)
                 .await
         };
         let told = |reply: &pb::SkipReply| format!("the log has it at {}", reply.index);
@@ -856,13 +856,13 @@ impl Raft for ClientService {
     }
 
     async fn set_date(&self, request: Request<pb::SetDateRequest>) -> Answered<pb::SetDateReply> {
-        let (who, role) = (speakers::name_of(&request), self.role_of(&request));
+        let (who, role) = (access::name_of(&request), self.role_of(&request));
         let mut request = message_of(request);
         let set = async {
             let asked = self.admit("SetDate", role, &mut request).await?;
             let there = |mut raft: Calls, request| async move { raft.set_date(request).await };
             let here = || self.set_date_here(asked.deadline);
-            self.at_leader(&asked, &request, Broken::Retry, there, here)
+            self.at_leader(&asked, &request, IfBroken::Retry, there, here)
                 .await
         };
         let told = |reply: &pb::SetDateReply| format!("it is {}", wire::date(reply.now_ms));
@@ -873,13 +873,13 @@ impl Raft for ClientService {
         &self,
         request: Request<pb::CredentialsRequest>,
     ) -> Answered<pb::CredentialsReply> {
-        let (who, role) = (speakers::name_of(&request), self.role_of(&request));
+        let (who, role) = (access::name_of(&request), self.role_of(&request));
         let mut request = message_of(request);
         let order = credentials::order(request.changed.as_ref());
         let answered = async {
             let asked = self.admit("Credentials", role, &mut request).await?;
             let there = |mut raft: Calls, request| async move { raft.credentials(request).await };
-            self.at_leader(&asked, &request, Broken::Retry, there, || async {
+            self.at_leader(&asked, &request, IfBroken::Retry, there, || async {
                 let (changed, deadline) = (request.changed.clone(), asked.deadline);
                 let answer = credentials::answer(&self.shared, &self.inbox, changed, deadline);
                 self.answered(answer.await)
@@ -890,8 +890,8 @@ impl Raft for ClientService {
     }
 
     async fn tokens(&self, request: Request<pb::TokensRequest>) -> Answered<pb::TokensReply> {
-        let (who, role) = (speakers::name_of(&request), self.role_of(&request));
-        let is_plain = speakers::is_plain(&request) && self.shared.identity().is_some();
+        let (who, role) = (access::name_of(&request), self.role_of(&request));
+        let is_plain = access::is_plain(&request) && self.shared.identity().is_some();
         let request = message_of(request);
         let order = tokens::order(&request);
         let carried_out = async {
@@ -909,8 +909,8 @@ impl Raft for ClientService {
     }
 
     async fn secure(&self, request: Request<pb::SecureRequest>) -> Answered<pb::SecureReply> {
-        let (who, role) = (speakers::name_of(&request), self.role_of(&request));
-        let is_stranger = speakers::is_stranger(&request);
+        let (who, role) = (access::name_of(&request), self.role_of(&request));
+        let is_stranger = access::is_stranger(&request);
         let request = message_of(request);
         let order = match request.authority_key.is_empty() {
             true => "end plain text",
@@ -931,13 +931,13 @@ impl Raft for ClientService {
         &self,
         request: Request<pb::SecureRequest>,
     ) -> Answered<pb::SecureReply> {
-        let (who, role) = (speakers::name_of(&request), self.role_of(&request));
+        let (who, role) = (access::name_of(&request), self.role_of(&request));
         let mut request = message_of(request);
         let carried_out = async {
             let asked = self.admit("NewGossipKey", role, &mut request).await?;
             let there =
                 |mut raft: Calls, request| async move { raft.new_gossip_key(request).await };
-            self.at_leader(&asked, &request, Broken::Retry, there, || async {
+            self.at_leader(&asked, &request, IfBroken::Retry, there, || async {
                 let answer = gossip_key::answer(&self.shared, &self.inbox, asked.deadline);
                 self.answered(answer.await)
             })
@@ -961,7 +961,7 @@ impl Raft for ClientService {
         &self,
         request: Request<pb::SaveSnapshotRequest>,
     ) -> Answered<SavedParts> {
-        let (who, client) = (speakers::name_of(&request), Saver::of(&request));
+        let (who, client) = (access::name_of(&request), Saver::of(&request));
         let request = message_of(request);
         let deadline = self.deadline_within(request.timeout_ms, MAX_SAVE_WAIT);
         let confirm = deadline.min(Instant::now() + SAVE_CONFIRM);
@@ -984,7 +984,7 @@ impl Raft for ClientService {
         &self,
         request: Request<pb::TransferLeadershipRequest>,
     ) -> Answered<pb::TransferLeadershipReply> {
-        let (who, role) = (speakers::name_of(&request), self.role_of(&request));
+        let (who, role) = (access::name_of(&request), self.role_of(&request));
         // Who does not lead by then will not.
         let wait = wire::patience(request.metadata());
         let wait = wait.map_or(TRANSFER_DEADLINE, |it| it.min(TRANSFER_DEADLINE));
@@ -999,7 +999,7 @@ impl Raft for ClientService {
     }
 
     async fn leave(&self, request: Request<pb::LeaveRequest>) -> Answered<pb::LeaveReply> {
-        let (who, role) = (speakers::name_of(&request), self.role_of(&request));
+        let (who, role) = (access::name_of(&request), self.role_of(&request));
         let wait = wire::patience(request.metadata());
         let mut request = request.into_inner();
         if request.node_id.is_empty() {
@@ -1011,7 +1011,7 @@ impl Raft for ClientService {
     }
 
     async fn recover(&self, request: Request<pb::RecoverRequest>) -> Answered<pb::RecoverReply> {
-        let who = speakers::name_of(&request);
+        let who = access::name_of(&request);
         let request = request.into_inner();
         let step = request.step();
         let answered = async {

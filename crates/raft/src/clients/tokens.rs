@@ -16,7 +16,7 @@ use crate::clients::service::ClientService;
 use crate::limits::{CERTIFY_PAUSE, MAX_TOKENS};
 use crate::node::agreement;
 use crate::node::ask::{Ask, look};
-use crate::shared::{Failure, Shared};
+use crate::shared::{ClientError, DaemonState};
 
 /// What is to be done if a node cannot join with the token that it has.
 const MAKE_ONE: &str = "Make a new join token on any node (raft-client secure token), and start this one again with that";
@@ -32,15 +32,15 @@ pub fn order(request: &pb::TokensRequest) -> String {
 
 /// Makes or revokes a token, if the request says so. Then answers with all. This node leads.
 pub async fn answer(
-    shared: &Shared,
+    shared: &DaemonState,
     inbox: &mpsc::Sender<Ask>,
     request: pb::TokensRequest,
     deadline: Instant,
-) -> Result<pb::TokensReply, Failure> {
+) -> Result<pb::TokensReply, ClientError> {
     let now_ms = log_time_ms(inbox).await?;
     let present = match (&request.made, request.revoked.as_str()) {
         // A newer one may be taken back.
-        (None, "") => shared.read(&shared.core().committed.agreement)?,
+        (None, "") => shared.decode_agreement(&shared.core().committed.agreement)?,
         (made, revoked) => {
             agreement::change(shared, inbox, deadline, |agreement| {
                 let changed = match made {
@@ -63,12 +63,12 @@ pub async fn answer(
 
 /// A new node has shown this secret. This node leads.
 pub async fn redeem(
-    shared: &Shared,
+    shared: &DaemonState,
     inbox: &mpsc::Sender<Ask>,
     node: NodeId,
     secret: &[u8],
     deadline: Instant,
-) -> Result<(), Failure> {
+) -> Result<(), ClientError> {
     if secret.is_empty() {
         if shared.core().latest.contains(node) {
             check_new(shared, node)?;
@@ -91,7 +91,7 @@ pub async fn redeem(
 }
 
 /// Checks that the cluster does not know this node. This node leads.
-pub fn check_new(shared: &Shared, node: NodeId) -> Result<(), Failure> {
+pub fn check_new(shared: &DaemonState, node: NodeId) -> Result<(), ClientError> {
     let latest = shared.core().latest;
     if !latest.contains(node) && !latest.has_left(node) {
         return Ok(());
@@ -107,7 +107,7 @@ pub fn check_new(shared: &Shared, node: NodeId) -> Result<(), Failure> {
 
 /// `raft-client secure init` has ordered this node to found the cluster, and to make its first token. Does the latter, as soon as
 /// there is a cluster.
-pub async fn make_first(shared: Arc<Shared>, clients: Arc<ClientService>) {
+pub async fn make_first(shared: Arc<DaemonState>, clients: Arc<ClientService>) {
     let file = shared.config.data_dir.join(FIRST_FILE);
     let Ok(ordered) = std::fs::read(&file) else {
         return;
@@ -124,13 +124,13 @@ pub async fn make_first(shared: Arc<Shared>, clients: Arc<ClientService>) {
     let _ = std::fs::remove_file(file);
 }
 
-async fn log_time_ms(inbox: &mpsc::Sender<Ask>) -> Result<u64, Failure> {
+async fn log_time_ms(inbox: &mpsc::Sender<Ask>) -> Result<u64, ClientError> {
     let now_ms = look(inbox, |raft, _| raft.log_time_ms()).await.flatten();
     now_ms.ok_or((ErrorKind::NotLeader, "this node does not lead".to_owned()))
 }
 
 /// The names of the nodes that have joined with a token.
-fn users(shared: &Shared, token: &JoinToken) -> String {
+fn users(shared: &DaemonState, token: &JoinToken) -> String {
     let ids = token.used_by.iter();
     let ids = ids.filter_map(|id| wire::id_from_bytes("used_by", id).ok());
     let names: Vec<_> = ids.map(|id| shared.name_of(NodeId(id))).collect();

@@ -26,11 +26,11 @@ use wire::state_machine as machine;
 
 use crate::clients::forward::error_status;
 use crate::clients::reads::Reads;
-use crate::limits::{FAREWELL, MAX_WATCHES, WATCH_LEADERLESS, WATCH_LOOK, WATCH_WAIT};
+use crate::limits::{FAREWELL, MAX_WATCHES, WATCH_CHECK_INTERVAL, WATCH_LEADERLESS, WATCH_WAIT};
 use crate::locked;
 use crate::net;
 use crate::say;
-use crate::shared::{Machine, Shared};
+use crate::shared::{DaemonState, MachineView};
 use crate::state_machine::connection::{MACHINE_PATIENCE, connect_beside, machine_in_use};
 
 /// In these headers the state machine says why it refused, and with which index.
@@ -41,7 +41,7 @@ const INDEX_HEADER: &str = "leeky-index";
 const TOO_SLOW: &str = "its reader is too slow";
 
 pub struct Watches {
-    shared: Arc<Shared>,
+    shared: Arc<DaemonState>,
     reads: Arc<Reads>,
     /// Every watch needs a file descriptor for its connection to the state machine.
     most: usize,
@@ -54,7 +54,7 @@ type Over = watch::Receiver<Option<String>>;
 
 /// The replies of one watch, for its client. Dropping them ends it.
 pub struct Replies {
-    shared: Arc<Shared>,
+    shared: Arc<DaemonState>,
     watch: Arc<Mutex<Watch>>,
     /// Resolves, with the reason, when all watches of this epoch must end.
     over: Pin<Box<dyn Future<Output = String> + Send>>,
@@ -148,7 +148,7 @@ impl Stream for Replies {
 /// Ends the watch of a client that takes nothing, which frees its place and its connection to the state machine.
 async fn end_if_unread(watch: Weak<Mutex<Watch>>, call: Arc<Call>) {
     loop {
-        sleep(WATCH_LOOK).await;
+        sleep(WATCH_CHECK_INTERVAL).await;
         let Some(watch) = watch.upgrade() else { return };
         if call.untaken() >= WATCH_WAIT {
             let mut watch = locked(&watch);
@@ -161,7 +161,7 @@ async fn end_if_unread(watch: Weak<Mutex<Watch>>, call: Arc<Call>) {
 
 impl Watches {
     /// `reads` asks the leader how far its log is.
-    pub fn new(shared: Arc<Shared>, reads: Arc<Reads>) -> Watches {
+    pub fn new(shared: Arc<DaemonState>, reads: Arc<Reads>) -> Watches {
         let most = MAX_WATCHES.min(descriptors::own() / 2);
         Watches {
             shared,
@@ -306,7 +306,7 @@ impl Watches {
 
     /// The index after everything that is known to be committed: a new watch does not show older changes, even if this
     /// node has yet to apply them.
-    fn next_unknown_index(&self, machine: &Machine) -> Index {
+    fn next_unknown_index(&self, machine: &MachineView) -> Index {
         let known = self.shared.core().commit.max(machine.applied);
         known.saturating_add(1)
     }
@@ -314,7 +314,7 @@ impl Watches {
     /// Opens a connection to the state machine for this watch alone, and waits for its first reply.
     async fn ask(
         &self,
-        machine: &Machine,
+        machine: &MachineView,
         request: pb::WatchRequest,
     ) -> Result<(machine::WatchReply, Streaming<machine::WatchReply>), Status> {
         let down = |sentence: &str| self.status(ErrorKind::StateMachineDown, sentence, 0);
@@ -362,7 +362,7 @@ fn header<'a>(status: &'a Status, header: &str) -> &'a str {
 }
 
 /// Resolves, with the reason, when all watches of this epoch must end.
-async fn must_end(shared: &Shared, epoch: u64) -> String {
+async fn must_end(shared: &DaemonState, epoch: u64) -> String {
     let mut machine = shared.machine.subscribe();
     let (mut stopping, mut ending) = (shared.stopping.subscribe(), shared.ending.subscribe());
     let why = tokio::select! {
@@ -377,7 +377,7 @@ async fn must_end(shared: &Shared, epoch: u64) -> String {
 }
 
 /// Resolves when no leader was known for [`WATCH_LEADERLESS`]. On a node that is cut off, a watch would just be silent.
-async fn without_leader(shared: &Shared) {
+async fn without_leader(shared: &DaemonState) {
     let mut core = shared.core.subscribe();
     loop {
         let lost = core.wait_for(|now| now.leader.is_none()).await;

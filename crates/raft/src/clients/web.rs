@@ -96,7 +96,7 @@ struct Web<R> {
     max_entry_bytes: usize,
 }
 
-type Shared<R> = State<Arc<Web<R>>>;
+type WebState<R> = State<Arc<Web<R>>>;
 
 /// By whom a request was sent.
 type Caller = Extension<Arc<Call>>;
@@ -136,7 +136,7 @@ pub fn router<R: Raft>(raft: Arc<R>, config: &Config) -> Router {
 
 // ---- requests ----
 
-async fn put_entry<R: Raft>(State(web): Shared<R>, caller: Caller, request: Request) -> Answer {
+async fn put_entry<R: Raft>(State(web): WebState<R>, caller: Caller, request: Request) -> Answer {
     let cluster_id = pinned_cluster(request.headers())?;
     let request = pb::PutEntryRequest {
         entry: web.body(request).await?,
@@ -147,7 +147,7 @@ async fn put_entry<R: Raft>(State(web): Shared<R>, caller: Caller, request: Requ
 }
 
 async fn put_in_session<R: Raft>(
-    State(web): Shared<R>,
+    State(web): WebState<R>,
     caller: Caller,
     path: Result<Path<(String, String)>, PathRejection>,
     request: Request,
@@ -173,7 +173,7 @@ async fn put_in_session<R: Raft>(
     web.put(call(caller, request), Effect::WritesOnce).await
 }
 
-async fn query<R: Raft>(State(web): Shared<R>, request: Request) -> Answer {
+async fn query<R: Raft>(State(web): WebState<R>, request: Request) -> Answer {
     let cluster_id = pinned_cluster(request.headers())?;
     let request = pb::QueryRequest {
         query: web.body(request).await?,
@@ -187,7 +187,7 @@ async fn query<R: Raft>(State(web): Shared<R>, request: Request) -> Answer {
 }
 
 async fn open_session<R: Raft>(
-    State(web): Shared<R>,
+    State(web): WebState<R>,
     caller: Caller,
     headers: HeaderMap,
 ) -> Answer {
@@ -203,7 +203,7 @@ async fn open_session<R: Raft>(
 }
 
 /// Tells the changes as server-sent events. The id of each is its index, with the cluster.
-async fn watch<R: Raft>(State(web): Shared<R>, caller: Caller, request: Request) -> Answer {
+async fn watch<R: Raft>(State(web): WebState<R>, caller: Caller, request: Request) -> Answer {
     let Some(query) = parameter(request.uri(), "query") else {
         return Err(invalid("say what is to be watched: /v1/watch?query=..."));
     };
@@ -275,7 +275,7 @@ fn event_stream(events: impl Stream<Item = Event> + Send + 'static) -> Response 
     (for_proxies, events).into_response()
 }
 
-async fn status<R: Raft>(State(web): Shared<R>) -> Answer {
+async fn status<R: Raft>(State(web): WebState<R>) -> Answer {
     let status = web.raft.status(tonic::Request::new(pb::StatusRequest {}));
     let status = status.await.map_err(of_read)?;
     let page = format!("{:#}\n", as_json(status.get_ref()));
@@ -423,7 +423,7 @@ impl IntoResponse for Refusal {
     }
 }
 
-/// The refusal of a caller who may not ask this (see [`crate::clients::speakers`]).
+/// The refusal of a caller who may not ask this (see [`crate::clients::access`]).
 pub fn denied(sentence: String) -> impl IntoResponse {
     refusal_of(ErrorKind::Denied, sentence, Effect::Reads)
 }

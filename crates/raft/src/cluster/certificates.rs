@@ -26,7 +26,7 @@ use crate::limits::{
 use crate::locked;
 use crate::net::status_line;
 use crate::peers::discover::introducers;
-use crate::shared::Shared;
+use crate::shared::DaemonState;
 
 /// Asks the leader, the introducers and all known nodes for a certificate, one after the other, until `read` accepts an answer. `shown`
 /// is for the connection. So no single node, whatever it answers, keeps this one from a certificate.
@@ -34,7 +34,7 @@ use crate::shared::Shared;
 /// # Errors
 /// A sentence says why there is none.
 pub async fn ask<T>(
-    shared: &Shared,
+    shared: &DaemonState,
     shown: &Credential,
     mut request: CertifyRequest,
     read: impl Fn(&CertifyReply) -> Result<T, TlsError>,
@@ -45,20 +45,20 @@ pub async fn ask<T>(
     known.sort_by_cached_key(|_| rand::random::<u32>());
     let places_of = |node: &NodeId| match *node == shared.id {
         true => Vec::new(),
-        false => shared.addresses.places(*node),
+        false => shared.addresses.all_of(*node),
     };
     let leader = shared.core().leader;
-    let mut places: VecDeque<SocketAddr> = leader.iter().flat_map(places_of).collect();
-    places.extend(introducers(shared).await);
-    places.extend(known.iter().flat_map(places_of));
+    let mut addresses: VecDeque<SocketAddr> = leader.iter().flat_map(places_of).collect();
+    addresses.extend(introducers(shared).await);
+    addresses.extend(known.iter().flat_map(places_of));
     let mut asked = BTreeSet::new();
     let mut why = "no other node is known here: Introducers names where to look".to_owned();
     let mut denial = None;
-    while let Some(place) = places.pop_front() {
-        if asked.len() >= MAX_DISCOVERED || !asked.insert(place) {
+    while let Some(address) = addresses.pop_front() {
+        if asked.len() >= MAX_DISCOVERED || !asked.insert(address) {
             continue;
         }
-        let one = [place];
+        let one = [address];
         let opened = shared.connect_as(Some(shown), None, &one, CERTIFY_DEADLINE);
         let mut client = match opened.await {
             Ok(channel) => CertificatesClient::new(channel),
@@ -71,17 +71,17 @@ pub async fn ask<T>(
             Ok(Ok(reply)) => match read(reply.get_ref()) {
                 Ok(read) => return Ok(read),
                 Err(error) => {
-                    why = format!("{place} is of no use: {error}");
+                    why = format!("{address} is of no use: {error}");
                     continue;
                 }
             },
             Ok(Err(status)) => status,
             Err(_) => {
-                why = format!("{place} does not answer in time");
+                why = format!("{address} does not answer in time");
                 continue;
             }
         };
-        why = format!("{place} says: {}", status_line(&status));
+        why = format!("{address} says: {}", status_line(&status));
         let detail = detail_of(&status).unwrap_or_default();
         if detail.kind() == ErrorKind::Denied {
             denial.get_or_insert(why.clone());
@@ -90,7 +90,7 @@ pub async fn ask<T>(
         let leader = detail
             .leader
             .map(|leader| leader.address.parse::<SocketAddr>());
-        places.extend(leader.and_then(Result::ok));
+        addresses.extend(leader.and_then(Result::ok));
     }
     Err(anyhow::Error::msg(denial.unwrap_or(why)))
 }
@@ -117,7 +117,7 @@ pub async fn write(data: &Path, name: &'static str, text: String) -> anyhow::Res
 
 /// Keeps the certificate of this node good for as long as the daemon runs. If the node votes, also gets the key of the authority.
 /// Gets the keys of gossip, too, when there are others.
-pub async fn keep(shared: Arc<Shared>) {
+pub async fn keep(shared: Arc<DaemonState>) {
     let Some(identity) = shared.identity().cloned() else {
         return;
     };
@@ -192,7 +192,7 @@ pub async fn keep(shared: Arc<Shared>) {
 /// leader for a while, the others may have another key, and so gossip may not show where they are. Then any node with the key of
 /// the authority is asked. A node that is no member needs a join token for them (rule: another gossip key).
 async fn take_gossip_keys(
-    shared: &Shared,
+    shared: &DaemonState,
     identity: &Identity,
     is_lost: bool,
 ) -> anyhow::Result<()> {
@@ -235,7 +235,7 @@ async fn take_gossip_keys(
 /// Gets what this node lacks: a certificate, if it `is_due`, and the key of the authority, if it `votes`. Returns whether there is
 /// a new certificate.
 async fn renew(
-    shared: &Shared,
+    shared: &DaemonState,
     identity: &Identity,
     votes: bool,
     is_due: bool,

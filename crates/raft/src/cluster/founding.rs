@@ -10,7 +10,7 @@
 //!
 //! When this process has heard of a cluster, it never founds one, because the nodes of that cluster may be away for a
 //! long time. Two clusters are still possible, if all nodes of the first one are silent during the whole window.
-//! [`crate::cluster::others`] handles that.
+//! [`crate::cluster::other_clusters`] handles that.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,7 +23,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 use wire::tls::newcomers::{FIRST_FILE, NODE_FILE};
 
-use crate::cluster::membership::{self, View};
+use crate::cluster::membership::{self, MemberView};
 use crate::limits::{
     DISCOVER_INTERVAL, MAX_DISCOVERED, REFUSAL_SHOWN, RESTORE_PATIENCE, UNANNOUNCED_WINDOWS,
 };
@@ -31,11 +31,11 @@ use crate::locked;
 use crate::node::ask::Ask;
 use crate::peers::discover::{discover, introducers, known_at};
 use crate::say;
-use crate::shared::{Ending, Shared};
+use crate::shared::{DaemonState, Ending};
 
 /// What a node without a cluster knows. Times count from its start.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Lobby {
+pub struct FoundingFacts {
     introducer: bool,
     alone: bool,
     window: Duration,
@@ -47,9 +47,9 @@ pub struct Lobby {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Verdict {
+pub enum FoundingStep {
     /// Wait, for this reason.
-    Lobby(&'static str),
+    Wait(&'static str),
     /// Wait until the leader of a cluster takes this node in.
     Joining,
     Found {
@@ -58,10 +58,10 @@ pub enum Verdict {
     },
 }
 
-impl Lobby {
+impl FoundingFacts {
     /// Opens for a node whose disk is empty.
-    pub fn new(introducer: bool, alone: bool, window: Duration) -> Lobby {
-        Lobby {
+    pub fn new(introducer: bool, alone: bool, window: Duration) -> FoundingFacts {
+        FoundingFacts {
             introducer,
             alone,
             window,
@@ -97,33 +97,37 @@ impl Lobby {
     }
 
     /// Decides what a node without a cluster does now: found a cluster, or wait, and for what.
-    pub fn decide(&self, now: Duration) -> Verdict {
+    pub fn decide(&self, now: Duration) -> FoundingStep {
         if self.heard.is_some() {
-            return Verdict::Joining;
+            return FoundingStep::Joining;
         }
         let patience = self.window * UNANNOUNCED_WINDOWS;
         if self.gave_way && now < patience {
-            return Verdict::Lobby("waiting for the cluster that the last one here gave way to");
+            return FoundingStep::Wait(
+                "waiting for the cluster that the last one here gave way to",
+            );
         }
         if self.alone {
-            return Verdict::Found { alone: true };
+            return FoundingStep::Found { alone: true };
         }
         if !self.introducer {
-            return Verdict::Joining;
+            return FoundingStep::Joining;
         }
         if !self.first_introducer {
-            return Verdict::Lobby("only the first introducer of the list may found a cluster");
+            return FoundingStep::Wait("only the first introducer of the list may found a cluster");
         }
         let Some(since) = self.first_empty.map(|first| now.saturating_sub(first)) else {
-            return Verdict::Lobby("waiting for a second empty node before a cluster is founded");
+            return FoundingStep::Wait(
+                "waiting for a second empty node before a cluster is founded",
+            );
         };
         if since < self.window {
-            return Verdict::Lobby("listening for a cluster before one is founded");
+            return FoundingStep::Wait("listening for a cluster before one is founded");
         }
         if self.unannounced && since < patience {
-            return Verdict::Lobby("waiting for a node that has not said what is on its disk");
+            return FoundingStep::Wait("waiting for a node that has not said what is on its disk");
         }
-        Verdict::Found { alone: false }
+        FoundingStep::Found { alone: false }
     }
 
     /// Whether the answers of other nodes can still change the decision.
@@ -135,24 +139,24 @@ impl Lobby {
 /// Asks the other nodes what they know, until this node has joined a cluster or founded one. Ends the daemon if a
 /// person has taken this node out meanwhile.
 pub async fn run(
-    shared: Arc<Shared>,
+    shared: Arc<DaemonState>,
     inbox: mpsc::Sender<Ask>,
-    mut view: watch::Receiver<Arc<View>>,
+    mut view: watch::Receiver<Arc<MemberView>>,
 ) {
     let config = shared.config.clone();
     let has = |file| config.data_dir.join(file).exists();
     let is_ordered = has(FIRST_FILE);
     let may_found = is_ordered || (config.join_token.is_empty() && !has(NODE_FILE));
-    let mut lobby = Lobby::new(
+    let mut facts = FoundingFacts::new(
         is_ordered || (may_found && config.introducer),
         may_found && config.found_alone,
         config.discovery_window,
     );
     if is_ordered {
-        lobby.see_empty(Duration::ZERO);
+        facts.see_empty(Duration::ZERO);
     }
     if !locked(&shared.others.ended).is_empty() {
-        lobby.gave_way();
+        facts.gave_way();
     }
     let opened = Instant::now();
     let mut bound = shared.cluster.subscribe();
@@ -162,28 +166,28 @@ pub async fn run(
     tokio::pin!(asks_introducers);
     while bound.borrow().is_none() {
         let now = view.borrow_and_update().clone();
-        look(&mut lobby, shared.id, &now, is_ordered);
-        if lobby.asks() && !founded {
-            ask_everyone(&mut lobby, &shared, &now, opened).await;
+        look(&mut facts, shared.id, &now, is_ordered);
+        if facts.asks() && !founded {
+            ask_everyone(&mut facts, &shared, &now, opened).await;
         }
-        let verdict = lobby.decide(opened.elapsed());
-        let joins = verdict == Verdict::Joining;
-        match verdict {
-            Verdict::Found { alone } if !founded => {
+        let step = facts.decide(opened.elapsed());
+        let joins = step == FoundingStep::Joining;
+        match step {
+            FoundingStep::Found { alone } if !founded => {
                 founded = true;
                 let cluster_id = ClusterId(rand::random());
                 say!(info, "SELF", "founding cluster {cluster_id}");
                 let found = Input::Found { cluster_id, alone };
                 let _ = inbox.send(Ask::Input(found)).await;
             }
-            Verdict::Found { .. } => {}
-            Verdict::Joining => tell(&shared, "joining", "waiting to be taken in", &mut said),
-            Verdict::Lobby(why) => tell(&shared, "lobby", why, &mut said),
+            FoundingStep::Found { .. } => {}
+            FoundingStep::Joining => tell(&shared, "joining", "waiting to be taken in", &mut said),
+            FoundingStep::Wait(why) => tell(&shared, "lobby", why, &mut said),
         }
         // Ask again after a while, if the answers can still change the decision.
         let again = async {
-            let waits = lobby.alone && lobby.gave_way;
-            if (lobby.asks() || waits) && !founded {
+            let waits = facts.alone && facts.gave_way;
+            if (facts.asks() || waits) && !founded {
                 tokio::time::sleep(DISCOVER_INTERVAL).await;
             } else {
                 std::future::pending::<()>().await;
@@ -210,8 +214,8 @@ pub async fn run(
 
 /// While no other `member` answers, asks the `raft` of each introducer. If it refuses this node, an alarm says why. Gossip
 /// cannot say it: that of a secure cluster is sealed, and heard only by nodes with the same authority.
-async fn ask_introducers(shared: &Shared, mut view: watch::Receiver<Arc<View>>) {
-    let waits = |view: &Arc<View>| !view.waits_for.is_empty();
+async fn ask_introducers(shared: &DaemonState, mut view: watch::Receiver<Arc<MemberView>>) {
+    let waits = |view: &Arc<MemberView>| !view.waits_for.is_empty();
     while view.wait_for(waits).await.is_ok() {
         let introducers = introducers(shared).await.into_iter();
         join_all(introducers.map(|address| known_at(shared, address))).await;
@@ -237,7 +241,7 @@ pub async fn may_restore(config: &Config, path: &str) -> anyhow::Result<()> {
 
 /// Whether a person has taken this node out before it was taken in (rule: an order names one node). Nobody else would
 /// tell it, and it would wait for ever. Most nodes that answer must say so (rule: word of one peer).
-async fn is_taken_out(shared: &Shared, view: &View) -> bool {
+async fn is_taken_out(shared: &DaemonState, view: &MemberView) -> bool {
     tokio::time::sleep(KNOCK_INTERVAL).await;
     let others = view.nodes.iter().filter(|(node, _)| **node != shared.id);
     let holders = others.filter(|(_, member)| member.alive && member.cluster.is_some());
@@ -249,7 +253,7 @@ async fn is_taken_out(shared: &Shared, view: &View) -> bool {
     most(&answers, |disk| disk.is_taken_out)
 }
 
-fn tell(shared: &Shared, standing: &str, why: &str, said: &mut String) {
+fn tell(shared: &DaemonState, standing: &str, why: &str, said: &mut String) {
     *locked(&shared.founding) = format!("{standing}: {why}");
     if said != why {
         say!(info, "SELF", "{standing}: {why}");
@@ -257,9 +261,9 @@ fn tell(shared: &Shared, standing: &str, why: &str, said: &mut String) {
     }
 }
 
-fn look(lobby: &mut Lobby, own: NodeId, view: &View, is_ordered: bool) {
+fn look(facts: &mut FoundingFacts, own: NodeId, view: &MemberView, is_ordered: bool) {
     let others = || view.nodes.iter().filter(|(node, _)| **node != own);
-    lobby.see_members(
+    facts.see_members(
         view.first_introducer || is_ordered,
         others().any(|(_, member)| member.alive && !member.announced),
     );
@@ -267,13 +271,18 @@ fn look(lobby: &mut Lobby, own: NodeId, view: &View, is_ordered: bool) {
     // other nodes answer still counts, because they show certificates of the same authority.
     if !is_ordered {
         for cluster in others().filter_map(|(_, member)| member.cluster) {
-            lobby.see_cluster(cluster);
+            facts.see_cluster(cluster);
         }
     }
 }
 
-/// Asks all other nodes what is on their disks, and notes the answers in `lobby`.
-async fn ask_everyone(lobby: &mut Lobby, shared: &Shared, view: &View, opened: Instant) {
+/// Asks all other nodes what is on their disks, and notes the answers in `facts`.
+async fn ask_everyone(
+    facts: &mut FoundingFacts,
+    shared: &DaemonState,
+    view: &MemberView,
+    opened: Instant,
+) {
     let asked = view
         .nodes
         .iter()
@@ -282,8 +291,8 @@ async fn ask_everyone(lobby: &mut Lobby, shared: &Shared, view: &View, opened: I
         .map(|(node, _)| discover(shared, *node));
     for answer in join_all(asked).await.into_iter().flatten() {
         match answer.cluster {
-            Some(cluster) => lobby.see_cluster(cluster),
-            None => lobby.see_empty(opened.elapsed()),
+            Some(cluster) => facts.see_cluster(cluster),
+            None => facts.see_empty(opened.elapsed()),
         }
     }
 }
@@ -299,34 +308,34 @@ mod tests {
         Duration::from_millis(ms)
     }
 
-    fn introducer() -> Lobby {
-        let mut lobby = Lobby::new(true, false, WINDOW);
-        lobby.see_members(true, false);
-        lobby
+    fn introducer() -> FoundingFacts {
+        let mut facts = FoundingFacts::new(true, false, WINDOW);
+        facts.see_members(true, false);
+        facts
     }
 
     #[test]
     fn an_introducer_alone_never_founds() {
-        let lobby = introducer();
-        assert!(matches!(lobby.decide(at(1_000_000)), Verdict::Lobby(_)));
+        let facts = introducer();
+        assert!(matches!(facts.decide(at(1_000_000)), FoundingStep::Wait(_)));
     }
 
     #[test]
     fn it_founds_a_window_after_the_first_empty_answer() {
-        let mut lobby = introducer();
-        lobby.see_empty(at(1000));
-        lobby.see_empty(at(2500));
-        assert!(matches!(lobby.decide(at(2999)), Verdict::Lobby(_)));
-        assert_eq!(lobby.decide(at(3000)), Verdict::Found { alone: false });
+        let mut facts = introducer();
+        facts.see_empty(at(1000));
+        facts.see_empty(at(2500));
+        assert!(matches!(facts.decide(at(2999)), FoundingStep::Wait(_)));
+        assert_eq!(facts.decide(at(3000)), FoundingStep::Found { alone: false });
     }
 
     #[test]
     fn a_cluster_heard_at_any_time_is_joined() {
-        let mut lobby = introducer();
-        lobby.see_empty(at(0));
-        lobby.see_cluster(ClusterId(7));
-        assert_eq!(lobby.decide(at(1_000_000)), Verdict::Joining);
-        assert!(!lobby.asks());
+        let mut facts = introducer();
+        facts.see_empty(at(0));
+        facts.see_cluster(ClusterId(7));
+        assert_eq!(facts.decide(at(1_000_000)), FoundingStep::Joining);
+        assert!(!facts.asks());
     }
 
     #[test]
@@ -337,57 +346,63 @@ mod tests {
             announced: true,
             cluster: Some(ClusterId(7)),
         };
-        let view = View {
+        let view = MemberView {
             nodes: [(NodeId(2), stranger)].into(),
-            ..View::default()
+            ..MemberView::default()
         };
         for is_ordered in [false, true] {
-            let mut lobby = introducer();
-            lobby.see_empty(at(0));
-            look(&mut lobby, NodeId(1), &view, is_ordered);
-            let founds = lobby.decide(WINDOW) == Verdict::Found { alone: false };
+            let mut facts = introducer();
+            facts.see_empty(at(0));
+            look(&mut facts, NodeId(1), &view, is_ordered);
+            let founds = facts.decide(WINDOW) == FoundingStep::Found { alone: false };
             assert_eq!(founds, is_ordered);
         }
     }
 
     #[test]
     fn workers_and_second_introducers_never_found() {
-        let mut worker = Lobby::new(false, false, WINDOW);
+        let mut worker = FoundingFacts::new(false, false, WINDOW);
         worker.see_members(true, false);
         worker.see_empty(at(0));
-        assert_eq!(worker.decide(at(1_000_000)), Verdict::Joining);
-        let mut second = Lobby::new(true, false, WINDOW);
+        assert_eq!(worker.decide(at(1_000_000)), FoundingStep::Joining);
+        let mut second = FoundingFacts::new(true, false, WINDOW);
         second.see_members(false, false);
         second.see_empty(at(0));
-        assert!(matches!(second.decide(at(1_000_000)), Verdict::Lobby(_)));
+        assert!(matches!(
+            second.decide(at(1_000_000)),
+            FoundingStep::Wait(_)
+        ));
     }
 
     #[test]
     fn a_node_that_has_not_said_what_it_holds_is_waited_for_but_not_for_ever() {
-        let mut lobby = introducer();
-        lobby.see_empty(at(0));
-        lobby.see_members(true, true);
-        assert!(matches!(lobby.decide(at(9999)), Verdict::Lobby(_)));
-        assert_eq!(lobby.decide(at(10_000)), Verdict::Found { alone: false });
+        let mut facts = introducer();
+        facts.see_empty(at(0));
+        facts.see_members(true, true);
+        assert!(matches!(facts.decide(at(9999)), FoundingStep::Wait(_)));
+        assert_eq!(
+            facts.decide(at(10_000)),
+            FoundingStep::Found { alone: false }
+        );
     }
 
     #[test]
     fn who_gave_way_waits_for_the_other_cluster_but_not_for_ever() {
         for alone in [false, true] {
-            let mut lobby = Lobby::new(true, alone, WINDOW);
-            lobby.see_members(true, false);
-            lobby.see_empty(at(0));
-            lobby.gave_way();
-            assert!(matches!(lobby.decide(at(9999)), Verdict::Lobby(_)));
-            assert_eq!(lobby.decide(at(10_000)), Verdict::Found { alone });
+            let mut facts = FoundingFacts::new(true, alone, WINDOW);
+            facts.see_members(true, false);
+            facts.see_empty(at(0));
+            facts.gave_way();
+            assert!(matches!(facts.decide(at(9999)), FoundingStep::Wait(_)));
+            assert_eq!(facts.decide(at(10_000)), FoundingStep::Found { alone });
         }
     }
 
     #[test]
     fn found_alone_founds_at_once_unless_a_cluster_was_heard() {
-        let mut lobby = Lobby::new(false, true, WINDOW);
-        assert_eq!(lobby.decide(at(0)), Verdict::Found { alone: true });
-        lobby.see_cluster(ClusterId(7));
-        assert_eq!(lobby.decide(at(0)), Verdict::Joining);
+        let mut facts = FoundingFacts::new(false, true, WINDOW);
+        assert_eq!(facts.decide(at(0)), FoundingStep::Found { alone: true });
+        facts.see_cluster(ClusterId(7));
+        assert_eq!(facts.decide(at(0)), FoundingStep::Joining);
     }
 }

@@ -1,6 +1,6 @@
 //! What `member` on this node knows of the other nodes: their addresses, their health and their clusters.
 //!
-//! This is only a hint: it goes into the address book and to [`crate::cluster::hints`]. The log alone decides who
+//! This is only a hint: it goes into the address book and to [`crate::cluster::newcomers`]. The log alone decides who
 //! votes.
 
 use std::collections::BTreeMap;
@@ -24,7 +24,7 @@ use crate::locked;
 use crate::net;
 use crate::say;
 use crate::shared::addresses::Address;
-use crate::shared::{Ending, Shared};
+use crate::shared::{DaemonState, Ending};
 
 /// A program that reads this format of the log also reads sealed gossip (rule: sealed gossip).
 const FORMAT_WITH_SEALS: Format = 4;
@@ -44,7 +44,7 @@ pub struct Member {
 
 /// The member map, as last seen.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct View {
+pub struct MemberView {
     /// Since when `member` has not answered. None: it answers, or was not asked yet.
     pub silent_since: Option<Instant>,
     /// Every member known, this one included.
@@ -59,7 +59,7 @@ pub struct View {
     pub strangers: BTreeMap<IpAddr, ClusterId>,
 }
 
-impl View {
+impl MemberView {
     /// Whether `member` has been silent for so long that this is an alarm. A restart of `member` takes less.
     pub fn member_is_silent(&self) -> bool {
         self.silent_since
@@ -81,7 +81,9 @@ fn places(config: &Config) -> Vec<SocketAddr> {
 
 /// The same, for people.
 fn address(config: &Config) -> String {
-    let places = places(config).into_iter().map(|place| place.to_string());
+    let places = places(config)
+        .into_iter()
+        .map(|address| address.to_string());
     places.collect::<Vec<_>>().join(" or ")
 }
 
@@ -165,7 +167,7 @@ pub async fn is_first_introducer(config: &Config, patience: Duration) -> bool {
 
 /// Gets the map of all members from `member`, and every change of it, for as long as the daemon runs. While `member`
 /// does not answer, tries again and again, and notes in the view since when it is silent.
-pub async fn run(shared: Arc<Shared>, view: watch::Sender<Arc<View>>) {
+pub async fn run(shared: Arc<DaemonState>, view: watch::Sender<Arc<MemberView>>) {
     let mut wait = MEMBER_BACKOFF.0;
     let mut follower = Follower { shared, view };
     loop {
@@ -193,8 +195,8 @@ pub async fn run(shared: Arc<Shared>, view: watch::Sender<Arc<View>>) {
 }
 
 struct Follower {
-    shared: Arc<Shared>,
-    view: watch::Sender<Arc<View>>,
+    shared: Arc<DaemonState>,
+    view: watch::Sender<Arc<MemberView>>,
 }
 
 impl Follower {
@@ -258,12 +260,12 @@ impl Follower {
             )));
             return Err("it is another node's".to_owned());
         }
-        let mut next = View {
+        let mut next = MemberView {
             first_introducer: reply.first_introducer,
             waits_for: reply.waits_for,
             trouble: reply.trouble,
             strangers: strangers(&reply.strangers),
-            ..View::default()
+            ..MemberView::default()
         };
         let heard = reply.strangers.iter().map(|one| one.address.clone());
         *locked(&self.shared.others.strangers) = heard.collect();
@@ -357,7 +359,7 @@ mod tests {
 
     #[test]
     fn only_a_member_that_stays_silent_is_an_alarm() {
-        let mut view = View::default();
+        let mut view = MemberView::default();
         assert!(!view.member_is_silent(), "it was not asked yet");
         let now = Instant::now();
         view.silent_since = Some(now);

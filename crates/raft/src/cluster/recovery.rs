@@ -46,9 +46,9 @@ use crate::locked;
 use crate::node::ask::{Ask, confirm, look, tell};
 use crate::node::directory;
 use crate::node::driver::Driver;
-use crate::peers::discover::{Disk, discover_at, introducers, known_at};
+use crate::peers::discover::{DiskReport, discover_at, introducers, known_at};
 use crate::say;
-use crate::shared::{Ending, Failure, Shared};
+use crate::shared::{ClientError, DaemonState, Ending};
 use crate::state_machine::snapshots::Snapshots;
 
 /// Name of the alarm while this node takes no part in its cluster.
@@ -70,14 +70,14 @@ pub fn continue_at_start(config: &Config, node: Option<NodeId>) -> anyhow::Resul
 }
 
 /// Reads the file of the recovery, and returns the promise that binds this node, if there is one.
-pub fn load(shared: &Shared) -> anyhow::Result<Option<Recovery>> {
+pub fn load(shared: &DaemonState) -> anyhow::Result<Option<Recovery>> {
     let recovery = Recovery::read(&RealDisk::open(&shared.config.data_dir)?)?;
     locked(&shared.others.recovery).clone_from(&recovery);
-    Ok(shared.promised())
+    Ok(shared.recovery_promise())
 }
 
 /// A sentence about the recovery in which this node began its cluster, if there was one.
-pub fn what_was_done(shared: &Shared) -> Option<String> {
+pub fn what_was_done(shared: &DaemonState) -> Option<String> {
     let recovery = locked(&shared.others.recovery).clone();
     let ours = recovery.filter(|it| it.stage == Stage::Done);
     let ours = ours.filter(|it| Some(it.successor) == shared.cluster_id());
@@ -85,36 +85,36 @@ pub fn what_was_done(shared: &Shared) -> Option<String> {
 }
 
 /// Whether a new cluster begins with this node's log.
-pub fn has_begun(shared: &Shared) -> bool {
+pub fn has_begun(shared: &DaemonState) -> bool {
     shared
-        .promised()
+        .recovery_promise()
         .is_some_and(|recovery| recovery.stage == Stage::Begun)
 }
 
 /// Whether this node takes no part in its cluster, because of a recovery.
-pub fn is_aside(shared: &Shared) -> bool {
-    shared.promised().is_some()
+pub fn stands_aside(shared: &DaemonState) -> bool {
+    shared.recovery_promise().is_some()
 }
 
 /// Runs the driver. The node takes no part in its cluster if it has promised itself to a recovery, or if another cluster
 /// took the place of its own while it was switched off. Then it keeps its data, and waits for a person.
-pub async fn drive(shared: Arc<Shared>, mut driver: Driver) {
-    if let Some(recovery) = shared.promised() {
+pub async fn drive(shared: Arc<DaemonState>, mut driver: Driver) {
+    if let Some(recovery) = shared.recovery_promise() {
         driver.stand_aside();
         show(&shared, Some(&recovery));
-    } else if let Some((place, replaced)) = successor(&shared).await {
+    } else if let Some((address, replaced)) = successor(&shared).await {
         if note_successor(&shared, replaced).await {
             driver.stand_aside();
         } else {
             // The search for other clusters looks at that address, and raises an alarm if it finds one.
-            shared.others.asked_by.send_replace(Some(place.ip()));
+            shared.others.asked_by.send_replace(Some(address.ip()));
         }
     }
     driver.run().await;
 }
 
 /// Another cluster says that it took the place of this node's own cluster.
-pub async fn give_way_to(shared: &Shared, inbox: &mpsc::Sender<Ask>, replaced: Recovery) {
+pub async fn give_way_to(shared: &DaemonState, inbox: &mpsc::Sender<Ask>, replaced: Recovery) {
     if note_successor(shared, replaced).await {
         // If the daemon is stopping, it reads this from its disk at the next start.
         tell(inbox, Input::StandAside(true)).await;
@@ -123,7 +123,7 @@ pub async fn give_way_to(shared: &Shared, inbox: &mpsc::Sender<Ask>, replaced: R
 
 /// Whether this node may give way to a cluster that took the place of its own: it has known no leader since it started,
 /// and no person has decided that its own cluster stays.
-fn gives_way(shared: &Shared) -> bool {
+fn gives_way(shared: &DaemonState) -> bool {
     let recovery = locked(&shared.others.recovery).clone();
     let is_kept = recovery.is_some_and(|it| it.stage == Stage::Done && it.node == shared.id);
     !shared.core().was_led && !is_kept
@@ -132,12 +132,12 @@ fn gives_way(shared: &Shared) -> bool {
 /// Writes down that another cluster took the place of this node's own, because at a later start the other cluster may not
 /// answer. False: this was not done, because a majority of this node's cluster follows a leader, or because this node has
 /// already promised itself to a recovery.
-async fn note_successor(shared: &Shared, replaced: Recovery) -> bool {
+async fn note_successor(shared: &DaemonState, replaced: Recovery) -> bool {
     if !gives_way(shared) || others_are_led(shared).await {
         return false;
     }
     let _one = shared.others.recovering.lock().await;
-    if is_aside(shared) {
+    if stands_aside(shared) {
         return false;
     }
     if let Err((_, sentence)) = store(shared, Some(replaced)).await {
@@ -147,22 +147,22 @@ async fn note_successor(shared: &Shared, replaced: Recovery) -> bool {
 }
 
 /// Where the other members of this node's cluster may be. The voters come first.
-fn places(shared: &Shared) -> Vec<SocketAddr> {
+fn addresses(shared: &DaemonState) -> Vec<SocketAddr> {
     let latest = shared.core().latest;
     let mut members: Vec<_> = latest.members().into_iter().collect();
     members.sort_by_key(|node| !latest.is_voter(*node));
     let others = members.into_iter().filter(|node| *node != shared.id);
-    let places = others.flat_map(|node| shared.addresses.places(node));
-    places.take(MAX_DISCOVERED).collect()
+    let addresses = others.flat_map(|node| shared.addresses.all_of(node));
+    addresses.take(MAX_DISCOVERED).collect()
 }
 
 /// Whether another member says that a majority of this node's cluster follows a leader. If they have just lost their
 /// leader, they get the time to elect the next one: it may have been this node, which was killed and has started again.
-async fn others_are_led(shared: &Shared) -> bool {
+async fn others_are_led(shared: &DaemonState) -> bool {
     let until = Instant::now() + shared.config.elect_timeout_max * 2;
     loop {
-        let asked = places(shared).into_iter();
-        let asked = asked.map(|place| discover_at(shared, place));
+        let asked = addresses(shared).into_iter();
+        let asked = asked.map(|address| discover_at(shared, address));
         let answers = futures_util::future::join_all(asked).await;
         let mut answers = answers.into_iter().flatten();
         let is_led = answers.any(|disk| disk.is_led && disk.cluster == shared.cluster_id());
@@ -175,31 +175,31 @@ async fn others_are_led(shared: &Shared) -> bool {
 
 /// Asks the nodes at the addresses of this cluster's other members, and the introducers, whether they belong to a cluster
 /// that took the place of this node's own (rule: old nodes after a recovery). Older programs do not answer that.
-async fn successor(shared: &Shared) -> Option<(SocketAddr, Recovery)> {
+async fn successor(shared: &DaemonState) -> Option<(SocketAddr, Recovery)> {
     shared.cluster_id()?;
     // A machine may have a new address under its old name.
     let named = async {
         let named = timeout(SUCCESSOR_DEADLINE, introducers(shared)).await;
         successor_at(shared, named.unwrap_or_default()).await
     };
-    let (known, named) = tokio::join!(successor_at(shared, places(shared)), named);
+    let (known, named) = tokio::join!(successor_at(shared, addresses(shared)), named);
     known.or(named)
 }
 
 async fn successor_at(
-    shared: &Shared,
-    places: impl IntoIterator<Item = SocketAddr>,
+    shared: &DaemonState,
+    addresses: impl IntoIterator<Item = SocketAddr>,
 ) -> Option<(SocketAddr, Recovery)> {
-    let asked = places.into_iter().map(|place| async move {
-        let disk = timeout(SUCCESSOR_DEADLINE, known_at(shared, place)).await;
-        Some((place, replaced_by(shared, &disk.ok()??)?))
+    let asked = addresses.into_iter().map(|address| async move {
+        let disk = timeout(SUCCESSOR_DEADLINE, known_at(shared, address)).await;
+        Some((address, replaced_by(shared, &disk.ok()??)?))
     });
     let answers = futures_util::future::join_all(asked).await;
     answers.into_iter().flatten().next()
 }
 
 /// What is to be written down, if the cluster of that node took the place of this node's own.
-pub fn replaced_by(shared: &Shared, disk: &Disk) -> Option<Recovery> {
+pub fn replaced_by(shared: &DaemonState, disk: &DiskReport) -> Option<Recovery> {
     let cluster_id = shared.cluster_id()?;
     let took_our_place = disk.predecessors.contains(&cluster_id);
     let successor = disk.cluster.filter(|_| took_our_place)?;
@@ -214,7 +214,7 @@ pub fn replaced_by(shared: &Shared, disk: &Disk) -> Option<Recovery> {
 }
 
 /// Raises the alarm that says which part this node has in a recovery, or clears it.
-fn show(shared: &Shared, recovery: Option<&Recovery>) {
+fn show(shared: &DaemonState, recovery: Option<&Recovery>) {
     let recovery = recovery.filter(|recovery| recovery.stage != Stage::Done);
     let sentence = recovery.map(|recovery| match recovery.stage {
         Stage::Replaced => format!(
@@ -237,7 +237,7 @@ fn show(shared: &Shared, recovery: Option<&Recovery>) {
     shared.alarm(ALARM, sentence);
 }
 
-fn promise(shared: &Shared, recovery: &Recovery) -> String {
+fn promise(shared: &DaemonState, recovery: &Recovery) -> String {
     if recovery.stage == Stage::Replaced {
         let successor = recovery.successor;
         return format!("cluster {successor} took the place of this node's one in a recovery");
@@ -251,11 +251,11 @@ fn promise(shared: &Shared, recovery: &Recovery) -> String {
 
 /// Carries out a request of `raft-client recover`, and describes this node. After an error nothing was changed.
 pub async fn answer(
-    shared: &Arc<Shared>,
+    shared: &Arc<DaemonState>,
     inbox: &mpsc::Sender<Ask>,
     snapshots: &Snapshots,
     request: pb::RecoverRequest,
-) -> Result<pb::RecoverReply, Failure> {
+) -> Result<pb::RecoverReply, ClientError> {
     let Some(cluster_id) = shared.cluster_id() else {
         let sentence = "this node belongs to no cluster: it has nothing to begin another with";
         return Err((ErrorKind::NoCluster, sentence.to_owned()));
@@ -273,7 +273,7 @@ pub async fn answer(
     // While the node starts, `drive` needs the lock before the driver runs, and the steps below need the driver.
     look(inbox, |_, _| ()).await.ok_or_else(stopping)?;
     let _one = shared.others.recovering.lock().await;
-    let held = shared.promised();
+    let held = shared.recovery_promise();
     if let Some(held) = &held
         && !may_promise(Some(held.successor), asked.successor)
     {
@@ -315,12 +315,12 @@ pub async fn answer(
 /// The new cluster begins with the log of this node, as promised. Writes to the disk that it has begun, and starts a
 /// task that does the work. Repeating the order changes nothing.
 async fn begin(
-    shared: &Arc<Shared>,
+    shared: &Arc<DaemonState>,
     inbox: &mpsc::Sender<Ask>,
     snapshots: &Snapshots,
     held: Recovery,
     note: String,
-) -> Result<(), Failure> {
+) -> Result<(), ClientError> {
     if held.stage != Stage::Promised {
         return Ok(());
     }
@@ -356,7 +356,7 @@ fn asked(node: NodeId, request: &pb::RecoverRequest) -> Result<Recovery, wire::B
 }
 
 /// If a majority follows a leader there is nothing to recover, even if `raft-client` cannot reach that majority.
-async fn refuse_if_led(shared: &Shared, inbox: &mpsc::Sender<Ask>) -> Result<(), Failure> {
+async fn refuse_if_led(shared: &DaemonState, inbox: &mpsc::Sender<Ask>) -> Result<(), ClientError> {
     let deadline = Instant::now() + SAVE_CONFIRM;
     if shared.core().leader.is_some() && matches!(confirm(inbox, deadline).await, Some(Ok(_))) {
         let sentence =
@@ -370,14 +370,14 @@ async fn refuse_if_led(shared: &Shared, inbox: &mpsc::Sender<Ask>) -> Result<(),
 /// nobody, perhaps for minutes. So the source must answer, and must have withdrawn its own promise, unless a person says
 /// that the source `is_gone`.
 async fn refuse_if_it_exists(
-    shared: &Shared,
+    shared: &DaemonState,
     held: &Recovery,
     is_gone: bool,
-) -> Result<(), Failure> {
+) -> Result<(), ClientError> {
     let refuse = |sentence: String| Err((ErrorKind::NoRecovery, sentence));
-    if let Some((place, Recovery { successor, .. })) = successor(shared).await {
+    if let Some((address, Recovery { successor, .. })) = successor(shared).await {
         return refuse(format!(
-            "the new cluster, {successor}, exists: {place} belongs to it"
+            "the new cluster, {successor}, exists: {address} belongs to it"
         ));
     }
     if held.source == shared.id {
@@ -399,10 +399,10 @@ async fn refuse_if_it_exists(
 }
 
 /// Asks another node of this cluster about its part in a recovery. None: it does not answer, or has another id now.
-async fn look_at(shared: &Shared, node: NodeId) -> Option<pb::RecoverReply> {
-    let places = shared.addresses.places(node);
+async fn look_at(shared: &DaemonState, node: NodeId) -> Option<pb::RecoverReply> {
+    let addresses = shared.addresses.all_of(node);
     let asked = async {
-        let connecting = shared.connect(Some(node), &places, DISCOVER_DEADLINE);
+        let connecting = shared.connect(Some(node), &addresses, DISCOVER_DEADLINE);
         let channel = connecting.await.ok()?;
         let look = pb::RecoverRequest {
             step: RecoverStep::Look.into(),
@@ -418,7 +418,7 @@ async fn look_at(shared: &Shared, node: NodeId) -> Option<pb::RecoverReply> {
 
 /// What is kept of a recovery that a person withdraws though the new cluster may exist: this node's own cluster goes on,
 /// even if the other one answers again.
-fn withdrawn(shared: &Shared, held: &Recovery) -> Recovery {
+fn withdrawn(shared: &DaemonState, held: &Recovery) -> Recovery {
     Recovery {
         node: shared.id,
         cluster_id: held.successor,
@@ -433,7 +433,7 @@ fn withdrawn(shared: &Shared, held: &Recovery) -> Recovery {
 }
 
 /// Writes the promise to a recovery to the disk, or removes it. Then raises the alarm about it, or clears it.
-async fn store(shared: &Shared, recovery: Option<Recovery>) -> Result<(), Failure> {
+async fn store(shared: &DaemonState, recovery: Option<Recovery>) -> Result<(), ClientError> {
     let (data, written) = (shared.config.data_dir.clone(), recovery.clone());
     let write = move || {
         let data = RealDisk::open(data)?;
@@ -452,16 +452,16 @@ async fn store(shared: &Shared, recovery: Option<Recovery>) -> Result<(), Failur
     Ok(())
 }
 
-fn stopping() -> Failure {
+fn stopping() -> ClientError {
     (ErrorKind::NoRecovery, "this daemon is stopping".to_owned())
 }
 
 /// Describes this node to `raft-client recover`: how far its log goes, who votes, and what it has promised.
 async fn describe(
-    shared: &Shared,
+    shared: &DaemonState,
     inbox: &mpsc::Sender<Ask>,
     cluster_id: ClusterId,
-) -> Result<pb::RecoverReply, Failure> {
+) -> Result<pb::RecoverReply, ClientError> {
     // Only what the disk has: a power cut could take the rest, after the survivors have compared their logs.
     let stored = look(inbox, |raft, _| {
         let index = raft.durable_index();
@@ -477,7 +477,7 @@ async fn describe(
     let latest = shared.core().latest;
     let mut configuration = BytesMut::with_capacity(latest.encoded_len());
     latest.encode(&mut configuration);
-    let held = shared.promised();
+    let held = shared.recovery_promise();
     Ok(pb::RecoverReply {
         node: Some(shared.reference(shared.id)),
         cluster_id: wire::id_bytes(cluster_id.0),
@@ -502,7 +502,7 @@ async fn describe(
 /// Lets the state machine apply the whole log and write its state into the data directory, and then ends the daemon.
 /// When the daemon starts again, the new cluster begins with that state. This is repeated until it succeeds, because
 /// a recovery that has begun cannot be withdrawn.
-pub fn carry_out(shared: &Arc<Shared>, inbox: &mpsc::Sender<Ask>, snapshots: &Snapshots) {
+pub fn carry_out(shared: &Arc<DaemonState>, inbox: &mpsc::Sender<Ask>, snapshots: &Snapshots) {
     let (shared, inbox, snapshots) = (shared.clone(), inbox.clone(), snapshots.clone());
     tokio::spawn(async move {
         tell(&inbox, Input::TakeWhole).await;

@@ -8,7 +8,7 @@ use wire::raft::{self as pb, ErrorKind};
 
 use crate::limits::AGREE_RETRY;
 use crate::node::ask::{Ask, ask, kind_of, look};
-use crate::shared::{Failure, Shared};
+use crate::shared::{ClientError, DaemonState};
 
 /// A program that reads only older formats of the log would forget the keys of gossip.
 const FORMAT_WITH_GOSSIP_KEYS: Format = 6;
@@ -21,13 +21,13 @@ const FORMAT_WITH_GOSSIP_KEYS: Format = 6;
 /// # Errors
 /// The error of `change`, or why the log does not have the new agreement. `OUTCOME_UNKNOWN`: it may have it.
 pub async fn change<T>(
-    shared: &Shared,
+    shared: &DaemonState,
     inbox: &mpsc::Sender<Ask>,
     deadline: Instant,
-    change: impl FnMut(&mut pb::Agreement) -> Result<T, Failure>,
-) -> Result<T, Failure> {
+    change: impl FnMut(&mut pb::Agreement) -> Result<T, ClientError>,
+) -> Result<T, ClientError> {
     if shared.identity().is_none() {
-        let sentence = match shared.awaits() {
+        let sentence = match shared.securing_progress() {
             None => {
                 "this cluster is open, and has no join tokens, credentials or keys: see raft-client secure init --help"
             }
@@ -46,11 +46,11 @@ pub async fn change<T>(
 /// # Errors
 /// See [`change`].
 pub async fn agree<T>(
-    shared: &Shared,
+    shared: &DaemonState,
     inbox: &mpsc::Sender<Ask>,
     deadline: Instant,
-    mut change: impl FnMut(&mut pb::Agreement) -> Result<T, Failure>,
-) -> Result<T, Failure> {
+    mut change: impl FnMut(&mut pb::Agreement) -> Result<T, ClientError>,
+) -> Result<T, ClientError> {
     let failed = |kind, sentence: &str| Err((kind, sentence.to_owned()));
     let began = Instant::now();
     loop {
@@ -62,7 +62,7 @@ pub async fn agree<T>(
             raft.committed_configuration().1.agreement.clone()
         });
         let present = present.await.unwrap_or_default();
-        let mut next = shared.read(&present)?;
+        let mut next = shared.decode_agreement(&present)?;
         let result = change(&mut next)?;
         // In a secure cluster no node without a certificate can take part, so all have one.
         next.closed = next.authority_key.is_empty();
@@ -110,7 +110,7 @@ pub async fn agree<T>(
 
 /// Waits until the entry at `position`, which this node has appended, is committed. False: it is not, or not in time.
 async fn is_committed(
-    shared: &Shared,
+    shared: &DaemonState,
     inbox: &mpsc::Sender<Ask>,
     position: Position,
     deadline: Instant,

@@ -13,7 +13,7 @@ use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
 use tokio::time::Instant;
 use wire::raft::ErrorKind;
 
-use crate::node::waiters::Told;
+use crate::node::waiters::TimedAnswer;
 
 /// Reads something in the core, and sends it to the task that has asked.
 type Look = Box<dyn FnOnce(&Raft, Time) + Send>;
@@ -42,12 +42,12 @@ pub enum Ask {
         /// When the request arrived.
         arrived: Instant,
         /// Learns what became of it.
-        reply: oneshot::Sender<Told>,
+        reply: oneshot::Sender<TimedAnswer>,
     },
     /// A person sets the date by the clocks of most voters (rule: dates).
     SetDate {
         /// Learns what became of it.
-        reply: oneshot::Sender<Told>,
+        reply: oneshot::Sender<TimedAnswer>,
     },
     /// The nodes are to go by another agreement (rule: agreed one after the other).
     Agree {

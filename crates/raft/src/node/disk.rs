@@ -14,7 +14,7 @@ use tokio::task::JoinHandle;
 use crate::limits::{ROOM_INTERVAL, WITNESS_INTERVAL};
 use crate::locked;
 use crate::node::directory::WITNESS_FOLDER;
-use crate::shared::{Ending, Shared};
+use crate::shared::{DaemonState, Ending};
 
 /// Name of the alarm while the disk is full.
 const FULL_ALARM: &str = "disk-full";
@@ -28,7 +28,7 @@ pub struct Disk {
     reader: LogReader,
     identity: Arc<Mutex<Identity>>,
     witness: Arc<WitnessKeeper>,
-    shared: Arc<Shared>,
+    shared: Arc<DaemonState>,
     usage: Arc<AtomicU64>,
 }
 
@@ -39,7 +39,7 @@ impl Disk {
         identity: Identity,
         store: LogStore,
         witness: WitnessKeeper,
-        shared: Arc<Shared>,
+        shared: Arc<DaemonState>,
     ) -> anyhow::Result<(Disk, watch::Receiver<Persisted>)> {
         let nothing = Persisted {
             sequence: 0,

@@ -17,19 +17,19 @@ use raft_node::entries::{Action, Caller, Callers, Entries, Surroundings};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
 use tokio::time::Instant;
 
-use crate::limits::{INBOX_BATCH, LAST_WORDS, MAX_DISCOVERED, MAX_WAITING_READS};
+use crate::limits::{DISSOLVE_DELAY, INBOX_BATCH, MAX_DISCOVERED, MAX_WAITING_READS};
 use crate::locked;
 use crate::node::ask::Ask;
 use crate::node::committed::Committed;
 use crate::node::disk::Disk;
+use crate::node::disk_space::DiskSpace;
 use crate::node::events;
 use crate::node::links::Links;
 use crate::node::probes;
-use crate::node::room::Room;
-use crate::node::waiters::{Answer, Told, Waiters};
+use crate::node::waiters::{Answer, TimedAnswer, Waiters};
 use crate::say;
 use crate::shared::stages::Stage;
-use crate::shared::{Ending, Shared};
+use crate::shared::{DaemonState, Ending};
 
 /// Name of the alarm while a snapshot cannot be fetched. As soon as entries are committed again, this node needs none.
 pub const FETCH_ALARM: &str = "snapshot-pull";
@@ -38,7 +38,7 @@ pub const FETCH_ALARM: &str = "snapshot-pull";
 pub struct Parts {
     /// The core's clock counts from here.
     pub started: Instant,
-    pub shared: Arc<Shared>,
+    pub shared: Arc<DaemonState>,
     pub inbox: mpsc::Receiver<Ask>,
     /// Sends to `inbox`.
     pub sender: mpsc::Sender<Ask>,
@@ -50,7 +50,7 @@ pub struct Parts {
     /// Committed entries, for digest_commits.
     pub committed: Arc<Committed>,
     /// Whether the log may grow.
-    pub room: Arc<Room>,
+    pub space: Arc<DiskSpace>,
     /// Begins to fetch a snapshot from the leader, and does not wait for it.
     pub fetch_snapshot: Box<dyn Fn(NodeId, Position) + Send>,
 }
@@ -81,7 +81,7 @@ impl<T> Caller for Reply<T> {
 /// A request that waits for what becomes of its entry.
 struct Request {
     arrived: Instant,
-    reply: oneshot::Sender<Told>,
+    reply: oneshot::Sender<TimedAnswer>,
 }
 
 impl Caller for Request {
@@ -157,11 +157,11 @@ impl Surroundings for Parts {
 
     fn log_full(&self) -> bool {
         let largest = self.shared.config.max_entry_bytes as u64;
-        !self.room.may_grow(largest)
+        !self.space.may_grow(largest)
     }
 
     fn admit(&self, bytes: u64) -> Result<(), String> {
-        self.room.admit(bytes)
+        self.space.admit(bytes)
     }
 }
 
@@ -478,7 +478,7 @@ impl Driver {
             Effect::Challenge { peer, number } => {
                 probes::challenge(&self.parts.shared, &self.parts.sender, peer, number)
             }
-            Effect::RolledBack { peer } => self.parts.shared.roll_back(peer),
+            Effect::RolledBack { peer } => self.parts.shared.note_rolled_back(peer),
             Effect::TrustedAgain { peer } => self.parts.shared.trust_again(peer),
             Effect::Disowned { by, stay_out } => {
                 let (id, by) = (self.parts.shared.id, self.names(&by));
@@ -530,7 +530,7 @@ impl Driver {
                     "nodes that are switched off now will not learn from this one that the cluster has ended: {error}"
                 );
             }
-            tokio::time::sleep(LAST_WORDS).await;
+            tokio::time::sleep(DISSOLVE_DELAY).await;
             let sentence =
                 format!("its cluster {cluster} held no entry of a client, and gave way to another");
             shared.end(Ending::Retired(sentence));
@@ -564,12 +564,12 @@ impl Driver {
     /// entry of the log is on the disk, binds this node to its cluster.
     fn publish(&mut self) {
         let raft = &self.raft;
-        let log_bytes = self.parts.room.log_bytes();
+        let log_bytes = self.parts.space.log_bytes();
         let (index, latest) = raft.configuration();
         let (_, committed) = raft.committed_configuration();
         let uninformed = raft.uninformed();
         if !Arc::ptr_eq(&latest, &self.parts.shared.core.borrow().latest) {
-            self.parts.shared.go_by(&latest.agreement);
+            self.parts.shared.adopt_agreement(&latest.agreement);
         }
         self.parts.shared.core.send_if_modified(|core| {
             let before = (core.role, core.term, core.leader);

@@ -4,10 +4,10 @@ use raft_core::message::{AppendEntries, AppendOutcome, Heartbeat};
 use raft_core::{Event, Message, NodeId, Trouble};
 
 use crate::say;
-use crate::shared::Shared;
+use crate::shared::DaemonState;
 
 /// Logs an event of the core, and counts it. A sick disk is an alarm instead.
-pub fn log(shared: &Shared, event: &Event) {
+pub fn log(shared: &DaemonState, event: &Event) {
     match event {
         Event::BecameLeader { .. } => _ = shared.metrics.elections_won.inc(),
         Event::Nonsense { .. } => _ = shared.metrics.messages_refused.inc(),
@@ -72,7 +72,7 @@ fn vote(pre_vote: bool) -> &'static str {
 }
 
 /// What an event says to people.
-fn sentence(shared: &Shared, event: &Event) -> String {
+fn sentence(shared: &DaemonState, event: &Event) -> String {
     let name = |node: &NodeId| shared.name_of(*node);
     let marked = |joint: &bool| if *joint { " (joint)" } else { "" };
     match event {
@@ -192,7 +192,7 @@ fn progress(beat: &Heartbeat) -> String {
 
 /// Logs an AppendEntries or a heartbeat that is sent. Other messages are not logged. What a line says is only put together if
 /// the log has it.
-pub fn log_sent(shared: &Shared, to: NodeId, message: &Message) {
+pub fn log_sent(shared: &DaemonState, to: NodeId, message: &Message) {
     let to = || shared.name_of(to);
     match message {
         Message::AppendEntries(batch) => {
@@ -205,7 +205,7 @@ pub fn log_sent(shared: &Shared, to: NodeId, message: &Message) {
 
 /// Logs an AppendEntries or a heartbeat that arrived, an answer to an AppendEntries, or the news of a higher term.
 /// Other messages are not logged.
-pub fn log_received(shared: &Shared, from: NodeId, message: &Message) {
+pub fn log_received(shared: &DaemonState, from: NodeId, message: &Message) {
     let from = || shared.name_of(from);
     match message {
         Message::AppendEntries(batch) => {

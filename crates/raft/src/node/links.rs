@@ -26,7 +26,7 @@ use crate::net;
 use crate::node::ask::{Ask, LinkNews, LinkReport};
 use crate::node::events;
 use crate::say;
-use crate::shared::Shared;
+use crate::shared::DaemonState;
 
 /// A node that refuses a stream says in this header what the refused daemon must do. One node alone is not believed (rule:
 /// word of one peer).
@@ -59,18 +59,18 @@ struct Outgoing {
 
 /// All streams out of this node. Owned by the driver.
 pub struct Links {
-    shared: Arc<Shared>,
+    shared: Arc<DaemonState>,
     inbox: mpsc::Sender<Ask>,
     streams: OutgoingStreams<pb::PeerMessage, Outgoing>,
     /// The number of attempts to open a stream.
     serial: u64,
     encoded: EncodedEntries,
-    /// The value of [`Shared::renewals`] when they were opened.
+    /// The value of [`DaemonState::renewals`] when they were opened.
     renewals: u64,
 }
 
 impl Links {
-    pub fn new(shared: Arc<Shared>, inbox: mpsc::Sender<Ask>) -> Links {
+    pub fn new(shared: Arc<DaemonState>, inbox: mpsc::Sender<Ask>) -> Links {
         Links {
             shared,
             inbox,
@@ -117,8 +117,8 @@ impl Links {
         let claim = self.shared.core.borrow().claim;
         let receipts = self.shared.receipts.secret.of_message(&message, claim);
         let mut message = convert::to_wire(message, &mut self.encoded);
-        if let Some(place) = convert::place_of_receipts(&mut message) {
-            *place = convert::receipts(receipts);
+        if let Some(address) = convert::receipts_field(&mut message) {
+            *address = convert::receipts(receipts);
         }
         let is_dropped = !self.open(to, lane)
             || match self.streams.send(to, lane, message) {
@@ -251,7 +251,7 @@ fn message(body: Body) -> pb::PeerMessage {
 
 /// One attempt to open a stream. If it succeeds, this lives as long as the stream.
 struct Attempt {
-    shared: Arc<Shared>,
+    shared: Arc<DaemonState>,
     inbox: mpsc::Sender<Ask>,
     peer: NodeId,
     lane: Lane,
@@ -308,14 +308,14 @@ impl Attempt {
             Ok(_) => ("it was closed on purpose".to_owned(), None),
             Err(status) => {
                 let reason = net::status_line(&status);
-                let places = self.shared.addresses.places(self.peer);
-                self.shared.note_denial(&places, Some(&status));
+                let addresses = self.shared.addresses.all_of(self.peer);
+                self.shared.note_denial(&addresses, Some(&status));
                 if refusal_of(&status) == Some(RECOVERED)
-                    && let Some(place) = places.first()
+                    && let Some(address) = addresses.first()
                 {
                     // This does not end the node: one node of another cluster must not stop a majority. The search
                     // for other clusters looks at that address, and raises an alarm if it finds one.
-                    self.shared.others.asked_by.send_replace(Some(place.ip()));
+                    self.shared.others.asked_by.send_replace(Some(address.ip()));
                 }
                 let is_older = !self.shared.receipts.are_kept_by(self.peer);
                 (reason, verdict_of(&status, is_older))
@@ -373,22 +373,22 @@ fn verdict_of(status: &Status, is_older: bool) -> Option<IdRefusal> {
 
 /// A fresh connection to `peer`'s gRPC port.
 pub async fn connect(
-    shared: &Shared,
+    shared: &DaemonState,
     peer: NodeId,
     deadline: Duration,
 ) -> Result<PeerClient<Channel>, String> {
-    let places = shared.addresses.places(peer);
-    connect_to(shared, Some(peer), &places, deadline).await
+    let addresses = shared.addresses.all_of(peer);
+    connect_to(shared, Some(peer), &addresses, deadline).await
 }
 
-/// A fresh connection to the first of `places` that answers, as [`Shared::connect`] opens it.
+/// A fresh connection to the first of `addresses` that answers, as [`DaemonState::connect`] opens it.
 pub async fn connect_to(
-    shared: &Shared,
+    shared: &DaemonState,
     node: Option<NodeId>,
-    places: &[SocketAddr],
+    addresses: &[SocketAddr],
     deadline: Duration,
 ) -> Result<PeerClient<Channel>, String> {
-    let channel = shared.connect(node, places, deadline).await?;
+    let channel = shared.connect(node, addresses, deadline).await?;
     Ok(PeerClient::new(channel)
         .max_decoding_message_size(MAX_MESSAGE_BYTES)
         .max_encoding_message_size(MAX_MESSAGE_BYTES))
@@ -420,13 +420,13 @@ mod tests {
             ..Config::default()
         };
         let addresses = AddressBook::open(Path::new("none")).never_saved();
-        let shared = Shared::new(NodeId(1), 1, Arc::new(config), addresses).unwrap();
+        let shared = DaemonState::new(NodeId(1), 1, Arc::new(config), addresses).unwrap();
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
         let address = Address {
             address: listener.local_addr().unwrap(),
             name: String::new(),
         };
-        let door = shared.doors.rpc.clone();
+        let door = shared.ports.rpc.clone();
         tokio::spawn(door.serve(listener, axum::Router::new(), std::future::pending()));
         // Node 1 answers at the addresses of both.
         for node in [1, 2] {

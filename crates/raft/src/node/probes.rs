@@ -14,12 +14,12 @@ use crate::net::status_line;
 use crate::node::ask::Ask;
 use crate::node::links::connect;
 use crate::say;
-use crate::shared::Shared;
+use crate::shared::DaemonState;
 
 /// Asks another node: "do you lead this term?" (rule: lost leader) A task waits for the answer, and gives it to the
 /// core. No answer in time counts as no.
 pub fn probe(
-    shared: &Arc<Shared>,
+    shared: &Arc<DaemonState>,
     inbox: &mpsc::Sender<Ask>,
     peer: NodeId,
     boot: Boot,
@@ -58,7 +58,7 @@ pub fn probe(
 
 /// Asks what is on the peer's disk now (rule: rolled-back disk), and shows it what it has told before (rule: receipts). If
 /// there is no answer, the core asks again later.
-pub fn challenge(shared: &Arc<Shared>, inbox: &mpsc::Sender<Ask>, peer: NodeId, number: u64) {
+pub fn challenge(shared: &Arc<DaemonState>, inbox: &mpsc::Sender<Ask>, peer: NodeId, number: u64) {
     let (shared, inbox) = (shared.clone(), inbox.clone());
     tokio::spawn(async move {
         let asked = tokio::time::timeout(DISCOVER_DEADLINE, ask_disk(&shared, peer)).await;
@@ -80,7 +80,7 @@ pub fn challenge(shared: &Arc<Shared>, inbox: &mpsc::Sender<Ask>, peer: NodeId, 
     });
 }
 
-async fn ask_disk(shared: &Shared, peer: NodeId) -> Result<DiscoverReply, String> {
+async fn ask_disk(shared: &DaemonState, peer: NodeId) -> Result<DiscoverReply, String> {
     let mut client = connect(shared, peer, DISCOVER_DEADLINE).await?;
     let request = DiscoverRequest {
         from: wire::id_bytes(shared.id.0),
@@ -97,7 +97,7 @@ async fn ask_disk(shared: &Shared, peer: NodeId) -> Result<DiscoverReply, String
 }
 
 async fn ask_probe(
-    shared: &Shared,
+    shared: &DaemonState,
     peer: NodeId,
     term: Term,
     deadline: Duration,

@@ -12,18 +12,18 @@ use crate::limits::ANSWERED_AT_ONCE;
 use crate::locked;
 
 /// What became of an entry, and since when its request could know it.
-pub type Told = (Answer, Instant);
+pub type TimedAnswer = (Answer, Instant);
 
 /// Every request that waits here has a place in [`Waiting`], which limits their number.
 #[derive(Default)]
 pub struct Waiters {
-    waiting: Mutex<waiters::Waiters<oneshot::Sender<Told>>>,
+    waiting: Mutex<waiters::Waiters<oneshot::Sender<TimedAnswer>>>,
     gave_up: AtomicUsize,
 }
 
 impl Waiters {
     /// `reply` is answered when the entry at `position` is applied.
-    pub fn wait(&self, position: Position, in_session: bool, reply: oneshot::Sender<Told>) {
+    pub fn wait(&self, position: Position, in_session: bool, reply: oneshot::Sender<TimedAnswer>) {
         locked(&self.waiting).wait(position, in_session, reply);
     }
 
@@ -68,7 +68,7 @@ impl Waiters {
 
 /// What the requests for the entries of a batch are to be told.
 #[derive(Default)]
-pub struct Answers(Vec<(oneshot::Sender<Told>, Answer)>);
+pub struct Answers(Vec<(oneshot::Sender<TimedAnswer>, Answer)>);
 
 impl Answers {
     /// Tells the requests. The batch was applied at `since`.
@@ -96,7 +96,7 @@ impl Answers {
     }
 }
 
-fn unknown(replies: Vec<oneshot::Sender<Told>>) {
+fn unknown(replies: Vec<oneshot::Sender<TimedAnswer>>) {
     let now = Instant::now();
     for reply in replies {
         let _ = reply.send((Answer::Unknown, now));
@@ -112,7 +112,7 @@ pub struct Waiting {
 }
 
 /// A place, which is free again when this is dropped.
-pub struct Place<'a> {
+pub struct Slot<'a> {
     waiting: &'a Waiting,
     bytes: usize,
 }
@@ -128,8 +128,8 @@ impl Waiting {
     }
 
     /// Takes a place for an entry of so many bytes. None: too much waits already.
-    pub fn take(&self, bytes: usize) -> Option<Place<'_>> {
-        let place = Place {
+    pub fn take(&self, bytes: usize) -> Option<Slot<'_>> {
+        let slot = Slot {
             waiting: self,
             bytes,
         };
@@ -137,11 +137,11 @@ impl Waiting {
         let total = self.bytes.fetch_add(bytes, Ordering::Relaxed);
         let fits = entries < self.entries_max && total.saturating_add(bytes) <= self.bytes_max;
         // If this is dropped, the counts go back.
-        fits.then_some(place)
+        fits.then_some(slot)
     }
 }
 
-impl Drop for Place<'_> {
+impl Drop for Slot<'_> {
     fn drop(&mut self) {
         self.waiting.entries.fetch_sub(1, Ordering::Relaxed);
         self.waiting.bytes.fetch_sub(self.bytes, Ordering::Relaxed);

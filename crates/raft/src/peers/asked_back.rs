@@ -1,12 +1,12 @@
 //! Whether a node has really said what has arrived in its name (rule: asked back).
 //!
-//! While a node runs, it has a secret word for each other node ([`Shared::word_for`]), and sends it with every Hello.
+//! While a node runs, it has a secret word for each other node ([`DaemonState::word_for`]), and sends it with every Hello.
 //! The receiver asks the named node, on a connection of its own, whether the word is true, and remembers it. So this
 //! costs one question for each start of a node, and nothing when a new leader opens its streams. With the question and its
 //! answer, each of the two shows the other what it has told before, so that a node notices if its disk has gone back (rule:
 //! receipts).
 //!
-//! [`Shared::word_for`]: crate::shared::Shared::word_for
+//! [`DaemonState::word_for`]: crate::shared::Shared::word_for
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -22,7 +22,7 @@ use crate::convert;
 use crate::limits::{HELLO_DEADLINE, MAX_ASKED_BACK, MAX_PEERS};
 use crate::locked;
 use crate::node::links::connect_to;
-use crate::shared::Shared;
+use crate::shared::DaemonState;
 
 /// What was said in the name of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -43,7 +43,7 @@ pub struct AskedBack {
 
 impl AskedBack {
     /// The places for a question to `node`. Strangers can name nodes that never answer, and no voter waits for those.
-    fn places_for(&self, shared: &Shared, node: NodeId) -> Arc<Semaphore> {
+    fn places_for(&self, shared: &DaemonState, node: NodeId) -> Arc<Semaphore> {
         let voter = Some(node).filter(|node| shared.core().latest.is_voter(*node));
         let mut places = locked(&self.places);
         places.retain(|_, used| Arc::strong_count(used) > 1);
@@ -59,7 +59,7 @@ impl AskedBack {
     /// The node denies it, or does not answer.
     pub async fn check(
         &self,
-        shared: &Shared,
+        shared: &DaemonState,
         node: NodeId,
         said: Said,
         from: Option<SocketAddr>,
@@ -67,7 +67,7 @@ impl AskedBack {
         if locked(&self.known).get(&node) == Some(&said) {
             return Ok(());
         }
-        let mut places = shared.addresses.places(node);
+        let mut places = shared.addresses.all_of(node);
         if places.is_empty() {
             let from = from.map(|from| from.ip().to_canonical());
             places.extend(from.map(|ip| SocketAddr::new(ip, shared.config.rpc_port)));
@@ -98,7 +98,7 @@ impl AskedBack {
 
 /// Asks the node at one of these places. The error says why what was said does not count.
 async fn ask(
-    shared: &Shared,
+    shared: &DaemonState,
     node: NodeId,
     said: Said,
     places: &[SocketAddr],
@@ -143,7 +143,7 @@ mod tests {
     async fn no_voter_waits_behind_a_crowd_that_does_not_answer() {
         let silent = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
         let addresses = AddressBook::open(Path::new("none")).never_saved();
-        let shared = Shared::new(NodeId(1), 1, Arc::default(), addresses).unwrap();
+        let shared = DaemonState::new(NodeId(1), 1, Arc::default(), addresses).unwrap();
         let voters = Configuration {
             voters: [NodeId(2), NodeId(3)].into(),
             ..Configuration::default()

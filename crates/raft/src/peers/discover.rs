@@ -12,10 +12,10 @@ use tokio::time::timeout;
 use crate::convert;
 use crate::limits::{DISCOVER_DEADLINE, MAX_DISCOVERED};
 use crate::node::links::connect_to;
-use crate::shared::Shared;
+use crate::shared::DaemonState;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Disk {
+pub struct DiskReport {
     pub node: NodeId,
     /// The cluster whose founding entry is in its log. None: the disk is empty.
     pub cluster: Option<ClusterId>,
@@ -34,26 +34,26 @@ pub struct Disk {
 }
 
 /// Asks this node what is on its disk. `None` if it did not answer, or if another node did.
-pub async fn discover(shared: &Shared, node: NodeId) -> Option<Disk> {
-    ask(shared, Some(node), &shared.addresses.places(node), false)
+pub async fn discover(shared: &DaemonState, node: NodeId) -> Option<DiskReport> {
+    ask(shared, Some(node), &shared.addresses.all_of(node), false)
         .await
         .filter(|disk| disk.node == node)
 }
 
 /// Asks the node at that address, which also finds out whether a majority of its cluster follows a leader now.
-pub async fn discover_at(shared: &Shared, address: SocketAddr) -> Option<Disk> {
+pub async fn discover_at(shared: &DaemonState, address: SocketAddr) -> Option<DiskReport> {
     ask(shared, None, &[address], true).await
 }
 
 /// Asks the node at that address only for what it knows already, so it answers at once.
-pub async fn known_at(shared: &Shared, address: SocketAddr) -> Option<Disk> {
+pub async fn known_at(shared: &DaemonState, address: SocketAddr) -> Option<DiskReport> {
     ask(shared, None, &[address], false).await
 }
 
 /// Asks the node at one of these places whether a majority of its cluster follows a leader now (rule: lost memory).
 /// Returns its id and its answer. None: no valid answer.
-pub async fn is_led(shared: &Shared, places: &[SocketAddr]) -> Option<(NodeId, Answer)> {
-    let disk = ask(shared, None, places, true).await?;
+pub async fn is_led(shared: &DaemonState, addresses: &[SocketAddr]) -> Option<(NodeId, Answer)> {
+    let disk = ask(shared, None, addresses, true).await?;
     let ended = disk.ended.iter().map(|ended| ended.cluster);
     let answer = Answer {
         cluster_id: disk.cluster,
@@ -67,13 +67,13 @@ pub async fn is_led(shared: &Shared, places: &[SocketAddr]) -> Option<(NodeId, A
 /// Asks the node at one of these places what is on its disk. With `is_led` it first finds out whether a
 /// majority of its cluster follows a leader now. `None` if there was no valid answer in time.
 async fn ask(
-    shared: &Shared,
+    shared: &DaemonState,
     node: Option<NodeId>,
-    places: &[SocketAddr],
+    addresses: &[SocketAddr],
     is_led: bool,
-) -> Option<Disk> {
+) -> Option<DiskReport> {
     let asked = async {
-        let mut client = connect_to(shared, node, places, DISCOVER_DEADLINE)
+        let mut client = connect_to(shared, node, addresses, DISCOVER_DEADLINE)
             .await
             .ok()?;
         let request = wire::raft::DiscoverRequest {
@@ -82,13 +82,13 @@ async fn ask(
             ..Default::default()
         };
         let reply = client.discover(request).await;
-        shared.note_denial(places, reply.as_ref().err());
+        shared.note_denial(addresses, reply.as_ref().err());
         let reply = reply.ok()?.into_inner();
         // A node asks this before its first vote.
         shared.check_receipts(reply.told.as_ref());
         let node = NodeId(wire::id_from_bytes("node_id", &reply.node_id).ok()?);
         let cluster = wire::optional_id_from_bytes("cluster_id", &reply.cluster_id).ok()?;
-        Some(Disk {
+        Some(DiskReport {
             node,
             cluster: cluster.map(ClusterId),
             is_led: reply.is_led,
@@ -115,7 +115,7 @@ pub fn ips(addresses: &[String]) -> impl Iterator<Item = IpAddr> {
 }
 
 /// The present addresses of the introducers, without this node's own.
-pub async fn introducers(shared: &Shared) -> BTreeSet<SocketAddr> {
+pub async fn introducers(shared: &DaemonState) -> BTreeSet<SocketAddr> {
     let port = shared.config.rpc_port;
     let names = shared.config.introducer_addresses().into_iter();
     let lookups = names.map(|(host, _)| async move {
@@ -126,5 +126,5 @@ pub async fn introducers(shared: &Shared) -> BTreeSet<SocketAddr> {
     let found = futures_util::future::join_all(lookups).await;
     let own = shared.addresses.own_ip();
     let found = found.into_iter().flatten().flatten();
-    found.filter(|place| Some(place.ip()) != own).collect()
+    found.filter(|address| Some(address.ip()) != own).collect()
 }

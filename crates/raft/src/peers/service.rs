@@ -26,13 +26,13 @@ use crate::limits::{CONFIRM_DEADLINE, HELLO_DEADLINE, INBOUND_BYTES, MAX_PEERS, 
 use crate::locked;
 use crate::node::ask::{Ask, confirm, look};
 use crate::node::disk::Disk;
+use crate::node::disk_space::DiskSpace;
 use crate::node::inbound::{Replaced, Streams};
 use crate::node::links::{RECOVERED, REFUSAL_HEADER, STAY_OUT, TAKE_A_NEW_ID, VOTERS_HEADER};
-use crate::node::room::Room;
 use crate::peers::asked_back::{AskedBack, Said};
 use crate::peers::stopping;
 use crate::say;
-use crate::shared::Shared;
+use crate::shared::DaemonState;
 use crate::shared::addresses::Address;
 use crate::shared::securing::no_node;
 use crate::state_machine::comparison;
@@ -40,9 +40,9 @@ use crate::state_machine::snapshots::Snapshots;
 
 #[derive(Clone)]
 pub struct PeerService {
-    shared: Arc<Shared>,
+    shared: Arc<DaemonState>,
     inbox: mpsc::Sender<Ask>,
-    room: Arc<Room>,
+    space: Arc<DiskSpace>,
     snapshots: Snapshots,
     disk: Disk,
     inbound_bytes: Arc<Semaphore>,
@@ -64,9 +64,9 @@ enum End {
 impl PeerService {
     /// Makes the service from the parts of the daemon that it uses.
     pub fn new(
-        shared: Arc<Shared>,
+        shared: Arc<DaemonState>,
         inbox: mpsc::Sender<Ask>,
-        room: Arc<Room>,
+        space: Arc<DiskSpace>,
         snapshots: Snapshots,
         streams: Arc<Streams>,
         disk: Disk,
@@ -75,7 +75,7 @@ impl PeerService {
             disk,
             shared,
             inbox,
-            room,
+            space,
             snapshots,
             inbound_bytes: Arc::new(Semaphore::new(INBOUND_BYTES)),
             streams,
@@ -152,7 +152,7 @@ impl PeerService {
             challenged: None,
         };
         let speaker = call.as_ref().and_then(|call| call.connection().speaker());
-        let is_plain = self.shared.believes(speaker);
+        let is_plain = self.shared.trusts_without_certificate(speaker);
         if let Some(call) = call {
             // Clients cannot take the place of a peer's connection.
             call.connection().keep();
@@ -239,7 +239,7 @@ impl PeerService {
                 Ok(None) => return End::Lost("it was closed without a goodbye".to_owned()),
                 Err(status) => return End::Lost(crate::net::status_line(&status)),
             };
-            let receipts = convert::place_of_receipts(&mut message).and_then(Option::take);
+            let receipts = convert::receipts_field(&mut message).and_then(Option::take);
             if receipts.is_some() {
                 self.shared.keep_receipts(peer, receipts.as_ref());
             }
@@ -265,7 +265,7 @@ impl PeerService {
             if lane == Lane::Bulk {
                 // If the disk is full, the entries stay in the stream until there is room. Votes and heartbeats have
                 // another stream.
-                self.room.wait(cost as u64, &self.shared).await;
+                self.space.wait(cost as u64, &self.shared).await;
             }
             let permits = u32::try_from(cost.min(INBOUND_BYTES)).unwrap_or(u32::MAX);
             let Ok(permit) = self.inbound_bytes.clone().acquire_many_owned(permits).await else {
@@ -354,7 +354,7 @@ impl PeerService {
     fn speaks_for(&self, call: Option<&Arc<Call>>, node: NodeId) -> Result<(), Status> {
         match call.and_then(|call| call.connection().speaker()) {
             Some(Speaker::Node(id)) if *id == node.0 => Ok(()),
-            speaker if self.shared.believes(speaker) => Ok(()),
+            speaker if self.shared.trusts_without_certificate(speaker) => Ok(()),
             speaker => Err(Status::unauthenticated(format!(
                 "this was said in the name of node {node}, and the certificate is that of {}",
                 speaker.unwrap_or(&Speaker::Stranger)
@@ -646,7 +646,7 @@ impl Peer for PeerService {
         let from = from.ok();
         let speaker = call.as_ref().and_then(|call| call.connection().speaker());
         if self.shared.identity().is_some()
-            && self.shared.believes(speaker)
+            && self.shared.trusts_without_certificate(speaker)
             && from.is_none_or(|from| self.shared.is_outside(from))
         {
             // The cluster becomes secure. From now on new nodes need a token.

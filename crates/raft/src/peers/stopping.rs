@@ -17,11 +17,11 @@ use crate::limits::{CONNECT_DEADLINE, FORWARD_RETRY, STOP_GRACE};
 use crate::net::status_line;
 use crate::node::ask::{Ask, ask};
 use crate::node::links::connect;
-use crate::shared::Shared;
+use crate::shared::DaemonState;
 
 /// Tells the leader that this node stops, and waits until the cluster is ready for that, but no longer than
 /// [`STOP_GRACE`]. If this node leads, it hands over first. Returns the decision, for people.
-pub async fn tell_leader(shared: &Shared, inbox: &mpsc::Sender<Ask>) -> String {
+pub async fn tell_leader(shared: &DaemonState, inbox: &mpsc::Sender<Ask>) -> String {
     let until = Instant::now() + STOP_GRACE;
     // An election that is under way ends within this time.
     let patience = shared.config.elect_timeout_max * 2;
@@ -58,7 +58,7 @@ pub async fn tell_leader(shared: &Shared, inbox: &mpsc::Sender<Ask>) -> String {
 }
 
 /// Tells the leader on another node that this node stops, and waits for its decision.
-async fn tell(shared: &Shared, leader: NodeId, grace: Duration) -> Result<String, String> {
+async fn tell(shared: &DaemonState, leader: NodeId, grace: Duration) -> Result<String, String> {
     let mut client = connect(shared, leader, CONNECT_DEADLINE).await?;
     let request = StopRequest {
         cluster_id: shared.cluster_bytes(),

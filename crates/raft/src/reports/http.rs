@@ -17,21 +17,21 @@ use wire::raft::{StatusReply, StatusRequest};
 use wire::web_pages::CalledNames;
 
 use crate::logging::LevelHandle;
-use crate::shared::Shared;
+use crate::shared::DaemonState;
 
 /// The only request with a body sets the log level.
 const MAX_BODY_BYTES: usize = 4096;
 
 #[derive(Clone)]
 struct Pages {
-    shared: Arc<Shared>,
+    shared: Arc<DaemonState>,
     level: LevelHandle,
 }
 
 /// All web pages of the daemon. `raft` knows the status of this node. `not_ready` returns why requests are not served here, or
 /// None.
 pub fn router<F>(
-    shared: Arc<Shared>,
+    shared: Arc<DaemonState>,
     raft: Arc<impl Raft>,
     not_ready: impl Fn() -> F + Clone + Send + Sync + 'static,
     level: LevelHandle,
@@ -95,7 +95,7 @@ async fn log_level(
 }
 
 /// All counters, and the present values of the gauges, in Prometheus' text format.
-fn metrics(shared: &Shared, status: &StatusReply) -> String {
+fn metrics(shared: &DaemonState, status: &StatusReply) -> String {
     let core = shared.core();
     let machine = shared.machine.borrow().clone();
     let mut text = String::new();
@@ -140,7 +140,7 @@ fn metrics(shared: &Shared, status: &StatusReply) -> String {
     }
     gauge("boot", "Starts of raft on this data directory", shared.boot);
     text += &config::build_info("leeky_raft");
-    text += &wire::listen::exposition("leeky_raft", &shared.doors.all());
+    text += &wire::listen::exposition("leeky_raft", &shared.ports.all());
     shared.metrics.write(&mut text);
     text
 }

@@ -9,7 +9,7 @@ use std::time::Duration;
 use raft_core::{Configuration, NodeId, RoleName};
 
 use crate::node::ask::Inspection;
-use crate::shared::Shared;
+use crate::shared::DaemonState;
 
 /// `/readyz` waits this long for the leader and its majority.
 pub const READY_DEADLINE: Duration = Duration::from_secs(1);
@@ -43,7 +43,7 @@ pub struct Facts {
 impl Facts {
     /// Gathers all facts that decide whether this node serves requests. `inspection` is what the core says of
     /// the peers, if it was asked.
-    pub fn gather(shared: &Shared, inspection: Option<&Inspection>) -> Facts {
+    pub fn gather(shared: &DaemonState, inspection: Option<&Inspection>) -> Facts {
         let core = shared.core();
         let machine = shared.machine.borrow().clone();
         let leads = core.role == RoleName::Leader;

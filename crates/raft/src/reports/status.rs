@@ -10,12 +10,12 @@ use serde_json::Value;
 use tokio::sync::mpsc;
 use wire::raft as pb;
 
-use crate::cluster::membership::View;
+use crate::cluster::membership::MemberView;
 use crate::cluster::recovery;
 use crate::locked;
 use crate::node::ask::{Ask, Inspection, inspect};
 use crate::reports::readiness::Facts;
-use crate::shared::Shared;
+use crate::shared::DaemonState;
 use crate::shared::credentials::ending;
 
 /// A new leader names no node that has not reported any version yet before it has led for so long.
@@ -32,7 +32,11 @@ const NOT_MEANT: &str = "whoever reaches this node over the network may do every
 
 /// Collects what `raft-client status` shows: this node, all nodes that it knows, and everything that a person
 /// should look at.
-pub async fn status(shared: &Shared, inbox: &mpsc::Sender<Ask>, view: &View) -> pb::StatusReply {
+pub async fn status(
+    shared: &DaemonState,
+    inbox: &mpsc::Sender<Ask>,
+    view: &MemberView,
+) -> pb::StatusReply {
     let core = shared.core();
     let inspection = inspect(inbox).await;
     let configuration = &core.latest;
@@ -44,7 +48,7 @@ pub async fn status(shared: &Shared, inbox: &mpsc::Sender<Ask>, view: &View) -> 
     alarms.extend(inspection.iter().flat_map(|it| wrong_dates(shared, it)));
     if shared.leads() {
         alarms.extend(ending(&shared.agreement.borrow(), wire::unix_ms()));
-        alarms.extend(shared.awaits());
+        alarms.extend(shared.securing_progress());
     }
     pb::StatusReply {
         node: Some(shared.reference(shared.id)),
@@ -73,7 +77,7 @@ pub async fn status(shared: &Shared, inbox: &mpsc::Sender<Ask>, view: &View) -> 
         max_log_bytes: shared.config.max_log_bytes,
         disk_ms: u32::try_from(whole_ms(sync.unwrap_or_default())).unwrap_or(u32::MAX),
         recovered: recovery::what_was_done(shared).unwrap_or_default(),
-        takes_no_part: recovery::is_aside(shared),
+        takes_no_part: recovery::stands_aside(shared),
         is_open: is_open(shared),
         plain_callers: shared
             .plain_callers()
@@ -100,9 +104,9 @@ pub fn hex(id: &[u8]) -> String {
 
 /// What is known about each member, and about all other nodes that are known and were not removed.
 fn nodes(
-    shared: &Shared,
+    shared: &DaemonState,
     configuration: &Configuration,
-    view: &View,
+    view: &MemberView,
     inspection: Option<&Inspection>,
 ) -> Vec<pb::NodeStatus> {
     let known = view.nodes.keys().copied();
@@ -130,12 +134,12 @@ fn nodes(
 }
 
 /// Whether this node speaks plain text with other machines.
-fn is_open(shared: &Shared) -> bool {
+fn is_open(shared: &DaemonState) -> bool {
     *shared.hears_plain_text.borrow() && shared.config.is_open_to_network()
 }
 
 /// The alarms of this daemon, and what `member` reports that a person should know.
-fn alarms(shared: &Shared, configuration: &Configuration, view: &View) -> Vec<String> {
+fn alarms(shared: &DaemonState, configuration: &Configuration, view: &MemberView) -> Vec<String> {
     let mut alarms = shared.alarms();
     if view.member_is_silent() {
         alarms.push("the member daemon beside this node does not answer".to_owned());
@@ -159,7 +163,7 @@ fn alarms(shared: &Shared, configuration: &Configuration, view: &View) -> Vec<St
 }
 
 /// If nodes hold up a newer version of the state machine, the leader names them (rule: version in force).
-fn newer_version(shared: &Shared, inspection: &Inspection) -> Option<String> {
+fn newer_version(shared: &DaemonState, inspection: &Inspection) -> Option<String> {
     let peers = inspection.peers.iter();
     let highest = peers.map(|(node, peer)| (*node, peer.health.versions.highest));
     let own = (shared.id, inspection.health.versions.highest);
@@ -183,7 +187,7 @@ fn newer_version(shared: &Shared, inspection: &Inspection) -> Option<String> {
 
 /// If the date of the log stands still because it is later than the clocks of most voters show, the leader says how to set it
 /// back. It also names each voter whose clock differs (rule: dates).
-fn wrong_dates(shared: &Shared, inspection: &Inspection) -> Vec<String> {
+fn wrong_dates(shared: &DaemonState, inspection: &Inspection) -> Vec<String> {
     let Some((date_ms, by_clocks_ms)) = inspection.date_ms else {
         return Vec::new();
     };

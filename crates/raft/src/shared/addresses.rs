@@ -98,7 +98,7 @@ impl AddressBook {
     }
 
     /// All addresses where `node` may be, with the likeliest first.
-    pub fn places(&self, node: NodeId) -> Vec<SocketAddr> {
+    pub fn all_of(&self, node: NodeId) -> Vec<SocketAddr> {
         let by_node = locked(&self.by_node);
         let Some(known) = by_node.get(&node) else {
             return Vec::new();
@@ -236,18 +236,18 @@ mod tests {
     fn a_node_is_also_looked_for_where_it_speaks_from() {
         let directory = tempfile::tempdir().unwrap();
         let book = AddressBook::open(&directory.path().join("addresses"));
-        assert!(book.places(NodeId(1)).is_empty());
+        assert!(book.all_of(NodeId(1)).is_empty());
         book.learn(NodeId(1), at(7, "told"), &nobody());
         book.notice(NodeId(1), at(6004, "seen"));
         let told = SocketAddr::from(([127, 0, 0, 1], 7));
-        assert_eq!(book.places(NodeId(1)), [told]);
+        assert_eq!(book.all_of(NodeId(1)), [told]);
         let elsewhere = Address {
             address: SocketAddr::from(([127, 0, 0, 9], 6004)),
             name: "seen".to_owned(),
         };
         book.notice(NodeId(1), elsewhere);
         let seen = SocketAddr::from(([127, 0, 0, 9], 7));
-        assert_eq!(book.places(NodeId(1)), [told, seen], "its port is known");
+        assert_eq!(book.all_of(NodeId(1)), [told, seen], "its port is known");
     }
 
     #[test]

@@ -15,34 +15,34 @@ use wire::tls::{Credential, is_plain_text};
 
 use crate::limits::REFUSAL_SHOWN;
 use crate::net;
-use crate::shared::Shared;
+use crate::shared::DaemonState;
 
-impl Shared {
-    /// Opens a connection to the first of `places` that answers. In a secure cluster, `node` must answer there; `None`: any
+impl DaemonState {
+    /// Opens a connection to the first of `addresses` that answers. In a secure cluster, `node` must answer there; `None`: any
     /// node of the cluster. While an open cluster becomes a secure one, a member may also answer in plain text.
     pub async fn connect(
         &self,
         node: Option<NodeId>,
-        places: &[SocketAddr],
+        addresses: &[SocketAddr],
         deadline: Duration,
     ) -> Result<Channel, String> {
         let shown = self.identity().map(|identity| &identity.credential);
         // A node that has lost its log does not know the members.
         let is_outside = node.is_some_and(|node| self.is_outside(node) || self.speaks_tls(node));
         let may_be_plain = !is_outside && *self.hears_plain_text.borrow();
-        let opening = self.open(shown, may_be_plain, node, places, deadline);
+        let opening = self.open(shown, may_be_plain, node, addresses, deadline);
         opening.await
     }
 
-    /// Like [`Shared::connect`], and shows this credential. `None`: speaks plain text.
+    /// Like [`DaemonState::connect`], and shows this credential. `None`: speaks plain text.
     pub async fn connect_as(
         &self,
         shown: Option<&Credential>,
         node: Option<NodeId>,
-        places: &[SocketAddr],
+        addresses: &[SocketAddr],
         deadline: Duration,
     ) -> Result<Channel, String> {
-        self.open(shown, false, node, places, deadline).await
+        self.open(shown, false, node, addresses, deadline).await
     }
 
     async fn open(
@@ -50,15 +50,15 @@ impl Shared {
         shown: Option<&Credential>,
         may_be_plain: bool,
         node: Option<NodeId>,
-        places: &[SocketAddr],
+        addresses: &[SocketAddr],
         deadline: Duration,
     ) -> Result<Channel, String> {
-        if places.is_empty() {
+        if addresses.is_empty() {
             return Err("no address is known".to_owned());
         }
-        let there = listed(places);
+        let there = listed(addresses);
         let dial = || async {
-            let stream = net::dial_any(places, self.config.bind_ip, deadline).await;
+            let stream = net::dial_any(addresses, self.config.bind_ip, deadline).await;
             stream.map_err(|error| format!("{there}: {error}"))
         };
         let connected = async {
@@ -103,12 +103,12 @@ impl Shared {
 
     /// Raises an alarm while a secure node at these places refuses this one, which has no certificate. Otherwise a node without
     /// the authority's file would wait for ever, and not say why.
-    pub fn note_denial(&self, places: &[SocketAddr], error: Option<&Status>) {
+    pub fn note_denial(&self, addresses: &[SocketAddr], error: Option<&Status>) {
         if self.identity().is_none() {
             let is_denial = |status: &&Status| {
                 detail_of(status).is_some_and(|detail| detail.kind() == ErrorKind::Denied)
             };
-            let there = listed(places);
+            let there = listed(addresses);
             let denial = error.filter(is_denial);
             let sentence = denial.map(|status| format!("{there} says: {}", status.message()));
             self.refusal(format!("denied at {there}"), sentence);
@@ -120,7 +120,7 @@ impl Shared {
     }
 }
 
-fn listed(places: &[SocketAddr]) -> String {
-    let places = places.iter().map(SocketAddr::to_string);
-    places.collect::<Vec<_>>().join(" or ")
+fn listed(addresses: &[SocketAddr]) -> String {
+    let addresses = addresses.iter().map(SocketAddr::to_string);
+    addresses.collect::<Vec<_>>().join(" or ")
 }

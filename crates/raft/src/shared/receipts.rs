@@ -10,7 +10,7 @@ use tokio::sync::Notify;
 
 use crate::limits::WITNESS_INTERVAL;
 use crate::locked;
-use crate::shared::Shared;
+use crate::shared::DaemonState;
 
 /// Name of the alarm while the receipts cannot be written.
 const ALARM: &str = "receipts";
@@ -70,7 +70,7 @@ impl ReceiptBook {
 }
 
 /// Writes down what others tell of their starts, and that a leader has accepted this node, for as long as the daemon runs.
-pub async fn write(shared: Arc<Shared>, folder: Arc<RealDisk>) {
+pub async fn write(shared: Arc<DaemonState>, folder: Arc<RealDisk>) {
     let receipts = &shared.receipts;
     let mut was_late = receipts.is_late();
     let mut on_disk = None;
@@ -133,7 +133,7 @@ mod tests {
     fn who_takes_part_in_a_recovery_goes_on_with_its_log() {
         for takes_part in [false, true] {
             let addresses = AddressBook::open(Path::new("none")).never_saved();
-            let shared = Shared::new(NodeId(1), 1, Arc::default(), addresses).unwrap();
+            let shared = DaemonState::new(NodeId(1), 1, Arc::default(), addresses).unwrap();
             let cluster_id = ClusterId(7);
             shared.cluster.send_replace(Some(cluster_id));
             *locked(&shared.others.recovery) = takes_part.then(|| Recovery {

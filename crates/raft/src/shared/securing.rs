@@ -13,7 +13,7 @@ use wire::tls::{AUTHORITY_FILE, SECURED_FILE, Speaker, UNTIL_CLOSED};
 
 use crate::limits::{MAX_PLAIN_CALLERS, PLAIN_CALLERS_SHOWN};
 use crate::locked;
-use crate::shared::Shared;
+use crate::shared::DaemonState;
 
 /// Writes down whether plain text is heard. If the disk is full, the agreement in the log still says it.
 pub fn note_plain_text(data: &Path, is_heard: bool) {
@@ -49,15 +49,15 @@ pub fn no_node(speaker: Option<&Speaker>) -> Status {
     ))
 }
 
-impl Shared {
+impl DaemonState {
     /// Whether this caller may do everything although it has shown no certificate.
-    pub fn believes(&self, speaker: Option<&Speaker>) -> bool {
+    pub fn trusts_without_certificate(&self, speaker: Option<&Speaker>) -> bool {
         let is_plain = matches!(speaker, None | Some(Speaker::Local | Speaker::Stranger));
         is_plain && *self.hears_plain_text.borrow()
     }
 
     /// The members that do not speak TLS yet, as far as a leader has noted it. None in a cluster that is open or secure.
-    pub fn unready(&self) -> BTreeSet<NodeId> {
+    pub fn members_without_tls(&self) -> BTreeSet<NodeId> {
         if self.agreement.borrow().authority_key.is_empty() {
             return BTreeSet::new();
         }
@@ -83,7 +83,7 @@ impl Shared {
     pub fn settled_agreement(&self) -> Option<Agreement> {
         let core = self.core();
         let is_settled = core.commit.min(core.durable) >= core.configuration_index;
-        let agreement = is_settled.then(|| self.read(&core.latest.agreement));
+        let agreement = is_settled.then(|| self.decode_agreement(&core.latest.agreement));
         agreement?.ok()
     }
 
@@ -94,11 +94,11 @@ impl Shared {
     }
 
     /// What the cluster waits for before plain text can end. `None`: it is open or secure.
-    pub fn awaits(&self) -> Option<String> {
+    pub fn securing_progress(&self) -> Option<String> {
         if self.agreement.borrow().authority_key.is_empty() {
             return None;
         }
-        let unready = self.unready();
+        let unready = self.members_without_tls();
         Some(match unready.is_empty() {
             true => "the cluster becomes secure: all nodes speak TLS, and plain text still counts. When all clients on other \
                      machines have credentials, end it: raft-client secure close"
@@ -113,7 +113,7 @@ impl Shared {
     /// Somebody has called in plain text. If the cluster becomes secure, notes who needs a credential. A node that does not speak TLS
     /// yet needs none.
     pub fn note_caller(&self, from: IpAddr) {
-        if self.identity().is_some() && !self.places(&self.unready()).contains(&from) {
+        if self.identity().is_some() && !self.places(&self.members_without_tls()).contains(&from) {
             let mut callers = locked(&self.plain_callers);
             callers.retain(|_, at| at.elapsed() < PLAIN_CALLERS_SHOWN);
             if callers.len() < MAX_PLAIN_CALLERS || callers.contains_key(&from) {
@@ -129,7 +129,7 @@ impl Shared {
             return BTreeSet::new();
         }
         let is_stranger = |speaker: &Speaker| *speaker == Speaker::Stranger;
-        let mut callers = self.doors.rpc.callers(is_stranger);
+        let mut callers = self.ports.rpc.callers(is_stranger);
         // Nodes may still have such connections, and use them no more.
         let places = self.places(&self.core().latest.members());
         callers.retain(|from| !places.contains(from));
@@ -141,7 +141,7 @@ impl Shared {
 
     /// The IP addresses of these nodes.
     fn places(&self, nodes: &BTreeSet<NodeId>) -> BTreeSet<IpAddr> {
-        let places = nodes.iter().flat_map(|node| self.addresses.places(*node));
+        let places = nodes.iter().flat_map(|node| self.addresses.all_of(*node));
         places.map(|place| place.ip()).collect()
     }
 }
@@ -161,7 +161,7 @@ mod tests {
     #[test]
     fn who_speaks_tls_gets_no_second_certificate_without_a_token() {
         let addresses = AddressBook::open(Path::new("none")).never_saved();
-        let shared = Shared::new(NodeId(1), 1, Arc::default(), addresses).unwrap();
+        let shared = DaemonState::new(NodeId(1), 1, Arc::default(), addresses).unwrap();
         let members = Configuration {
             voters: [NodeId(1), NodeId(2)].into(),
             learners: [NodeId(3)].into(),
@@ -175,7 +175,7 @@ mod tests {
                 ..Agreement::default()
             };
             shared.agreement.send_replace(agreement.into());
-            shared.unready()
+            shared.members_without_tls()
         };
         assert_eq!(unready(b"key", 2), [NodeId(1), NodeId(3)].into());
         assert_eq!(
@@ -188,7 +188,7 @@ mod tests {
     #[test]
     fn an_agreement_counts_for_good_when_it_is_committed_and_on_the_disk() {
         let addresses = AddressBook::open(Path::new("none")).never_saved();
-        let shared = Shared::new(NodeId(1), 1, Arc::default(), addresses).unwrap();
+        let shared = DaemonState::new(NodeId(1), 1, Arc::default(), addresses).unwrap();
         let agreement = Agreement {
             gossip_keys: vec![1, 5],
             ..Agreement::default()

@@ -26,7 +26,7 @@ use crate::node::disk::Disk;
 use crate::node::waiters::{Answers, Waiters};
 use crate::say;
 use crate::shared::stages::Stage;
-use crate::shared::{LookAtSessions, Machine, Shared};
+use crate::shared::{DaemonState, LookAtSessions, MachineView};
 use crate::state_machine::connection::{self, Connection};
 use crate::state_machine::quarantine;
 use crate::state_machine::sessions;
@@ -42,7 +42,7 @@ const POISON_ALARM: &str = "poison";
 const CONTRADICTION_ALARM: &str = "contradiction";
 
 pub struct Apply {
-    shared: Arc<Shared>,
+    shared: Arc<DaemonState>,
     inbox: mpsc::Sender<Ask>,
     committed: Arc<Committed>,
     disk: Disk,
@@ -57,7 +57,7 @@ pub struct Apply {
     looks: mpsc::Receiver<LookAtSessions>,
     /// The disk of the state machine was full at the last batch.
     lacks_room: bool,
-    /// [`Machine::astray`], as far as this task has acted on it.
+    /// [`MachineView::astray`], as far as this task has acted on it.
     astray: u64,
     /// The state machine gets entries, and no queries before a comparison has shown that its state is right (rule:
     /// deviating state).
@@ -67,7 +67,7 @@ pub struct Apply {
 impl Apply {
     /// Makes the task from the parts of the daemon that it uses. `digest_commits` begins with [`Apply::run`].
     pub fn new(
-        shared: Arc<Shared>,
+        shared: Arc<DaemonState>,
         inbox: mpsc::Sender<Ask>,
         committed: Arc<Committed>,
         disk: Disk,
@@ -128,7 +128,7 @@ impl Apply {
                     self.commits.over(Over::Ended("the connection ended".to_owned()));
                 }
                 () = async {
-                    let is_news = |it: &Machine| it.astray != astray || (on_trial && it.quarantine.is_none());
+                    let is_news = |it: &MachineView| it.astray != astray || (on_trial && it.quarantine.is_none());
                     drop(machine.wait_for(is_news).await);
                 } => self.judged(cluster).await,
                 _ = sweep.tick() => {
@@ -293,8 +293,8 @@ impl Apply {
             }
             Over::Ended(reason) => format!("the state machine's epoch ended: {reason}"),
             Over::Unreachable(reason) => {
-                let place = connection::place(&self.shared);
-                format!("the state machine at {place} does not answer: {reason}")
+                let address = connection::address(&self.shared);
+                format!("the state machine at {address} does not answer: {reason}")
             }
             Over::Unusable(reason) => format!("the state machine is not used: {reason}"),
         };
@@ -490,7 +490,7 @@ impl Apply {
     }
 
     /// Publishes what is recorded, and applies `change`.
-    fn publish(&self, change: impl FnOnce(&mut Machine)) {
+    fn publish(&self, change: impl FnOnce(&mut MachineView)) {
         let apply_state = &self.commits.apply_state;
         self.shared.machine.send_modify(|machine| {
             machine.sessions = apply_state.table.len();

@@ -32,7 +32,7 @@ use crate::net::status_line;
 use crate::node::disk::Disk;
 use crate::node::links::connect;
 use crate::say;
-use crate::shared::Shared;
+use crate::shared::DaemonState;
 use crate::state_machine::quarantine;
 
 /// Name of the alarm while nodes differ and no majority agrees.
@@ -47,7 +47,10 @@ const COMMAND_BYTES: usize = 1024;
 
 /// What this node says to another one that compares. A state that is in doubt decides about no other one, so that a majority
 /// of the nodes always answers clients.
-pub fn answer(shared: &Shared, request: &pb::CompareOutcomesRequest) -> pb::CompareOutcomesReply {
+pub fn answer(
+    shared: &DaemonState,
+    request: &pb::CompareOutcomesRequest,
+) -> pb::CompareOutcomesReply {
     if shared.machine.borrow().quarantine.is_some() {
         return pb::CompareOutcomesReply::default();
     }
@@ -82,7 +85,7 @@ fn mark_of(reply: &pb::CompareOutcomesReply) -> Mark {
 
 /// What this node knows of its own state machine.
 pub struct Comparison {
-    shared: Arc<Shared>,
+    shared: Arc<DaemonState>,
     disk: Disk,
     /// The history as it was when everything up to an entry was compared: how often it had begun, and the entry.
     compared: (u64, Index),
@@ -96,7 +99,7 @@ pub struct Comparison {
 
 impl Comparison {
     /// `disk` has the commands that are shown to a person.
-    pub fn new(shared: Arc<Shared>, disk: Disk) -> Comparison {
+    pub fn new(shared: Arc<DaemonState>, disk: Disk) -> Comparison {
         Comparison {
             shared,
             disk,
@@ -256,7 +259,7 @@ impl Comparison {
     async fn tell(&self, history: &OutcomeHistory, difference: Difference) -> String {
         let Difference { place, program } = difference;
         let text = match place {
-            Place::Entry { index, own, theirs } => {
+            FirstDifference::Entry { index, own, theirs } => {
                 let answers = format!(
                     "answer here: {}\nanswer of the others: {}",
                     in_full(&own),
@@ -273,7 +276,7 @@ impl Comparison {
                 };
                 format!("from entry {index} on: {what}{details}")
             }
-            Place::State {
+            FirstDifference::State {
                 equal,
                 differs,
                 timers,
@@ -295,7 +298,7 @@ impl Comparison {
                     ),
                 }
             }
-            Place::Before(index) => format!("from an entry before {index} on"),
+            FirstDifference::Before(index) => format!("from an entry before {index} on"),
         };
         let own = history.program();
         if program == own {
@@ -347,7 +350,7 @@ async fn in_time(index: Index, search: impl Future<Output = Result<String, Strin
 }
 
 /// Where two nodes part.
-enum Place {
+enum FirstDifference {
     /// The first entry, or its outcome, that differs.
     Entry {
         index: Index,
@@ -366,20 +369,20 @@ enum Place {
 }
 
 struct Difference {
-    place: Place,
+    place: FirstDifference,
     /// The name and version of the other node's program.
     program: String,
 }
 
 /// Another node that is asked.
 struct Other<'a> {
-    shared: &'a Shared,
+    shared: &'a DaemonState,
     id: NodeId,
     client: PeerClient<Channel>,
 }
 
 impl Other<'_> {
-    async fn reach(shared: &Shared, id: NodeId) -> Result<Other<'_>, String> {
+    async fn reach(shared: &DaemonState, id: NodeId) -> Result<Other<'_>, String> {
         let client = connect(shared, id, COMPARE_DEADLINE).await?;
         Ok(Other { shared, id, client })
     }
@@ -431,7 +434,7 @@ impl Other<'_> {
                 length: theirs.length,
                 text: theirs.text.into(),
             };
-            return difference(Place::Entry { index, own, theirs });
+            return difference(FirstDifference::Entry { index, own, theirs });
         }
         for part in 0..2 {
             let said = |mark: &Mark| mark.said_as(history.program())[part];
@@ -450,13 +453,13 @@ impl Other<'_> {
             let theirs = mark_of(&self.ask(equal, differs).await?);
             let own = history.mark(equal, differs);
             let timers = own.timer_ms.zip(theirs.timer_ms);
-            return difference(Place::State {
+            return difference(FirstDifference::State {
                 equal,
                 differs,
                 timers: timers.filter(|_| part == 1).map(Into::into),
             });
         }
-        difference(Place::Before(first + 1))
+        difference(FirstDifference::Before(first + 1))
     }
 
     /// Finds out between which of these entries both nodes part, in that `part` of what they say. Returns the last entry

@@ -22,13 +22,13 @@ use wire::state_machine::state_machine_client::StateMachineClient;
 use wire::state_machine::{self as pb};
 
 use crate::limits::{
-    CONNECT_DEADLINE, EXECUTE_DEADLINE, HANDSHAKE_DEADLINE, MACHINE_LOOK, MACHINE_SILENCE,
-    MAX_MESSAGE_BYTES, WATCH_WINDOW_BYTES, WINDOW_BYTES,
+    CONNECT_DEADLINE, EXECUTE_DEADLINE, HANDSHAKE_DEADLINE, MACHINE_CHECK_INTERVAL,
+    MACHINE_SILENCE, MAX_MESSAGE_BYTES, WATCH_WINDOW_BYTES, WINDOW_BYTES,
 };
 use crate::net;
 use crate::say;
 use crate::shared::queries::Queries;
-use crate::shared::{self, Machine, Shared};
+use crate::shared::{ClientError, DaemonState, MachineView};
 
 /// The version of the protocol that this daemon speaks.
 const PROTOCOL: u32 = 1;
@@ -72,24 +72,28 @@ fn reason_of(status: &Status) -> Option<&str> {
 }
 
 /// The address of the state machine, for people.
-pub fn place(shared: &Shared) -> String {
+pub fn address(shared: &DaemonState) -> String {
     match &shared.config.state_machine_socket {
         Some(path) => path.display().to_string(),
         None => {
-            let places = tcp_places(shared).into_iter();
-            let places = places.map(|place| place.to_string());
-            places.collect::<Vec<_>>().join(" or ")
+            let addresses = tcp_places(shared).into_iter();
+            let addresses = addresses.map(|address| address.to_string());
+            addresses.collect::<Vec<_>>().join(" or ")
         }
     }
 }
 
-fn tcp_places(shared: &Shared) -> Vec<SocketAddr> {
+fn tcp_places(shared: &DaemonState) -> Vec<SocketAddr> {
     let config = &shared.config;
     wire::own_places(config.bind_ip, config.state_machine_port)
 }
 
 /// Connects to the state machine, and agrees with it on a new epoch.
-pub async fn open(shared: &Shared, cluster: ClusterId, epoch: u64) -> Result<Connection, Over> {
+pub async fn open(
+    shared: &DaemonState,
+    cluster: ClusterId,
+    epoch: u64,
+) -> Result<Connection, Over> {
     let (channel, ended) = tokio::time::timeout(CONNECT_DEADLINE, connect(shared, WINDOW_BYTES))
         .await
         .map_err(|_| Over::Unreachable("no answer".to_owned()))?
@@ -114,7 +118,7 @@ pub async fn open(shared: &Shared, cluster: ClusterId, epoch: u64) -> Result<Con
         .into_inner();
     check(&hello, cluster)?;
     let (over, ended_or_hangs) = oneshot::channel();
-    let patience = (MACHINE_LOOK, MACHINE_SILENCE);
+    let patience = (MACHINE_CHECK_INTERVAL, MACHINE_SILENCE);
     tokio::spawn(end_if_it_hangs(channel, ended, over, patience));
     Ok(Connection {
         client,
@@ -180,14 +184,14 @@ fn check(hello: &pb::HandshakeReply, cluster: ClusterId) -> Result<(), Over> {
 /// Opens a connection to the state machine, through its socket file or over TCP. The receiver resolves when
 /// the connection has ended.
 async fn connect(
-    shared: &Shared,
+    shared: &DaemonState,
     windows: (u32, u32),
 ) -> Result<(Channel, oneshot::Receiver<()>), String> {
     let stream = match &shared.config.state_machine_socket {
         Some(path) => UnixStream::connect(path).await.map(Either::Left),
         None => {
-            let (places, bind_ip) = (tcp_places(shared), shared.config.bind_ip);
-            let dialled = net::dial_any(&places, bind_ip, CONNECT_DEADLINE).await;
+            let (addresses, bind_ip) = (tcp_places(shared), shared.config.bind_ip);
+            let dialled = net::dial_any(&addresses, bind_ip, CONNECT_DEADLINE).await;
             dialled.map(Either::Right)
         }
     };
@@ -198,7 +202,7 @@ async fn connect(
 
 /// Opens another connection to the state machine, beside the one that carries the entries, so that a slow
 /// client of a watch does not delay them. There is no handshake, so each call must name the epoch.
-pub async fn connect_beside(shared: &Shared) -> Result<StateMachineClient<Channel>, String> {
+pub async fn connect_beside(shared: &DaemonState) -> Result<StateMachineClient<Channel>, String> {
     let connected = connect(shared, WATCH_WINDOW_BYTES);
     let connected = tokio::time::timeout(CONNECT_DEADLINE, connected).await;
     // The end of this connection need not be watched: reading from it shows that.
@@ -214,9 +218,9 @@ pub const MACHINE_PATIENCE: Duration = Duration::from_millis(1000);
 
 /// Waits until the state machine answers, for example while it restarts.
 pub async fn machine_in_use(
-    shared: &Shared,
+    shared: &DaemonState,
     deadline: Instant,
-) -> Result<watch::Receiver<Machine>, shared::Failure> {
+) -> Result<watch::Receiver<MachineView>, ClientError> {
     let mut machine = shared.machine.subscribe();
     let patience = (Instant::now() + MACHINE_PATIENCE).min(deadline);
     let in_use = machine.wait_for(|machine| machine.queries.is_some());

@@ -10,7 +10,7 @@ use tokio::task::spawn_blocking;
 use crate::locked;
 use crate::node::directory::FOLDER;
 use crate::say;
-use crate::shared::Shared;
+use crate::shared::DaemonState;
 
 /// Name of the alarm while this node's state is wrong.
 const ALARM: &str = "state-astray";
@@ -23,7 +23,7 @@ const FILE: &str = "astray";
 
 /// The state of this node is wrong, and that of `right` is not. From now on clients get no answers, also while `difference`
 /// finds out where the two part.
-pub async fn begin(shared: &Shared, right: NodeId, difference: impl Future<Output = String>) {
+pub async fn begin(shared: &DaemonState, right: NodeId, difference: impl Future<Output = String>) {
     let mut way_back = "";
     shared.machine.send_modify(|machine| {
         machine.queries = None;
@@ -45,7 +45,7 @@ pub async fn begin(shared: &Shared, right: NodeId, difference: impl Future<Outpu
 }
 
 /// No majority differs from the state of this node, as of the entry at `index`.
-pub fn end(shared: &Shared, index: Index) {
+pub fn end(shared: &DaemonState, index: Index) {
     let machine = &shared.machine;
     if machine.send_if_modified(|machine| machine.quarantine.take().is_some()) {
         say!(
@@ -57,12 +57,12 @@ pub fn end(shared: &Shared, index: Index) {
     }
 }
 
-fn path(shared: &Shared) -> PathBuf {
+fn path(shared: &DaemonState) -> PathBuf {
     shared.config.data_dir.join(FOLDER).join(FILE)
 }
 
 /// Writes down, durably, that the state is wrong up to the entry at `index`. The next start finds it, also after a power cut.
-pub async fn write(shared: &Shared, cluster: ClusterId, index: Index) {
+pub async fn write(shared: &DaemonState, cluster: ClusterId, index: Index) {
     let folder = shared.config.data_dir.join(FOLDER);
     let write = move || {
         let content = format!("{cluster} {index}");
@@ -78,13 +78,13 @@ pub async fn write(shared: &Shared, cluster: ClusterId, index: Index) {
 }
 
 /// The state was replaced.
-pub async fn forget(shared: &Shared) {
+pub async fn forget(shared: &DaemonState) {
     // Mostly there is no such file.
     let _ = tokio::fs::remove_file(path(shared)).await;
 }
 
 /// If the state was wrong when this node last ended, it is wrong now. Returns the last entry whose outcome may be wrong.
-pub async fn continue_at_start(shared: &Shared, cluster: ClusterId) -> Option<Index> {
+pub async fn continue_at_start(shared: &DaemonState, cluster: ClusterId) -> Option<Index> {
     let content = tokio::fs::read_to_string(path(shared)).await.ok()?;
     let (of, index) = content.split_once(' ')?;
     let index = index.parse().ok().filter(|_| of == cluster.to_string())?;
@@ -116,7 +116,7 @@ mod tests {
     #[tokio::test]
     async fn clients_get_no_answers_while_the_difference_is_looked_for() {
         let addresses = AddressBook::open(Path::new("none")).never_saved();
-        let shared = Shared::new(NodeId(1), 1, Arc::default(), addresses).unwrap();
+        let shared = DaemonState::new(NodeId(1), 1, Arc::default(), addresses).unwrap();
         let search = std::future::pending();
         tokio::select! {
             biased;

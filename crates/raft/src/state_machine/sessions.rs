@@ -16,10 +16,10 @@ use tokio::time::{Instant, Interval, MissedTickBehavior, timeout_at};
 use crate::limits::{END_PATIENCE, SESSION_SWEEP_INTERVAL, SESSION_SWEEPS};
 use crate::node::ask::{Ask, confirm, inspect};
 use crate::say;
-use crate::shared::Shared;
+use crate::shared::DaemonState;
 
 /// When to look for idle sessions.
-pub fn sweeps(shared: &Shared) -> Interval {
+pub fn sweeps(shared: &DaemonState) -> Interval {
     let often = shared.config.session_timeout / SESSION_SWEEPS;
     let mut sweeps = tokio::time::interval(often.max(SESSION_SWEEP_INTERVAL));
     sweeps.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -28,7 +28,7 @@ pub fn sweeps(shared: &Shared) -> Interval {
 
 /// If this node leads, and the last `round` is over, proposes to end the sessions that nobody uses.
 pub async fn end_unused(
-    shared: &Arc<Shared>,
+    shared: &Arc<DaemonState>,
     inbox: &mpsc::Sender<Ask>,
     commits: &Commits,
     round: &mut Option<JoinHandle<()>>,
@@ -57,7 +57,7 @@ pub async fn end_unused(
 /// # Errors
 /// This node cannot find it out now. Nothing was appended.
 pub async fn has_room(
-    shared: &Shared,
+    shared: &DaemonState,
     inbox: &mpsc::Sender<Ask>,
     (session, sequence, open): (Index, u64, u64),
     deadline: Instant,

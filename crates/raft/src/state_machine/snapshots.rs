@@ -38,10 +38,10 @@ use crate::locked;
 use crate::net::status_line;
 use crate::node::ask::Ask;
 use crate::node::disk::Disk;
+use crate::node::disk_space::DiskSpace;
 use crate::node::inbound::Streams;
-use crate::node::room::Room;
 use crate::say;
-use crate::shared::Shared;
+use crate::shared::DaemonState;
 use save::Unread;
 use serve::Served;
 
@@ -56,16 +56,16 @@ const DAMAGE_ALARM: &str = "snapshot-damaged";
 #[derive(Clone)]
 pub struct Snapshots {
     store: SnapshotStore,
-    shared: Arc<Shared>,
+    shared: Arc<DaemonState>,
     inbox: mpsc::Sender<Ask>,
     disk: Disk,
-    room: Arc<Room>,
+    space: Arc<DiskSpace>,
     /// The other nodes that speak to this one.
     streams: Arc<Streams>,
-    state: Arc<State>,
+    state: Arc<Coordination>,
 }
 
-struct State {
+struct Coordination {
     /// [`Time`] counts from here.
     began: Instant,
     taking: Mutex<Taking>,
@@ -104,21 +104,21 @@ impl Snapshots {
     /// Raises an alarm if a snapshot in `store` is damaged.
     ///
     /// `store` must be in the folder of the log: the log removes entries only if it finds a snapshot there that covers
-    /// them. `inbox` leads to the core, which must know each new snapshot. `room` says whether the disk has room for
+    /// them. `inbox` leads to the core, which must know each new snapshot. `space` says whether the disk has room for
     /// one more.
     pub fn new(
         store: SnapshotStore,
-        shared: Arc<Shared>,
+        shared: Arc<DaemonState>,
         inbox: mpsc::Sender<Ask>,
         disk: Disk,
-        room: Arc<Room>,
+        space: Arc<DiskSpace>,
         streams: Arc<Streams>,
     ) -> Snapshots {
         for damaged in store.damaged() {
             shared.alarm(DAMAGE_ALARM, Some(damaged.to_string()));
         }
         let config = &shared.config;
-        let state = State {
+        let state = Coordination {
             began: Instant::now(),
             taking: Mutex::new(Taking::new(config.snapshot_bytes, config.snapshot_entries)),
             look: Notify::new(),
@@ -136,7 +136,7 @@ impl Snapshots {
             shared,
             inbox,
             disk,
-            room,
+            space,
             streams,
             state: Arc::new(state),
         }
@@ -256,8 +256,8 @@ impl Snapshots {
 
     async fn complete(&self, snapshot: Arc<SnapshotMeta>) {
         self.retain().await;
-        let room = self.shared.config.snapshot_bytes * KEPT_FOR_OTHERS;
-        let keep_from = self.disk.index_within(room);
+        let space = self.shared.config.snapshot_bytes * KEPT_FOR_OTHERS;
+        let keep_from = self.disk.index_within(space);
         let taken = Input::SnapshotTaken {
             snapshot,
             keep_from,
@@ -282,15 +282,15 @@ impl Snapshots {
         } = taken;
         let position = meta.position;
         let store = store.clone();
-        let room = self.room.clone();
+        let space = self.space.clone();
         // The new snapshot may be larger than the last one. Each chunk is checked again.
-        room.check_disk(self.newest().map_or(0, |newest| newest.file_bytes))?;
+        space.check_disk(self.newest().map_or(0, |newest| newest.file_bytes))?;
         let (sender, mut chunks) = mpsc::channel::<Bytes>(SNAPSHOT_PARTS);
         let writing = spawn_blocking(move || {
             let begun = store.begin(Arc::new(meta), format, sessions);
             let mut writer = begun.map_err(|error| error.to_string())?;
             while let Some(chunk) = chunks.blocking_recv() {
-                room.admit_to_disk(chunk.len() as u64)?;
+                space.admit_to_disk(chunk.len() as u64)?;
                 writer.append(&chunk).map_err(|error| error.to_string())?;
             }
             Ok::<_, String>(writer)

@@ -114,7 +114,7 @@ impl Snapshots {
         };
         let offer = ask_for_offer(&mut client, request.clone()).await?;
         fetch.check_offer(offer.position, committed, self.shared.core().term)?;
-        self.room
+        self.space
             .check_disk(offer.file_bytes.saturating_sub(partial_bytes))?;
         let store = self.store.clone();
         let receive = move || store.receive(offer, cluster, MAX_SNAPSHOT_BYTES);
@@ -154,10 +154,10 @@ impl Snapshots {
         mut receiver: SnapshotReceiver,
     ) -> Result<SnapshotReceiver, String> {
         let (sender, mut parts) = mpsc::channel::<Bytes>(SNAPSHOT_PARTS);
-        let room = self.room.clone();
+        let space = self.space.clone();
         let writing = spawn_blocking(move || {
             while let Some(part) = parts.blocking_recv() {
-                let written = room
+                let written = space
                     .admit_to_disk(part.len() as u64)
                     .and_then(|()| receiver.append(&part).map_err(|error| error.to_string()));
                 if let Err(reason) = written {

@@ -22,7 +22,7 @@ use super::serve::send_parts;
 use crate::convert;
 use crate::limits::{MAX_SAVES, MAX_SNAPSHOT_STREAMS, SNAPSHOT_PARTS};
 use crate::locked;
-use crate::shared::Failure;
+use crate::shared::ClientError;
 use crate::state_machine::connection::machine_in_use;
 
 /// A client that could not read a snapshot asks again after a tenth of a second, or after it has tried the other nodes.
@@ -101,7 +101,7 @@ impl Snapshots {
         client: Saver,
         index: Index,
         deadline: Instant,
-    ) -> Result<SavedParts, Failure> {
+    ) -> Result<SavedParts, ClientError> {
         let places = self.places()?;
         let mut reader = loop {
             let position = self.reaching(index, deadline).await?;
@@ -121,7 +121,7 @@ impl Snapshots {
 
     /// Sends the present state of this node's state machine, without a confirmation by a leader. If the other nodes are
     /// lost, this is the best that is left.
-    pub async fn save_stale(&self, deadline: Instant) -> Result<SavedParts, Failure> {
+    pub async fn save_stale(&self, deadline: Instant) -> Result<SavedParts, ClientError> {
         let places = self.places()?;
         if let Some(sentence) = &self.shared.machine.borrow().quarantine {
             return Err((ErrorKind::StateMachineDown, sentence.clone()));
@@ -139,7 +139,7 @@ impl Snapshots {
     }
 
     /// Takes a place for one more client.
-    fn places(&self) -> Result<Places, Failure> {
+    fn places(&self) -> Result<Places, ClientError> {
         let overloaded = |most: usize, what: &str| {
             let sentence = format!("{most} snapshots are being {what} here: ask another node");
             move |_| (ErrorKind::Overloaded, sentence)
@@ -152,7 +152,7 @@ impl Snapshots {
     }
 
     /// Waits for a snapshot as of `index` or later, and has one taken if necessary.
-    async fn reaching(&self, index: Index, deadline: Instant) -> Result<Position, Failure> {
+    async fn reaching(&self, index: Index, deadline: Instant) -> Result<Position, ClientError> {
         let mut attempts = self.state.attempts.subscribe();
         loop {
             if let Some(sentence) = &self.shared.machine.borrow().quarantine {
@@ -177,7 +177,7 @@ impl Snapshots {
     }
 
     /// Checks that there is a state machine, and that it offers snapshots.
-    pub async fn check_machine(&self, deadline: Instant) -> Result<(), Failure> {
+    pub async fn check_machine(&self, deadline: Instant) -> Result<(), ClientError> {
         let machine = machine_in_use(&self.shared, deadline).await?;
         if machine.borrow().takes_snapshots {
             return Ok(());
@@ -191,7 +191,7 @@ impl Snapshots {
 
     /// Reads the whole snapshot once, to check it. None: it was removed, or is damaged and no longer counts. There will
     /// be another one.
-    async fn intact(&self, position: Position) -> Result<Option<SnapshotReader>, Failure> {
+    async fn intact(&self, position: Position) -> Result<Option<SnapshotReader>, ClientError> {
         let store = self.store.clone();
         let read = spawn_blocking(move || {
             let reader = store.reader(position)?;

@@ -120,8 +120,8 @@ impl Snapshots {
         let one = self.state.telling_state.acquire().await;
         let _one = one.map_err(|error| error.to_string())?;
         let folder = self.shared.config.data_dir.join(STATE_FOLDER);
-        let room = self.room.clone();
-        room.check_disk(reader.info().file_bytes)?;
+        let space = self.space.clone();
+        space.check_disk(reader.info().file_bytes)?;
         let copy = move || {
             let as_text = |error: SnapshotError| error.to_string();
             let store = open_beside(&folder).map_err(as_text)?;
@@ -131,7 +131,7 @@ impl Snapshots {
             let mut writer = begun.map_err(as_text)?;
             for chunk in reader.chunks() {
                 let chunk = chunk.map_err(as_text)?;
-                room.admit_to_disk(chunk.len() as u64)?;
+                space.admit_to_disk(chunk.len() as u64)?;
                 writer.append(&chunk).map_err(as_text)?;
             }
             let position = writer.finish().map_err(as_text)?.meta.position;

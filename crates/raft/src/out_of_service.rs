@@ -3,7 +3,7 @@
 //! `status`, health checks and its web pages, which say why, and does nothing else.
 
 pub mod joining;
-pub mod memory;
+pub mod lost_log;
 pub mod repair;
 pub mod taken_out;
 
@@ -21,21 +21,21 @@ use wire::raft::raft_server::{Raft, RaftServer};
 use wire::raft::{self as pb, ErrorKind};
 use wire::status::kind_status;
 
-use crate::clients::speakers;
+use crate::clients::access;
 use crate::clients::web;
 use crate::cluster::certificates;
-use crate::cluster::membership::{self, View};
+use crate::cluster::membership::{self, MemberView};
 use crate::limits::FAREWELL;
 use crate::locked;
 use crate::logging::LevelHandle;
 use crate::node::ask::Ask;
 use crate::reports::http;
 use crate::reports::status;
-use crate::shared::{Ending, Shared};
+use crate::shared::{DaemonState, Ending};
 
 #[derive(Clone)]
-pub struct Standby {
-    pub shared: Arc<Shared>,
+pub struct OutOfService {
+    pub shared: Arc<DaemonState>,
     /// `status` shows this in the place of a role. It is also the name of the alarm.
     pub role: &'static str,
     /// The answer to all requests except `status`.
@@ -44,7 +44,7 @@ pub struct Standby {
     pub why: Arc<Mutex<String>>,
 }
 
-impl Standby {
+impl OutOfService {
     /// Says why the core does not run, in the log, in `status` and on `/readyz`.
     pub fn say(&self, sentence: String) {
         (*locked(&self.why)).clone_from(&sentence);
@@ -59,7 +59,7 @@ impl Standby {
         work: impl Future<Output = anyhow::Result<T>>,
     ) -> anyhow::Result<T> {
         let shared = &self.shared;
-        let (view_sender, view) = watch::channel(Arc::new(View::default()));
+        let (view_sender, view) = watch::channel(Arc::new(MemberView::default()));
         let members = tokio::spawn(membership::run(shared.clone(), view_sender));
         // It may have been away for so long that the others do not accept it any more.
         let certificate = tokio::spawn(certificates::keep(shared.clone()));
@@ -70,7 +70,7 @@ impl Standby {
         let why = self.why.clone();
         let why = move || std::future::ready(Some(locked(&why).clone()));
         let pages = http::router(shared.clone(), service, why, level);
-        let web = tokio::spawn(shared.doors.web.clone().serve(web, pages, ended(done)));
+        let web = tokio::spawn(shared.ports.web.clone().serve(web, pages, ended(done)));
         let mut ending = shared.ending.subscribe();
         let worked = tokio::select! {
             worked = work => worked,
@@ -92,7 +92,7 @@ impl Standby {
     }
 
     /// Refuses everything except `status`.
-    pub fn service(&self, view: watch::Receiver<Arc<View>>) -> Arc<Service> {
+    pub fn service(&self, view: watch::Receiver<Arc<MemberView>>) -> Arc<Service> {
         Arc::new(Service {
             standby: self.clone(),
             view,
@@ -119,8 +119,8 @@ impl Standby {
             grpc: routes.prepare().into_axum_router(),
             web: web::router(service, &self.shared.config),
         };
-        let routers = speakers::guard(&self.shared, routers);
-        let door = self.shared.doors.rpc.clone();
+        let routers = access::guard(&self.shared, routers);
+        let door = self.shared.ports.rpc.clone();
         Ok(tokio::spawn(async move {
             // Dropping the reporter would end the streams of those who watch the health.
             let _health = health;
@@ -136,8 +136,8 @@ async fn ended(mut done: watch::Receiver<()>) {
 }
 
 pub struct Service {
-    standby: Standby,
-    view: watch::Receiver<Arc<View>>,
+    standby: OutOfService,
+    view: watch::Receiver<Arc<MemberView>>,
     /// The other end is dropped.
     inbox: mpsc::Sender<Ask>,
 }

@@ -9,12 +9,12 @@ use raft_core::NodeId;
 use raft_disk::taken_out::{self, Standing};
 use tokio::sync::watch;
 
-use crate::cluster::membership::View;
+use crate::cluster::membership::MemberView;
 use crate::limits::{FAREWELL, WANTED_INTERVAL};
 use crate::logging;
 use crate::node::directory::{self, FOLDER};
-use crate::shared::{Ending, Shared};
-use crate::standby::Standby;
+use crate::out_of_service::OutOfService;
+use crate::shared::{DaemonState, Ending};
 
 /// `status` shows this in the place of a role.
 const ROLE: &str = "taken-out";
@@ -51,13 +51,13 @@ pub async fn wait(
 ) -> anyhow::Result<Ending> {
     logging::set_pid(node);
     let addresses = directory::addresses(config);
-    let shared = Arc::new(Shared::new(node, 0, config.clone(), addresses)?);
+    let shared = Arc::new(DaemonState::new(node, 0, config.clone(), addresses)?);
     let sentence = format!(
         "a person took this node out of its cluster, and it stays out. To bring it back, as a new node, remove the \
          file {}",
         marker.display()
     );
-    let standby = Standby {
+    let standby = OutOfService {
         shared,
         role: ROLE,
         refusal: REFUSAL,
@@ -65,7 +65,7 @@ pub async fn wait(
     };
     standby.say(sentence.clone());
     // `member` is not asked, because it would tell the other nodes that this `raft` runs.
-    let (_nobody, view) = watch::channel(Arc::new(View::default()));
+    let (_nobody, view) = watch::channel(Arc::new(MemberView::default()));
     let (over, done) = watch::channel(());
     let mut server = standby.serve(standby.service(view), rpc, done).await?;
     let wanted_back = async {

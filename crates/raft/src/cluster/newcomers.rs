@@ -10,11 +10,11 @@ use std::sync::Arc;
 use raft_core::{ClusterId, Input, MemberHint, NodeId, RoleName};
 use tokio::sync::{mpsc, watch};
 
-use crate::cluster::membership::{Member, View};
+use crate::cluster::membership::{Member, MemberView};
 use crate::limits::{DISCOVER_INTERVAL, MAX_DISCOVERED};
 use crate::node::ask::Ask;
 use crate::peers::discover::discover;
-use crate::shared::Shared;
+use crate::shared::DaemonState;
 
 /// Nodes that gossip shows and the configuration does not name.
 #[derive(Default)]
@@ -27,9 +27,9 @@ struct Newcomers {
 
 /// While this node leads, tells the core which nodes exist and whether they could join. Runs as long as the daemon.
 pub async fn run(
-    shared: Arc<Shared>,
+    shared: Arc<DaemonState>,
     inbox: mpsc::Sender<Ask>,
-    mut view: watch::Receiver<Arc<View>>,
+    mut view: watch::Receiver<Arc<MemberView>>,
 ) {
     let mut core = shared.core.subscribe();
     let mut cluster = shared.cluster.subscribe();
@@ -77,7 +77,7 @@ fn could_join(member: &Member, ours: ClusterId) -> bool {
 
 impl Newcomers {
     /// Notes the nodes that gossip shows now. One that was away is asked again.
-    fn look(&mut self, shared: &Shared, view: &View, ours: ClusterId) {
+    fn look(&mut self, shared: &DaemonState, view: &MemberView, ours: ClusterId) {
         let configuration = shared.core().latest;
         let is_new =
             |node: &NodeId| !configuration.contains(*node) && !configuration.removed.contains(node);
@@ -94,7 +94,7 @@ impl Newcomers {
 
     /// Asks some of the nodes that have not answered yet: first those that were asked least often, so that nobody waits
     /// behind a crowd that never answers.
-    async fn ask(&mut self, shared: &Shared, ours: ClusterId) {
+    async fn ask(&mut self, shared: &DaemonState, ours: ClusterId) {
         let mut next: Vec<_> = self
             .asked
             .iter()
@@ -119,8 +119,8 @@ impl Newcomers {
 /// The nodes that the core may take into the cluster, or that belong to it and live. A new node must have answered. The
 /// core does not hear of the others: a stranger can invent thousands of them.
 fn hints(
-    shared: &Shared,
-    view: &View,
+    shared: &DaemonState,
+    view: &MemberView,
     ours: ClusterId,
     answered: &BTreeSet<NodeId>,
 ) -> Vec<MemberHint> {

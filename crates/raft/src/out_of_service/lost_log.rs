@@ -35,10 +35,10 @@ use tokio::time::Instant;
 use crate::limits::{MAX_DISCOVERED, MEMORY_PAUSE};
 use crate::logging::{self, LevelHandle};
 use crate::node::directory::{self, FOLDER};
+use crate::out_of_service::OutOfService;
+use crate::out_of_service::taken_out;
 use crate::peers::discover::{introducers, is_led};
-use crate::shared::{Ending, Shared};
-use crate::standby::Standby;
-use crate::standby::taken_out;
+use crate::shared::{DaemonState, Ending};
 
 /// Whether this node has made promises and has no log. This creates no files, because the folder may still be mounted
 /// or put back.
@@ -82,9 +82,14 @@ pub async fn wait(
 ) -> anyhow::Result<Ending> {
     logging::set_pid(lost.node_id);
     let addresses = directory::addresses(config).never_saved();
-    let shared = Arc::new(Shared::new(lost.node_id, 0, config.clone(), addresses)?);
+    let shared = Arc::new(DaemonState::new(
+        lost.node_id,
+        0,
+        config.clone(),
+        addresses,
+    )?);
     shared.cluster.send_replace(Some(lost.cluster_id));
-    let standby = Standby {
+    let standby = OutOfService {
         shared: shared.clone(),
         role: "no-memory",
         refusal: "the log of this node is missing: ask another one, see its status",
@@ -103,8 +108,8 @@ pub async fn wait(
 
 struct Waiting<'a> {
     lost: MemoryLost,
-    shared: Arc<Shared>,
-    standby: &'a Standby,
+    shared: Arc<DaemonState>,
+    standby: &'a OutOfService,
 }
 
 impl Waiting<'_> {
@@ -176,7 +181,7 @@ impl Waiting<'_> {
         let book = &self.shared.addresses;
         let others = book.nodes().into_iter();
         let others = others.filter(|node| *node != self.shared.id);
-        let known = others.map(|node| book.places(node));
+        let known = others.map(|node| book.all_of(node));
         let named = introducers(&self.shared).await.into_iter();
         let places = known.chain(named.map(|place| vec![place]));
         let asked = places

@@ -17,9 +17,9 @@ use raft_disk::{Disk as _, RealDisk};
 
 use crate::limits::{DISK_RESERVE_BYTES, ROOM_INTERVAL, ROOM_MEASURED};
 use crate::locked;
-use crate::shared::Shared;
+use crate::shared::DaemonState;
 
-pub struct Room {
+pub struct DiskSpace {
     directory: PathBuf,
     max_log_bytes: u64,
     segment_bytes: u64,
@@ -40,7 +40,7 @@ struct Measured {
 /// Name of the alarm while a follower waits for room.
 const ROOM_ALARM: &str = "room";
 
-impl Room {
+impl DiskSpace {
     /// Watches the log in `directory`. `usage` is the number of bytes that the log takes, which the log
     /// itself keeps up to date.
     pub fn new(
@@ -48,14 +48,14 @@ impl Room {
         max_log_bytes: u64,
         segment_bytes: u64,
         usage: Arc<AtomicU64>,
-    ) -> Room {
+    ) -> DiskSpace {
         let measured = Measured {
             at: None,
             free: 0,
             total: 0,
             admitted: 0,
         };
-        Room {
+        DiskSpace {
             directory,
             max_log_bytes,
             segment_bytes,
@@ -136,7 +136,7 @@ impl Room {
     }
 
     /// Waits until so many bytes fit on the disk.
-    pub async fn wait(&self, bytes: u64, shared: &Shared) {
+    pub async fn wait(&self, bytes: u64, shared: &DaemonState) {
         let Err(sentence) = self.admit_to_disk(bytes) else {
             return;
         };
@@ -162,21 +162,27 @@ mod tests {
     fn the_log_stops_at_its_limit_with_a_sentence() {
         let directory = tempfile::tempdir().unwrap();
         let usage = Arc::new(AtomicU64::new(900));
-        let room = Room::new(directory.path().to_owned(), 1000, 64, usage.clone());
-        room.admit(100).unwrap();
-        assert!(room.may_grow(100) && !room.may_grow(101));
-        assert!(room.admit(101).unwrap_err().contains("MaxLogBytes is 1000"));
+        let space = DiskSpace::new(directory.path().to_owned(), 1000, 64, usage.clone());
+        space.admit(100).unwrap();
+        assert!(space.may_grow(100) && !space.may_grow(101));
+        assert!(
+            space
+                .admit(101)
+                .unwrap_err()
+                .contains("MaxLogBytes is 1000")
+        );
         usage.store(1000, Ordering::Relaxed);
-        assert!(room.admit(1).is_err());
+        assert!(space.admit(1).is_err());
     }
 
     #[test]
     fn more_than_the_disk_has_is_refused() {
         let directory = tempfile::tempdir().unwrap();
-        let room = Room::new(directory.path().to_owned(), u64::MAX, 64, Arc::default());
-        room.admit(1).unwrap();
+        let space = DiskSpace::new(directory.path().to_owned(), u64::MAX, 64, Arc::default());
+        space.admit(1).unwrap();
         assert!(
-            room.admit(u64::MAX / 2)
+            space
+                .admit(u64::MAX / 2)
                 .unwrap_err()
                 .contains("full but for the reserve")
         );

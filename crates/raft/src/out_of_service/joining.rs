@@ -12,8 +12,8 @@ use crate::cluster::certificates;
 use crate::limits::CERTIFY_PAUSE;
 use crate::logging::{self, LevelHandle};
 use crate::node::directory;
-use crate::shared::Shared;
-use crate::standby::Standby;
+use crate::out_of_service::OutOfService;
+use crate::shared::DaemonState;
 
 /// If the node `id` needs a certificate, gets one, and answers only `status` until then.
 pub async fn join(
@@ -30,8 +30,14 @@ pub async fn join(
     };
     logging::set_pid(id);
     let addresses = directory::addresses(config).never_saved();
-    let shared = Arc::new(Shared::known_by(None, id, 0, config.clone(), addresses)?);
-    let standby = Standby {
+    let shared = Arc::new(DaemonState::with_secrets(
+        None,
+        id,
+        0,
+        config.clone(),
+        addresses,
+    )?);
+    let standby = OutOfService {
         shared: shared.clone(),
         role: "no-certificate",
         refusal: "this node has no certificate yet: ask another one, see its status",

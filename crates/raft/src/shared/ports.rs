@@ -9,17 +9,17 @@ use crate::limits::{
     HELD_BYTES, MAX_CONNECTIONS, MAX_MESSAGE_BYTES, MAX_STREAMS, MAX_WEB_CONNECTIONS, WINDOW_BYTES,
 };
 
-pub struct Doors {
+pub struct Ports {
     /// For clients and peers.
     pub rpc: Arc<Door>,
     /// For health and metrics. It has its own connections, so that clients cannot take them.
     pub web: Arc<Door>,
 }
 
-impl Doors {
+impl Ports {
     /// Allows as many connections as the limit of open files permits. With an identity, the port for clients and peers is
     /// secure.
-    pub fn new(identity: Option<Arc<Identity>>) -> Doors {
+    pub fn new(identity: Option<Arc<Identity>>) -> Ports {
         let files = descriptors::for_connections();
         let web = MAX_WEB_CONNECTIONS.min(files / 8);
         let rpc = Limits {
@@ -34,7 +34,7 @@ impl Doors {
             connections: web,
             ..Limits::default()
         };
-        Doors {
+        Ports {
             rpc: Door::secured("RPCPort", Protocol::Both, rpc, identity),
             web: Door::new("HTTPPort", Protocol::Web, web),
         }

@@ -17,17 +17,17 @@ use crate::logging::LevelHandle;
 use crate::net::status_line;
 use crate::node::directory::{self, WITNESS_FOLDER};
 use crate::node::links::connect;
+use crate::out_of_service::OutOfService;
 use crate::say;
-use crate::shared::Shared;
-use crate::standby::Standby;
+use crate::shared::DaemonState;
 
 /// The damage, and who repairs it.
 struct Case {
     damaged_log: DamagedLog,
     /// Where, for people.
     place: String,
-    shared: Arc<Shared>,
-    standby: Standby,
+    shared: Arc<DaemonState>,
+    standby: OutOfService,
     folder: Arc<RealDisk>,
 }
 
@@ -57,13 +57,13 @@ pub async fn repair(
     let identity = Identity::open_or_create(folder.clone(), None)?;
     let addresses = directory::addresses(config);
     let (id, boot) = (identity.node_id(), identity.boot());
-    let shared = Arc::new(Shared::new(id, boot, config.clone(), addresses)?);
+    let shared = Arc::new(DaemonState::new(id, boot, config.clone(), addresses)?);
     shared.cluster.send_replace(identity.cluster_id());
     let case = Case {
         damaged_log,
         place,
         shared: shared.clone(),
-        standby: Standby {
+        standby: OutOfService {
             shared: shared.clone(),
             role: "damaged",
             refusal: "the log of this node is damaged and being repaired: ask another one, see its status",

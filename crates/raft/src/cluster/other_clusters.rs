@@ -22,22 +22,22 @@ use raft_core::{ClusterId, Ended, Input};
 use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;
 
-use crate::cluster::membership::View;
-use crate::cluster::recovery::{give_way_to, is_aside, replaced_by};
+use crate::cluster::membership::MemberView;
+use crate::cluster::recovery::{give_way_to, replaced_by, stands_aside};
 use crate::limits::{MAX_DISCOVERED, MAX_LOOKED_AT, OTHERS_INTERVAL};
 use crate::node::ask::Ask;
-use crate::peers::discover::{Disk, discover_at, introducers};
+use crate::peers::discover::{DiskReport, discover_at, introducers};
 use crate::say;
-use crate::shared::Shared;
+use crate::shared::DaemonState;
 
 /// Name of the alarm while there is another cluster.
 const ALARM: &str = "other-cluster";
 
 /// Looks for other clusters for as long as the daemon runs, once this node belongs to one.
 pub async fn run(
-    shared: Arc<Shared>,
+    shared: Arc<DaemonState>,
     inbox: mpsc::Sender<Ask>,
-    mut view: watch::Receiver<Arc<View>>,
+    mut view: watch::Receiver<Arc<MemberView>>,
 ) {
     let mut bound = shared.cluster.subscribe();
     let ours = bound.wait_for(Option::is_some).await;
@@ -86,14 +86,19 @@ pub async fn run(
 #[derive(Default)]
 struct Found {
     /// Nodes of other clusters.
-    others: BTreeMap<SocketAddr, Disk>,
+    others: BTreeMap<SocketAddr, DiskReport>,
     /// One entry for each node that says that this node's cluster has ended.
     ended: Vec<Ended>,
 }
 
 /// Asks the nodes at these addresses to which cluster they belong; if `far`, also all others that may know of
 /// another cluster. Returns the other clusters, and whether somebody knows that this one has ended.
-async fn look(shared: &Shared, ours: ClusterId, near: BTreeSet<SocketAddr>, far: bool) -> Found {
+async fn look(
+    shared: &DaemonState,
+    ours: ClusterId,
+    near: BTreeSet<SocketAddr>,
+    far: bool,
+) -> Found {
     let mut found = Found::default();
     let mut asked = BTreeSet::new();
     let mut next: Vec<SocketAddr> = near.into_iter().collect();
@@ -131,7 +136,7 @@ async fn look(shared: &Shared, ours: ClusterId, near: BTreeSet<SocketAddr>, far:
 
 /// The `raft` of another machine most likely listens at the same port as this one.
 fn at_our_port(
-    shared: &Shared,
+    shared: &DaemonState,
     ips: impl IntoIterator<Item = IpAddr>,
 ) -> impl Iterator<Item = SocketAddr> {
     let port = shared.config.rpc_port;
@@ -145,7 +150,12 @@ const AFTER_RECOVERY: &str = "which took the place of this one in a recovery: wh
 
 /// Ends this cluster or this node's part in it, if one of the clusters that were found is to stay instead. Raises an
 /// alarm if there is another cluster, and clears it if there is none. Returns whether there is one.
-async fn act(shared: &Shared, inbox: &mpsc::Sender<Ask>, ours: ClusterId, found: &Found) -> bool {
+async fn act(
+    shared: &DaemonState,
+    inbox: &mpsc::Sender<Ask>,
+    ours: ClusterId,
+    found: &Found,
+) -> bool {
     let holds_entries = shared.core().client_entry != 0;
     let judged = found.others.iter().filter_map(|(address, disk)| {
         let stranger = Stranger {
@@ -179,13 +189,13 @@ async fn act(shared: &Shared, inbox: &mpsc::Sender<Ask>, ours: ClusterId, found:
     }
     // A cluster that began in a recovery may have taken the place of this one.
     let mut others = found.others.values();
-    if !is_aside(shared)
+    if !stands_aside(shared)
         && let Some(replaced) = others.find_map(|disk| replaced_by(shared, disk))
     {
         give_way_to(shared, inbox, replaced).await;
     }
     // A node that stands aside has an alarm of its own, which says what to do.
-    let judged = judged.iter().filter(|_| !is_aside(shared));
+    let judged = judged.iter().filter(|_| !stands_aside(shared));
     let worst = judged.max_by_key(|(meeting, ..)| *meeting);
     let sentence = worst.map(|(meeting, address, theirs)| {
         let here = format!(

@@ -35,12 +35,12 @@ use wire::tls::Speaker;
 use crate::clients::forward::error_status;
 use crate::clients::web;
 use crate::say;
-use crate::shared::Shared;
+use crate::shared::DaemonState;
 use crate::shared::credentials::is_revoked;
 use crate::shared::securing::{denied, no_node};
 
 /// In a secure cluster, refuses each caller what it may not ask. In others this changes nothing.
-pub fn guard(shared: &Arc<Shared>, routers: Routers) -> Routers {
+pub fn guard(shared: &Arc<DaemonState>, routers: Routers) -> Routers {
     Routers {
         grpc: routers
             .grpc
@@ -52,7 +52,7 @@ pub fn guard(shared: &Arc<Shared>, routers: Routers) -> Routers {
 }
 
 async fn check_call(
-    State(shared): State<Arc<Shared>>,
+    State(shared): State<Arc<DaemonState>>,
     request: Request,
     next: Next,
 ) -> response::Response {
@@ -81,7 +81,7 @@ async fn check_call(
 }
 
 async fn check_request(
-    State(shared): State<Arc<Shared>>,
+    State(shared): State<Arc<DaemonState>>,
     request: Request,
     next: Next,
 ) -> response::Response {
@@ -101,9 +101,9 @@ fn speaker(extensions: &Extensions) -> Option<&Speaker> {
 }
 
 /// Whether this caller has shown no certificate, and may do everything all the same. `is_noted`: then it needs a credential soon.
-fn is_believed(shared: &Shared, extensions: &Extensions, is_noted: bool) -> bool {
+fn is_believed(shared: &DaemonState, extensions: &Extensions, is_noted: bool) -> bool {
     let speaker = speaker(extensions);
-    let is_believed = shared.believes(speaker);
+    let is_believed = shared.trusts_without_certificate(speaker);
     if is_believed && is_noted && speaker == Some(&Speaker::Stranger) {
         if let Some(call) = extensions.get::<Arc<Call>>() {
             call.connection().note_caller();
@@ -117,7 +117,7 @@ fn is_believed(shared: &Shared, extensions: &Extensions, is_noted: bool) -> bool
 }
 
 /// Says why a client may not ask for anything any more. The port has closed the connections that it had open.
-fn revocation(shared: &Shared, speaker: Option<&Speaker>) -> Option<String> {
+fn revocation(shared: &DaemonState, speaker: Option<&Speaker>) -> Option<String> {
     let Some(Speaker::Client(name, _)) = speaker else {
         return None;
     };
@@ -141,7 +141,7 @@ fn is_forwarded(path: &str) -> bool {
 ///
 /// # Errors
 /// NOT_LEADER: the node asks again until it has the agreement, or until the client has waited long enough.
-fn check_forwarder(shared: &Shared, node: NodeId) -> Result<(), Status> {
+fn check_forwarder(shared: &DaemonState, node: NodeId) -> Result<(), Status> {
     let is_uninformed = shared.core.borrow().uninformed.contains(&node);
     match is_uninformed {
         false => Ok(()),
@@ -158,7 +158,7 @@ fn check_forwarder(shared: &Shared, node: NodeId) -> Result<(), Status> {
 ///
 /// # Errors
 /// See [`check_forwarder`].
-pub fn check_again(shared: &Shared, call: Option<&Call>) -> Result<(), Status> {
+pub fn check_again(shared: &DaemonState, call: Option<&Call>) -> Result<(), Status> {
     match call.and_then(|call| call.connection().speaker()) {
         Some(Speaker::Node(id)) => check_forwarder(shared, NodeId(*id)),
         _ => Ok(()),
@@ -172,9 +172,9 @@ fn parts(path: &str) -> (&str, &str) {
 }
 
 /// What the caller of a request may do.
-pub fn role_of(shared: &Shared, extensions: &Extensions) -> Role {
+pub fn role_of(shared: &DaemonState, extensions: &Extensions) -> Role {
     match speaker(extensions) {
-        speaker if shared.believes(speaker) => Role::Admin,
+        speaker if shared.trusts_without_certificate(speaker) => Role::Admin,
         Some(Speaker::Node(id)) if shared.is_outside(NodeId(*id)) => Role::Unspecified,
         Some(Speaker::Node(_)) => Role::Admin,
         Some(Speaker::Client(_, role)) => *role,
