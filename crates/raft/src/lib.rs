@@ -30,10 +30,10 @@
 //!    thread ([`node::disk`]). Neither waits for the other.
 //! 3. At a follower: [`peers::service`] receives the AppendEntries, the driver hands them to the core, the disk
 //!    reports the write, and then the acknowledgement leaves.
-//! 4. The leader's core counts acknowledgements. What is committed, and durable here, goes to [`node::committed`].
+//! 4. The leader's core counts acknowledgements. What is committed, and durable here, goes to [`shared::committed`].
 //! 5. [`state_machine::apply`], **digest_commits**: in order, in batches, through the session table, to `Execute`
 //!    ([`state_machine::connection`]).
-//! 6. [`node::waiters`]: the outcome wakes the request that waits for this index and term, and the client is
+//! 6. [`shared::waiters`]: the outcome wakes the request that waits for this index and term, and the client is
 //!    answered.
 //!
 //! ## Invariants
@@ -86,17 +86,13 @@ mod cluster {
 /// The driver, which owns the core, and what carries out its decisions.
 mod node {
     pub mod agreement;
-    pub mod ask;
-    pub mod committed;
     pub mod directory;
     pub mod disk;
     pub mod disk_space;
     pub mod driver;
     pub mod events;
-    pub mod inbound;
     pub mod links;
     pub mod probes;
-    pub mod waiters;
 }
 
 /// What other nodes ask of this one, and what it asks of them.

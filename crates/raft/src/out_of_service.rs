@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex};
 
 use anyhow::Context as _;
 use tokio::net::TcpListener;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::watch;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::server::NamedService as _;
 use tonic::service::Routes;
@@ -28,7 +28,6 @@ use crate::cluster::membership::{self, MemberView};
 use crate::limits::FAREWELL;
 use crate::locked;
 use crate::logging::LevelHandle;
-use crate::node::ask::Ask;
 use crate::reports::http;
 use crate::reports::status;
 use crate::shared::{DaemonState, Ending};
@@ -96,7 +95,6 @@ impl OutOfService {
         Arc::new(Service {
             standby: self.clone(),
             view,
-            inbox: mpsc::channel(1).0,
         })
     }
 
@@ -138,8 +136,6 @@ async fn ended(mut done: watch::Receiver<()>) {
 pub struct Service {
     standby: OutOfService,
     view: watch::Receiver<Arc<MemberView>>,
-    /// The other end is dropped.
-    inbox: mpsc::Sender<Ask>,
 }
 
 macro_rules! refused {
@@ -151,7 +147,7 @@ macro_rules! refused {
                 _: Request<pb::StatusRequest>,
             ) -> Result<Response<pb::StatusReply>, Status> {
                 let view = self.view.borrow().clone();
-                let mut reply = status::status(&self.standby.shared, &self.inbox, &view).await;
+                let mut reply = status::status(&self.standby.shared, &view).await;
                 self.standby.role.clone_into(&mut reply.role);
                 reply.takes_no_part = true;
                 reply.not_serving = locked(&self.standby.why).clone();

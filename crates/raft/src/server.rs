@@ -7,12 +7,14 @@ use std::sync::Arc;
 
 use anyhow::Context as _;
 use config::Config;
-use raft_core::{Input, NodeId, Options, Raft, Time};
-use raft_disk::recovery::Stage;
+use raft_core::{Input, NodeId, Options, Raft, Recovered, Time};
+use raft_disk::recovery::Recovery;
 use raft_disk::taken_out::Standing;
+use raft_disk::{Identity, RealDisk};
 use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{mpsc, watch};
+use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use tonic::service::Routes;
 use wire::introducers::find_open_cluster;
@@ -39,14 +41,9 @@ use crate::cluster::recovery;
 use crate::limits::{FAREWELL, INBOX, LEAVE_DEADLINE, MAX_MESSAGE_BYTES};
 use crate::locked;
 use crate::logging::{self, LevelHandle};
-use crate::node::ask::{Ask, ask};
-use crate::node::committed::Committed;
 use crate::node::directory::{self, Directory, Opened};
 use crate::node::disk::Disk;
-use crate::node::disk_space::DiskSpace;
 use crate::node::driver::{Driver, Parts};
-use crate::node::inbound::Streams;
-use crate::node::waiters::Waiters;
 use crate::out_of_service::joining;
 use crate::out_of_service::lost_log;
 use crate::out_of_service::repair;
@@ -55,6 +52,7 @@ use crate::peers::service::PeerService;
 use crate::peers::stopping;
 use crate::reports::http;
 use crate::say;
+use crate::shared::inbox::Ask;
 use crate::shared::receipts;
 use crate::shared::securing::{note_plain_text, without_certificate};
 use crate::shared::{DaemonState, Ending};
@@ -293,7 +291,6 @@ async fn open(
 
 struct Daemon {
     shared: Arc<DaemonState>,
-    inbox: mpsc::Sender<Ask>,
     clients: Arc<ClientService>,
     peers: PeerService,
     disk: Disk,
@@ -301,54 +298,23 @@ struct Daemon {
 }
 
 impl Daemon {
-    /// Makes all parts of the daemon, connects them, and starts their tasks. `began` is when the log began to open.
+    /// Makes all parts of the daemon from the log that was opened, and starts the tasks that run as long as the daemon. `began` is
+    /// when the log began to open.
     fn start(
         config: Arc<Config>,
         directory: Directory,
         opened: Opened,
         began: Instant,
     ) -> anyhow::Result<Daemon> {
-        let Opened {
-            identity,
-            store,
-            recovered,
-            snapshots,
-            witness,
-            receipts,
-        } = opened;
+        let (identity, recovered) = (opened.identity, opened.recovered);
         let (id, boot) = (identity.node_id(), identity.boot());
-        logging::set_pid(id);
-        let addresses = directory::addresses(&config);
-        let mut shared = DaemonState::new(id, boot, config.clone(), addresses)?;
-        shared.receipts = receipts;
-        if let Some((index, newest)) = recovered.configurations.last() {
-            shared.adopt_agreement(&newest.agreement);
-            // Who is no member is refused from the beginning.
-            let newest = (*index, newest.clone());
-            shared
-                .core
-                .send_modify(|core| (core.configuration_index, core.latest) = newest);
-        }
-        if shared.agreement.borrow().closed && shared.identity().is_none() {
-            // So `raft-client secure init` knows that this cluster is not an open one.
-            note_plain_text(&config.data_dir, false);
-            anyhow::bail!(without_certificate(&config.data_dir));
-        }
+        let (sender, inbox) = mpsc::channel(INBOX);
+        let mut shared = load_state(&config, &identity, &recovered)?;
+        (shared.inbox, shared.receipts) = (sender, opened.receipts);
         let shared = Arc::new(shared);
-        shared.cluster.send_replace(identity.cluster_id());
-        *locked(&shared.others.ended) = raft_disk::ended::read(&config.data_dir)?;
-        let promised = recovery::load(&shared)?;
-        let (disk, durable) = Disk::start(identity, store, witness, shared.clone())?;
+        let (disk, durable) = Disk::start(identity, opened.store, opened.witness, shared.clone())?;
         tokio::spawn(disk.clone().keep_witness(durable.clone()));
         tokio::spawn(receipts::write(shared.clone(), directory.disk()));
-        let folder = directory.path().to_owned();
-        let space = DiskSpace::new(
-            folder,
-            config.max_log_bytes,
-            config.segment_bytes,
-            disk.usage(),
-        );
-        let space = Arc::new(space);
         say!(
             info,
             "ONLINE",
@@ -360,79 +326,29 @@ impl Daemon {
             config.elect_timeout_max.as_millis(),
             began.elapsed().as_millis()
         );
-        // All tasks send their requests to the core through this channel.
-        let (inbox, receiver) = mpsc::channel(INBOX);
-        let streams = Arc::new(Streams::default());
-        let snapshots = Snapshots::new(
-            snapshots,
-            shared.clone(),
-            inbox.clone(),
-            disk.clone(),
-            space.clone(),
-            streams.clone(),
-        );
-        // These two carry committed entries from the core to the state machine, and results back to the
-        // clients.
-        let waiters = Arc::new(Waiters::default());
-        let committed = Arc::new(Committed::default());
-        let started = Instant::now();
-        let raft = Raft::new(
-            id,
-            boot,
-            Options {
-                trusts_one: shared.receipts.is_late(),
-                ..options(&config)
-            },
-            recovered,
-            Time(0),
-            rand::random(),
-        );
+        let snapshots = Snapshots::new(opened.snapshots, shared.clone(), disk.clone());
         let fetcher = snapshots.clone();
         let parts = Parts {
-            started,
+            started: Instant::now(),
             shared: shared.clone(),
-            inbox: receiver,
-            sender: inbox.clone(),
+            inbox,
             disk: disk.clone(),
             durable,
-            waiters: waiters.clone(),
-            committed: committed.clone(),
-            space: space.clone(),
             fetch_snapshot: Box::new(move |from, position| fetcher.pull(from, position)),
         };
+        let options = core_options(&shared);
+        let raft = Raft::new(id, boot, options, recovered, Time(0), rand::random());
         let driver = Driver::new(raft, parts);
-        let apply = Apply::new(
-            shared.clone(),
-            inbox.clone(),
-            committed,
-            disk.clone(),
-            waiters.clone(),
-            snapshots.clone(),
-        );
-        // A recovery had begun when the daemon ended. It goes on now.
-        if promised.is_some_and(|recovery| recovery.stage == Stage::Begun) {
-            recovery::carry_out(&shared, &inbox, &snapshots);
+        let apply = Apply::new(shared.clone(), disk.clone(), snapshots.clone());
+        // A recovery had begun when the daemon last ended. It goes on now.
+        if recovery::has_begun(&shared) {
+            recovery::carry_out(&shared, &snapshots);
         }
-        let comparison = Comparison::new(shared.clone(), disk.clone());
-        let view = spawn_tasks(&shared, &inbox, driver, apply, comparison);
+        let view = spawn_tasks(&shared, driver, apply, disk.clone());
         Ok(Daemon {
-            clients: ClientService::new(
-                shared.clone(),
-                inbox.clone(),
-                waiters,
-                snapshots.clone(),
-                view,
-            ),
-            peers: PeerService::new(
-                shared.clone(),
-                inbox.clone(),
-                space,
-                snapshots,
-                streams,
-                disk.clone(),
-            ),
+            clients: ClientService::new(shared.clone(), snapshots.clone(), view),
+            peers: PeerService::new(shared.clone(), snapshots, disk.clone()),
             disk,
-            inbox,
             shared,
             _directory: directory,
         })
@@ -449,15 +365,11 @@ impl Daemon {
         let (rpc, web) = (TcpListener::from_std(rpc)?, TcpListener::from_std(web)?);
         let server = self.serve(rpc).await;
         tokio::spawn(certificates::keep(self.shared.clone()));
-        let gossip_key = gossip_key::run(self.shared.clone(), self.inbox.clone());
+        let gossip_key = gossip_key::run(self.shared.clone());
         tokio::spawn(gossip_key);
         let first = tokens::make_first(self.shared.clone(), self.clients.clone());
         tokio::spawn(first);
-        let securing = securing::run(
-            self.shared.clone(),
-            self.inbox.clone(),
-            self.clients.clone(),
-        );
+        let securing = securing::run(self.shared.clone(), self.clients.clone());
         tokio::spawn(securing);
         let clients = self.clients.clone();
         let not_ready = move || {
@@ -505,7 +417,6 @@ impl Daemon {
             .max_encoding_message_size(MAX_MESSAGE_BYTES);
         let certificates = CertificateService {
             shared: self.shared.clone(),
-            inbox: self.inbox.clone(),
         };
         let routes = Routes::new(health_service)
             .add_service(CertificatesServer::new(certificates))
@@ -529,16 +440,16 @@ impl Daemon {
     async fn stop(&self) -> Ending {
         say!(info, "SELF", "stopping");
         // From now on no leader hands over to this node (rule: graceful leave).
-        let _ = self.inbox.send(Ask::Input(Input::Stopping)).await;
+        self.shared.send_to_core(Input::Stopping).await;
         let mut left = self.shared.config.leave_on_terminate && self.leave().await;
         // If this node led, it may have learned from its own log that it was removed.
         left |= matches!(*self.shared.ending.borrow(), Some(Ending::Retired(_)));
         if !left && self.shared.cluster_id().is_some() {
-            let sentence = stopping::tell_leader(&self.shared, &self.inbox).await;
+            let sentence = stopping::tell_leader(&self.shared).await;
             say!(info, "SELF", "stop: {sentence}");
         }
         self.shared.stopping.send_replace(true);
-        let asked = ask(&self.inbox, |done| Ask::Stop { done });
+        let asked = self.shared.ask_driver(|done| Ask::Stop { done });
         let _ = tokio::time::timeout(FAREWELL * 2, asked).await;
         self.clients.tell_waiting_clients().await;
         self.clients.wait_for_watches().await;
@@ -587,36 +498,64 @@ impl Daemon {
     }
 }
 
-/// Starts the tasks that run as long as the daemon. Returns what `member` knows.
+/// Fills the state that all tasks share with what is on the disk: the addresses of other nodes, the newest configuration, the
+/// cluster, and the file of a recovery. Fails if the cluster is secure and this node has no certificate.
+fn load_state(
+    config: &Arc<Config>,
+    identity: &Identity,
+    recovered: &Recovered,
+) -> anyhow::Result<DaemonState> {
+    let (id, data) = (identity.node_id(), &config.data_dir);
+    logging::set_pid(id);
+    let addresses = directory::addresses(config);
+    let shared = DaemonState::new(id, identity.boot(), config.clone(), addresses)?;
+    if let Some((index, newest)) = recovered.configurations.last() {
+        shared.adopt_agreement(&newest.agreement);
+        // Nodes that are no members are refused from the beginning, before the driver has published anything.
+        shared.core.send_modify(|core| {
+            (core.configuration_index, core.latest) = (*index, newest.clone());
+        });
+    }
+    if shared.agreement.borrow().closed && shared.identity().is_none() {
+        // So `raft-client secure init` knows that this cluster is not an open one.
+        note_plain_text(data, false);
+        anyhow::bail!(without_certificate(data));
+    }
+    shared.cluster.send_replace(identity.cluster_id());
+    *locked(&shared.others.ended) = raft_disk::ended::read(data)?;
+    *locked(&shared.others.recovery) = Recovery::read(&RealDisk::open(data)?)?;
+    Ok(shared)
+}
+
+/// Starts the tasks that run as long as the daemon. If one of them panics, the daemon ends. Returns a receiver of what the
+/// daemon `member` knows of the other nodes.
 fn spawn_tasks(
     shared: &Arc<DaemonState>,
-    inbox: &mpsc::Sender<Ask>,
     driver: Driver,
     apply: Apply,
-    comparison: Comparison,
+    disk: Disk,
 ) -> watch::Receiver<Arc<MemberView>> {
-    let (view_sender, view) = watch::channel(Arc::new(MemberView::default()));
-    let guard = |name, task: tokio::task::JoinHandle<()>| guard(name, task, shared.clone());
-    guard(
-        "the driver",
-        tokio::spawn(recovery::drive(shared.clone(), driver)),
-    );
+    let (view_sender, view) = watch::channel(Arc::default());
+    let guard = |name, task| end_on_panic(name, task, shared.clone());
+    let driver = recovery::drive(shared.clone(), driver);
+    guard("the driver", tokio::spawn(driver));
     guard("digest_commits", tokio::spawn(apply.run()));
     let members = membership::run(shared.clone(), view_sender);
     guard("the view of the members", tokio::spawn(members));
-    let hints = newcomers::run(shared.clone(), inbox.clone(), view.clone());
-    guard("the hints for the reconciler", tokio::spawn(hints));
-    let lobby = founding::run(shared.clone(), inbox.clone(), view.clone());
-    guard("the lobby", tokio::spawn(lobby));
+    let newcomers = newcomers::run(shared.clone(), view.clone());
+    guard("the hints for the reconciler", tokio::spawn(newcomers));
+    let founding = founding::run(shared.clone(), view.clone());
+    guard("the lobby", tokio::spawn(founding));
+    let comparison = Comparison::new(shared.clone(), disk);
     guard("the comparison of outcomes", tokio::spawn(comparison.run()));
-    let others = other_clusters::run(shared.clone(), inbox.clone(), view.clone());
+    let others = other_clusters::run(shared.clone(), view.clone());
     guard("the watch for other clusters", tokio::spawn(others));
     view
 }
 
 /// Ends the daemon when one of its tasks panics. Then an invariant is broken, and going on could spread the damage. A
 /// crash is safe.
-fn guard(name: &'static str, task: tokio::task::JoinHandle<()>, shared: Arc<DaemonState>) {
+fn end_on_panic(name: &'static str, task: JoinHandle<()>, shared: Arc<DaemonState>) {
     tokio::spawn(async move {
         if let Err(error) = task.await
             && error.is_panic()
@@ -630,8 +569,10 @@ fn guard(name: &'static str, task: tokio::task::JoinHandle<()>, shared: Arc<Daem
 }
 
 /// Translates the configuration into the options of the core.
-fn options(config: &Config) -> Options {
+fn core_options(shared: &DaemonState) -> Options {
+    let config = &shared.config;
     Options {
+        trusts_one: shared.receipts.is_late(),
         elect_timeout_min: config.elect_timeout_min,
         elect_timeout_max: config.elect_timeout_max,
         heartbeat_interval: config.heartbeat_interval,

@@ -1,14 +1,18 @@
 //! What the tasks of the daemon see of each other.
 
 pub mod addresses;
+pub mod committed;
 pub mod connections;
 pub mod credentials;
+pub mod inbound;
+pub mod inbox;
 pub mod metrics;
 pub mod ports;
 pub mod queries;
 pub mod receipts;
 pub mod securing;
 pub mod stages;
+pub mod waiters;
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -35,12 +39,16 @@ use crate::convert;
 use crate::limits::{COMPARED_INDICES, MAX_PEERS};
 use crate::locked;
 use crate::shared::addresses::AddressBook;
+use crate::shared::committed::Committed;
 use crate::shared::credentials::{is_revoked, under};
+use crate::shared::inbound::Streams;
+use crate::shared::inbox::Ask;
 use crate::shared::metrics::Metrics;
 use crate::shared::ports::Ports;
 use crate::shared::queries::Queries;
 use crate::shared::receipts::ReceiptBook;
 use crate::shared::securing::note_plain_text;
+use crate::shared::waiters::Waiters;
 
 /// The state of the core, as the driver publishes it.
 #[derive(Clone, Debug)]
@@ -192,6 +200,14 @@ pub struct DaemonState {
     /// The number of starts of `raft` on this data directory.
     pub boot: Boot,
     pub config: Arc<Config>,
+    /// All tasks send their requests to the driver through this channel. It is closed while no driver runs.
+    pub inbox: mpsc::Sender<Ask>,
+    /// Committed entries on their way from the driver to the state machine.
+    pub committed: Committed,
+    /// Requests that wait for their entry to be applied.
+    pub waiters: Waiters,
+    /// The streams that other nodes have open to this one.
+    pub inbound: Streams,
     /// See [`DaemonState::identity`].
     identity: OnceLock<Arc<Identity>>,
     /// See [`DaemonState::secrets`].
@@ -303,6 +319,11 @@ impl DaemonState {
             id,
             boot,
             config,
+            // No driver runs yet. The daemon replaces this channel when it starts one.
+            inbox: mpsc::channel(1).0,
+            committed: Committed::default(),
+            waiters: Waiters::default(),
+            inbound: Streams::default(),
             core: watch::Sender::new(CoreView::new()),
             cluster: watch::Sender::new(None),
             machine: watch::Sender::default(),
@@ -359,6 +380,23 @@ impl DaemonState {
 
     pub fn leads(&self) -> bool {
         self.core.borrow().role == RoleName::Leader
+    }
+
+    /// The leader, if this node knows one.
+    pub fn leader(&self) -> Option<NodeId> {
+        self.core.borrow().leader
+    }
+
+    /// Waits until this node belongs to a cluster. It always returns one.
+    pub async fn wait_for_cluster(&self) -> Option<ClusterId> {
+        let mut cluster = self.cluster.subscribe();
+        *cluster.wait_for(Option::is_some).await.ok()?
+    }
+
+    /// Waits until the daemon must end, and returns why.
+    pub async fn wait_for_ending(&self) -> Option<Ending> {
+        let mut ending = self.ending.subscribe();
+        ending.wait_for(Option::is_some).await.ok()?.clone()
     }
 
     /// What the nodes have agreed on, as far as it counts under the present authority.
@@ -590,7 +628,7 @@ impl DaemonState {
     }
 
     pub fn leader_reference(&self) -> Option<pb::NodeReference> {
-        let leader = self.core.borrow().leader;
+        let leader = self.leader();
         leader.map(|leader| self.reference(leader))
     }
 }

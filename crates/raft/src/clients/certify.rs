@@ -17,7 +17,6 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use raft_core::NodeId;
-use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 use wire::listen::Call;
@@ -31,13 +30,11 @@ use crate::clients::forward::error_status;
 use crate::clients::securing;
 use crate::clients::tokens;
 use crate::limits::{CERTIFY_DEADLINE, HELLO_DEADLINE};
-use crate::node::ask::{Ask, confirm};
 use crate::say;
 use crate::shared::{ClientError, DaemonState};
 
 pub struct CertificateService {
     pub shared: Arc<DaemonState>,
-    pub inbox: mpsc::Sender<Ask>,
 }
 
 #[tonic::async_trait]
@@ -102,7 +99,7 @@ impl CertificateService {
             }
             None => {
                 let deadline = Instant::now() + CERTIFY_DEADLINE;
-                tokens::redeem(shared, &self.inbox, node, &request.secret, deadline).await?;
+                tokens::redeem(shared, node, &request.secret, deadline).await?;
                 authority.gossip_keys()
             }
         };
@@ -143,21 +140,24 @@ impl CertificateService {
             return Ok(reply.with_gossip_numbers(keys));
         } else {
             let deadline = Instant::now() + CERTIFY_DEADLINE;
-            tokens::redeem(shared, &self.inbox, node, secret, deadline).await?;
+            tokens::redeem(shared, node, secret, deadline).await?;
         }
         Ok(reply.with_gossip_keys(keys))
     }
 
     /// Whether this node has all entries that are committed by now.
     async fn is_present(&self) -> bool {
-        let confirmed = confirm(&self.inbox, Instant::now() + HELLO_DEADLINE).await;
+        let confirmed = self
+            .shared
+            .read_index(Instant::now() + HELLO_DEADLINE)
+            .await;
         matches!(confirmed, Some(Ok(index)) if self.shared.core().commit >= index)
     }
 
     /// Only a leader that is confirmed surely knows all nodes.
     async fn check_new(&self, node: NodeId) -> Result<(), ClientError> {
         let deadline = Instant::now() + CERTIFY_DEADLINE;
-        let confirmed = confirm(&self.inbox, deadline).await;
+        let confirmed = self.shared.read_index(deadline).await;
         if !self.shared.leads() || !matches!(confirmed, Some(Ok(_))) {
             let sentence = "only the leader signs the first certificate of a node";
             return Err((ErrorKind::NotLeader, sentence.to_owned()));
@@ -195,10 +195,9 @@ mod tests {
             ..Configuration::default()
         };
         shared.core.send_modify(|core| core.latest = members.into());
+        // No driver runs, so no leader confirms anything.
         let service = CertificateService {
             shared: shared.clone(),
-            // No leader confirms anything.
-            inbox: mpsc::channel(1).0,
         };
         let ask = |id: u128| {
             let request = CertifyRequest {

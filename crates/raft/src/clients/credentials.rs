@@ -1,12 +1,10 @@
 //! What administrators ask about the credentials of clients.
 
-use tokio::sync::mpsc;
 use tokio::time::Instant;
 use wire::raft::{self as pb, ErrorKind, ListedCredential};
 use wire::tls::{LOCAL_CLIENT, may_be_client};
 
 use crate::node::agreement;
-use crate::node::ask::{Ask, look};
 use crate::shared::credentials::list;
 use crate::shared::{ClientError, DaemonState};
 
@@ -22,7 +20,6 @@ pub fn order(changed: Option<&ListedCredential>) -> String {
 /// Answers with the list, after this change. This node leads.
 pub async fn answer(
     shared: &DaemonState,
-    inbox: &mpsc::Sender<Ask>,
     changed: Option<ListedCredential>,
     deadline: Instant,
 ) -> Result<pb::CredentialsReply, ClientError> {
@@ -43,9 +40,9 @@ pub async fn answer(
         }
         Some(it) => {
             // What has ended leaves the list for good. The clock of one machine may be wrong.
-            let date_ms = look(inbox, |raft, _| raft.date_ms()).await.flatten();
+            let date_ms = shared.read_core(|raft, _| raft.date_ms()).await.flatten();
             let now_ms = date_ms.map_or_else(wire::unix_ms, |(date_ms, _)| date_ms);
-            let changed = agreement::change(shared, inbox, deadline, |agreement| {
+            let changed = agreement::change(shared, deadline, |agreement| {
                 list(agreement, it.clone(), now_ms);
                 Ok(agreement.credentials.clone())
             });

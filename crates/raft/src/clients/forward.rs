@@ -107,7 +107,7 @@ impl Forwarder {
     }
 
     pub fn not_leader(&self) -> Status {
-        let sentence = match self.shared.core().leader {
+        let sentence = match self.shared.leader() {
             Some(leader) => format!(
                 "this node does not lead: {} does",
                 self.shared.name_of(leader)

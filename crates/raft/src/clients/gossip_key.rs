@@ -10,7 +10,6 @@
 
 use std::sync::Arc;
 
-use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
 use wire::raft::{self as pb, ErrorKind};
 use wire::tls::gossip::{is_newer, new_number, numbers};
@@ -18,11 +17,11 @@ use wire::tls::gossip::{is_newer, new_number, numbers};
 use crate::clients::securing::heard;
 use crate::limits::{CERTIFY_DEADLINE, GOSSIP_KEY_PATIENCE, GOSSIP_KEY_PAUSE, MAX_GOSSIP_KEYS};
 use crate::node::agreement;
-use crate::node::ask::Ask;
+use crate::shared::inbox::Ask;
 use crate::shared::{ClientError, DaemonState};
 
 /// While this node leads, takes the steps that are the leader's. Runs as long as the daemon.
-pub async fn run(shared: Arc<DaemonState>, inbox: mpsc::Sender<Ask>) {
+pub async fn run(shared: Arc<DaemonState>) {
     let mut agreement = shared.agreement.subscribe();
     let mut since = Instant::now();
     loop {
@@ -38,13 +37,13 @@ pub async fn run(shared: Arc<DaemonState>, inbox: mpsc::Sender<Ask>) {
             Err(_) => {}
         }
         // Who still fetches a snapshot would not understand the others any more.
-        let runs = heard(&shared, &inbox).await;
+        let runs = heard(&shared).await;
         let all_know = runs.is_disjoint(&shared.core().uninformed);
         if !all_know && since.elapsed() < GOSSIP_KEY_PATIENCE {
             continue;
         }
         let deadline = Instant::now() + CERTIFY_DEADLINE;
-        let stepped = agreement::change(&shared, &inbox, deadline, |agreement| {
+        let stepped = agreement::change(&shared, deadline, |agreement| {
             if agreement.gossip_keys == present {
                 step(&mut agreement.gossip_keys);
             }
@@ -59,13 +58,12 @@ pub async fn run(shared: Arc<DaemonState>, inbox: mpsc::Sender<Ask>) {
 /// A person orders another key. This node leads.
 pub async fn answer(
     shared: &DaemonState,
-    inbox: &mpsc::Sender<Ask>,
     deadline: Instant,
 ) -> Result<pb::SecureReply, ClientError> {
     let refuse = |sentence: &str| Err((ErrorKind::Unsupported, sentence.to_owned()));
     let known = shared.secrets().map(|it| numbers(it.gossip_keys()));
     let known = known.unwrap_or_default();
-    agreement::change(shared, inbox, deadline, |agreement| {
+    agreement::change(shared, deadline, |agreement| {
         if !agreement.authority_key.is_empty() {
             return refuse(
                 "the cluster only becomes secure. First end plain text (raft-client secure close). Nothing was changed",

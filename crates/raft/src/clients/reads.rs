@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use raft_core::{Index, Refusal};
-use tokio::sync::{Semaphore, mpsc};
+use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout_at};
 use tonic::{Code, Status};
 use wire::raft::ErrorKind;
@@ -17,7 +17,6 @@ use wire::state_machine as pb;
 
 use crate::limits::MAX_WAITING_READS;
 use crate::net;
-use crate::node::ask::{Ask, confirm, inspect};
 use crate::reports::readiness::Facts;
 use crate::shared::queries::Queries;
 use crate::shared::{ClientError, DaemonState};
@@ -28,15 +27,13 @@ const QUERY_RETRY: Duration = Duration::from_millis(20);
 
 pub struct Reads {
     shared: Arc<DaemonState>,
-    inbox: mpsc::Sender<Ask>,
     places: Semaphore,
 }
 
 impl Reads {
-    pub fn new(shared: Arc<DaemonState>, inbox: mpsc::Sender<Ask>) -> Reads {
+    pub fn new(shared: Arc<DaemonState>) -> Reads {
         Reads {
             shared,
-            inbox,
             places: Semaphore::new(MAX_WAITING_READS),
         }
     }
@@ -91,7 +88,7 @@ impl Reads {
     /// Asks the leader for an index that contains everything acknowledged before this call (rule: confirmed
     /// reads).
     pub async fn read_index(&self, deadline: Instant) -> Result<Index, ClientError> {
-        match confirm(&self.inbox, deadline).await {
+        match self.shared.read_index(deadline).await {
             Some(Ok(index)) => Ok(index),
             Some(Err(refusal)) => Err(self.refused(&refusal).await),
             None => Err((ErrorKind::NoLeader, "this node is stopping".to_owned())),
@@ -100,7 +97,7 @@ impl Reads {
 
     /// Explains why a read was not confirmed. "No majority" is said only if the leader does not reach one.
     async fn refused(&self, refusal: &Refusal) -> ClientError {
-        let leader = self.shared.core().leader;
+        let leader = self.shared.leader();
         match (refusal, leader) {
             (Refusal::Overloaded, _) => (ErrorKind::Overloaded, refusal.to_string()),
             (Refusal::Founding, _) => (ErrorKind::Founding, refusal.to_string()),
@@ -109,7 +106,7 @@ impl Reads {
                 "no leader is known here: the read cannot be confirmed".to_owned(),
             ),
             (_, Some(leader)) => {
-                let facts = Facts::gather(&self.shared, inspect(&self.inbox).await.as_ref());
+                let facts = Facts::gather(&self.shared, self.shared.inspect_core().await.as_ref());
                 if let Some((answering, voters, false)) = facts.voters {
                     let sentence = format!(
                         "the read cannot be confirmed: {answering} of {voters} voters answer the leader, and a \

@@ -17,7 +17,6 @@ use std::sync::Arc;
 use anyhow::Context as _;
 use futures_util::future::join_all;
 use raft_core::{NodeId, PeerView};
-use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
 use wire::listen::LAST_CALLS;
 use wire::raft::{self as pb, DiscoverRequest, ErrorKind, Role};
@@ -30,19 +29,18 @@ use crate::limits::{CERTIFY_DEADLINE, CERTIFY_PAUSE, CONNECT_DEADLINE, HELLO_DEA
 use crate::locked;
 use crate::net::status_line;
 use crate::node::agreement;
-use crate::node::ask::{Ask, inspect};
 use crate::node::links::connect;
 use crate::say;
 use crate::shared::securing::{note_plain_text, without_certificate};
 use crate::shared::{ClientError, DaemonState, Ending};
 
 /// Takes the steps that are this node's, for as long as the daemon runs.
-pub async fn run(shared: Arc<DaemonState>, inbox: mpsc::Sender<Ask>, clients: Arc<ClientService>) {
+pub async fn run(shared: Arc<DaemonState>, clients: Arc<ClientService>) {
     let began = Instant::now();
     let mut changes = shared.agreement.subscribe();
     loop {
         changes.mark_unchanged();
-        let taken = step(&shared, &inbox, &clients, began).await;
+        let taken = step(&shared, &clients, began).await;
         let sentence = taken.err().map(|reason| {
             format!("the cluster is to become secure, and this node has to wait: {reason:#}")
         });
@@ -56,7 +54,6 @@ pub async fn run(shared: Arc<DaemonState>, inbox: mpsc::Sender<Ask>, clients: Ar
 /// Takes the next step, if it is one of this node. The error says what it waits for.
 async fn step(
     shared: &Arc<DaemonState>,
-    inbox: &mpsc::Sender<Ask>,
     clients: &ClientService,
     began: Instant,
 ) -> anyhow::Result<()> {
@@ -70,7 +67,7 @@ async fn step(
             Ok(())
         }
         None => order(shared, clients).await,
-        Some(_) if becomes_secure && shared.leads() => note_ready(shared, inbox).await,
+        Some(_) if becomes_secure && shared.leads() => note_ready(shared).await,
         Some(_) if present.closed && *shared.hears_plain_text.borrow() => {
             end_plain_text(shared, began).await;
             Ok(())
@@ -147,7 +144,7 @@ async fn get_certificate(shared: &Arc<DaemonState>) -> anyhow::Result<()> {
 }
 
 /// Notes in the agreement which nodes speak TLS by now. This node leads.
-async fn note_ready(shared: &DaemonState, inbox: &mpsc::Sender<Ask>) -> anyhow::Result<()> {
+async fn note_ready(shared: &DaemonState) -> anyhow::Result<()> {
     let Some(identity) = shared.identity() else {
         return Ok(());
     };
@@ -167,7 +164,7 @@ async fn note_ready(shared: &DaemonState, inbox: &mpsc::Sender<Ask>) -> anyhow::
         return Ok(());
     }
     let deadline = Instant::now() + CERTIFY_DEADLINE;
-    let noted = agreement::change(shared, inbox, deadline, |agreement| {
+    let noted = agreement::change(shared, deadline, |agreement| {
         if !agreement.authority_key.is_empty() {
             agreement.ready.extend(ready.iter().cloned());
             agreement.ready.sort();
@@ -200,13 +197,12 @@ async fn end_plain_text(shared: &DaemonState, began: Instant) {
 /// Carries out a request that a person or a node has made. This node leads.
 pub async fn answer(
     shared: &DaemonState,
-    inbox: &mpsc::Sender<Ask>,
     request: pb::SecureRequest,
     deadline: Instant,
 ) -> Result<pb::SecureReply, ClientError> {
     match request.authority_key.is_empty() {
-        true => close(shared, inbox, request.without_absent, deadline).await?,
-        false => begin(shared, inbox, request, deadline).await?,
+        true => close(shared, request.without_absent, deadline).await?,
+        false => begin(shared, request, deadline).await?,
     }
     Ok(pb::SecureReply {})
 }
@@ -220,7 +216,6 @@ fn named(authority_key: &[u8]) -> Vec<u8> {
 /// Names the authority of the cluster, if it has none. Each node then asks for its certificate.
 async fn begin(
     shared: &DaemonState,
-    inbox: &mpsc::Sender<Ask>,
     request: pb::SecureRequest,
     deadline: Instant,
 ) -> Result<(), ClientError> {
@@ -235,7 +230,7 @@ async fn begin(
     }
     // Otherwise a stranger could do this with a key of his own, and nobody could take it back.
     check_member(shared, NodeId(holder), &named(&key)).await?;
-    agreement::agree(shared, inbox, deadline, |agreement| {
+    agreement::agree(shared, deadline, |agreement| {
         if is_open(agreement) {
             agreement.authority = authority.clone();
             agreement.authority_key = key.clone();
@@ -249,7 +244,6 @@ async fn begin(
 /// Ends plain text, unless that would cut off a node that runs.
 async fn close(
     shared: &DaemonState,
-    inbox: &mpsc::Sender<Ask>,
     without_absent: bool,
     deadline: Instant,
 ) -> Result<(), ClientError> {
@@ -264,7 +258,7 @@ async fn close(
         }
     }
     let unready = shared.members_without_tls();
-    let heard = heard(shared, inbox).await;
+    let heard = heard(shared).await;
     let running: BTreeSet<NodeId> = unready.intersection(&heard).copied().collect();
     let refuse = |why: String| {
         Err((
@@ -286,7 +280,7 @@ async fn close(
             shared.names_of(&unready)
         ));
     }
-    agreement::change(shared, inbox, deadline, |agreement| {
+    agreement::change(shared, deadline, |agreement| {
         agreement.authority_key.clear();
         agreement.ready.clear();
         agreement.key_holder.clear();
@@ -296,9 +290,9 @@ async fn close(
 }
 
 /// The nodes that run, as far as this leader knows. Those that it has not heard yet may run.
-pub async fn heard(shared: &DaemonState, inbox: &mpsc::Sender<Ask>) -> BTreeSet<NodeId> {
+pub async fn heard(shared: &DaemonState) -> BTreeSet<NodeId> {
     let mut heard = BTreeSet::from([shared.id]);
-    if let Some(inspection) = inspect(inbox).await {
+    if let Some(inspection) = shared.inspect_core().await {
         let patience = shared.config.elect_timeout_max * 2;
         let runs = |peer: &PeerView| inspection.now.since(peer.last_contact) < patience;
         let running = inspection.peers.iter().filter(|(_, peer)| runs(peer));

@@ -6,7 +6,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use raft_core::sessions::{Outcome, OutcomeKind, SESSION_WINDOW};
 use raft_core::{ClusterId, Command, Index, Input, MAX_INDEX, NodeId, Payload, Position, Refusal};
-use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout_at};
 use tonic::{Request, Response, Status, Streaming};
 use wire::calls::Calls;
@@ -26,12 +25,12 @@ use crate::cluster::recovery::{self, stands_aside};
 use crate::limits::{
     LAST_ANSWERS, LEAVE_WAIT, MAX_CLIENT_WAIT, MAX_SAVE_WAIT, SAVE_CONFIRM, TRANSFER_DEADLINE,
 };
-use crate::node::ask::{Ask, ask, inspect, kind_of, look};
-use crate::node::waiters::{Answer, Waiters, Waiting};
 use crate::reports::readiness::{Facts, READY_DEADLINE};
 use crate::reports::status;
 use crate::say;
+use crate::shared::inbox::{Ask, kind_of};
 use crate::shared::stages::Stage;
+use crate::shared::waiters::{Answer, Waiting};
 use crate::shared::{ClientError, DaemonState};
 use crate::state_machine::sessions::has_room;
 use crate::state_machine::snapshots::{SavedParts, Saver, Snapshots};
@@ -43,11 +42,10 @@ pub struct ClientService {
     /// This service, for the tasks of streams.
     this: Weak<ClientService>,
     shared: Arc<DaemonState>,
-    inbox: mpsc::Sender<Ask>,
     forwarder: Forwarder,
     reads: Arc<Reads>,
     waiting: Waiting,
-    waiters: Arc<Waiters>,
+
     watches: Watches,
     snapshots: Snapshots,
     view: tokio::sync::watch::Receiver<Arc<MemberView>>,
@@ -69,20 +67,17 @@ impl ClientService {
     /// Makes the service from the parts of the daemon that it uses.
     pub fn new(
         shared: Arc<DaemonState>,
-        inbox: mpsc::Sender<Ask>,
-        waiters: Arc<Waiters>,
+
         snapshots: Snapshots,
         view: tokio::sync::watch::Receiver<Arc<MemberView>>,
     ) -> Arc<ClientService> {
-        let reads = Arc::new(Reads::new(shared.clone(), inbox.clone()));
+        let reads = Arc::new(Reads::new(shared.clone()));
         let config = shared.config.clone();
         Arc::new_cyclic(|this| ClientService {
             this: this.clone(),
             forwarder: Forwarder::new(shared.clone()),
             reads: reads.clone(),
             waiting: Waiting::new(config.max_waiting_entries, config.max_waiting_bytes),
-            inbox,
-            waiters,
             watches: Watches::new(shared.clone(), reads),
             snapshots,
             view,
@@ -93,8 +88,8 @@ impl ClientService {
     /// The daemon stops: tells every client that waits for an entry that the outcome is unknown. If the connection just
     /// broke, many clients would take that for "unavailable" and send the entry again (rule: tools that repeat).
     pub async fn tell_waiting_clients(&self) {
-        if !self.waiters.is_empty() {
-            self.waiters.passed(MAX_INDEX);
+        if !self.shared.waiters.is_empty() {
+            self.shared.waiters.passed(MAX_INDEX);
             tokio::time::sleep(LAST_ANSWERS).await;
         }
     }
@@ -157,9 +152,8 @@ impl ClientService {
     /// so.
     async fn check_cluster(&self, pinned: &Bytes, deadline: Instant) -> Result<ClusterId, Status> {
         let pinned = self.id_in("cluster_id", pinned)?;
-        if self.shared.cluster_id().is_none() && self.shared.core.borrow().leader.is_some() {
-            let mut cluster = self.shared.cluster.subscribe();
-            let bound = cluster.wait_for(Option::is_some);
+        if self.shared.cluster_id().is_none() && self.shared.leader().is_some() {
+            let bound = self.shared.wait_for_cluster();
             // If the deadline passes, there is no cluster, and the client is told so.
             let _ = Box::pin(timeout_at(deadline, bound)).await;
         }
@@ -212,7 +206,7 @@ impl ClientService {
             );
         };
         // The driver may be busy; the deadline covers that too.
-        let asked = ask(&self.inbox, |reply| Ask::Put {
+        let asked = self.shared.ask_driver(|reply| Ask::Put {
             payload,
             arrived,
             reply,
@@ -226,7 +220,7 @@ impl ClientService {
         match answer {
             Ok(answer) => self.outcome_of(answer.map_or(Answer::Unknown, |(answer, _)| answer)),
             Err(_) => {
-                self.waiters.gave_up();
+                self.shared.waiters.gave_up();
                 let reason = Box::pin(self.why_no_answer()).await;
                 say!(info, "PUTENTRY-X", "timed out: {reason}");
                 let sentence = format!(
@@ -259,11 +253,15 @@ impl ClientService {
     /// Sets the date by the clocks of most voters. This node leads.
     async fn set_date_here(&self, deadline: Instant) -> Answered<pb::SetDateReply> {
         let date_ms = async || {
-            let date_ms = look(&self.inbox, |raft, _| raft.date_ms()).await.flatten();
+            let date_ms = self
+                .shared
+                .read_core(|raft, _| raft.date_ms())
+                .await
+                .flatten();
             date_ms.map_or(0, |(date_ms, _)| date_ms)
         };
         let before_ms = date_ms().await;
-        let asked = ask(&self.inbox, |reply| Ask::SetDate { reply });
+        let asked = self.shared.ask_driver(|reply| Ask::SetDate { reply });
         let Ok(answer) = timeout_at(deadline, asked).await else {
             return self.refuse(
                 ErrorKind::OutcomeUnknown,
@@ -280,7 +278,7 @@ impl ClientService {
 
     /// Says why a request was not answered in time.
     async fn why_no_answer(&self) -> String {
-        let inspection = inspect(&self.inbox).await;
+        let inspection = self.shared.inspect_core().await;
         let facts = Facts::gather(&self.shared, inspection.as_ref());
         facts.why_not().unwrap_or_else(|| {
             "the cluster serves, and this took longer than was allowed".to_owned()
@@ -296,7 +294,7 @@ impl ClientService {
         if let Err((_, sentence)) = self.reads.read_index(deadline).await {
             return Some(sentence);
         }
-        let Some(leader) = self.shared.core().leader else {
+        let Some(leader) = self.shared.leader() else {
             return Some("the leader has gone just now".to_owned());
         };
         if leader == self.shared.id {
@@ -393,7 +391,7 @@ impl ClientService {
         }
         let numbers = (request.session, sequence, open);
         // Few clients need this, and the others do without the memory for it.
-        match Box::pin(has_room(&self.shared, &self.inbox, numbers, deadline)).await {
+        match Box::pin(has_room(&self.shared, numbers, deadline)).await {
             Ok(true) => Ok(()),
             Ok(false) => {
                 let sentence = format!(
@@ -651,7 +649,7 @@ impl ClientService {
             |mut raft: Calls, request| async move { raft.transfer_leadership(request).await };
         self.at_leader(&asked, &request, broken, there, || async {
             if to != Some(self.shared.id) {
-                let _ = self.inbox.send(Ask::Input(Input::Transfer { to })).await;
+                self.shared.send_to_core(Input::Transfer { to }).await;
                 self.wait_for_other_leader(deadline).await?;
             }
             let leader = self.shared.leader_reference();
@@ -681,7 +679,7 @@ impl ClientService {
         self.at_leader(&asked, &request, IfBroken::Retry, there, || async {
             let stay_out = request.stay_out;
             let votes = self.shared.core().latest.is_voter(node);
-            let asked = ask(&self.inbox, |reply| Ask::Leave {
+            let asked = self.shared.ask_driver(|reply| Ask::Leave {
                 node,
                 stay_out,
                 reply,
@@ -727,7 +725,7 @@ impl ClientService {
         let there = |mut raft: Calls, request| async move { raft.tokens(request).await };
         let answered = self.at_leader(&asked, &request, IfBroken::Retry, there, || async {
             let request = request.clone();
-            let answer = tokens::answer(&self.shared, &self.inbox, request, asked.deadline);
+            let answer = tokens::answer(&self.shared, request, asked.deadline);
             self.answered(answer.await)
         });
         let mut reply = answered.await?;
@@ -745,7 +743,7 @@ impl ClientService {
         let there = |mut raft: Calls, request| async move { raft.secure(request).await };
         self.at_leader(&asked, &request, IfBroken::Retry, there, || async {
             let request = request.clone();
-            let answer = securing::answer(&self.shared, &self.inbox, request, asked.deadline);
+            let answer = securing::answer(&self.shared, request, asked.deadline);
             self.answered(answer.await)
         })
         .await
@@ -881,7 +879,7 @@ impl Raft for ClientService {
             let there = |mut raft: Calls, request| async move { raft.credentials(request).await };
             self.at_leader(&asked, &request, IfBroken::Retry, there, || async {
                 let (changed, deadline) = (request.changed.clone(), asked.deadline);
-                let answer = credentials::answer(&self.shared, &self.inbox, changed, deadline);
+                let answer = credentials::answer(&self.shared, changed, deadline);
                 self.answered(answer.await)
             })
             .await
@@ -938,7 +936,7 @@ impl Raft for ClientService {
             let there =
                 |mut raft: Calls, request| async move { raft.new_gossip_key(request).await };
             self.at_leader(&asked, &request, IfBroken::Retry, there, || async {
-                let answer = gossip_key::answer(&self.shared, &self.inbox, asked.deadline);
+                let answer = gossip_key::answer(&self.shared, asked.deadline);
                 self.answered(answer.await)
             })
             .await
@@ -949,7 +947,7 @@ impl Raft for ClientService {
 
     async fn status(&self, _: Request<pb::StatusRequest>) -> Answered<pb::StatusReply> {
         let view = self.view.borrow().clone();
-        let status = status::status(&self.shared, &self.inbox, &view);
+        let status = status::status(&self.shared, &view);
         Ok(Response::new(status.await))
     }
 
@@ -1015,7 +1013,7 @@ impl Raft for ClientService {
         let request = request.into_inner();
         let step = request.step();
         let answered = async {
-            let answer = recovery::answer(&self.shared, &self.inbox, &self.snapshots, request);
+            let answer = recovery::answer(&self.shared, &self.snapshots, request);
             self.answered(answer.await)
         };
         if matches!(step, RecoverStep::Look | RecoverStep::Unspecified) {

@@ -7,7 +7,6 @@ use std::sync::Arc;
 
 use prost::Message as _;
 use raft_core::NodeId;
-use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 use wire::raft::{self as pb, ErrorKind, JoinToken, Role};
 use wire::tls::newcomers::{FIRST_FILE, hash, token_name};
@@ -15,7 +14,6 @@ use wire::tls::newcomers::{FIRST_FILE, hash, token_name};
 use crate::clients::service::ClientService;
 use crate::limits::{CERTIFY_PAUSE, MAX_TOKENS};
 use crate::node::agreement;
-use crate::node::ask::{Ask, look};
 use crate::shared::{ClientError, DaemonState};
 
 /// What is to be done if a node cannot join with the token that it has.
@@ -33,16 +31,15 @@ pub fn order(request: &pb::TokensRequest) -> String {
 /// Makes or revokes a token, if the request says so. Then answers with all. This node leads.
 pub async fn answer(
     shared: &DaemonState,
-    inbox: &mpsc::Sender<Ask>,
     request: pb::TokensRequest,
     deadline: Instant,
 ) -> Result<pb::TokensReply, ClientError> {
-    let now_ms = log_time_ms(inbox).await?;
+    let now_ms = log_time_ms(shared).await?;
     let present = match (&request.made, request.revoked.as_str()) {
         // A newer one may be taken back.
         (None, "") => shared.decode_agreement(&shared.core().committed.agreement)?,
         (made, revoked) => {
-            agreement::change(shared, inbox, deadline, |agreement| {
+            agreement::change(shared, deadline, |agreement| {
                 let changed = match made {
                     Some(made) => add(&mut agreement.tokens, made.clone(), now_ms),
                     None => revoke(&mut agreement.tokens, revoked),
@@ -64,7 +61,6 @@ pub async fn answer(
 /// A new node has shown this secret. This node leads.
 pub async fn redeem(
     shared: &DaemonState,
-    inbox: &mpsc::Sender<Ask>,
     node: NodeId,
     secret: &[u8],
     deadline: Instant,
@@ -80,8 +76,8 @@ pub async fn redeem(
         let sentence = "the cluster is being founded, and does not know its first token yet";
         return Err((ErrorKind::Founding, sentence.to_owned()));
     }
-    let now_ms = log_time_ms(inbox).await?;
-    agreement::change(shared, inbox, deadline, |agreement| {
+    let now_ms = log_time_ms(shared).await?;
+    agreement::change(shared, deadline, |agreement| {
         check_new(shared, node)?;
         let users = |token: &JoinToken| users(shared, token);
         let used = spend(&mut agreement.tokens, &hash(secret), node, now_ms, users);
@@ -124,8 +120,11 @@ pub async fn make_first(shared: Arc<DaemonState>, clients: Arc<ClientService>) {
     let _ = std::fs::remove_file(file);
 }
 
-async fn log_time_ms(inbox: &mpsc::Sender<Ask>) -> Result<u64, ClientError> {
-    let now_ms = look(inbox, |raft, _| raft.log_time_ms()).await.flatten();
+async fn log_time_ms(shared: &DaemonState) -> Result<u64, ClientError> {
+    let now_ms = shared
+        .read_core(|raft, _| raft.log_time_ms())
+        .await
+        .flatten();
     now_ms.ok_or((ErrorKind::NotLeader, "this node does not lead".to_owned()))
 }
 

@@ -47,7 +47,7 @@ pub async fn ask<T>(
         true => Vec::new(),
         false => shared.addresses.all_of(*node),
     };
-    let leader = shared.core().leader;
+    let leader = shared.leader();
     let mut addresses: VecDeque<SocketAddr> = leader.iter().flat_map(places_of).collect();
     addresses.extend(introducers(shared).await);
     addresses.extend(known.iter().flat_map(places_of));

@@ -19,7 +19,7 @@ use config::Config;
 use futures_util::future::join_all;
 use raft_core::{ClusterId, Input, NodeId, most};
 use raft_node::entries::KNOCK_INTERVAL;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::watch;
 use tokio::time::Instant;
 use wire::tls::newcomers::{FIRST_FILE, NODE_FILE};
 
@@ -28,7 +28,6 @@ use crate::limits::{
     DISCOVER_INTERVAL, MAX_DISCOVERED, REFUSAL_SHOWN, RESTORE_PATIENCE, UNANNOUNCED_WINDOWS,
 };
 use crate::locked;
-use crate::node::ask::Ask;
 use crate::peers::discover::{discover, introducers, known_at};
 use crate::say;
 use crate::shared::{DaemonState, Ending};
@@ -138,11 +137,7 @@ impl FoundingFacts {
 
 /// Asks the other nodes what they know, until this node has joined a cluster or founded one. Ends the daemon if a
 /// person has taken this node out meanwhile.
-pub async fn run(
-    shared: Arc<DaemonState>,
-    inbox: mpsc::Sender<Ask>,
-    mut view: watch::Receiver<Arc<MemberView>>,
-) {
+pub async fn run(shared: Arc<DaemonState>, mut view: watch::Receiver<Arc<MemberView>>) {
     let config = shared.config.clone();
     let has = |file| config.data_dir.join(file).exists();
     let is_ordered = has(FIRST_FILE);
@@ -178,7 +173,7 @@ pub async fn run(
                 let cluster_id = ClusterId(rand::random());
                 say!(info, "SELF", "founding cluster {cluster_id}");
                 let found = Input::Found { cluster_id, alone };
-                let _ = inbox.send(Ask::Input(found)).await;
+                shared.send_to_core(found).await;
             }
             FoundingStep::Found { .. } => {}
             FoundingStep::Joining => tell(&shared, "joining", "waiting to be taken in", &mut said),

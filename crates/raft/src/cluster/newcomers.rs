@@ -8,11 +8,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use raft_core::{ClusterId, Input, MemberHint, NodeId, RoleName};
-use tokio::sync::{mpsc, watch};
+use tokio::sync::watch;
 
 use crate::cluster::membership::{Member, MemberView};
 use crate::limits::{DISCOVER_INTERVAL, MAX_DISCOVERED};
-use crate::node::ask::Ask;
 use crate::peers::discover::discover;
 use crate::shared::DaemonState;
 
@@ -26,11 +25,7 @@ struct Newcomers {
 }
 
 /// While this node leads, tells the core which nodes exist and whether they could join. Runs as long as the daemon.
-pub async fn run(
-    shared: Arc<DaemonState>,
-    inbox: mpsc::Sender<Ask>,
-    mut view: watch::Receiver<Arc<MemberView>>,
-) {
+pub async fn run(shared: Arc<DaemonState>, mut view: watch::Receiver<Arc<MemberView>>) {
     let mut core = shared.core.subscribe();
     let mut cluster = shared.cluster.subscribe();
     let mut newcomers = Newcomers::default();
@@ -45,7 +40,7 @@ pub async fn run(
             let hints = hints(&shared, &now, ours, &newcomers.answered);
             if told.as_ref() != Some(&hints) {
                 told = Some(hints.clone());
-                let _ = inbox.send(Ask::Input(Input::Members(hints))).await;
+                shared.send_to_core(Input::Members(hints)).await;
             }
         } else {
             newcomers = Newcomers::default();

@@ -19,13 +19,12 @@ use std::sync::Arc;
 
 use raft_core::dissolving::{Meeting, Stranger, meet};
 use raft_core::{ClusterId, Ended, Input};
-use tokio::sync::{mpsc, watch};
+use tokio::sync::watch;
 use tokio::time::timeout;
 
 use crate::cluster::membership::MemberView;
 use crate::cluster::recovery::{give_way_to, replaced_by, stands_aside};
 use crate::limits::{MAX_DISCOVERED, MAX_LOOKED_AT, OTHERS_INTERVAL};
-use crate::node::ask::Ask;
 use crate::peers::discover::{DiskReport, discover_at, introducers};
 use crate::say;
 use crate::shared::DaemonState;
@@ -34,14 +33,8 @@ use crate::shared::DaemonState;
 const ALARM: &str = "other-cluster";
 
 /// Looks for other clusters for as long as the daemon runs, once this node belongs to one.
-pub async fn run(
-    shared: Arc<DaemonState>,
-    inbox: mpsc::Sender<Ask>,
-    mut view: watch::Receiver<Arc<MemberView>>,
-) {
-    let mut bound = shared.cluster.subscribe();
-    let ours = bound.wait_for(Option::is_some).await;
-    let Ok(Some(ours)) = ours.map(|cluster| *cluster) else {
+pub async fn run(shared: Arc<DaemonState>, mut view: watch::Receiver<Arc<MemberView>>) {
+    let Some(ours) = shared.wait_for_cluster().await else {
         return;
     };
     let mut asked_by = shared.others.asked_by.subscribe();
@@ -53,12 +46,12 @@ pub async fn run(
         let near = at_our_port(&shared, heard.into_keys().chain(asker)).collect();
         // Only a cluster without entries of clients can give way.
         let may_give_way = shared.core().client_entry == 0;
-        let is_led = shared.core().leader.is_some();
+        let is_led = shared.leader().is_some();
         // Such a leader also looks for clusters of which it has not heard. So does each node without a leader,
         // because its cluster may have ended.
         let far = !is_led || (may_give_way && shared.leads());
         let found = look(&shared, ours, near, far).await;
-        let met = act(&shared, &inbox, ours, &found).await;
+        let met = act(&shared, ours, &found).await;
         tokio::time::sleep(OTHERS_INTERVAL.0).await;
         // Look again soon if something is to be decided, and otherwise more and more rarely.
         pause = match met || !is_led {
@@ -150,12 +143,7 @@ const AFTER_RECOVERY: &str = "which took the place of this one in a recovery: wh
 
 /// Ends this cluster or this node's part in it, if one of the clusters that were found is to stay instead. Raises an
 /// alarm if there is another cluster, and clears it if there is none. Returns whether there is one.
-async fn act(
-    shared: &DaemonState,
-    inbox: &mpsc::Sender<Ask>,
-    ours: ClusterId,
-    found: &Found,
-) -> bool {
+async fn act(shared: &DaemonState, ours: ClusterId, found: &Found) -> bool {
     let holds_entries = shared.core().client_entry != 0;
     let judged = found.others.iter().filter_map(|(address, disk)| {
         let stranger = Stranger {
@@ -178,21 +166,19 @@ async fn act(
             "SELF",
             "this cluster holds no entry of a client, and gives way to cluster {theirs} at {address}"
         );
-        let _ = inbox.send(Ask::Input(Input::GiveWay)).await;
+        shared.send_to_core(Input::GiveWay).await;
     }
     // Without a leader, this node may have missed that its cluster has ended.
-    let is_led = shared.core().leader.is_some();
+    let is_led = shared.leader().is_some();
     if !is_led && !found.ended.is_empty() {
-        let _ = inbox
-            .send(Ask::Input(Input::Ended(found.ended.clone())))
-            .await;
+        shared.send_to_core(Input::Ended(found.ended.clone())).await;
     }
     // A cluster that began in a recovery may have taken the place of this one.
     let mut others = found.others.values();
     if !stands_aside(shared)
         && let Some(replaced) = others.find_map(|disk| replaced_by(shared, disk))
     {
-        give_way_to(shared, inbox, replaced).await;
+        give_way_to(shared, replaced).await;
     }
     // A node that stands aside has an alarm of its own, which says what to do.
     let judged = judged.iter().filter(|_| !stands_aside(shared));

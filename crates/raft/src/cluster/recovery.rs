@@ -32,7 +32,6 @@ use raft_core::{ClusterId, Input, NodeId, Position};
 use raft_disk::RealDisk;
 use raft_disk::recovery::{Recovery, Stage};
 use raft_disk::restore::RESTORE_FILE;
-use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
 use wire::raft::raft_client::RaftClient;
 use wire::raft::{self as pb, ErrorKind, RecoverStep};
@@ -43,11 +42,11 @@ use crate::limits::{
     SUCCESSOR_DEADLINE,
 };
 use crate::locked;
-use crate::node::ask::{Ask, confirm, look, tell};
 use crate::node::directory;
 use crate::node::driver::Driver;
 use crate::peers::discover::{DiskReport, discover_at, introducers, known_at};
 use crate::say;
+use crate::shared::inbox::look;
 use crate::shared::{ClientError, DaemonState, Ending};
 use crate::state_machine::snapshots::Snapshots;
 
@@ -67,13 +66,6 @@ pub fn continue_at_start(config: &Config, node: Option<NodeId>) -> anyhow::Resul
     };
     directory::retire(config, begun.node)?;
     Ok(Some(Ending::Retired(RETIRED.to_owned())))
-}
-
-/// Reads the file of the recovery, and returns the promise that binds this node, if there is one.
-pub fn load(shared: &DaemonState) -> anyhow::Result<Option<Recovery>> {
-    let recovery = Recovery::read(&RealDisk::open(&shared.config.data_dir)?)?;
-    locked(&shared.others.recovery).clone_from(&recovery);
-    Ok(shared.recovery_promise())
 }
 
 /// A sentence about the recovery in which this node began its cluster, if there was one.
@@ -114,10 +106,10 @@ pub async fn drive(shared: Arc<DaemonState>, mut driver: Driver) {
 }
 
 /// Another cluster says that it took the place of this node's own cluster.
-pub async fn give_way_to(shared: &DaemonState, inbox: &mpsc::Sender<Ask>, replaced: Recovery) {
+pub async fn give_way_to(shared: &DaemonState, replaced: Recovery) {
     if note_successor(shared, replaced).await {
         // If the daemon is stopping, it reads this from its disk at the next start.
-        tell(inbox, Input::StandAside(true)).await;
+        shared.tell_core(Input::StandAside(true)).await;
     }
 }
 
@@ -252,7 +244,6 @@ fn promise(shared: &DaemonState, recovery: &Recovery) -> String {
 /// Carries out a request of `raft-client recover`, and describes this node. After an error nothing was changed.
 pub async fn answer(
     shared: &Arc<DaemonState>,
-    inbox: &mpsc::Sender<Ask>,
     snapshots: &Snapshots,
     request: pb::RecoverRequest,
 ) -> Result<pb::RecoverReply, ClientError> {
@@ -262,7 +253,7 @@ pub async fn answer(
     };
     let step = request.step();
     if matches!(step, RecoverStep::Look | RecoverStep::Unspecified) {
-        return describe(shared, inbox, cluster_id).await;
+        return describe(shared, cluster_id).await;
     }
     let asked = asked(shared.id, &request);
     let asked = asked.map_err(|error| (ErrorKind::Invalid, error.to_string()))?;
@@ -271,7 +262,7 @@ pub async fn answer(
         return Err((ErrorKind::OtherCluster, sentence));
     }
     // While the node starts, `drive` needs the lock before the driver runs, and the steps below need the driver.
-    look(inbox, |_, _| ()).await.ok_or_else(stopping)?;
+    shared.read_core(|_, _| ()).await.ok_or_else(stopping)?;
     let _one = shared.others.recovering.lock().await;
     let held = shared.recovery_promise();
     if let Some(held) = &held
@@ -281,14 +272,15 @@ pub async fn answer(
     }
     match (step, held) {
         (RecoverStep::Promise, None) => {
-            refuse_if_led(shared, inbox).await?;
+            refuse_if_led(shared).await?;
             store(shared, Some(asked)).await?;
-            tell(inbox, Input::StandAside(true))
+            shared
+                .tell_core(Input::StandAside(true))
                 .await
                 .ok_or_else(stopping)?;
         }
         (RecoverStep::Begin, Some(held)) if held.source == shared.id => {
-            begin(shared, inbox, snapshots, held, asked.note).await?;
+            begin(shared, snapshots, held, asked.note).await?;
         }
         (RecoverStep::Begin, _) => {
             let sentence =
@@ -303,20 +295,20 @@ pub async fn answer(
             refuse_if_it_exists(shared, &held, request.source_is_gone).await?;
             let withdrawn = request.source_is_gone.then(|| withdrawn(shared, &held));
             store(shared, withdrawn).await?;
-            tell(inbox, Input::StandAside(false))
+            shared
+                .tell_core(Input::StandAside(false))
                 .await
                 .ok_or_else(stopping)?;
         }
         _ => {}
     }
-    describe(shared, inbox, cluster_id).await
+    describe(shared, cluster_id).await
 }
 
 /// The new cluster begins with the log of this node, as promised. Writes to the disk that it has begun, and starts a
 /// task that does the work. Repeating the order changes nothing.
 async fn begin(
     shared: &Arc<DaemonState>,
-    inbox: &mpsc::Sender<Ask>,
     snapshots: &Snapshots,
     held: Recovery,
     note: String,
@@ -340,7 +332,7 @@ async fn begin(
         }),
     )
     .await?;
-    carry_out(shared, inbox, snapshots);
+    carry_out(shared, snapshots);
     Ok(())
 }
 
@@ -356,9 +348,8 @@ fn asked(node: NodeId, request: &pb::RecoverRequest) -> Result<Recovery, wire::B
 }
 
 /// If a majority follows a leader there is nothing to recover, even if `raft-client` cannot reach that majority.
-async fn refuse_if_led(shared: &DaemonState, inbox: &mpsc::Sender<Ask>) -> Result<(), ClientError> {
-    let deadline = Instant::now() + SAVE_CONFIRM;
-    if shared.core().leader.is_some() && matches!(confirm(inbox, deadline).await, Some(Ok(_))) {
+async fn refuse_if_led(shared: &DaemonState) -> Result<(), ClientError> {
+    if shared.is_led(SAVE_CONFIRM).await {
         let sentence =
             "this node follows a leader, and a majority does: there is nothing to recover";
         return Err((ErrorKind::NoRecovery, sentence.to_owned()));
@@ -459,11 +450,10 @@ fn stopping() -> ClientError {
 /// Describes this node to `raft-client recover`: how far its log goes, who votes, and what it has promised.
 async fn describe(
     shared: &DaemonState,
-    inbox: &mpsc::Sender<Ask>,
     cluster_id: ClusterId,
 ) -> Result<pb::RecoverReply, ClientError> {
     // Only what the disk has: a power cut could take the rest, after the survivors have compared their logs.
-    let stored = look(inbox, |raft, _| {
+    let stored = shared.read_core(|raft, _| {
         let index = raft.durable_index();
         let term = raft.term_at(index).unwrap_or_default();
         Position { index, term }
@@ -502,11 +492,11 @@ async fn describe(
 /// Lets the state machine apply the whole log and write its state into the data directory, and then ends the daemon.
 /// When the daemon starts again, the new cluster begins with that state. This is repeated until it succeeds, because
 /// a recovery that has begun cannot be withdrawn.
-pub fn carry_out(shared: &Arc<DaemonState>, inbox: &mpsc::Sender<Ask>, snapshots: &Snapshots) {
-    let (shared, inbox, snapshots) = (shared.clone(), inbox.clone(), snapshots.clone());
+pub fn carry_out(shared: &Arc<DaemonState>, snapshots: &Snapshots) {
+    let (shared, snapshots) = (shared.clone(), snapshots.clone());
     tokio::spawn(async move {
-        tell(&inbox, Input::TakeWhole).await;
-        let Some(last) = look(&inbox, |raft, _| raft.last().index).await else {
+        shared.tell_core(Input::TakeWhole).await;
+        let Some(last) = shared.read_core(|raft, _| raft.last().index).await else {
             return; // The daemon is stopping, and continues at its next start.
         };
         while let Err(reason) = snapshots.take_state(last, Some(RESTORE_FILE)).await {

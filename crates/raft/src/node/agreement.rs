@@ -2,12 +2,11 @@
 
 use prost::Message as _;
 use raft_core::{Format, Position, Refusal};
-use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout_at};
 use wire::raft::{self as pb, ErrorKind};
 
 use crate::limits::AGREE_RETRY;
-use crate::node::ask::{Ask, ask, kind_of, look};
+use crate::shared::inbox::{Ask, kind_of};
 use crate::shared::{ClientError, DaemonState};
 
 /// A program that reads only older formats of the log would forget the keys of gossip.
@@ -22,7 +21,6 @@ const FORMAT_WITH_GOSSIP_KEYS: Format = 6;
 /// The error of `change`, or why the log does not have the new agreement. `OUTCOME_UNKNOWN`: it may have it.
 pub async fn change<T>(
     shared: &DaemonState,
-    inbox: &mpsc::Sender<Ask>,
     deadline: Instant,
     change: impl FnMut(&mut pb::Agreement) -> Result<T, ClientError>,
 ) -> Result<T, ClientError> {
@@ -38,7 +36,7 @@ pub async fn change<T>(
             format!("{sentence}. Nothing was changed"),
         ));
     }
-    agree(shared, inbox, deadline, change).await
+    agree(shared, deadline, change).await
 }
 
 /// Like [`change`], also in an open cluster.
@@ -47,7 +45,6 @@ pub async fn change<T>(
 /// See [`change`].
 pub async fn agree<T>(
     shared: &DaemonState,
-    inbox: &mpsc::Sender<Ask>,
     deadline: Instant,
     mut change: impl FnMut(&mut pb::Agreement) -> Result<T, ClientError>,
 ) -> Result<T, ClientError> {
@@ -58,9 +55,8 @@ pub async fn agree<T>(
             return failed(ErrorKind::NotLeader, "this node does not lead");
         }
         // One that is not committed may be taken back, and then another one gets its number.
-        let present = look(inbox, |raft, _| {
-            raft.committed_configuration().1.agreement.clone()
-        });
+        let present =
+            shared.read_core(|raft, _| raft.committed_configuration().1.agreement.clone());
         let present = present.await.unwrap_or_default();
         let mut next = shared.decode_agreement(&present)?;
         let result = change(&mut next)?;
@@ -70,14 +66,14 @@ pub async fn agree<T>(
             true => 0,
             false => FORMAT_WITH_GOSSIP_KEYS,
         };
-        let asked = ask(inbox, |reply| Ask::Agree {
+        let asked = shared.ask_driver(|reply| Ask::Agree {
             after: present.number,
             content: (next.encode_to_vec().into(), format),
             reply,
         });
         let refusal = match asked.await {
             Some(Ok(position)) => {
-                return match is_committed(shared, inbox, position, deadline).await {
+                return match is_committed(shared, position, deadline).await {
                     true => Ok(result),
                     false => failed(
                         ErrorKind::OutcomeUnknown,
@@ -109,17 +105,12 @@ pub async fn agree<T>(
 }
 
 /// Waits until the entry at `position`, which this node has appended, is committed. False: it is not, or not in time.
-async fn is_committed(
-    shared: &DaemonState,
-    inbox: &mpsc::Sender<Ask>,
-    position: Position,
-    deadline: Instant,
-) -> bool {
+async fn is_committed(shared: &DaemonState, position: Position, deadline: Instant) -> bool {
     let mut core = shared.core.subscribe();
     // This is woken by each committed configuration.
     let decided = core.wait_for(|core| core.commit >= position.index || core.term != position.term);
     let _ = timeout_at(deadline, decided).await;
-    let committed = look(inbox, move |raft, _| {
+    let committed = shared.read_core(move |raft, _| {
         raft.commit_index() >= position.index && raft.term_at(position.index) == Some(position.term)
     });
     committed.await.unwrap_or_default()

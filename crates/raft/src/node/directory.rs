@@ -70,10 +70,6 @@ impl Directory {
         })
     }
 
-    pub fn path(&self) -> &Path {
-        self.disk.directory()
-    }
-
     pub fn disk(&self) -> Arc<RealDisk> {
         self.disk.clone()
     }

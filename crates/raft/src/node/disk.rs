@@ -1,7 +1,6 @@
 //! The node's disk. Writes go to the disk's own thread, and reads to threads that may block. A failed write ends the
 //! daemon (rule: failed sync).
 
-use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex};
 
 use anyhow::Context as _;
@@ -13,7 +12,8 @@ use tokio::task::JoinHandle;
 
 use crate::limits::{ROOM_INTERVAL, WITNESS_INTERVAL};
 use crate::locked;
-use crate::node::directory::WITNESS_FOLDER;
+use crate::node::directory::{FOLDER, WITNESS_FOLDER};
+use crate::node::disk_space::DiskSpace;
 use crate::shared::{DaemonState, Ending};
 
 /// Name of the alarm while the disk is full.
@@ -29,52 +29,54 @@ pub struct Disk {
     identity: Arc<Mutex<Identity>>,
     witness: Arc<WitnessKeeper>,
     shared: Arc<DaemonState>,
-    usage: Arc<AtomicU64>,
+    /// Says whether the log may grow.
+    pub space: Arc<DiskSpace>,
 }
 
 impl Disk {
-    /// Starts the disk's thread. Its reports arrive in the receiver, and each covers all earlier ones. While the disk
-    /// is full, there is an alarm. If a write fails for another reason, the daemon ends.
+    /// Starts the thread that writes the log. The returned receiver has its latest report of what is durable, which covers all
+    /// earlier ones. While the disk is full, there is an alarm. If a write fails for another reason, the daemon ends.
     pub fn start(
         identity: Identity,
         store: LogStore,
         witness: WitnessKeeper,
         shared: Arc<DaemonState>,
     ) -> anyhow::Result<(Disk, watch::Receiver<Persisted>)> {
-        let nothing = Persisted {
+        let (sender, receiver) = watch::channel(Persisted {
             sequence: 0,
             generation: 0,
             last: Position::ZERO,
-        };
-        let (sender, receiver) = watch::channel(nothing);
-        let (reader, usage) = (store.reader(), store.usage());
+        });
+        let (config, reader) = (&shared.config, store.reader());
+        let (folder, usage) = (config.data_dir.join(FOLDER), store.usage());
+        let space = DiskSpace::new(folder, config.max_log_bytes, config.segment_bytes, usage);
         let witness = Arc::new(witness);
-        let (told, keeper) = (shared.clone(), witness.clone());
+        let (daemon, keeper) = (shared.clone(), witness.clone());
         let report = move |report: Result<Persisted, WriteError>| match report {
             Ok(persisted) => {
-                told.alarm(FULL_ALARM, None);
-                // The witness must exist before the core hears of the first write, and votes or acknowledges.
+                daemon.alarm(FULL_ALARM, None);
+                // The witness is a file in another folder, which shows later if the log was lost. It must exist before the core
+                // hears of the first write, and votes or acknowledges.
                 while let Err(failure) = keeper.begin() {
-                    if !failure.is_for_want_of_room() || *told.stopping.borrow() {
-                        return told.end(Ending::Failed(failure.to_string()));
+                    if !failure.is_for_want_of_room() || *daemon.stopping.borrow() {
+                        return daemon.end(Ending::Failed(failure.to_string()));
                     }
-                    told.alarm(FULL_ALARM, Some(failure.to_string()));
+                    daemon.alarm(FULL_ALARM, Some(failure.to_string()));
                     std::thread::sleep(ROOM_INTERVAL);
                 }
                 sender.send_replace(persisted);
             }
-            Err(full @ WriteError::Full(_)) => told.alarm(FULL_ALARM, Some(full.to_string())),
-            Err(error) => told.end(Ending::Failed(error.to_string())),
+            Err(full @ WriteError::Full(_)) => daemon.alarm(FULL_ALARM, Some(full.to_string())),
+            Err(error) => daemon.end(Ending::Failed(error.to_string())),
         };
         let thread = DiskThread::spawn(store, report).context("cannot start the disk's thread")?;
-        let identity = Arc::new(Mutex::new(identity));
         let disk = Disk {
             thread: Arc::new(thread),
             reader,
-            identity,
+            identity: Arc::new(Mutex::new(identity)),
             witness,
             shared,
-            usage,
+            space: Arc::new(space),
         };
         Ok((disk, receiver))
     }
@@ -176,10 +178,5 @@ impl Disk {
         let is_written = sentence.is_none();
         self.shared.alarm("witness", sentence);
         is_written
-    }
-
-    /// Bytes that the log takes on the disk.
-    pub fn usage(&self) -> Arc<AtomicU64> {
-        self.usage.clone()
     }
 }

@@ -19,16 +19,14 @@ use tokio::time::Instant;
 
 use crate::limits::{DISSOLVE_DELAY, INBOX_BATCH, MAX_DISCOVERED, MAX_WAITING_READS};
 use crate::locked;
-use crate::node::ask::Ask;
-use crate::node::committed::Committed;
 use crate::node::disk::Disk;
-use crate::node::disk_space::DiskSpace;
 use crate::node::events;
 use crate::node::links::Links;
 use crate::node::probes;
-use crate::node::waiters::{Answer, TimedAnswer, Waiters};
 use crate::say;
+use crate::shared::inbox::Ask;
 use crate::shared::stages::Stage;
+use crate::shared::waiters::{Answer, TimedAnswer};
 use crate::shared::{DaemonState, Ending};
 
 /// Name of the alarm while a snapshot cannot be fetched. As soon as entries are committed again, this node needs none.
@@ -39,18 +37,12 @@ pub struct Parts {
     /// The core's clock counts from here.
     pub started: Instant,
     pub shared: Arc<DaemonState>,
+    /// The other end of [`DaemonState::inbox`].
     pub inbox: mpsc::Receiver<Ask>,
-    /// Sends to `inbox`.
-    pub sender: mpsc::Sender<Ask>,
     pub disk: Disk,
     /// The disk's reports. Each of them covers all earlier ones.
     pub durable: watch::Receiver<Persisted>,
-    /// Requests that wait for their entry to be applied.
-    pub waiters: Arc<Waiters>,
-    /// Committed entries, for digest_commits.
-    pub committed: Arc<Committed>,
-    /// Whether the log may grow.
-    pub space: Arc<DiskSpace>,
+
     /// Begins to fetch a snapshot from the leader, and does not wait for it.
     pub fetch_snapshot: Box<dyn Fn(NodeId, Position) + Send>,
 }
@@ -157,11 +149,11 @@ impl Surroundings for Parts {
 
     fn log_full(&self) -> bool {
         let largest = self.shared.config.max_entry_bytes as u64;
-        !self.space.may_grow(largest)
+        !self.disk.space.may_grow(largest)
     }
 
     fn admit(&self, bytes: u64) -> Result<(), String> {
-        self.space.admit(bytes)
+        self.disk.space.admit(bytes)
     }
 }
 
@@ -189,7 +181,7 @@ impl Driver {
         let now = parts.time(Instant::now());
         let mut driver = Driver {
             raft: Entries::new(raft, usual_bytes, now),
-            links: Links::new(parts.shared.clone(), parts.sender.clone()),
+            links: Links::new(parts.shared.clone()),
             bound: parts.shared.cluster_id().is_some(),
             skips: BTreeMap::new(),
             refused_by: Vec::new(),
@@ -338,7 +330,7 @@ impl Driver {
                 self.readers.add(&self.read_places, deadline, Reply(reply));
                 return None;
             }
-            Ask::LookAtMachine => self.raft.look_at_machine(now, &self.parts),
+            Ask::MachineChanged => self.raft.look_at_machine(now, &self.parts),
             Ask::Leave {
                 node,
                 stay_out,
@@ -350,7 +342,7 @@ impl Driver {
                 grace,
                 reply,
             } => self.raft.stop(now, node, boot, grace, Reply(reply)),
-            Ask::Look(look) => look(&self.raft, now),
+            Ask::ReadCore(look) => look(&self.raft, now),
         }
         self.carry_out_all();
         None
@@ -359,7 +351,7 @@ impl Driver {
     /// Carries out one action that [`Entries`] has decided: answers a request, lets it wait for its entry, or
     /// passes on what is committed.
     fn carry_out(&mut self, action: Action<Channels>) {
-        let metrics = &self.parts.shared.metrics;
+        let (metrics, waiters) = (&self.parts.shared.metrics, &self.parts.shared.waiters);
         match action {
             Action::Core(effect) => self.carry_out_effect(effect),
             Action::Wait {
@@ -370,7 +362,7 @@ impl Driver {
                 metrics.entries_accepted.inc();
                 let first = self.batch.map_or(caller.arrived, |(first, _)| first);
                 self.batch = Some((first, position.index));
-                self.parts.waiters.wait(position, in_session, caller.reply);
+                waiters.wait(position, in_session, caller.reply);
             }
             Action::Answer(caller, answer) => {
                 if let Answer::Refused(reason) = &answer {
@@ -396,15 +388,12 @@ impl Driver {
                 // The others may be a majority before the leader's own disk has the entries.
                 metrics.stages.passed(Stage::Sync, index);
                 metrics.stages.passed(Stage::Majority, index);
-                self.parts.committed.hand_out(entries, index);
+                self.parts.shared.committed.hand_out(entries, index);
                 self.parts.shared.alarm(FETCH_ALARM, None);
             }
             Action::SteppedDown(answered) => {
                 metrics.stages.forget();
-                let recorded = self.parts.recorded();
-                self.parts
-                    .waiters
-                    .stepped_down(answered.unwrap_or(recorded));
+                waiters.stepped_down(answered.unwrap_or(self.parts.recorded()));
             }
             Action::Read(readers, index) => {
                 for (reply, _place) in readers.replies {
@@ -451,7 +440,7 @@ impl Driver {
                 to,
                 max_bytes,
             } => {
-                let sender = self.parts.sender.clone();
+                let shared = self.parts.shared.clone();
                 let read = self.parts.disk.read(from, to, max_bytes);
                 tokio::spawn(async move {
                     // If nothing could be read, the core asks again.
@@ -461,7 +450,7 @@ impl Driver {
                         from,
                         entries,
                     };
-                    let _ = sender.send(Ask::Input(fetched)).await;
+                    shared.send_to_core(fetched).await;
                 });
             }
             Effect::PullSnapshot { from, position } => (self.parts.fetch_snapshot)(from, position),
@@ -473,10 +462,10 @@ impl Driver {
                 snapshot.position.index
             ),
             Effect::Probe { peer, boot, term } => {
-                probes::probe(&self.parts.shared, &self.parts.sender, peer, boot, term)
+                probes::probe(self.parts.shared.clone(), peer, boot, term)
             }
             Effect::Challenge { peer, number } => {
-                probes::challenge(&self.parts.shared, &self.parts.sender, peer, number)
+                probes::challenge(self.parts.shared.clone(), peer, number)
             }
             Effect::RolledBack { peer } => self.parts.shared.note_rolled_back(peer),
             Effect::TrustedAgain { peer } => self.parts.shared.trust_again(peer),
@@ -564,7 +553,7 @@ impl Driver {
     /// entry of the log is on the disk, binds this node to its cluster.
     fn publish(&mut self) {
         let raft = &self.raft;
-        let log_bytes = self.parts.space.log_bytes();
+        let log_bytes = self.parts.disk.space.log_bytes();
         let (index, latest) = raft.configuration();
         let (_, committed) = raft.committed_configuration();
         let uninformed = raft.uninformed();

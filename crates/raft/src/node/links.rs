@@ -23,10 +23,10 @@ use crate::limits::{
     BULK_QUEUE_MARGIN, CONNECT_DEADLINE, FAREWELL, MAX_MESSAGE_BYTES, MAX_PEERS, SMALL_QUEUE,
 };
 use crate::net;
-use crate::node::ask::{Ask, LinkNews, LinkReport};
 use crate::node::events;
 use crate::say;
 use crate::shared::DaemonState;
+use crate::shared::inbox::{Ask, LinkNews, LinkReport};
 
 /// A node that refuses a stream says in this header what the refused daemon must do. One node alone is not believed (rule:
 /// word of one peer).
@@ -60,7 +60,6 @@ struct Outgoing {
 /// All streams out of this node. Owned by the driver.
 pub struct Links {
     shared: Arc<DaemonState>,
-    inbox: mpsc::Sender<Ask>,
     streams: OutgoingStreams<pb::PeerMessage, Outgoing>,
     /// The number of attempts to open a stream.
     serial: u64,
@@ -70,10 +69,9 @@ pub struct Links {
 }
 
 impl Links {
-    pub fn new(shared: Arc<DaemonState>, inbox: mpsc::Sender<Ask>) -> Links {
+    pub fn new(shared: Arc<DaemonState>) -> Links {
         Links {
             shared,
-            inbox,
             streams: OutgoingStreams::default(),
             serial: 0,
             encoded: EncodedEntries::default(),
@@ -143,7 +141,6 @@ impl Links {
             self.serial += 1;
             let attempt = Attempt {
                 shared: self.shared.clone(),
-                inbox: self.inbox.clone(),
                 peer,
                 lane,
                 serial: self.serial,
@@ -252,7 +249,6 @@ fn message(body: Body) -> pb::PeerMessage {
 /// One attempt to open a stream. If it succeeds, this lives as long as the stream.
 struct Attempt {
     shared: Arc<DaemonState>,
-    inbox: mpsc::Sender<Ask>,
     peer: NodeId,
     lane: Lane,
     serial: u64,
@@ -276,15 +272,13 @@ impl Attempt {
             serial: self.serial,
             news,
         };
-        self.inbox.send(Ask::Link(report)).await.is_ok()
+        self.shared.inbox.send(Ask::Link(report)).await.is_ok()
     }
 
     async fn connect(&self) -> Result<PeerClient<Channel>, String> {
         if self.shared.leads() {
             // The peer refuses a Hello without a cluster, and this node may be writing down that it has founded one.
-            let mut cluster = self.shared.cluster.subscribe();
-            let bound = cluster.wait_for(Option::is_some);
-            let _ = tokio::time::timeout(CONNECT_DEADLINE, bound).await;
+            let _ = tokio::time::timeout(CONNECT_DEADLINE, self.shared.wait_for_cluster()).await;
         }
         connect(&self.shared, self.peer, CONNECT_DEADLINE).await
     }

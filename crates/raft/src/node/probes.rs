@@ -5,27 +5,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raft_core::{Boot, Input, NodeId, Term};
-use tokio::sync::mpsc;
 use wire::raft::{DiscoverReply, DiscoverRequest, ProbeReply, ProbeRequest};
 
 use crate::convert;
 use crate::limits::{DISCOVER_DEADLINE, PROBE_DEADLINE, SECURE_PROBE_DEADLINE};
 use crate::net::status_line;
-use crate::node::ask::Ask;
 use crate::node::links::connect;
 use crate::say;
 use crate::shared::DaemonState;
 
 /// Asks another node: "do you lead this term?" (rule: lost leader) A task waits for the answer, and gives it to the
 /// core. No answer in time counts as no.
-pub fn probe(
-    shared: &Arc<DaemonState>,
-    inbox: &mpsc::Sender<Ask>,
-    peer: NodeId,
-    boot: Boot,
-    term: Term,
-) {
-    let (shared, inbox) = (shared.clone(), inbox.clone());
+pub fn probe(shared: Arc<DaemonState>, peer: NodeId, boot: Boot, term: Term) {
     tokio::spawn(async move {
         let deadline = match shared.identity() {
             None => PROBE_DEADLINE,
@@ -45,21 +36,20 @@ pub fn probe(
             }
             Err(_) => false,
         };
-        let _ = inbox
-            .send(Ask::Input(Input::Probed {
+        shared
+            .send_to_core(Input::Probed {
                 peer,
                 boot,
                 term,
                 leads,
-            }))
+            })
             .await;
     });
 }
 
 /// Asks what is on the peer's disk now (rule: rolled-back disk), and shows it what it has told before (rule: receipts). If
 /// there is no answer, the core asks again later.
-pub fn challenge(shared: &Arc<DaemonState>, inbox: &mpsc::Sender<Ask>, peer: NodeId, number: u64) {
-    let (shared, inbox) = (shared.clone(), inbox.clone());
+pub fn challenge(shared: Arc<DaemonState>, peer: NodeId, number: u64) {
     tokio::spawn(async move {
         let asked = tokio::time::timeout(DISCOVER_DEADLINE, ask_disk(&shared, peer)).await;
         match asked {
@@ -72,7 +62,7 @@ pub fn challenge(shared: &Arc<DaemonState>, inbox: &mpsc::Sender<Ask>, peer: Nod
                     durable_index: reply.durable_index,
                     challenged: Some(number),
                 };
-                let _ = inbox.send(Ask::Input(hello)).await;
+                shared.send_to_core(hello).await;
             }
             Ok(Err(reason)) => say!(debug, "CONNERROR", "challenge to {peer}: {reason}"),
             _ => say!(debug, "CONNERROR", "challenge to {peer}: no answer"),

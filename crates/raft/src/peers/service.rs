@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex};
 
 use raft_core::{ClusterId, Configuration, Format, Input, NodeId, OLDEST_FORMAT};
 use raft_node::streams::Lane;
-use tokio::sync::{Semaphore, mpsc};
+use tokio::sync::Semaphore;
 use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::metadata::AsciiMetadataValue;
@@ -24,16 +24,15 @@ use wire::tls::Speaker;
 use crate::convert;
 use crate::limits::{CONFIRM_DEADLINE, HELLO_DEADLINE, INBOUND_BYTES, MAX_PEERS, REFUSALS_LOGGED};
 use crate::locked;
-use crate::node::ask::{Ask, confirm, look};
 use crate::node::disk::Disk;
-use crate::node::disk_space::DiskSpace;
-use crate::node::inbound::{Replaced, Streams};
 use crate::node::links::{RECOVERED, REFUSAL_HEADER, STAY_OUT, TAKE_A_NEW_ID, VOTERS_HEADER};
 use crate::peers::asked_back::{AskedBack, Said};
 use crate::peers::stopping;
 use crate::say;
 use crate::shared::DaemonState;
 use crate::shared::addresses::Address;
+use crate::shared::inbound::Replaced;
+use crate::shared::inbox::Ask;
 use crate::shared::securing::no_node;
 use crate::state_machine::comparison;
 use crate::state_machine::snapshots::Snapshots;
@@ -41,12 +40,11 @@ use crate::state_machine::snapshots::Snapshots;
 #[derive(Clone)]
 pub struct PeerService {
     shared: Arc<DaemonState>,
-    inbox: mpsc::Sender<Ask>,
-    space: Arc<DiskSpace>,
+
     snapshots: Snapshots,
     disk: Disk,
     inbound_bytes: Arc<Semaphore>,
-    streams: Arc<Streams>,
+
     asked_back: Arc<AskedBack>,
     /// When a refusal of each address was last logged.
     refusals: Arc<Mutex<HashMap<IpAddr, Instant>>>,
@@ -62,23 +60,12 @@ enum End {
 }
 
 impl PeerService {
-    /// Makes the service from the parts of the daemon that it uses.
-    pub fn new(
-        shared: Arc<DaemonState>,
-        inbox: mpsc::Sender<Ask>,
-        space: Arc<DiskSpace>,
-        snapshots: Snapshots,
-        streams: Arc<Streams>,
-        disk: Disk,
-    ) -> PeerService {
+    pub fn new(shared: Arc<DaemonState>, snapshots: Snapshots, disk: Disk) -> PeerService {
         PeerService {
             disk,
             shared,
-            inbox,
-            space,
             snapshots,
             inbound_bytes: Arc::new(Semaphore::new(INBOUND_BYTES)),
-            streams,
             asked_back: Arc::default(),
             refusals: Arc::default(),
         }
@@ -106,13 +93,6 @@ impl PeerService {
             return Err(other_cluster(ours, Some(cluster)));
         }
         Ok(node)
-    }
-
-    /// Whether a majority confirms its leader now, as for a read (rule: to whom a cluster gives way).
-    async fn is_led(&self) -> bool {
-        let deadline = Instant::now() + CONFIRM_DEADLINE;
-        self.shared.core().leader.is_some()
-            && matches!(confirm(&self.inbox, deadline).await, Some(Ok(_)))
     }
 
     /// Serves one stream, in a task of its own. When the connection breaks, the future of the call is dropped at once,
@@ -158,9 +138,12 @@ impl PeerService {
             call.connection().keep();
         }
         let is_voter = self.shared.core().latest.is_voter(peer);
-        let registered = self.streams.register(peer, lane, boot, cluster, is_voter);
+        let registered = self
+            .shared
+            .inbound
+            .register(peer, lane, boot, cluster, is_voter);
         let (serial, mut replaced) = registered?;
-        self.tell(input).await;
+        self.shared.send_to_core(input).await;
         let mut stopping = self.shared.stopping.subscribe();
         let mut plain_text = self.shared.hears_plain_text.subscribe();
         let end = tokio::select! {
@@ -172,7 +155,7 @@ impl PeerService {
             Ok(replaced) = &mut replaced => End::Replaced(replaced),
             _ = stopping.wait_for(|stopping| *stopping) => End::Goodbye,
         };
-        self.streams.remove(peer, lane, serial);
+        self.shared.inbound.remove(peer, lane, serial);
         self.ended(peer, lane, end).await
     }
 
@@ -212,13 +195,9 @@ impl PeerService {
             }
         };
         if is_gone && lane == Lane::Bulk {
-            self.tell(Input::StreamEnded { peer }).await;
+            self.shared.send_to_core(Input::StreamEnded { peer }).await;
         }
         Ok(Response::new(pb::PeerGoodbye {}))
-    }
-
-    async fn tell(&self, input: Input) {
-        let _ = self.inbox.send(Ask::Input(input)).await;
     }
 
     /// Reads the messages of a peer and gives them to the core, until the stream ends. A message that no correct node
@@ -265,7 +244,7 @@ impl PeerService {
             if lane == Lane::Bulk {
                 // If the disk is full, the entries stay in the stream until there is room. Votes and heartbeats have
                 // another stream.
-                self.space.wait(cost as u64, &self.shared).await;
+                self.disk.space.wait(cost as u64, &self.shared).await;
             }
             let permits = u32::try_from(cost.min(INBOUND_BYTES)).unwrap_or(u32::MAX);
             let Ok(permit) = self.inbound_bytes.clone().acquire_many_owned(permits).await else {
@@ -276,7 +255,7 @@ impl PeerService {
                 message,
                 permit,
             };
-            if self.inbox.send(input).await.is_err() {
+            if self.shared.inbox.send(input).await.is_err() {
                 return End::Goodbye;
             }
         }
@@ -381,7 +360,7 @@ impl PeerService {
         match (ours, theirs) {
             (Some(ours), Some(theirs)) if ours == theirs => Ok(()),
             (Some(_), None) if lane == Lane::Small && core.latest.contains(peer) => Ok(()),
-            (None, Some(theirs)) => match self.streams.cluster_heard() {
+            (None, Some(theirs)) => match self.shared.inbound.cluster_heard() {
                 Some(other) if other != theirs => Err(other_cluster(Some(other), Some(theirs))),
                 _ => Ok(()),
             },
@@ -552,7 +531,7 @@ impl Peer for PeerService {
         self.asked_back
             .check(&self.shared, from, said, remote)
             .await?;
-        let answer = stopping::answer(&self.inbox, from, &request).await;
+        let answer = stopping::answer(&self.shared, from, &request).await;
         answer.map(Response::new)
     }
 
@@ -612,7 +591,9 @@ impl Peer for PeerService {
         let most = self.shared.config.max_batch_bytes;
         let entries = self.disk.read(from, question.anchor.index, most).await;
         let entries = entries.unwrap_or_default();
-        let answer = look(&self.inbox, move |raft, _| raft.answer(&question, entries));
+        let answer = self
+            .shared
+            .read_core(move |raft, _| raft.answer(&question, entries));
         let stopping = || Status::unavailable("this daemon is stopping");
         let answer = answer.await.ok_or_else(stopping)?;
         Ok(Response::new(convert::repair_answer(&answer)))
@@ -657,7 +638,9 @@ impl Peer for PeerService {
         }
         let is_taken_out = from.is_some_and(|from| self.shared.is_taken_out(from));
         // A cluster that is about to end does not count as led (rule: to whom a cluster gives way).
-        let is_led = is_led && !self.shared.core().is_dissolving && self.is_led().await;
+        let is_led = is_led
+            && !self.shared.core().is_dissolving
+            && self.shared.is_led(CONFIRM_DEADLINE).await;
         // The question to the majority took a while, so the state may have changed.
         let core = self.shared.core();
         let (term, durable_index) = core.claim;

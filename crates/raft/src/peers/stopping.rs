@@ -8,20 +8,19 @@
 use std::time::Duration;
 
 use raft_core::{Boot, NodeId, RoleName};
-use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tonic::{Code, Status};
 use wire::raft::{StopReply, StopRequest};
 
 use crate::limits::{CONNECT_DEADLINE, FORWARD_RETRY, STOP_GRACE};
 use crate::net::status_line;
-use crate::node::ask::{Ask, ask};
 use crate::node::links::connect;
 use crate::shared::DaemonState;
+use crate::shared::inbox::Ask;
 
 /// Tells the leader that this node stops, and waits until the cluster is ready for that, but no longer than
 /// [`STOP_GRACE`]. If this node leads, it hands over first. Returns the decision, for people.
-pub async fn tell_leader(shared: &DaemonState, inbox: &mpsc::Sender<Ask>) -> String {
+pub async fn tell_leader(shared: &DaemonState) -> String {
     let until = Instant::now() + STOP_GRACE;
     // An election that is under way ends within this time.
     let patience = shared.config.elect_timeout_max * 2;
@@ -37,7 +36,7 @@ pub async fn tell_leader(shared: &DaemonState, inbox: &mpsc::Sender<Ask>) -> Str
         let told = async {
             match now.leader {
                 Some(leader) if now.role != RoleName::Leader => tell(shared, leader, grace).await,
-                _ => decide(inbox, shared.id, shared.boot, grace).await,
+                _ => decide(shared, shared.id, shared.boot, grace).await,
             }
         };
         let succeeded = async {
@@ -83,12 +82,12 @@ async fn tell(shared: &DaemonState, leader: NodeId, grace: Duration) -> Result<S
 ///
 /// This node does not lead, or has lost the leadership meanwhile.
 pub async fn answer(
-    inbox: &mpsc::Sender<Ask>,
+    shared: &DaemonState,
     node: NodeId,
     request: &StopRequest,
 ) -> Result<StopReply, Status> {
     let grace = Duration::from_millis(request.grace_ms.into()).min(STOP_GRACE);
-    let decided = tokio::time::timeout(grace, decide(inbox, node, request.boot, grace)).await;
+    let decided = tokio::time::timeout(grace, decide(shared, node, request.boot, grace)).await;
     match decided {
         Ok(Ok(sentence)) => Ok(StopReply { sentence }),
         Ok(Err(reason)) => Err(Status::failed_precondition(reason)),
@@ -97,7 +96,7 @@ pub async fn answer(
 }
 
 async fn decide(
-    inbox: &mpsc::Sender<Ask>,
+    shared: &DaemonState,
     node: NodeId,
     boot: Boot,
     grace: Duration,
@@ -108,6 +107,6 @@ async fn decide(
         grace,
         reply,
     };
-    let decided = ask(inbox, stops).await;
+    let decided = shared.ask_driver(stops).await;
     decided.ok_or_else(|| "the node that was asked does not lead".to_owned())
 }

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use raft_core::{Configuration, NodeId, RoleName};
 
-use crate::node::ask::Inspection;
 use crate::shared::DaemonState;
+use crate::shared::inbox::Inspection;
 
 /// `/readyz` waits this long for the leader and its majority.
 pub const READY_DEADLINE: Duration = Duration::from_secs(1);

@@ -7,16 +7,15 @@ use std::time::Duration;
 use raft_client::Survey;
 use raft_core::{Configuration, FIRST_VERSION, NodeId, RoleName, Version};
 use serde_json::Value;
-use tokio::sync::mpsc;
 use wire::raft as pb;
 
 use crate::cluster::membership::MemberView;
 use crate::cluster::recovery;
 use crate::locked;
-use crate::node::ask::{Ask, Inspection, inspect};
 use crate::reports::readiness::Facts;
 use crate::shared::DaemonState;
 use crate::shared::credentials::ending;
+use crate::shared::inbox::Inspection;
 
 /// A new leader names no node that has not reported any version yet before it has led for so long.
 const REPORTS_PATIENCE: Duration = Duration::from_secs(10);
@@ -32,13 +31,9 @@ const NOT_MEANT: &str = "whoever reaches this node over the network may do every
 
 /// Collects what `raft-client status` shows: this node, all nodes that it knows, and everything that a person
 /// should look at.
-pub async fn status(
-    shared: &DaemonState,
-    inbox: &mpsc::Sender<Ask>,
-    view: &MemberView,
-) -> pb::StatusReply {
+pub async fn status(shared: &DaemonState, view: &MemberView) -> pb::StatusReply {
     let core = shared.core();
-    let inspection = inspect(inbox).await;
+    let inspection = shared.inspect_core().await;
     let configuration = &core.latest;
     let not_serving = Facts::gather(shared, inspection.as_ref()).why_not();
     let machine = shared.machine.borrow().clone();

@@ -20,12 +20,11 @@ use wire::state_machine as pb;
 
 use crate::limits::{MAX_TITLE_CHARS, SMALL_QUEUE, SNAPSHOT_BEGIN_DEADLINE};
 use crate::locked;
-use crate::node::ask::{Ask, look};
-use crate::node::committed::Committed;
 use crate::node::disk::Disk;
-use crate::node::waiters::{Answers, Waiters};
 use crate::say;
+use crate::shared::inbox::{Ask, look};
 use crate::shared::stages::Stage;
+use crate::shared::waiters::Answers;
 use crate::shared::{DaemonState, LookAtSessions, MachineView};
 use crate::state_machine::connection::{self, Connection};
 use crate::state_machine::quarantine;
@@ -43,10 +42,9 @@ const CONTRADICTION_ALARM: &str = "contradiction";
 
 pub struct Apply {
     shared: Arc<DaemonState>,
-    inbox: mpsc::Sender<Ask>,
-    committed: Arc<Committed>,
+
     disk: Disk,
-    waiters: Arc<Waiters>,
+
     snapshots: Snapshots,
     commits: Commits,
     /// The connection of the present epoch.
@@ -66,14 +64,7 @@ pub struct Apply {
 
 impl Apply {
     /// Makes the task from the parts of the daemon that it uses. `digest_commits` begins with [`Apply::run`].
-    pub fn new(
-        shared: Arc<DaemonState>,
-        inbox: mpsc::Sender<Ask>,
-        committed: Arc<Committed>,
-        disk: Disk,
-        waiters: Arc<Waiters>,
-        snapshots: Snapshots,
-    ) -> Apply {
+    pub fn new(shared: Arc<DaemonState>, disk: Disk, snapshots: Snapshots) -> Apply {
         let config = &shared.config;
         let most = (config.max_batch_entries, config.max_batch_bytes);
         let (looks, looked) = mpsc::channel(SMALL_QUEUE);
@@ -81,10 +72,7 @@ impl Apply {
         Apply {
             commits: Commits::new(shared.boot, most),
             shared,
-            inbox,
-            committed,
             disk,
-            waiters,
             snapshots,
             connection: None,
             ending: None,
@@ -98,15 +86,13 @@ impl Apply {
     /// Gives committed entries to the state machine, for as long as the daemon runs. Also takes snapshots when they are
     /// due, and ends sessions that nobody uses.
     pub async fn run(mut self) {
-        let mut cluster = self.shared.cluster.subscribe();
-        let cluster = cluster.wait_for(Option::is_some).await;
-        let Ok(Some(cluster)) = cluster.map(|cluster| *cluster) else {
+        let Some(cluster) = self.shared.wait_for_cluster().await else {
             return;
         };
         if let Some(index) = quarantine::continue_at_start(&self.shared, cluster).await {
             self.commits.was_astray(index);
         }
-        let mut index = self.committed.index.subscribe();
+        let mut index = self.shared.committed.index.subscribe();
         let mut machine = self.shared.machine.subscribe();
         let mut sweep = sessions::sweeps(&self.shared);
         loop {
@@ -173,7 +159,7 @@ impl Apply {
                 Ok(apply_state) => {
                     locked(&self.shared.history).forget();
                     self.commits.take_up(apply_state);
-                    self.waiters.passed(position.index);
+                    self.shared.waiters.passed(position.index);
                     self.publish(|_| ());
                 }
                 Err(reason) => {
@@ -330,7 +316,7 @@ impl Apply {
 
     /// The core is told at once that the state machine has connected or disconnected, or has another timer.
     async fn look_at_machine(&self) {
-        let _ = self.inbox.send(Ask::LookAtMachine).await;
+        let _ = self.shared.inbox.send(Ask::MachineChanged).await;
     }
 
     // ---- batches ----
@@ -354,7 +340,7 @@ impl Apply {
         }
         // An entry that depends on the outcome of one before it, and all after it, must wait for the next batch.
         let (sent, left) = self.commits.admit(entries);
-        self.committed.put_back(left);
+        self.shared.committed.put_back(left);
         let sent: Vec<pb::Entry> = sent.into_iter().map(to_wire).collect();
         let count = sent.len();
         let metrics = &self.shared.metrics;
@@ -389,10 +375,10 @@ impl Apply {
             ..
         } = batch;
         let count = usize::try_from(to + 1 - from).unwrap_or(usize::MAX);
-        if let Some(entries) = self.committed.take(from, count, max_bytes) {
+        if let Some(entries) = self.shared.committed.take(from, count, max_bytes) {
             return Some(entries);
         }
-        let first_in_memory = self.committed.first().filter(|first| *first > from);
+        let first_in_memory = self.shared.committed.first().filter(|first| *first > from);
         let to = first_in_memory.map_or(to, |first| to.min(first - 1));
         let entries = self.disk.read(from, to, max_bytes).await;
         entries.ok().filter(|entries| !entries.is_empty())
@@ -430,8 +416,7 @@ impl Apply {
     }
 
     async fn end_sessions(&mut self) {
-        let (shared, inbox) = (&self.shared, &self.inbox);
-        sessions::end_unused(shared, inbox, &self.commits, &mut self.ending).await;
+        sessions::end_unused(&self.shared, &self.commits, &mut self.ending).await;
     }
 
     /// Records the outcomes of a batch, for clients and for comparisons with other nodes. `state` has the hash of the state, if
@@ -443,7 +428,7 @@ impl Apply {
         state: (Option<u64>, u64),
     ) {
         let is_doubted = self.shared.machine.borrow().quarantine.is_some();
-        let waiters = &self.waiters;
+        let waiters = &self.shared.waiters;
         self.shared.metrics.stages.passed(Stage::Execute, applied);
         let (now, mut answers) = (Instant::now(), Answers::default());
         let mut history = locked(&self.shared.history);
@@ -511,7 +496,11 @@ impl Apply {
     async fn begin_snapshot(&mut self, applied: Index) -> Result<Taken, String> {
         let log_time_ms = self.commits.apply_state.log_time_ms;
         let meta = move |raft: &Raft, _| raft.snapshot_meta(applied, log_time_ms);
-        let meta = look(&self.inbox, meta).await.ok_or("the daemon stops")?;
+        let meta = self
+            .shared
+            .read_core(meta)
+            .await
+            .ok_or("the daemon stops")?;
         let meta = meta.ok_or_else(|| format!("entry {applied} is not in the log"))?;
         let (format, first, rest) = begin_telling(self.connection.as_mut()).await?;
         Ok(Taken {
@@ -543,7 +532,9 @@ impl Apply {
             index: first.index,
             term: first.term,
         };
-        let meta = look(&self.inbox, move |raft, _| raft.meta_of_state(position));
+        let meta = self
+            .shared
+            .read_core(move |raft, _| raft.meta_of_state(position));
         let meta = meta.await.ok_or("the daemon stops")?;
         Ok(Taken {
             meta: meta.ok_or("this node has no log")?,

@@ -9,14 +9,14 @@ use std::time::Duration;
 
 use raft_core::{Index, Payload, Refusal, SessionTable};
 use raft_node::commits::Commits;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, Interval, MissedTickBehavior, timeout_at};
 
 use crate::limits::{END_PATIENCE, SESSION_SWEEP_INTERVAL, SESSION_SWEEPS};
-use crate::node::ask::{Ask, confirm, inspect};
 use crate::say;
 use crate::shared::DaemonState;
+use crate::shared::inbox::Ask;
 
 /// When to look for idle sessions.
 pub fn sweeps(shared: &DaemonState) -> Interval {
@@ -29,7 +29,6 @@ pub fn sweeps(shared: &DaemonState) -> Interval {
 /// If this node leads, and the last `round` is over, proposes to end the sessions that nobody uses.
 pub async fn end_unused(
     shared: &Arc<DaemonState>,
-    inbox: &mpsc::Sender<Ask>,
     commits: &Commits,
     round: &mut Option<JoinHandle<()>>,
 ) {
@@ -37,7 +36,11 @@ pub async fn end_unused(
     if is_under_way || commits.apply_state.table.is_empty() || !shared.leads() {
         return;
     }
-    let Some(now) = inspect(inbox).await.and_then(|core| core.log_time_ms) else {
+    let Some(now) = shared
+        .inspect_core()
+        .await
+        .and_then(|core| core.log_time_ms)
+    else {
         return;
     };
     let unused = commits.unused_sessions(now, shared.config.session_timeout);
@@ -48,7 +51,7 @@ pub async fn end_unused(
     if !commits.lacks_places() {
         say!(info, "SESSION", "{} idle sessions are to end", unused.len());
     }
-    *round = Some(end(unused, inbox, END_PATIENCE));
+    *round = Some(end(unused, shared, END_PATIENCE));
 }
 
 /// Whether an entry with this sequence may be appended: no other one that was never applied falls out of its session for it
@@ -58,7 +61,6 @@ pub async fn end_unused(
 /// This node cannot find it out now. Nothing was appended.
 pub async fn has_room(
     shared: &DaemonState,
-    inbox: &mpsc::Sender<Ask>,
     (session, sequence, open): (Index, u64, u64),
     deadline: Instant,
 ) -> Result<bool, Refusal> {
@@ -79,7 +81,7 @@ pub async fn has_room(
         return Ok(true);
     }
     // The client may have heard of entries that this node has not applied yet.
-    let index = match confirm(inbox, deadline).await {
+    let index = match shared.read_index(deadline).await {
         Some(Ok(index)) => index,
         Some(Err(not_leader @ Refusal::NotLeader { .. })) => return Err(not_leader),
         _ => return Err(Refusal::Overloaded),
@@ -97,7 +99,7 @@ pub async fn has_room(
 /// `patience`.
 pub fn end(
     sessions: Vec<(Index, Index)>,
-    inbox: &mpsc::Sender<Ask>,
+    shared: &DaemonState,
     patience: Duration,
 ) -> JoinHandle<()> {
     let mut answers = Vec::with_capacity(sessions.len());
@@ -113,7 +115,7 @@ pub fn end(
             arrived,
             reply,
         };
-        if inbox.try_send(proposal).is_err() {
+        if shared.inbox.try_send(proposal).is_err() {
             break; // There is more to do than this; the next look finds them again.
         }
         answers.push(answer);

@@ -36,10 +36,7 @@ use crate::limits::{
 };
 use crate::locked;
 use crate::net::status_line;
-use crate::node::ask::Ask;
 use crate::node::disk::Disk;
-use crate::node::disk_space::DiskSpace;
-use crate::node::inbound::Streams;
 use crate::say;
 use crate::shared::DaemonState;
 use save::Unread;
@@ -57,11 +54,8 @@ const DAMAGE_ALARM: &str = "snapshot-damaged";
 pub struct Snapshots {
     store: SnapshotStore,
     shared: Arc<DaemonState>,
-    inbox: mpsc::Sender<Ask>,
     disk: Disk,
-    space: Arc<DiskSpace>,
-    /// The other nodes that speak to this one.
-    streams: Arc<Streams>,
+
     state: Arc<Coordination>,
 }
 
@@ -104,16 +98,8 @@ impl Snapshots {
     /// Raises an alarm if a snapshot in `store` is damaged.
     ///
     /// `store` must be in the folder of the log: the log removes entries only if it finds a snapshot there that covers
-    /// them. `inbox` leads to the core, which must know each new snapshot. `space` says whether the disk has room for
-    /// one more.
-    pub fn new(
-        store: SnapshotStore,
-        shared: Arc<DaemonState>,
-        inbox: mpsc::Sender<Ask>,
-        disk: Disk,
-        space: Arc<DiskSpace>,
-        streams: Arc<Streams>,
-    ) -> Snapshots {
+    /// them.
+    pub fn new(store: SnapshotStore, shared: Arc<DaemonState>, disk: Disk) -> Snapshots {
         for damaged in store.damaged() {
             shared.alarm(DAMAGE_ALARM, Some(damaged.to_string()));
         }
@@ -134,10 +120,8 @@ impl Snapshots {
         Snapshots {
             store,
             shared,
-            inbox,
             disk,
-            space,
-            streams,
+
             state: Arc::new(state),
         }
     }
@@ -262,7 +246,7 @@ impl Snapshots {
             snapshot,
             keep_from,
         };
-        let _ = self.inbox.send(Ask::Input(taken)).await;
+        self.shared.send_to_core(taken).await;
     }
 
     /// There is a good snapshot in the place of a damaged one.
@@ -282,7 +266,7 @@ impl Snapshots {
         } = taken;
         let position = meta.position;
         let store = store.clone();
-        let space = self.space.clone();
+        let space = self.disk.space.clone();
         // The new snapshot may be larger than the last one. Each chunk is checked again.
         space.check_disk(self.newest().map_or(0, |newest| newest.file_bytes))?;
         let (sender, mut chunks) = mpsc::channel::<Bytes>(SNAPSHOT_PARTS);

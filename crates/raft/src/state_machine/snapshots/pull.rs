@@ -17,7 +17,6 @@ use crate::limits::{
     SNAPSHOT_PARTS, SNAPSHOT_REFUSED_PAUSE,
 };
 use crate::net::status_line;
-use crate::node::ask::tell;
 use crate::node::driver::FETCH_ALARM;
 use crate::node::links::connect;
 use crate::say;
@@ -75,7 +74,9 @@ impl Snapshots {
         let snapshot = info.meta;
         // This waits until the disk has the order to replace the log. Otherwise the next offer could fetch a newer
         // snapshot, and this file would be removed too early.
-        tell(&self.inbox, Input::SnapshotReceived { snapshot }).await;
+        self.shared
+            .tell_core(Input::SnapshotReceived { snapshot })
+            .await;
     }
 
     fn not_pulled(&self, from: NodeId, reason: &str) {
@@ -95,7 +96,7 @@ impl Snapshots {
         let cluster = self
             .shared
             .cluster_id()
-            .or_else(|| self.streams.cluster_heard())
+            .or_else(|| self.shared.inbound.cluster_heard())
             .ok_or("this node has heard no cluster")?;
         let store = self.store.clone();
         let begun = joined(spawn_blocking(move || store.begun())).await?;
@@ -114,7 +115,8 @@ impl Snapshots {
         };
         let offer = ask_for_offer(&mut client, request.clone()).await?;
         fetch.check_offer(offer.position, committed, self.shared.core().term)?;
-        self.space
+        self.disk
+            .space
             .check_disk(offer.file_bytes.saturating_sub(partial_bytes))?;
         let store = self.store.clone();
         let receive = move || store.receive(offer, cluster, MAX_SNAPSHOT_BYTES);
@@ -154,7 +156,7 @@ impl Snapshots {
         mut receiver: SnapshotReceiver,
     ) -> Result<SnapshotReceiver, String> {
         let (sender, mut parts) = mpsc::channel::<Bytes>(SNAPSHOT_PARTS);
-        let space = self.space.clone();
+        let space = self.disk.space.clone();
         let writing = spawn_blocking(move || {
             while let Some(part) = parts.blocking_recv() {
                 let written = space

@@ -36,7 +36,7 @@ impl Snapshots {
             self.want(at_least);
         } else if at_least == committed + 1 && self.shared.leads() {
             // This order changes nothing, because no session has the number 0.
-            sessions::end(vec![(0, 0)], &self.inbox, END_PATIENCE);
+            sessions::end(vec![(0, 0)], &self.shared, END_PATIENCE);
         }
         let newest = newest?;
         let asked = position

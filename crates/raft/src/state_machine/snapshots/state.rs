@@ -120,7 +120,7 @@ impl Snapshots {
         let one = self.state.telling_state.acquire().await;
         let _one = one.map_err(|error| error.to_string())?;
         let folder = self.shared.config.data_dir.join(STATE_FOLDER);
-        let space = self.space.clone();
+        let space = self.disk.space.clone();
         space.check_disk(reader.info().file_bytes)?;
         let copy = move || {
             let as_text = |error: SnapshotError| error.to_string();

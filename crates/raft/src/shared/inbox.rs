@@ -9,14 +9,15 @@ use raft_core::{
     Raft, Refusal, Time,
 };
 use raft_node::streams::Lane;
-use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
-use tokio::time::Instant;
+use tokio::sync::{OwnedSemaphorePermit, oneshot};
+use tokio::time::{Instant, timeout, timeout_at};
 use wire::raft::ErrorKind;
 
-use crate::node::waiters::TimedAnswer;
+use crate::shared::DaemonState;
+use crate::shared::waiters::TimedAnswer;
 
 /// Reads something in the core, and sends it to the task that has asked.
-type Look = Box<dyn FnOnce(&Raft, Time) + Send>;
+type ReadCore = Box<dyn FnOnce(&Raft, Time) + Send>;
 
 /// What a task tells the driver, or asks it.
 pub enum Ask {
@@ -64,7 +65,7 @@ pub enum Ask {
         reply: oneshot::Sender<Result<Index, Refusal>>,
     },
     /// The state machine has connected or disconnected, or has another timer, and the core must know that at once.
-    LookAtMachine,
+    MachineChanged,
     /// A node leaves for good.
     Leave {
         node: NodeId,
@@ -84,7 +85,7 @@ pub enum Ask {
         reply: oneshot::Sender<String>,
     },
     /// Reads something in the core. It must be quick: the driver does nothing else meanwhile.
-    Look(Look),
+    ReadCore(ReadCore),
     /// Say goodbye to the peers and end.
     Stop {
         /// Answered when the peers have been told.
@@ -110,34 +111,6 @@ pub enum LinkNews {
         /// The peer says that this node may not go on under its id (rules: removed for good; rolled-back disk).
         refused: Option<IdRefusal>,
     },
-}
-
-/// Sends the driver what `ask` makes, and waits for the answer. None: the driver has stopped, or dropped the question.
-pub async fn ask<T>(
-    inbox: &mpsc::Sender<Ask>,
-    ask: impl FnOnce(oneshot::Sender<T>) -> Ask,
-) -> Option<T> {
-    let (reply, answer) = oneshot::channel();
-    inbox.send(ask(reply)).await.ok()?;
-    answer.await.ok()
-}
-
-/// Tells the core, and waits until it knows. None: the driver has stopped.
-pub async fn tell(inbox: &mpsc::Sender<Ask>, input: Input) -> Option<()> {
-    ask(inbox, |done| Ask::Tell { input, done }).await
-}
-
-/// What `look` finds in the core now. None: the driver has stopped.
-pub async fn look<T: Send + 'static>(
-    inbox: &mpsc::Sender<Ask>,
-    look: impl FnOnce(&Raft, Time) -> T + Send + 'static,
-) -> Option<T> {
-    let question = |reply: oneshot::Sender<T>| {
-        Ask::Look(Box::new(move |raft: &Raft, now| {
-            drop(reply.send(look(raft, now)))
-        }))
-    };
-    ask(inbox, question).await
 }
 
 /// The kind of error that clients hear when the core refuses something.
@@ -181,31 +154,66 @@ pub struct Inspection {
 /// If the driver does not answer within this time, it has stopped.
 const INSPECTION_DEADLINE: Duration = Duration::from_millis(500);
 
-/// Asks the core for what only it knows. None: the driver has stopped.
-pub async fn inspect(inbox: &mpsc::Sender<Ask>) -> Option<Inspection> {
-    let inspection = look(inbox, |raft, now| Inspection {
-        peers: raft.peers(),
-        now,
-        log_time_ms: raft.log_time_ms(),
-        health: raft.health(),
-        date_ms: raft.date_ms(),
-        clocks_ms: clocks_ms(raft),
-    });
-    let inspection = tokio::time::timeout(INSPECTION_DEADLINE, inspection);
-    inspection.await.ok()?
+impl DaemonState {
+    /// Queues an input for the core, and does not wait for its effects. If the driver has stopped, the input is dropped.
+    pub async fn send_to_core(&self, input: Input) {
+        let _ = self.inbox.send(Ask::Input(input)).await;
+    }
+
+    /// Gives an input to the core, and waits until the core has it. None: the driver has stopped.
+    pub async fn tell_core(&self, input: Input) -> Option<()> {
+        self.ask_driver(|done| Ask::Tell { input, done }).await
+    }
+
+    /// Sends the driver the request that `ask` makes, and waits for the answer. None: the driver has stopped, or dropped the
+    /// request.
+    pub async fn ask_driver<T>(&self, ask: impl FnOnce(oneshot::Sender<T>) -> Ask) -> Option<T> {
+        let (reply, answer) = oneshot::channel();
+        self.inbox.send(ask(reply)).await.ok()?;
+        answer.await.ok()
+    }
+
+    /// Lets the driver call `read` with the core, and returns the result. None: the driver has stopped.
+    pub async fn read_core<T: Send + 'static>(
+        &self,
+        read: impl FnOnce(&Raft, Time) -> T + Send + 'static,
+    ) -> Option<T> {
+        let question = |reply: oneshot::Sender<T>| {
+            let read = move |raft: &Raft, now| drop(reply.send(read(raft, now)));
+            Ask::ReadCore(Box::new(read))
+        };
+        self.ask_driver(question).await
+    }
+
+    /// Asks the core for what only it knows. None: the driver has stopped.
+    pub async fn inspect_core(&self) -> Option<Inspection> {
+        let inspection = self.read_core(|raft, now| Inspection {
+            peers: raft.peers(),
+            now,
+            log_time_ms: raft.log_time_ms(),
+            health: raft.health(),
+            date_ms: raft.date_ms(),
+            clocks_ms: clocks_ms(raft),
+        });
+        timeout(INSPECTION_DEADLINE, inspection).await.ok()?
+    }
+
+    /// ReadIndex: the leader confirms that a majority still follows it, and names its commit index. `None` if this node is
+    /// stopping.
+    pub async fn read_index(&self, deadline: Instant) -> Option<Result<Index, Refusal>> {
+        let asked = self.ask_driver(|reply| Ask::ReadIndex { deadline, reply });
+        let answered = timeout_at(deadline, asked).await;
+        answered.unwrap_or(Some(Err(Refusal::Deadline)))
+    }
+
+    /// Whether this node knows a leader, and a majority confirms within `patience` that it follows that leader.
+    pub async fn is_led(&self, patience: Duration) -> bool {
+        let deadline = Instant::now() + patience;
+        self.leader().is_some() && matches!(self.read_index(deadline).await, Some(Ok(_)))
+    }
 }
 
 fn clocks_ms(raft: &Raft) -> BTreeMap<NodeId, u64> {
     let voters = raft.configuration().1.all_voters().into_iter();
     voters.map(|voter| (voter, raft.clock_ms(voter))).collect()
-}
-
-/// Asks the leader to confirm, from now on, that a majority follows it. `None` if this node is stopping.
-pub async fn confirm(
-    inbox: &mpsc::Sender<Ask>,
-    deadline: Instant,
-) -> Option<Result<Index, Refusal>> {
-    let asked = ask(inbox, |reply| Ask::ReadIndex { deadline, reply });
-    let answered = tokio::time::timeout_at(deadline, asked).await;
-    answered.unwrap_or(Some(Err(Refusal::Deadline)))
 }

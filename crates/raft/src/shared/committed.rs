@@ -12,6 +12,7 @@ use tokio::sync::watch;
 use crate::limits::COMMITTED_BYTES;
 use crate::locked;
 
+#[derive(Default)]
 pub struct Committed {
     /// Everything up to here is committed and durable in this node's own log (rule: durable before applied).
     pub index: watch::Sender<Index>,
@@ -22,15 +23,6 @@ pub struct Committed {
 struct Queue {
     entries: VecDeque<Entry>,
     bytes: usize,
-}
-
-impl Default for Committed {
-    fn default() -> Committed {
-        Committed {
-            index: watch::Sender::new(0),
-            queue: Mutex::default(),
-        }
-    }
 }
 
 impl Committed {
@@ -59,18 +51,13 @@ impl Committed {
 }
 
 impl Queue {
+    /// Appends entries, and drops the oldest ones beyond `bytes_max`. After a gap in the indices, all older ones are dropped.
     fn push(&mut self, entries: Vec<Entry>, bytes_max: usize) {
-        let (Some(first), Some(last)) = (entries.first(), self.entries.back()) else {
-            self.extend(entries, bytes_max);
-            return;
-        };
-        if first.index != last.index + 1 {
+        if let (Some(first), Some(last)) = (entries.first(), self.entries.back())
+            && first.index != last.index + 1
+        {
             *self = Queue::default();
         }
-        self.extend(entries, bytes_max);
-    }
-
-    fn extend(&mut self, entries: Vec<Entry>, bytes_max: usize) {
         for entry in entries {
             self.bytes += entry.cost_bytes();
             self.entries.push_back(entry);
@@ -82,11 +69,8 @@ impl Queue {
 
     fn put_back(&mut self, entries: Vec<Entry>) {
         for entry in entries.into_iter().rev() {
-            if self
-                .entries
-                .front()
-                .is_some_and(|first| first.index != entry.index + 1)
-            {
+            let first = self.entries.front();
+            if first.is_some_and(|first| first.index != entry.index + 1) {
                 return; // The disk has it.
             }
             self.bytes += entry.cost_bytes();
