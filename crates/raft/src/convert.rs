@@ -93,7 +93,27 @@ pub fn position(position: Position) -> Option<pb::Position> {
     })
 }
 
-fn take_position(field: &'static str, from: Option<pb::Position>) -> Result<Position, BadMessage> {
+/// Reads the id of a node from the field of a message that has this name.
+pub fn node_id(field: &'static str, bytes: &[u8]) -> Result<NodeId, BadId> {
+    wire::id_from_bytes(field, bytes).map(NodeId)
+}
+
+/// The id of a cluster, for a message. Empty: none.
+pub fn cluster_bytes(cluster: Option<ClusterId>) -> Bytes {
+    cluster.map_or_else(Bytes::new, |cluster| wire::id_bytes(cluster.0))
+}
+
+/// A time in whole milliseconds, for a field of 64 bits.
+pub fn millis(time: Duration) -> u64 {
+    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
+}
+
+/// The same for a field of 32 bits.
+pub fn millis_u32(time: Duration) -> u32 {
+    u32::try_from(time.as_millis()).unwrap_or(u32::MAX)
+}
+
+fn required_position(field: &'static str, from: Option<pb::Position>) -> Result<Position, BadMessage> {
     from.map(from_position).ok_or(BadMessage::Missing(field))
 }
 
@@ -118,7 +138,7 @@ pub fn ended(ended: Ended) -> pb::EndedCluster {
 pub fn from_ended(ended: &pb::EndedCluster) -> Option<Ended> {
     Some(Ended {
         cluster: ClusterId(wire::id_from_bytes("cluster_id", &ended.cluster_id).ok()?),
-        node: NodeId(wire::id_from_bytes("node_id", &ended.node_id).ok()?),
+        node: node_id("node_id", &ended.node_id).ok()?,
         at: from_position(ended.position?),
     })
 }
@@ -139,7 +159,7 @@ pub fn receipts(receipts: Receipts) -> Option<pb::Receipts> {
     })
 }
 
-/// The place for receipts in a message to a peer. `None`: such a message has none.
+/// The field for receipts in a message to a peer. `None`: such a message has none.
 pub fn receipts_field(message: &mut pb::PeerMessage) -> Option<&mut Option<pb::Receipts>> {
     match message.body.as_mut()? {
         Body::AppendEntries(append) => Some(&mut append.receipts),
@@ -164,7 +184,8 @@ pub fn from_receipts(receipts: Option<&pb::Receipts>) -> Receipts {
     }
 }
 
-/// Converts a message of the core, so that it can be sent to a peer.
+/// Converts a message of the core to its protobuf form, field by field, so that it can be sent to a peer. `encoded` keeps entries
+/// that were encoded for another peer. The `receipts` stay empty here: the sender fills them in ([`receipts_field`]).
 pub fn to_wire(message: Message, encoded: &mut EncodedEntries) -> pb::PeerMessage {
     let body = match message {
         Message::RequestVote(m) => Body::RequestVote(pb::RequestVote {
@@ -180,14 +201,7 @@ pub fn to_wire(message: Message, encoded: &mut EncodedEntries) -> pb::PeerMessag
             request_term: m.request_term,
             hears_leader: m.hears_leader,
         }),
-        Message::AppendEntries(m) => Body::AppendEntries(pb::AppendEntries {
-            term: m.term,
-            previous: position(m.previous),
-            entries: m
-                .entries
-                .iter()
-                .map(|entry| entry_to_wire(entry, encoded))
-                .collect(),
+        Message::AppendEntries(m) => Body::AppendEntries(pb::AppendEntries { term: m.term, previous: position(m.previous), entries: entries_to_wire(&m.entries, encoded),
             commit_index: m.commit_index,
             receipts: None,
         }),
@@ -196,11 +210,7 @@ pub fn to_wire(message: Message, encoded: &mut EncodedEntries) -> pb::PeerMessag
             term: m.term,
             commit_index: m.commit_index,
             round: m.round,
-            succession: m
-                .succession
-                .iter()
-                .map(|node| wire::id_bytes(node.0))
-                .collect(),
+            succession: m.succession.iter().map(|it| wire::id_bytes(it.0)).collect(),
             boot: m.boot,
             hand_overs: hand_overs_to_wire(&m.hand_overs),
             receipts: None,
@@ -246,14 +256,15 @@ pub fn to_wire(message: Message, encoded: &mut EncodedEntries) -> pb::PeerMessag
     pb::PeerMessage { body: Some(body) }
 }
 
-/// One entry, for a message.
-pub fn entry_to_wire(entry: &Entry, encoded: &mut EncodedEntries) -> pb::LogEntry {
-    pb::LogEntry {
+/// Converts entries for a message.
+fn entries_to_wire(entries: &[Entry], encoded: &mut EncodedEntries) -> Vec<pb::LogEntry> {
+    let to_wire = |entry: &Entry| pb::LogEntry {
         index: entry.index,
         term: entry.term,
         log_time_ms: entry.log_time_ms,
         payload: encoded.payload(entry),
-    }
+    };
+    entries.iter().map(to_wire).collect()
 }
 
 fn entry_from_wire(entry: pb::LogEntry) -> Result<Entry, BadMessage> {
@@ -292,7 +303,7 @@ pub fn from_wire(message: pb::PeerMessage) -> Result<Message, BadMessage> {
         Body::RequestVote(m) => Message::RequestVote(RequestVote {
             term: m.term,
             pre_vote: m.pre_vote,
-            last: take_position("RequestVote.last", m.last)?,
+            last: required_position("RequestVote.last", m.last)?,
             transfer_token: m.transfer_token,
         }),
         Body::RequestVoteReply(m) => Message::RequestVoteReply(RequestVoteReply {
@@ -302,7 +313,7 @@ pub fn from_wire(message: pb::PeerMessage) -> Result<Message, BadMessage> {
             request_term: m.request_term,
             hears_leader: m.hears_leader,
         }),
-        Body::AppendEntries(m) => Message::AppendEntries(take_append_entries(m)?),
+        Body::AppendEntries(m) => Message::AppendEntries(append_entries_from_wire(m)?),
         Body::AppendEntriesReply(m) => Message::AppendEntriesReply(AppendEntriesReply {
             term: m.term,
             outcome: if m.success {
@@ -310,11 +321,11 @@ pub fn from_wire(message: pb::PeerMessage) -> Result<Message, BadMessage> {
             } else {
                 AppendOutcome::Conflict {
                     refused: m.index,
-                    hint: take_position("AppendEntriesReply.hint", m.hint)?,
+                    hint: required_position("AppendEntriesReply.hint", m.hint)?,
                 }
             },
         }),
-        Body::Heartbeat(m) => Message::Heartbeat(take_heartbeat(m)?),
+        Body::Heartbeat(m) => Message::Heartbeat(heartbeat_from_wire(m)?),
         Body::HeartbeatReply(m) => Message::HeartbeatReply(HeartbeatReply {
             term: m.term,
             round: m.round,
@@ -340,12 +351,12 @@ pub fn from_wire(message: pb::PeerMessage) -> Result<Message, BadMessage> {
         },
         Body::InstallSnapshot(m) => Message::InstallSnapshot {
             term: m.term,
-            position: take_position("InstallSnapshot.position", m.position)?,
+            position: required_position("InstallSnapshot.position", m.position)?,
         },
         Body::TimeoutNow(m) => Message::TimeoutNow {
             term: m.term,
             token: m.transfer_token,
-            hand_overs: take_hand_overs(&m.hand_overs),
+            hand_overs: hand_overs_from_wire(&m.hand_overs),
         },
         Body::ReadIndex(m) => Message::ReadIndex {
             term: m.term,
@@ -363,8 +374,8 @@ pub fn from_wire(message: pb::PeerMessage) -> Result<Message, BadMessage> {
 
 /// Converts AppendEntries. The entries must follow one another without a gap, and their terms must not fall
 /// or exceed that of the leader.
-fn take_append_entries(m: pb::AppendEntries) -> Result<AppendEntries, BadMessage> {
-    let previous = take_position("AppendEntries.previous", m.previous)?;
+fn append_entries_from_wire(m: pb::AppendEntries) -> Result<AppendEntries, BadMessage> {
+    let previous = required_position("AppendEntries.previous", m.previous)?;
     let mut entries = Vec::with_capacity(m.entries.len());
     let mut last = previous;
     for entry in m.entries {
@@ -395,23 +406,19 @@ fn take_append_entries(m: pb::AppendEntries) -> Result<AppendEntries, BadMessage
     })
 }
 
-/// Converts a heartbeat. It is refused if it names more successors than any leader would.
-fn take_heartbeat(m: pb::Heartbeat) -> Result<Heartbeat, BadMessage> {
+/// Converts a heartbeat for the core. Its `succession` names the nodes that are to campaign if the leader is lost, in order. A
+/// heartbeat that names more of them than any leader would is refused.
+fn heartbeat_from_wire(m: pb::Heartbeat) -> Result<Heartbeat, BadMessage> {
     if m.succession.len() > MAX_SUCCESSION {
         return Err(BadMessage::Succession(m.succession.len()));
     }
-    let succession = m
-        .succession
-        .iter()
-        .map(|id| wire::id_from_bytes("succession", id).map(NodeId))
-        .collect::<Result<_, _>>()?;
+    let succession = m.succession.iter().map(|id| node_id("succession", id));
     Ok(Heartbeat {
         term: m.term,
         boot: m.boot,
         commit_index: m.commit_index,
         round: m.round,
-        succession,
-        hand_overs: take_hand_overs(&m.hand_overs),
+        succession: succession.collect::<Result<_, _>>()?, hand_overs: hand_overs_from_wire(&m.hand_overs),
     })
 }
 
@@ -425,16 +432,11 @@ pub fn repair_question(request: &pb::ReadLogRequest) -> Option<Question> {
 
 /// Converts the answer to such a question, so that it can be sent.
 pub fn repair_answer(answer: &Answer) -> pb::ReadLogReply {
-    let mut encoded = EncodedEntries::default();
     pb::ReadLogReply {
         holds_anchor: answer.holds_anchor,
         holds_previous: answer.holds_previous,
         hint: position(answer.hint),
-        entries: answer
-            .entries
-            .iter()
-            .map(|entry| entry_to_wire(entry, &mut encoded))
-            .collect(),
+        entries: entries_to_wire(&answer.entries, &mut EncodedEntries::default()),
         commit_index: answer.commit_index,
         base: position(answer.base),
     }
@@ -469,16 +471,17 @@ fn hand_overs_to_wire(hand_overs: &[HandOver]) -> Vec<pb::HandOver> {
         };
         pb::HandOver {
             trouble: trouble.into(),
-            ms_ago: u64::try_from(hand_over.ago.as_millis()).unwrap_or(u64::MAX),
+            ms_ago: millis(hand_over.ago),
             times: hand_over.times,
         }
     };
     hand_overs.iter().map(to_wire).collect()
 }
 
-/// Converts the last hand-overs. Reasons that this version does not know are left out.
-fn take_hand_overs(hand_overs: &[pb::HandOver]) -> Vec<HandOver> {
-    let take = |hand_over: &pb::HandOver| {
+/// Converts the leader's record of hand-overs: for each kind of trouble, how long ago a leader last gave up its leadership for it,
+/// and how often. Kinds that this version does not know are left out, and the list is cut to the number of kinds.
+fn hand_overs_from_wire(hand_overs: &[pb::HandOver]) -> Vec<HandOver> {
+    let convert = |hand_over: &pb::HandOver| {
         let trouble = match hand_over.trouble() {
             pb::Trouble::Unspecified => return None,
             pb::Trouble::Program => Trouble::Program,
@@ -491,7 +494,7 @@ fn take_hand_overs(hand_overs: &[pb::HandOver]) -> Vec<HandOver> {
             times: hand_over.times,
         })
     };
-    let known = hand_overs.iter().filter_map(take);
+    let known = hand_overs.iter().filter_map(convert);
     known.take(Trouble::ALL.len()).collect()
 }
 

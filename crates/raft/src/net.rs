@@ -9,6 +9,8 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use tonic::{Response, Status};
+use tokio_util::io::InspectReader;
 use futures_util::future::select_ok;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpSocket, TcpStream};
@@ -22,10 +24,9 @@ use crate::limits::{NEXT_ADDRESS, WINDOW_BYTES};
 /// Opens a TCP connection from the address `bind`, unless that is unspecified. So a firewall rule for this address cuts
 /// the node off in both directions.
 pub async fn dial(address: SocketAddr, bind: IpAddr, deadline: Duration) -> io::Result<TcpStream> {
-    let socket = if address.is_ipv4() {
-        TcpSocket::new_v4()?
-    } else {
-        TcpSocket::new_v6()?
+    let socket = match address {
+        SocketAddr::V4(_) => TcpSocket::new_v4()?,
+        SocketAddr::V6(_) => TcpSocket::new_v6()?,
     };
     if !bind.is_unspecified() && bind.is_ipv4() == address.is_ipv4() {
         socket.bind(SocketAddr::new(bind, 0))?;
@@ -37,17 +38,17 @@ pub async fn dial(address: SocketAddr, bind: IpAddr, deadline: Duration) -> io::
     Ok(stream)
 }
 
-/// Opens a TCP connection to the first of `addresses` that accepts one. They should all belong to the same process. The
-/// caller must check who answers.
+/// Opens a TCP connection to the first of `addresses` that accepts one. They should all belong to the same process, and the caller
+/// must check who answers. The attempts overlap: each begins [`NEXT_ADDRESS`] after the one before it. `bind` is the local address.
 pub async fn dial_any(
     addresses: &[SocketAddr],
     bind: IpAddr,
     deadline: Duration,
 ) -> io::Result<TcpStream> {
-    let attempts = addresses.iter().zip(0..).map(|(address, earlier)| {
+    let attempts = addresses.iter().zip(0..).map(|(address, attempts_before)| {
         Box::pin(async move {
-            if earlier > 0 {
-                tokio::time::sleep(NEXT_ADDRESS * earlier).await;
+            if attempts_before > 0 {
+                tokio::time::sleep(NEXT_ADDRESS * attempts_before).await;
             }
             dial(*address, bind, deadline).await
         })
@@ -84,9 +85,10 @@ pub async fn watched_channel<IO>(
 where
     IO: AsyncRead + AsyncWrite + Send + Unpin + 'static,
 {
-    let (_ended, receiver) = oneshot::channel();
-    let channel = channel_over(endpoint(windows), Watched { io, _ended }).await?;
-    Ok((channel, receiver))
+    let (sender, ended) = oneshot::channel();
+    // The closure does nothing but own the sender, which is dropped when the connection drops its socket.
+    let io = InspectReader::new(io, move |_| _ = &sender);
+    Ok((channel_over(endpoint(windows), io).await?, ended))
 }
 
 fn endpoint(windows: (u32, u32)) -> Endpoint {
@@ -107,52 +109,6 @@ where
     connect(endpoint, Box::new(open)).await
 }
 
-/// Drops a sender when the connection drops its socket.
-struct Watched<IO> {
-    io: IO,
-    _ended: oneshot::Sender<()>,
-}
-
-impl<IO: AsyncRead + Unpin> AsyncRead for Watched<IO> {
-    fn poll_read(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        buf: &mut ReadBuf<'_>,
-    ) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.io).poll_read(cx, buf)
-    }
-}
-
-impl<IO: AsyncWrite + Unpin> AsyncWrite for Watched<IO> {
-    fn poll_write(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        buf: &[u8],
-    ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.io).poll_write(cx, buf)
-    }
-
-    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.io).poll_flush(cx)
-    }
-
-    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.io).poll_shutdown(cx)
-    }
-
-    fn poll_write_vectored(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        bufs: &[io::IoSlice<'_>],
-    ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.io).poll_write_vectored(cx, bufs)
-    }
-
-    fn is_write_vectored(&self) -> bool {
-        self.io.is_write_vectored()
-    }
-}
-
 /// The innermost error: "Connection refused", and not "transport error".
 pub fn root_cause(error: &(dyn std::error::Error + 'static)) -> String {
     let mut deepest = error;
@@ -163,13 +119,34 @@ pub fn root_cause(error: &(dyn std::error::Error + 'static)) -> String {
 }
 
 /// A status in one line: its message, or what broke the connection.
-pub fn status_line(status: &tonic::Status) -> String {
+pub fn status_line(status: &Status) -> String {
     use std::error::Error as _;
     match status.source() {
         Some(source) => root_cause(source),
         None if status.message().is_empty() => status.code().description().to_owned(),
         None => status.message().to_owned(),
     }
+}
+
+/// The message in the answer to a call, or why there is none, in one line.
+pub fn reply<T>(answer: Result<Response<T>, Status>) -> Result<T, String> {
+    Ok(answer.map_err(|status| status_line(&status))?.into_inner())
+}
+
+/// Waits for the answer to a call, and returns it like [`reply`]. After `patience`, the error is `late`.
+pub async fn reply_within<T>(
+    patience: Duration,
+    call: impl Future<Output = Result<Response<T>, Status>>,
+    late: &str,
+) -> Result<T, String> {
+    let answer = tokio::time::timeout(patience, call).await;
+    reply(answer.map_err(|_| late)?)
+}
+
+/// The addresses at which one process may be, for people.
+pub fn listed(addresses: &[SocketAddr]) -> String {
+    let addresses: Vec<_> = addresses.iter().map(SocketAddr::to_string).collect();
+    addresses.join(" or ")
 }
 
 #[cfg(test)]

@@ -40,7 +40,7 @@ use crate::limits::{COMPARED_INDICES, MAX_PEERS};
 use crate::locked;
 use crate::shared::addresses::AddressBook;
 use crate::shared::committed::Committed;
-use crate::shared::credentials::{is_revoked, under};
+use crate::shared::credentials::{is_revoked, under_authority};
 use crate::shared::inbound::Streams;
 use crate::shared::inbox::Ask;
 use crate::shared::metrics::Metrics;
@@ -102,7 +102,7 @@ pub struct CoreView {
 }
 
 impl CoreView {
-    /// The state before the driver has published anything.
+    /// The state before the driver has published anything: a follower with an empty log, which knows no leader.
     fn new() -> CoreView {
         CoreView {
             role: RoleName::Follower,
@@ -165,9 +165,9 @@ pub struct MachineView {
     /// Why it does not answer clients (rule: deviating state).
     pub quarantine: Option<String>,
     /// How often its state was found to be wrong.
-    pub astray: u64,
+    pub deviations: u64,
     /// A node whose state was right when that was last found.
-    pub right: Option<NodeId>,
+    pub correct_node: Option<NodeId>,
 }
 
 impl MachineView {
@@ -301,10 +301,11 @@ impl DaemonState {
         DaemonState::with_secrets(secrets, id, boot, config, addresses)
     }
 
-    /// Like [`DaemonState::new`], for a node that has these secrets.
+    /// Makes the state that all tasks of the daemon share, for the node `id` at its start number `boot`. Most fields begin empty, and the
+    /// tasks fill them. `secrets` are the node's certificate and keys; `None`: it has none, and speaks plain text.
     ///
     /// # Errors
-    /// They are those of another node.
+    /// The secrets are those of another node.
     pub fn with_secrets(
         secrets: Option<Secrets>,
         id: NodeId,
@@ -314,7 +315,7 @@ impl DaemonState {
     ) -> anyhow::Result<DaemonState> {
         let identity = secrets.as_ref().map(|secrets| secrets.identity(id.0));
         let identity = identity.transpose()?.map(Arc::new);
-        let is_open = identity.is_none() || heard_plain_text(&config.data_dir);
+        let hears_plain_text = identity.is_none() || heard_plain_text(&config.data_dir);
         Ok(DaemonState {
             id,
             boot,
@@ -341,7 +342,7 @@ impl DaemonState {
             ports: Ports::new(identity.clone()),
             identity: identity.map_or_else(OnceLock::new, OnceLock::from),
             secrets: Mutex::new(secrets.map(Arc::new)),
-            hears_plain_text: watch::Sender::new(is_open),
+            hears_plain_text: watch::Sender::new(hears_plain_text),
             key_hash: Mutex::default(),
             plain_callers: Mutex::default(),
             words: RandomState::new(),
@@ -405,7 +406,7 @@ impl DaemonState {
     /// It cannot be read.
     pub fn decode_agreement(&self, agreement: &Agreement) -> Result<pb::Agreement, ClientError> {
         match (pb::Agreement::decode(&*agreement.content), self.identity()) {
-            (Ok(agreement), Some(identity)) => Ok(under(&identity.fingerprint, agreement)),
+            (Ok(agreement), Some(identity)) => Ok(under_authority(&identity.fingerprint, agreement)),
             (Ok(agreement), None) => Ok(agreement),
             (Err(error), _) => Err((
                 ErrorKind::Unsupported,
@@ -416,28 +417,26 @@ impl DaemonState {
         }
     }
 
-    /// The newest configuration in the log has this agreement. From now on this node goes by it. Clients whose credentials it
-    /// revokes lose their connections.
-    pub fn adopt_agreement(&self, agreement: &Agreement) {
-        let number = agreement.number;
-        match self.decode_agreement(agreement) {
-            Ok(agreement) => {
-                let agreement = Arc::new(agreement);
-                if !agreement.authority_key.is_empty() {
-                    self.hears_plain_text.send_replace(true);
-                } else if number > 0 && !agreement.closed {
-                    // The change to a secure cluster began under an earlier authority, and all nodes have a new one now.
-                    self.hears_plain_text
-                        .send_replace(self.identity().is_none());
-                }
-                // New calls are refused before the open ones end.
-                self.agreement.send_replace(agreement.clone());
-                self.ports.rpc.turn_out(|speaker| {
-                    matches!(speaker, Speaker::Client(name, _) if is_revoked(&agreement, name))
-                });
-            }
-            Err((_, sentence)) => tracing::error!("{sentence}"),
+    /// Puts an agreement into force on this node. An agreement holds the security settings of the cluster, and comes with each
+    /// configuration in the log. Clients whose credentials it revokes lose their connections.
+    pub fn adopt_agreement(&self, encoded: &Agreement) {
+        let agreement = match self.decode_agreement(encoded) {
+            Ok(agreement) => Arc::new(agreement),
+            Err((_, sentence)) => return tracing::error!("{sentence}"),
+        };
+        let is_becoming_secure = !agreement.authority_key.is_empty();
+        if is_becoming_secure {
+            self.hears_plain_text.send_replace(true);
+        } else if encoded.number > 0 && !agreement.closed {
+            // The change to a secure cluster began under an earlier certificate authority, and all nodes have a new one now.
+            let has_no_certificate = self.identity().is_none();
+            self.hears_plain_text.send_replace(has_no_certificate);
         }
+        // New calls are refused before the open ones end.
+        self.agreement.send_replace(agreement.clone());
+        self.ports.rpc.turn_out(
+            |speaker| matches!(speaker, Speaker::Client(name, _) if is_revoked(&agreement, name)),
+        );
     }
 
     /// Another number each time when this node has got another certificate, or more nodes speak TLS. Streams that are older are
@@ -465,9 +464,7 @@ impl DaemonState {
 
     /// The id of the cluster, for messages. Empty: none.
     pub fn cluster_bytes(&self) -> bytes::Bytes {
-        self.cluster_id()
-            .map(|cluster| wire::id_bytes(cluster.0))
-            .unwrap_or_default()
+        convert::cluster_bytes(self.cluster_id())
     }
 
     /// This process' secret word for another node, which proves to that node who speaks (rule: asked back). It is never
@@ -543,26 +540,24 @@ impl DaemonState {
         self.set_alarm(name.into(), sentence, None);
     }
 
+    /// Raises the alarm `name` with this sentence, or clears it (`None`). With `until` it ends by itself at that time. The log gets
+    /// a line only when something changes. While [`MAX_ALARMS`] are raised, new sentences are dropped.
     fn set_alarm(&self, name: Cow<'static, str>, sentence: Option<String>, until: Option<Instant>) {
         let mut alarms = locked(&self.alarms);
         alarms.retain(|_, alarm| !alarm.is_over());
-        match sentence {
-            None => {
-                if alarms.remove(&name).is_some() {
-                    tracing::info!(alarm = &*name, "an alarm is over");
-                }
+        let Some(sentence) = sentence else {
+            if alarms.remove(&name).is_some() {
+                tracing::info!(alarm = &*name, "an alarm is over");
             }
-            Some(sentence) => {
-                let before = alarms.get(&name).map(|alarm| &alarm.sentence);
-                if before != Some(&sentence) {
-                    if alarms.len() >= MAX_ALARMS {
-                        return;
-                    }
-                    tracing::warn!(alarm = &*name, "{sentence}");
-                }
-                alarms.insert(name, Alarm { sentence, until });
+            return;
+        };
+        if alarms.get(&name).map(|alarm| &alarm.sentence) != Some(&sentence) {
+            if alarms.len() >= MAX_ALARMS {
+                return;
             }
+            tracing::warn!(alarm = &*name, "{sentence}");
         }
+        alarms.insert(name, Alarm { sentence, until });
     }
 
     /// Whether the alarm of that name is raised.
@@ -590,33 +585,25 @@ impl DaemonState {
         });
     }
 
-    /// Id, name and address of a node, as far as they are known.
+    /// Id, name and address of a node, for a message. What is not known stays empty.
     pub fn reference(&self, node: NodeId) -> pb::NodeReference {
-        if node == self.id {
-            return self.own_reference();
-        }
-        let entry = self.addresses.get(node);
+        let (name, address) = if node == self.id {
+            (self.config.name.clone(), self.own_address().to_string())
+        } else {
+            let known = self.addresses.get(node);
+            known.map_or_else(Default::default, |it| (it.name, it.address.to_string()))
+        };
         pb::NodeReference {
             node_id: wire::id_bytes(node.0),
-            name: entry
-                .as_ref()
-                .map(|entry| entry.name.clone())
-                .unwrap_or_default(),
-            address: entry
-                .map(|entry| entry.address.to_string())
-                .unwrap_or_default(),
+            name,
+            address,
         }
     }
 
-    fn own_reference(&self) -> pb::NodeReference {
-        let told = self.addresses.own_ip();
-        let config = &self.config;
-        let ip = told.or(config.advertise_ip).unwrap_or(config.bind_ip);
-        pb::NodeReference {
-            node_id: wire::id_bytes(self.id.0),
-            name: config.name.clone(),
-            address: SocketAddr::new(ip, config.rpc_port).to_string(),
-        }
+    /// Where others reach this node: at the address that `member` reports, or else at the configured one.
+    fn own_address(&self) -> SocketAddr {
+        let ip = self.addresses.own_ip().or(self.config.advertise_ip);
+        SocketAddr::new(ip.unwrap_or(self.config.bind_ip), self.config.rpc_port)
     }
 
     /// The name of a node, or the beginning of its id.
@@ -628,8 +615,7 @@ impl DaemonState {
     }
 
     pub fn leader_reference(&self) -> Option<pb::NodeReference> {
-        let leader = self.leader();
-        leader.map(|leader| self.reference(leader))
+        self.leader().map(|leader| self.reference(leader))
     }
 }
 

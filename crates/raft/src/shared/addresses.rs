@@ -30,6 +30,13 @@ struct Known {
     seen: Option<IpAddr>,
 }
 
+impl Known {
+    fn at(address: Address) -> Known {
+        let seen = None;
+        Known { address, seen }
+    }
+}
+
 #[derive(Serialize, Deserialize)]
 struct Line {
     node_id: String,
@@ -48,31 +55,16 @@ pub struct AddressBook {
 impl AddressBook {
     /// Reads the addresses that were saved at `path`. If the file is missing or damaged, the book is empty.
     pub fn open(path: &Path) -> AddressBook {
-        let lines: Vec<Line> = std::fs::read(path)
-            .ok()
-            .and_then(|bytes| serde_json::from_slice(&bytes).ok())
-            .unwrap_or_default();
-        let by_node = lines
-            .into_iter()
-            .take(MAX_PEERS)
-            .filter_map(|line| {
-                let node = NodeId(u128::from_str_radix(&line.node_id, 16).ok()?);
-                let address = Address {
-                    address: line.address,
-                    name: line.name,
-                };
-                Some((
-                    node,
-                    Known {
-                        address,
-                        seen: None,
-                    },
-                ))
-            })
-            .collect();
+        let saved = std::fs::read(path).unwrap_or_default();
+        let lines: Vec<Line> = serde_json::from_slice(&saved).unwrap_or_default();
+        let read = |line: Line| {
+            let node = NodeId(u128::from_str_radix(&line.node_id, 16).ok()?);
+            let (address, name) = (line.address, line.name);
+            Some((node, Known::at(Address { address, name })))
+        };
         AddressBook {
             path: Some(path.to_owned()),
-            by_node: Mutex::new(by_node),
+            by_node: Mutex::new(lines.into_iter().take(MAX_PEERS).filter_map(read).collect()),
             own_ip: Mutex::default(),
         }
     }
@@ -92,9 +84,7 @@ impl AddressBook {
     }
 
     pub fn get(&self, node: NodeId) -> Option<Address> {
-        locked(&self.by_node)
-            .get(&node)
-            .map(|known| known.address.clone())
+        Some(locked(&self.by_node).get(&node)?.address.clone())
     }
 
     /// All addresses where `node` may be, with the likeliest first.
@@ -103,45 +93,40 @@ impl AddressBook {
         let Some(known) = by_node.get(&node) else {
             return Vec::new();
         };
-        let told = known.address.address;
-        let seen = known.seen.map(|ip| SocketAddr::new(ip, told.port()));
-        let seen = seen.filter(|seen| *seen != told);
-        std::iter::once(told).chain(seen).collect()
+        let gossiped = known.address.address;
+        let seen = known.seen.map(|ip| SocketAddr::new(ip, gossiped.port()));
+        let seen = seen.filter(|seen| *seen != gossiped);
+        std::iter::once(gossiped).chain(seen).collect()
     }
 
     pub fn nodes(&self) -> Vec<NodeId> {
         locked(&self.by_node).keys().copied().collect()
     }
 
-    /// Notes the address of a node, as gossip reports it. Returns true if the addresses must be saved again. If there
-    /// are too many, that of a node which is no member of the cluster makes room, and newcomers alone are no reason to
-    /// save: a crowd of them would keep the disk busy.
+    /// Notes the address of a node, as gossip reports it. Returns whether the book must be saved again.
+    ///
+    /// The book holds at most [`MAX_PEERS`] nodes. If it is full, a node that is not among the `members` of the cluster is dropped to make
+    /// room. Then only a new member is a reason to save, because a crowd of other nodes would keep the disk busy.
     pub fn learn(&self, node: NodeId, address: Address, members: &Configuration) -> bool {
         let mut by_node = locked(&self.by_node);
-        let crowded = by_node.len() >= MAX_PEERS;
-        if crowded && !by_node.contains_key(&node) {
+        let was_full = by_node.len() >= MAX_PEERS;
+        if was_full && !by_node.contains_key(&node) {
             let stranger = by_node.keys().find(|known| !members.contains(**known));
             if let Some(stranger) = stranger.copied() {
                 by_node.remove(&stranger);
             }
         }
-        let full = by_node.len() >= MAX_PEERS;
+        let is_still_full = by_node.len() >= MAX_PEERS;
         match by_node.get_mut(&node) {
             Some(known) => {
                 let changed = known.address != address;
                 known.address = address;
                 changed
             }
-            None if full => false,
+            None if is_still_full => false,
             None => {
-                by_node.insert(
-                    node,
-                    Known {
-                        address,
-                        seen: None,
-                    },
-                );
-                !crowded || members.contains(node)
+                by_node.insert(node, Known::at(address));
+                !was_full || members.contains(node)
             }
         }
     }
@@ -160,7 +145,8 @@ impl AddressBook {
         }
     }
 
-    /// Saves all addresses to the disk. Blocks the thread.
+    /// Saves all addresses as JSON, unless the book has no path. Writes another file and renames it, so that no reader sees half a file.
+    /// Blocks the thread.
     pub fn save(&self) -> io::Result<()> {
         let Some(path) = &self.path else {
             return Ok(());

@@ -26,28 +26,31 @@ impl DaemonState {
         addresses: &[SocketAddr],
         deadline: Duration,
     ) -> Result<Channel, String> {
-        let shown = self.identity().map(|identity| &identity.credential);
+        let credential = self.identity().map(|identity| &identity.credential);
         // A node that has lost its log does not know the members.
-        let is_outside = node.is_some_and(|node| self.is_outside(node) || self.speaks_tls(node));
-        let may_be_plain = !is_outside && *self.hears_plain_text.borrow();
-        let opening = self.open(shown, may_be_plain, node, addresses, deadline);
+        let needs_tls = node.is_some_and(|node| self.is_outside(node) || self.speaks_tls(node));
+        let may_be_plain = !needs_tls && *self.hears_plain_text.borrow();
+        let opening = self.open(credential, may_be_plain, node, addresses, deadline);
         opening.await
     }
 
     /// Like [`DaemonState::connect`], and shows this credential. `None`: speaks plain text.
     pub async fn connect_as(
         &self,
-        shown: Option<&Credential>,
+        credential: Option<&Credential>,
         node: Option<NodeId>,
         addresses: &[SocketAddr],
         deadline: Duration,
     ) -> Result<Channel, String> {
-        self.open(shown, false, node, addresses, deadline).await
+        self.open(credential, false, node, addresses, deadline).await
     }
 
+    /// Opens an HTTP/2 connection to the first of `addresses` that answers, within `deadline`. With a `credential` it uses TLS, and the
+    /// other side must prove that it is `node` (`None`: any node of the cluster). If the other side turns out to speak only plain text,
+    /// and `may_be_plain` allows it, this dials again without TLS. The error is a sentence for people.
     async fn open(
         &self,
-        shown: Option<&Credential>,
+        credential: Option<&Credential>,
         may_be_plain: bool,
         node: Option<NodeId>,
         addresses: &[SocketAddr],
@@ -56,37 +59,37 @@ impl DaemonState {
         if addresses.is_empty() {
             return Err("no address is known".to_owned());
         }
-        let there = listed(addresses);
+        let location = net::listed(addresses);
         let dial = || async {
             let stream = net::dial_any(addresses, self.config.bind_ip, deadline).await;
-            stream.map_err(|error| format!("{there}: {error}"))
+            stream.map_err(|error| format!("{location}: {error}"))
         };
         let connected = async {
             let stream = dial().await?;
-            let stream = match shown {
+            let stream = match credential {
                 None => Either::Left(stream),
-                Some(shown) => match shown.connect(node.map(|node| node.0), stream).await {
+                Some(credential) => match credential.connect(node.map(|node| node.0), stream).await {
                     Err(error) if may_be_plain && is_plain_text(&error) => {
                         Either::Left(dial().await?)
                     }
                     secured => {
-                        self.note_certificate(node, &there, secured.as_ref().err());
-                        Either::Right(secured.map_err(|error| format!("{there}: {error}"))?)
+                        self.note_certificate(node, &location, secured.as_ref().err());
+                        Either::Right(secured.map_err(|error| format!("{location}: {error}"))?)
                     }
                 },
             };
             let channel = net::channel(stream).await;
-            channel.map_err(|error| format!("{there}: {}", net::root_cause(&error)))
+            channel.map_err(|error| format!("{location}: {}", net::root_cause(&error)))
         };
-        // What TLS needs is large, and the futures of all calls that may open a connection would have room for it.
+        // In a box, because the state of TLS is large, and would enlarge the future of every call that may open a connection.
         tokio::time::timeout(deadline, Box::pin(connected))
             .await
-            .map_err(|_| format!("{there}: no answer in {} ms", deadline.as_millis()))?
+            .map_err(|_| format!("{location}: no answer in {} ms", deadline.as_millis()))?
     }
 
     /// Raises an alarm while a member shows no certificate of this cluster. Gossip can invent other nodes, so they count only
     /// for a node that waits to be taken in.
-    fn note_certificate(&self, node: Option<NodeId>, there: &str, error: Option<&io::Error>) {
+    fn note_certificate(&self, node: Option<NodeId>, location: &str, error: Option<&io::Error>) {
         let is_new = self.log_cluster().is_none();
         if is_new || node.is_some_and(|node| self.core.borrow().latest.contains(node)) {
             let may_be_plain = *self.hears_plain_text.borrow();
@@ -95,8 +98,8 @@ impl DaemonState {
                 is_refusal && !(may_be_plain && is_plain_text(error))
             });
             let name = node.map_or("a node".to_owned(), |node| self.name_of(node));
-            let sentence = refused.map(|why| format!("{name} at {there}: {why}"));
-            let who = node.map_or(there.to_owned(), |node| node.to_string());
+            let sentence = refused.map(|why| format!("{name} at {location}: {why}"));
+            let who = node.map_or(location.to_owned(), |node| node.to_string());
             self.refusal(format!("certificate {who}"), sentence);
         }
     }
@@ -108,10 +111,10 @@ impl DaemonState {
             let is_denial = |status: &&Status| {
                 detail_of(status).is_some_and(|detail| detail.kind() == ErrorKind::Denied)
             };
-            let there = listed(addresses);
+            let location = net::listed(addresses);
             let denial = error.filter(is_denial);
-            let sentence = denial.map(|status| format!("{there} says: {}", status.message()));
-            self.refusal(format!("denied at {there}"), sentence);
+            let sentence = denial.map(|status| format!("{location} says: {}", status.message()));
+            self.refusal(format!("denied at {location}"), sentence);
         }
     }
 
@@ -120,7 +123,3 @@ impl DaemonState {
     }
 }
 
-fn listed(addresses: &[SocketAddr]) -> String {
-    let addresses = addresses.iter().map(SocketAddr::to_string);
-    addresses.collect::<Vec<_>>().join(" or ")
-}

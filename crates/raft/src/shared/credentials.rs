@@ -13,7 +13,7 @@ const SOON_MS: u64 = 14 * 24 * 3600 * 1000;
 
 /// What counts of an agreement for nodes with this authority. If it was made under another one, the list begins anew: no node
 /// accepts the old credentials any more.
-pub fn under(authority: &Bytes, agreement: Agreement) -> Agreement {
+pub fn under_authority(authority: &Bytes, agreement: Agreement) -> Agreement {
     match agreement.authority == *authority {
         true => agreement,
         false => Agreement {
@@ -30,34 +30,36 @@ pub fn is_revoked(agreement: &Agreement, name: &str) -> bool {
     listed.any(|it| it.is_revoked && it.name == name)
 }
 
-/// Puts a credential into the list, or revokes its name. Those that have ended leave the list, and revoked names never do. If
-/// there is no room, those leave it that end last: they are only there so that people hear when they end.
-pub fn list(agreement: &mut Agreement, changed: ListedCredential, now_ms: u64) {
-    let stays_out = is_revoked(agreement, &changed.name);
+/// Adds a credential to the list in the agreement, or replaces the one with its name. With `changed.is_revoked` this revokes the name.
+///
+/// A revoked name stays in the list for ever, and cannot be added again. Expired credentials are removed. If the agreement becomes too
+/// large, the valid credentials that expire last are removed. They still work: they are listed only to warn people before they expire.
+pub fn update_list(agreement: &mut Agreement, changed: ListedCredential, now_ms: u64) {
+    let was_revoked = is_revoked(agreement, &changed.name);
     let listed = &mut agreement.credentials;
     listed.retain(|it| it.is_revoked || (it.ends_ms > now_ms && it.name != changed.name));
-    if !stays_out {
+    if !was_revoked {
         listed.push(changed);
         listed.sort_by(|a, b| a.name.cmp(&b.name));
     }
     while agreement.encoded_len() > MAX_AGREEMENT_BYTES {
         let listed = agreement.credentials.iter().enumerate();
-        let good = listed.filter(|(_, it)| !it.is_revoked);
-        let Some((last, _)) = good.max_by_key(|(_, it)| it.ends_ms) else {
+        let valid = listed.filter(|(_, it)| !it.is_revoked);
+        let Some((expires_last, _)) = valid.max_by_key(|(_, it)| it.ends_ms) else {
             return;
         };
-        agreement.credentials.remove(last);
+        agreement.credentials.remove(expires_last);
     }
 }
 
-/// A sentence about each credential that ends soon.
-pub fn ending(agreement: &Agreement, now_ms: u64) -> Vec<String> {
+/// A warning for each valid credential that expires soon: within [`SOON_MS`], or within the last tenth of its life if that is shorter.
+pub fn expiry_warnings(agreement: &Agreement, now_ms: u64) -> Vec<String> {
     let ends_soon = |it: &&ListedCredential| {
         let life_ms = it.ends_ms.saturating_sub(it.made_ms);
         let soon_ms = it.ends_ms.saturating_sub(SOON_MS.min(life_ms / 10));
         !it.is_revoked && (soon_ms..it.ends_ms).contains(&now_ms)
     };
-    let ending = agreement.credentials.iter().filter(ends_soon);
+    let expiring = agreement.credentials.iter().filter(ends_soon);
     let sentence = |it: &ListedCredential| {
         let (name, ends, role) = (&it.name, wire::date(it.ends_ms), it.role().name());
         format!(
@@ -65,7 +67,7 @@ pub fn ending(agreement: &Agreement, now_ms: u64) -> Vec<String> {
              raft-client credentials create {name} --role {role}"
         )
     };
-    ending.map(sentence).collect()
+    expiring.map(sentence).collect()
 }
 
 #[cfg(test)]
@@ -91,18 +93,18 @@ mod tests {
     #[test]
     fn a_revoked_name_is_never_given_again() {
         let mut agreement = Agreement::default();
-        list(&mut agreement, credential("till", 0, 9), 1);
-        list(&mut agreement, credential("shop", 0, 9), 1);
-        list(&mut agreement, credential("shop", 1, 20), 1);
+        update_list(&mut agreement, credential("till", 0, 9), 1);
+        update_list(&mut agreement, credential("shop", 0, 9), 1);
+        update_list(&mut agreement, credential("shop", 1, 20), 1);
         assert_eq!(names(&agreement), ["shop", "till"]);
         assert_eq!(agreement.credentials[0].ends_ms, 20);
         let revoked = ListedCredential {
             is_revoked: true,
             ..credential("shop", 0, 0)
         };
-        list(&mut agreement, revoked, 1);
+        update_list(&mut agreement, revoked, 1);
         assert!(is_revoked(&agreement, "shop") && !is_revoked(&agreement, "till"));
-        list(&mut agreement, credential("shop", 30, 99), 30);
+        update_list(&mut agreement, credential("shop", 30, 99), 30);
         assert_eq!(names(&agreement), ["shop"], "till has ended");
         assert!(is_revoked(&agreement, "shop"));
     }
@@ -120,7 +122,7 @@ mod tests {
             is_revoked: true,
             ..credential("shop", 0, 0)
         };
-        list(&mut agreement, revoked, 1);
+        update_list(&mut agreement, revoked, 1);
         assert!(agreement.encoded_len() <= MAX_AGREEMENT_BYTES);
         assert!(is_revoked(&agreement, "shop"));
         let last = agreement.credentials.iter().map(|it| it.ends_ms).max();
@@ -131,11 +133,11 @@ mod tests {
     #[test]
     fn under_another_authority_the_list_begins_anew() {
         let (old, new) = (Bytes::from("old"), Bytes::from("new"));
-        let mut agreement = under(&old, Agreement::default());
+        let mut agreement = under_authority(&old, Agreement::default());
         agreement.closed = true;
-        list(&mut agreement, credential("shop", 0, 9), 1);
-        assert_eq!(under(&old, agreement.clone()), agreement);
-        let anew = under(&new, agreement);
+        update_list(&mut agreement, credential("shop", 0, 9), 1);
+        assert_eq!(under_authority(&old, agreement.clone()), agreement);
+        let anew = under_authority(&new, agreement);
         assert!(anew.closed && anew.credentials.is_empty());
         assert_eq!(anew.authority, new);
     }
@@ -143,9 +145,9 @@ mod tests {
     #[test]
     fn people_hear_that_a_credential_ends_soon() {
         let mut agreement = Agreement::default();
-        list(&mut agreement, credential("year", 0, 365 * DAY_MS), 0);
-        list(&mut agreement, credential("month", 0, 30 * DAY_MS), 0);
-        let count = |day: u64| ending(&agreement, day * DAY_MS).len();
+        update_list(&mut agreement, credential("year", 0, 365 * DAY_MS), 0);
+        update_list(&mut agreement, credential("month", 0, 30 * DAY_MS), 0);
+        let count = |day: u64| expiry_warnings(&agreement, day * DAY_MS).len();
         assert_eq!(
             [0, 26, 28, 30, 350, 352, 365].map(count),
             [0, 0, 1, 0, 0, 1, 0]

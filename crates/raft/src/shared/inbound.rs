@@ -33,9 +33,11 @@ pub struct Replaced {
 }
 
 impl Streams {
-    /// Registers a stream. It takes the place of an older one of the same peer. Returns its serial number, and a
-    /// receiver that learns when a newer stream takes its place. Voters are never too many (rule: asked before taken
-    /// in).
+    /// Registers a stream that a peer has opened. A peer has one stream of each kind (`lane`), so an older one is told that it was
+    /// replaced, and whether the peer has restarted since (`boot` counts its starts).
+    ///
+    /// Returns a serial number for [`Streams::remove`], and a receiver that learns when this stream is replaced in turn. If there are too
+    /// many streams, only voters are still accepted (rule: asked before taken in).
     pub fn register(
         &self,
         peer: NodeId,
@@ -45,7 +47,8 @@ impl Streams {
         is_voter: bool,
     ) -> Result<(u64, oneshot::Receiver<Replaced>), Status> {
         let mut by_peer = locked(&self.by_peer);
-        let is_full = by_peer.len() >= 2 * MAX_PEERS && !by_peer.contains_key(&(peer, lane));
+        // Each peer has two streams.
+let is_full = by_peer.len() >= 2 * MAX_PEERS && !by_peer.contains_key(&(peer, lane));
         if is_full && !is_voter {
             return Err(Status::resource_exhausted(
                 "too many nodes have a stream to this one",
@@ -70,10 +73,8 @@ impl Streams {
     /// Removes the stream with that serial number, which has ended.
     pub fn remove(&self, peer: NodeId, lane: Lane, serial: u64) {
         let mut by_peer = locked(&self.by_peer);
-        if by_peer
-            .get(&(peer, lane))
-            .is_some_and(|inbound| inbound.serial == serial)
-        {
+        let present = by_peer.get(&(peer, lane));
+if present.is_some_and(|inbound| inbound.serial == serial) {
             by_peer.remove(&(peer, lane));
         }
     }

@@ -123,13 +123,13 @@ pub fn kind_of(refusal: &Refusal) -> ErrorKind {
         Refusal::TooLarge { .. } => ErrorKind::TooLarge,
         Refusal::Founding => ErrorKind::Founding,
         Refusal::NotForClients => ErrorKind::Invalid,
-        // Only reads have deadlines in the core, and `reads` answers them.
+        // Only reads have deadlines in the core. They get a more exact error in `clients::reads`.
         Refusal::Deadline => ErrorKind::OutcomeUnknown,
         Refusal::NotLeader { .. } | Refusal::Transferring | Refusal::LeaderChanged => {
             ErrorKind::NotLeader
         }
         Refusal::Dissolved => ErrorKind::OtherCluster,
-        // Released clients then open a new session.
+        // This makes clients of all versions open a new session.
         Refusal::NumberTaken => ErrorKind::SessionExpired,
     }
 }

@@ -33,41 +33,36 @@ impl Default for Metrics {
             registry.register(name, help, counter.clone());
             counter
         };
-        let entries_accepted = counter("entries_accepted", "Client entries accepted into the log");
-        let entries_refused = counter("entries_refused", "Client entries refused");
-        let elections_won = counter("elections_won", "Times this node became leader");
-        let hellos_refused = counter("hellos_refused", "Peer streams refused by their Hello");
-        let messages_refused = counter("messages_refused", "Malformed peer messages");
-        let messages_dropped = counter("messages_dropped", "Messages dropped for a full queue");
-        let epochs = counter("epochs", "Epochs opened with the state machine");
-        let log_damages = counter("log_damages", "Damages to the log found at the start");
-        let log_repairs = counter("log_repairs", "Damages to the log repaired at the start");
-        let put_seconds = histogram_of_seconds();
-        let help = "Arrival to answer, on the leader";
-        registry.register("put_seconds", help, put_seconds.clone());
-        let stages = Stages::new(&mut registry);
-        let mut histogram = |name, help: &str| {
-            let histogram = Histogram::new(exponential_buckets(1.0, 2.0, 11));
-            registry.register(name, help, histogram.clone());
-            histogram
-        };
         Metrics {
-            digest_entries_batch: histogram("digest_entries_batch", "Entries per batch"),
-            digest_commits_batch: histogram("digest_commits_batch", "Entries per Execute"),
-            put_seconds,
-            stages,
-            entries_accepted,
-            entries_refused,
-            elections_won,
-            hellos_refused,
-            messages_refused,
-            messages_dropped,
-            epochs,
-            log_damages,
-            log_repairs,
+            entries_accepted: counter("entries_accepted", "Client entries accepted into the log"),
+            entries_refused: counter("entries_refused", "Client entries refused"),
+            elections_won: counter("elections_won", "Times this node became leader"),
+            hellos_refused: counter("hellos_refused", "Peer streams refused by their Hello"),
+            messages_refused: counter("messages_refused", "Malformed peer messages"),
+            messages_dropped: counter("messages_dropped", "Messages dropped for a full queue"),
+            epochs: counter("epochs", "Epochs opened with the state machine"),
+            log_damages: counter("log_damages", "Damages to the log found at the start"),
+            log_repairs: counter("log_repairs", "Damages to the log repaired at the start"),
+            put_seconds: put_seconds(&mut registry),
+            stages: Stages::new(&mut registry),
+            digest_entries_batch: sizes(&mut registry, "digest_entries_batch", "Entries per batch"),
+            digest_commits_batch: sizes(&mut registry, "digest_commits_batch", "Entries per Execute"),
             registry,
         }
     }
+}
+
+fn put_seconds(registry: &mut Registry) -> Histogram {
+    let (histogram, help) = (histogram_of_seconds(), "Arrival to answer, on the leader");
+    registry.register("put_seconds", help, histogram.clone());
+    histogram
+}
+
+/// Registers a histogram for the sizes of batches, from 1 to 1024 entries.
+fn sizes(registry: &mut Registry, name: &str, help: &str) -> Histogram {
+    let histogram = Histogram::new(exponential_buckets(1.0, 2.0, 11));
+    registry.register(name, help, histogram.clone());
+    histogram
 }
 
 impl Metrics {

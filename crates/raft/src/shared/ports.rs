@@ -17,8 +17,8 @@ pub struct Ports {
 }
 
 impl Ports {
-    /// Allows as many connections as the limit of open files permits. With an identity, the port for clients and peers is
-    /// secure.
+    /// Makes the two ports of the daemon, and divides between them the connections that the limit of open files allows. The web port gets
+    /// at most an eighth. With an `identity` (a certificate), the port for clients and peers speaks TLS.
     pub fn new(identity: Option<Arc<Identity>>) -> Ports {
         let files = descriptors::for_connections();
         let web = MAX_WEB_CONNECTIONS.min(files / 8);

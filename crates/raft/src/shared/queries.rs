@@ -20,10 +20,10 @@ use crate::locked;
 
 /// The way for queries to the state machine, in one epoch.
 #[derive(Clone, Debug)]
-pub struct Queries(mpsc::Sender<Asked>);
+pub struct Queries(mpsc::Sender<Query>);
 
 #[derive(Debug)]
-struct Asked {
+struct Query {
     query: Bytes,
     min_index: Index,
     caller: Caller,
@@ -46,7 +46,7 @@ impl Queries {
             client,
             epoch,
             nonce: hello.nonce,
-            together_max: hello.max_queries as usize,
+            batch_max: hello.max_queries as usize,
         };
         tokio::spawn(epoch.run(queue));
         Queries(sender)
@@ -60,7 +60,7 @@ impl Queries {
     /// be asked again.
     pub async fn ask(&self, query: Bytes, min_index: Index) -> Result<pb::QueryReply, Status> {
         let (caller, reply) = oneshot::channel();
-        let asked = Asked {
+        let asked = Query {
             query,
             min_index,
             caller,
@@ -79,42 +79,44 @@ struct Epoch {
     epoch: u64,
     nonce: u64,
     /// Most queries in one call. 0: the state machine does not know `QueryMany`.
-    together_max: usize,
+    batch_max: usize,
 }
 
 impl Epoch {
-    /// Asks all queries that come, until nobody can send any. The number of calls at the same time is limited.
-    async fn run(self, mut queue: mpsc::Receiver<Asked>) {
-        let turns = Arc::new(Semaphore::new(MAX_QUERIES));
-        while let Ok(turn) = turns.clone().acquire_owned().await
+    /// Takes clients' queries from the queue and sends them to the state machine, until all senders are gone. Queries that wait at the
+    /// same time share one call, up to a number and a size. At most [`MAX_QUERIES`] calls run at a time, each in a task of its own.
+    async fn run(self, mut queue: mpsc::Receiver<Query>) {
+        let permits = Arc::new(Semaphore::new(MAX_QUERIES));
+        while let Ok(permit) = permits.clone().acquire_owned().await
             && let Some(first) = queue.recv().await
         {
             let mut bytes = first.query.len();
-            let mut together = vec![first];
-            while together.len() < self.together_max
+            let mut batch = vec![first];
+            while batch.len() < self.batch_max
                 && bytes < QUERIES_BYTES
                 && let Ok(next) = queue.try_recv()
             {
                 bytes += next.query.len();
-                together.push(next);
+                batch.push(next);
             }
-            together.retain(|asked| !asked.caller.is_closed());
-            if together.is_empty() {
+            batch.retain(|query| !query.caller.is_closed());
+            if batch.is_empty() {
                 continue;
             }
             let epoch = self.clone();
             tokio::spawn(async move {
-                epoch.ask(together).await;
-                drop(turn);
+                epoch.ask(batch).await;
+                drop(permit);
             });
         }
     }
 
-    /// Makes one call, while anybody waits for a reply. Callers without a reply are told why.
-    async fn ask(mut self, together: Vec<Asked>) {
-        let min_index = together.iter().map(|asked| asked.min_index).max();
+    /// Sends a batch of queries to the state machine in one call, which must see the highest index that any of them needs. The call is
+    /// given up when no caller waits any more. Callers that have no reply at its end get an error.
+    async fn ask(mut self, batch: Vec<Query>) {
+        let min_index = batch.iter().map(|asked| asked.min_index).max();
         let min_index = min_index.unwrap_or_default();
-        let parts = together.into_iter();
+        let parts = batch.into_iter();
         let parts = parts.map(|asked| (asked.query, Some(asked.caller)));
         let (queries, callers) = parts.unzip();
         let callers = Mutex::new(callers);
@@ -130,6 +132,8 @@ impl Epoch {
         }
     }
 
+    /// Makes the call for a batch of queries, and delivers each reply to its caller as it arrives. A state machine that does not know
+    /// `QueryMany` (`batch_max` is 0) gets the batch, which then has one query, by the plain call `Query`.
     async fn call(
         &mut self,
         min_index: Index,
@@ -137,14 +141,14 @@ impl Epoch {
         callers: &Callers,
     ) -> Result<(), Status> {
         let epoch = self.epoch;
-        if self.together_max == 0 {
+        if self.batch_max == 0 {
             let request = pb::QueryRequest {
                 epoch,
                 min_index,
                 query: queries.pop().unwrap_or_default(),
             };
             let reply = self.client.query(request).await?.into_inner();
-            return self.hand_out(reply, callers);
+            return self.deliver(reply, callers);
         }
         let request = pb::QueryManyRequest {
             epoch,
@@ -153,10 +157,10 @@ impl Epoch {
         };
         let mut messages = self.client.query_many(request).await?.into_inner();
         while let Some(message) = messages.message().await? {
-            for (at, reply) in (1..).zip(message.replies) {
-                self.hand_out(reply, callers)?;
+            for (delivered, reply) in (1..).zip(message.replies) {
+                self.deliver(reply, callers)?;
                 // As with the answers to entries, the first clients go on while the others are still answered.
-                if at % ANSWERED_AT_ONCE == 0 {
+                if delivered % ANSWERED_AT_ONCE == 0 {
                     yield_now().await;
                 }
             }
@@ -164,8 +168,9 @@ impl Epoch {
         Ok(())
     }
 
-    /// Gives a reply to its caller. Refuses one of another epoch (rule: epoch of a state machine).
-    fn hand_out(&self, mut reply: pb::QueryReply, callers: &Callers) -> Result<(), Status> {
+    /// Gives a reply of the state machine to the caller whose number it bears. An error ends the call: the reply is from another connection
+    /// (epoch) or process (nonce) than the present one (rule: epoch of a state machine), or most callers have given up.
+    fn deliver(&self, mut reply: pb::QueryReply, callers: &Callers) -> Result<(), Status> {
         if (reply.epoch, reply.nonce) != (self.epoch, self.nonce) {
             return Err(Status::aborted("the answer is of another epoch"));
         }
@@ -361,11 +366,11 @@ mod tests {
             client: served.client.clone(),
             epoch: 7,
             nonce: served.hello.nonce,
-            together_max: 10,
+            batch_max: 10,
         };
         let ask = |query: &'static str| {
             let (caller, reply) = oneshot::channel();
-            let asked = Asked {
+            let asked = Query {
                 query: query.into(),
                 min_index: 0,
                 caller,
@@ -374,9 +379,9 @@ mod tests {
         };
         // The last one has no answer while the test runs.
         let (waits, reply) = ask("slow");
-        let mut together = Vec::from([(); 9].map(|()| ask("gone").0));
-        together.push(waits);
-        epoch.ask(together).await;
+        let mut batch = Vec::from([(); 9].map(|()| ask("gone").0));
+        batch.push(waits);
+        epoch.ask(batch).await;
         let reply = timeout(PATIENCE, reply).await.unwrap().unwrap();
         assert_eq!(reply.unwrap_err().code(), tonic::Code::Unavailable);
     }

@@ -69,11 +69,15 @@ impl ReceiptBook {
     }
 }
 
-/// Writes down what others tell of their starts, and that a leader has accepted this node, for as long as the daemon runs.
+/// Saves the receipts whenever they change, for as long as the daemon runs. A receipt is what another node has said about its own
+/// disk: with it, this node can later prove that the other one has lost data.
+///
+/// This also saves, once, that a leader has accepted this node, if its secret for sealing receipts was made after its first start
+/// (`is_late`). A write that fails raises an alarm, and is repeated.
 pub async fn write(shared: Arc<DaemonState>, folder: Arc<RealDisk>) {
     let receipts = &shared.receipts;
     let mut was_late = receipts.is_late();
-    let mut on_disk = None;
+    let mut saved_text = None;
     loop {
         receipts.changed.notified().await;
         let book = {
@@ -83,14 +87,14 @@ pub async fn write(shared: Arc<DaemonState>, folder: Arc<RealDisk>) {
             book.keep_only(|node| members.voters.is_empty() || members.contains(node));
             book.clone()
         };
-        let accepted = (was_late && !receipts.is_late()).then_some(receipts.secret);
-        let text = Some(book.to_text());
-        if text == on_disk && accepted.is_none() {
+        let accepted_secret = (was_late && !receipts.is_late()).then_some(receipts.secret);
+        let new_text = Some(book.to_text());
+        if new_text == saved_text && accepted_secret.is_none() {
             continue;
         }
         let folder = folder.clone();
         let write = move || {
-            if let Some(secret) = accepted {
+            if let Some(secret) = accepted_secret {
                 raft_disk::receipts::accepted(&*folder, secret)?;
             }
             raft_disk::receipts::write(&*folder, &book)
@@ -109,7 +113,7 @@ pub async fn write(shared: Arc<DaemonState>, folder: Arc<RealDisk>) {
             tokio::time::sleep(WITNESS_INTERVAL).await;
             receipts.changed.notify_one();
         } else {
-            (on_disk, was_late) = (text, was_late && accepted.is_none());
+            (saved_text, was_late) = (new_text, was_late && accepted_secret.is_none());
         }
     }
 }

@@ -30,13 +30,18 @@ pub fn without_certificate(data: &Path) -> String {
     )
 }
 
-/// The answer to somebody who may not ask for this. Nothing was done.
-pub fn denied(sentence: &str) -> Status {
+/// An error that says only its kind, and names neither leader nor cluster.
+pub fn bare_status(kind: ErrorKind, sentence: &str) -> Status {
     let detail = ErrorDetail {
-        kind: ErrorKind::Denied.into(),
+        kind: kind.into(),
         ..ErrorDetail::default()
     };
     kind_status(sentence, detail)
+}
+
+/// The answer to somebody who may not ask for this. Nothing was done.
+pub fn denied(sentence: &str) -> Status {
+    bare_status(ErrorKind::Denied, sentence)
 }
 
 /// The answer to somebody who speaks to a node as a node does, and has not shown that he is one.
@@ -113,7 +118,7 @@ impl DaemonState {
     /// Somebody has called in plain text. If the cluster becomes secure, notes who needs a credential. A node that does not speak TLS
     /// yet needs none.
     pub fn note_caller(&self, from: IpAddr) {
-        if self.identity().is_some() && !self.places(&self.members_without_tls()).contains(&from) {
+        if self.identity().is_some() && !self.ips_of(&self.members_without_tls()).contains(&from) {
             let mut callers = locked(&self.plain_callers);
             callers.retain(|_, at| at.elapsed() < PLAIN_CALLERS_SHOWN);
             if callers.len() < MAX_PLAIN_CALLERS || callers.contains_key(&from) {
@@ -131,8 +136,8 @@ impl DaemonState {
         let is_stranger = |speaker: &Speaker| *speaker == Speaker::Stranger;
         let mut callers = self.ports.rpc.callers(is_stranger);
         // Nodes may still have such connections, and use them no more.
-        let places = self.places(&self.core().latest.members());
-        callers.retain(|from| !places.contains(from));
+        let of_members = self.ips_of(&self.core().latest.members());
+        callers.retain(|from| !of_members.contains(from));
         let noted = locked(&self.plain_callers).clone().into_iter();
         let recent = noted.filter(|(_, at)| at.elapsed() < PLAIN_CALLERS_SHOWN);
         callers.extend(recent.map(|(from, _)| from));
@@ -140,9 +145,9 @@ impl DaemonState {
     }
 
     /// The IP addresses of these nodes.
-    fn places(&self, nodes: &BTreeSet<NodeId>) -> BTreeSet<IpAddr> {
-        let places = nodes.iter().flat_map(|node| self.addresses.all_of(*node));
-        places.map(|place| place.ip()).collect()
+    fn ips_of(&self, nodes: &BTreeSet<NodeId>) -> BTreeSet<IpAddr> {
+        let addresses = nodes.iter().flat_map(|node| self.addresses.all_of(*node));
+        addresses.map(|address| address.ip()).collect()
     }
 }
 

@@ -57,12 +57,9 @@ impl Waiters {
         }
     }
 
-    pub fn len(&self) -> usize {
-        locked(&self.waiting).len()
-    }
 
     pub fn is_empty(&self) -> bool {
-        self.len() == 0
+        locked(&self.waiting).is_empty()
     }
 }
 
@@ -71,24 +68,25 @@ impl Waiters {
 pub struct Answers(Vec<(oneshot::Sender<TimedAnswer>, Answer)>);
 
 impl Answers {
-    /// Tells the requests. The batch was applied at `since`.
+    /// Sends each waiting request its answer, together with the time at which the batch was applied (`since`).
     ///
-    /// After [`ANSWERED_AT_ONCE`] answers, other tasks have their turn. They send these answers, and the clients go on
-    /// while this node prepares the next ones. If all answers left together, the node and its clients would take turns:
-    /// one would always be idle while the other works.
+    /// After [`ANSWERED_AT_ONCE`] answers, other tasks have their turn. They send these answers, and the clients go on while this node
+    /// prepares the next ones. If all answers left together, the node and its clients would take turns: one would always be idle while the
+    /// other works.
     pub fn tell(self, since: Instant) {
         let mut answers = self.0.into_iter();
-        let mut tell_some = move || {
+        // Sends the next few answers, and returns whether more are left.
+let mut send_some = move || {
             for (reply, answer) in answers.by_ref().take(ANSWERED_AT_ONCE) {
                 // A client that gave up is not told.
                 let _ = reply.send((answer, since));
             }
             !answers.as_slice().is_empty()
         };
-        if tell_some() {
+        if send_some() {
             tokio::spawn(async move {
                 tokio::task::yield_now().await;
-                while tell_some() {
+                while send_some() {
                     tokio::task::yield_now().await;
                 }
             });
