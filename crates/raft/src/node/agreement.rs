@@ -12,10 +12,11 @@ use crate::shared::{ClientError, DaemonState};
 /// A program that reads only older formats of the log would forget the keys of gossip.
 const FORMAT_WITH_GOSSIP_KEYS: Format = 6;
 
-/// Changes the agreement, and returns what `change` has returned when the change is committed. This node must lead.
+/// Changes the agreement (the security settings that all nodes share through the log), and returns what `change` has returned once
+/// that is committed. This node must lead, and must have a certificate.
 ///
-/// `change` gets the present agreement. It is called again if the configuration is changing, or if somebody else was faster,
-/// and then only its last call counts. What it refuses is not changed.
+/// `change` edits the present agreement. It is called again if the configuration is changing, or if somebody else was faster, and then
+/// only its last call counts. If it returns an error, nothing is changed.
 ///
 /// # Errors
 /// The error of `change`, or why the log does not have the new agreement. `OUTCOME_UNKNOWN`: it may have it.
@@ -31,19 +32,19 @@ pub async fn change<T>(
             }
             Some(_) => "the leader has no certificate yet: try again soon",
         };
-        return Err((
-            ErrorKind::Unsupported,
-            format!("{sentence}. Nothing was changed"),
-        ));
+        let sentence = format!("{sentence}. Nothing was changed");
+return Err((ErrorKind::Unsupported, sentence));
     }
-    agree(shared, deadline, change).await
+    change_also_if_open(shared, deadline, change).await
 }
 
-/// Like [`change`], also in an open cluster.
+/// Changes the agreement (the security settings that all nodes share through the log), also in a cluster without certificates. This
+/// node must lead. It is a compare-and-swap: `change` edits the committed agreement, and the core appends the result only if no other
+/// one came between. Otherwise this tries again until `deadline`. Returns what `change` has returned, once the entry is committed.
 ///
 /// # Errors
 /// See [`change`].
-pub async fn agree<T>(
+pub async fn change_also_if_open<T>(
     shared: &DaemonState,
     deadline: Instant,
     mut change: impl FnMut(&mut pb::Agreement) -> Result<T, ClientError>,
@@ -60,9 +61,10 @@ pub async fn agree<T>(
         let present = present.await.unwrap_or_default();
         let mut next = shared.decode_agreement(&present)?;
         let result = change(&mut next)?;
-        // In a secure cluster no node without a certificate can take part, so all have one.
+        // The authority's key is named only while an open cluster becomes secure. Without it, plain text has ended for good.
         next.closed = next.authority_key.is_empty();
-        let format = match next.gossip_keys.is_empty() {
+        // The oldest format of the log whose programs keep all of this agreement; 0: any.
+let format = match next.gossip_keys.is_empty() {
             true => 0,
             false => FORMAT_WITH_GOSSIP_KEYS,
         };
@@ -91,13 +93,13 @@ pub async fn agree<T>(
             Some(Err(refusal)) => refusal,
             None => return failed(ErrorKind::NoLeader, "this node is stopping"),
         };
-        let may_pass = match refusal {
+        let is_temporary = match refusal {
             Refusal::NotNow | Refusal::Overtaken => true,
             // A new leader does not know yet what the programs of the others can read.
             Refusal::NotRead => began.elapsed() < shared.config.elect_timeout_max,
             _ => false,
         };
-        if !may_pass || Instant::now() + AGREE_RETRY >= deadline {
+        if !is_temporary || Instant::now() + AGREE_RETRY >= deadline {
             return Err((kind_of(&refusal), refusal.to_string()));
         }
         sleep(AGREE_RETRY).await;

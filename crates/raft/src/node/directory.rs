@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use anyhow::Context as _;
 use config::Config;
-use raft_core::{ClusterId, NodeId, Recovered};
+use raft_core::{ClusterId, NodeId, Position, Recovered};
 use raft_disk::recovery::{Recovery, Stage};
 use raft_disk::restore::Restore;
 use raft_disk::witness::{self, Witness, WitnessKeeper};
@@ -38,16 +38,17 @@ pub struct Directory {
 }
 
 impl Directory {
-    /// Locks `<data>/raft`. If this folder belongs to a retired node, it is first moved aside.
+    /// Locks the folder `<data>/raft`. If it belongs to a node id that was retired (given up for good), it is first moved aside, and a new,
+    /// empty folder is locked in its stead.
     pub fn open(config: &Config) -> anyhow::Result<Directory> {
         let data = &config.data_dir;
         let directory = Directory::lock(data)?;
-        let ours = directory.node_id()?;
-        let Some(ours) = ours.filter(|ours| directory.retired == Some(*ours)) else {
+        let id = directory.node_id()?;
+        let Some(id) = id.filter(|id| directory.retired == Some(*id)) else {
             return Ok(directory);
         };
         let is_empty = Identity::is_empty_on(&*directory.disk)?;
-        let name = format!("{FOLDER}-retired-{ours}");
+        let name = format!("{FOLDER}-retired-{id}");
         let aside = config::move_aside(data, FOLDER, &name, IDENTITY_FILE)
             .with_context(|| format!("cannot move {} aside", data.join(FOLDER).display()))?;
         // The lock has moved with the folder.
@@ -57,7 +58,7 @@ impl Directory {
         if !is_empty && let Err(error) = config::remove_older_aside(FOLDER, &aside) {
             tracing::warn!("an older folder of this node cannot be removed: {error}");
         }
-        tracing::info!("node {ours} was retired: its folder was moved aside");
+        tracing::info!("node {id} was retired: its folder was moved aside");
         Directory::lock(data)
     }
 
@@ -82,23 +83,23 @@ impl Directory {
     /// The path of a snapshot that is to be restored here, if there is one and this node is empty (rule:
     /// skipped entry). A snapshot that a recovery has put there is not returned: it is restored in any case.
     pub fn to_restore(&self, config: &Config) -> anyhow::Result<Option<String>> {
-        let Some(waiting) = waiting(config)? else {
+        let Some(waiting) = waiting_snapshot(config)? else {
             return Ok(None);
         };
         // A recovery was ordered by a person.
-        let is_of_recovery = ordered(config, &waiting)?.is_some();
+        let is_of_recovery = recovery_of(config, &waiting)?.is_some();
         let is_wanted = !is_of_recovery && Identity::is_empty_on(&*self.disk)?;
         Ok(is_wanted.then(|| waiting.path()))
     }
 }
 
-fn waiting(config: &Config) -> anyhow::Result<Option<Restore>> {
+fn waiting_snapshot(config: &Config) -> anyhow::Result<Option<Restore>> {
     let data = RealDisk::read_only(&config.data_dir);
     Ok(Restore::waiting(Arc::new(data))?)
 }
 
 /// The recovery that has put this snapshot there, if the new cluster has not begun yet.
-fn ordered(config: &Config, restore: &Restore) -> anyhow::Result<Option<Recovery>> {
+fn recovery_of(config: &Config, restore: &Restore) -> anyhow::Result<Option<Recovery>> {
     let recovery = Recovery::read(&RealDisk::read_only(&config.data_dir))?;
     let cluster = restore.info().meta.cluster_id;
     Ok(recovery.filter(|it| it.stage == Stage::Begun && it.cluster_id == cluster))
@@ -116,8 +117,11 @@ pub struct Opened {
     pub receipts: ReceiptBook,
 }
 
-/// Opens identity, log and snapshots, counts this start, and writes the witness. If a state waits to be restored here,
-/// a new cluster begins with it, and the file that waited is removed. `member` is the id that `member` reports.
+/// Opens identity, log and snapshots in the locked `directory`, and counts this start. `member` is the id that the daemon `member`
+/// reports for this node. If a saved snapshot waits in the data directory, a new cluster begins with it, and its file is removed.
+///
+/// The witness is a file in another folder that says how far this node has voted and acknowledged. The log is checked against it,
+/// so that a lost log is noticed, and then it is written anew.
 ///
 /// # Errors
 ///
@@ -127,39 +131,30 @@ pub fn open(
     config: &Config,
     member: Option<NodeId>,
 ) -> anyhow::Result<Opened> {
-    let found = witness(config)?;
-    if let Some(lost) = witness::missing(&*directory.disk, found.as_ref())? {
+    let (folder, old_witness) = (directory.disk(), witness(config)?);
+    if let Some(lost) = witness::missing(&*folder, old_witness.as_ref())? {
         return Err(lost.into());
     }
     let member = member.or_else(|| id_of_member(config));
-    let mut identity = Identity::open_or_create(directory.disk.clone(), member)?;
+    let mut identity = Identity::open_or_create(folder.clone(), member)?;
+    // A person has put the snapshot there, or a recovery, which has also chosen the id of the new cluster.
+    let restore = waiting_snapshot(config)?;
+    let mut recovery = None;
+    if let Some(restore) = &restore {
+        recovery = recovery_of(config, restore)?;
+        let chosen = recovery.as_ref().map(|recovery| recovery.successor);
+        let cluster = chosen.unwrap_or_else(|| ClusterId(rand::random()));
+        let (options, is_recovery) = (SnapshotOptions::default(), recovery.is_some());
+        restore.begin_anew(&identity, folder.clone(), options, cluster, is_recovery)?;
+    }
     let options = raft_disk::Options {
         segment_bytes: config.segment_bytes,
         tail_cache_bytes: config.log_cache_bytes,
         lay_out_ahead: true,
     };
-    // A snapshot that is to be restored here: a new cluster begins with it. Either a person has put it there,
-    // or a recovery.
-    let restore = waiting(config)?;
-    let mut recovery = None;
-    if let Some(restore) = &restore {
-        recovery = ordered(config, restore)?;
-        let cluster = match &recovery {
-            Some(recovery) => recovery.successor,
-            None => ClusterId(rand::random()),
-        };
-        let folder = directory.disk.clone();
-        restore.begin_anew(
-            &identity,
-            folder,
-            SnapshotOptions::default(),
-            cluster,
-            recovery.is_some(),
-        )?;
-    }
-    let folder = directory.disk.clone();
-    let (store, recovered) = LogStore::open_witnessed(folder.clone(), options, found.as_ref())?;
-    let snapshots = SnapshotStore::open(folder, SnapshotOptions::default())?;
+    let (store, recovered) =
+        LogStore::open_witnessed(folder.clone(), options, old_witness.as_ref())?;
+    let snapshots = SnapshotStore::open(folder.clone(), SnapshotOptions::default())?;
     identity.settle(recovered.cluster_id)?;
     if let Some(recovery) = &mut recovery {
         recovery.stage = Stage::Done;
@@ -167,30 +162,26 @@ pub fn open(
     }
     if let Some(restore) = restore {
         let old = restore.finish(&recovered)?.meta;
+        let (cluster, Position { index, term }) = (old.cluster_id, old.position);
         say!(
             info,
             "RESTORE",
-            "a new cluster begins with the state of cluster {} as of {} [TERM={}]",
-            old.cluster_id,
-            old.position.index,
-            old.position.term
+            "a new cluster begins with the state of cluster {cluster} as of {index} [TERM={term}]"
         );
     }
     let boot = identity.next_boot()?;
-    let folder = Arc::new(RealDisk::open(config.data_dir.join(WITNESS_FOLDER))?);
-    let witness = WitnessKeeper::new(folder, identity.node_id(), &store, found);
+    let witness_folder = Arc::new(RealDisk::open(config.data_dir.join(WITNESS_FOLDER))?);
+    let witness = WitnessKeeper::new(witness_folder, identity.node_id(), &store, old_witness);
     // Older versions have left no witness. After this, the node may vote and acknowledge.
     witness.renew()?;
+    let secret = receipts::secret(&*folder, boot)?;
     Ok(Opened {
         identity,
         store,
         recovered,
         snapshots,
         witness,
-        receipts: ReceiptBook::new(
-            receipts::secret(&*directory.disk, boot)?,
-            receipts::read(&*directory.disk)?,
-        ),
+        receipts: ReceiptBook::new(secret, receipts::read(&*folder)?),
     })
 }
 
@@ -215,4 +206,9 @@ pub fn id_of_member(config: &Config) -> Option<NodeId> {
 /// Writes a marker: at their next start, both daemons of this node take a new id.
 pub fn retire(config: &Config, node: NodeId) -> anyhow::Result<()> {
     Ok(retired::write(&config.data_dir, node)?)
+}
+
+/// [`retire`], on a thread that may block.
+pub async fn retire_async(config: Arc<Config>, node: NodeId) -> anyhow::Result<()> {
+    tokio::task::spawn_blocking(move || retire(&config, node)).await?
 }

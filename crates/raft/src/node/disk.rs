@@ -25,7 +25,8 @@ const READ_ALARM: &str = "log-read";
 #[derive(Clone)]
 pub struct Disk {
     thread: Arc<DiskThread>,
-    reader: LogReader,
+    /// Knows where the log begins and ends, without waiting for the disk. Entries are read by [`Disk::read`].
+pub reader: LogReader,
     identity: Arc<Mutex<Identity>>,
     witness: Arc<WitnessKeeper>,
     shared: Arc<DaemonState>,
@@ -105,40 +106,25 @@ impl Disk {
         })
     }
 
-    /// The last index that can be read.
-    pub fn last(&self) -> Index {
-        self.reader.last()
-    }
 
-    /// The first entry that the log holds.
-    pub fn first(&self) -> Index {
-        self.reader.first()
-    }
 
-    /// Roughly the bytes of the log from `index` on.
-    pub fn bytes_from(&self, index: Index) -> u64 {
-        self.reader.bytes_from(index)
-    }
 
-    /// The lowest index from which the rest of the log has at most so many bytes.
-    pub fn index_within(&self, bytes: u64) -> Index {
-        self.reader.index_within(bytes)
-    }
 
-    /// Writes down that the node belongs to this cluster. If the disk is full, this waits and tries again.
+    /// Writes into the identity file that this node belongs to this cluster. While the disk is full, this raises an alarm, and tries
+    /// again. The future borrows nothing, so that it can run in a task of its own.
     pub fn bind(&self, cluster_id: ClusterId) -> impl Future<Output = Result<(), String>> + use<> {
         let (identity, shared) = (self.identity.clone(), self.shared.clone());
         async move {
             loop {
                 let identity = identity.clone();
                 let bind = move || locked(&identity).bind(cluster_id);
-                let bound = tokio::task::spawn_blocking(bind).await;
-                match bound.map_err(|error| error.to_string())? {
+                let written = tokio::task::spawn_blocking(bind).await;
+                match written.map_err(|error| error.to_string())? {
                     Err(IdentityError::Disk(failure)) if failure.is_for_want_of_room() => {
                         shared.alarm(FULL_ALARM, Some(failure.to_string()));
                         tokio::time::sleep(ROOM_INTERVAL).await;
                     }
-                    bound => return bound.map_err(|error| error.to_string()),
+                    written => return written.map_err(|error| error.to_string()),
                 }
             }
         }
@@ -156,10 +142,12 @@ impl Disk {
         }
     }
 
-    /// Writes down how far the log has come, in case its folder is lost. False: that failed, and there is an alarm.
+    /// Writes the witness anew: a file in another folder that says how far this node has voted and acknowledged, so that the next start
+    /// notices if the log was lost. Returns false, and raises an alarm, if that fails.
     pub async fn renew_witness(&self) -> bool {
         let (witness, data) = (self.witness.clone(), self.shared.config.data_dir.clone());
-        if let Some(lost) = self.shared.receipts.lost.get() {
+        // Another node has proved that this disk has lost data. The next start must know that, too.
+if let Some(lost) = self.shared.receipts.lost.get() {
             witness.remember(*lost);
         }
         let renewed = tokio::task::spawn_blocking(move || {

@@ -28,6 +28,7 @@ pub struct DiskSpace {
     measured: Mutex<Measured>,
 }
 
+#[derive(Default)]
 struct Measured {
     at: Option<Instant>,
     /// Free bytes above the reserve, when they were last measured.
@@ -49,18 +50,13 @@ impl DiskSpace {
         segment_bytes: u64,
         usage: Arc<AtomicU64>,
     ) -> DiskSpace {
-        let measured = Measured {
-            at: None,
-            free: 0,
-            total: 0,
-            admitted: 0,
-        };
+        
         DiskSpace {
             directory,
             max_log_bytes,
             segment_bytes,
             usage,
-            measured: Mutex::new(measured),
+            measured: Mutex::default(),
         }
     }
 
@@ -82,13 +78,14 @@ impl DiskSpace {
         self.admit_to_disk(bytes)
     }
 
-    /// Admits so many bytes to the disk, or says why not.
+    /// Counts `bytes` as about to be written, if they fit on the disk above its reserve. Otherwise returns a sentence for people. The free
+    /// space is not measured for every call: between two measurements, the bytes that were admitted are subtracted from it.
     pub fn admit_to_disk(&self, bytes: u64) -> Result<(), String> {
         let mut measured = locked(&self.measured);
-        let old = measured.at.is_none_or(|at| at.elapsed() > ROOM_MEASURED);
-        // The free space is measured again early, because the state machine's file may grow on the same disk by several
-        // bytes for each byte of the log.
-        if old || measured.admitted.saturating_add(bytes) > measured.free / 8 {
+        let is_stale = measured.at.is_none_or(|at| at.elapsed() > ROOM_MEASURED);
+        // It is measured again as soon as an eighth of it is used, because the state machine's file may grow on the same disk by
+// several bytes for each byte of the log.
+        if is_stale || measured.admitted.saturating_add(bytes) > measured.free / 8 {
             self.measure(&mut measured);
         }
         if measured.admitted.saturating_add(bytes) > measured.free {

@@ -95,15 +95,15 @@ struct Readers {
 impl Readers {
     fn add(
         &mut self,
-        places: &Arc<Semaphore>,
+        permits: &Arc<Semaphore>,
         deadline: Time,
         reply: Reply<Result<Index, Refusal>>,
     ) {
-        let Ok(place) = places.clone().try_acquire_owned() else {
+        let Ok(permit) = permits.clone().try_acquire_owned() else {
             return reply.send(Err(Refusal::Overloaded));
         };
         self.deadline = self.deadline.max(deadline);
-        self.replies.push((reply, place));
+        self.replies.push((reply, permit));
     }
 }
 
@@ -169,13 +169,14 @@ pub struct Driver {
     refused_by: Vec<NodeId>,
     readers: Readers,
     /// For [`MAX_WAITING_READS`] readers.
-    read_places: Arc<Semaphore>,
+    read_permits: Arc<Semaphore>,
     /// Entries of clients that the log has just taken: when the first of them arrived, and the index of the last.
     batch: Option<(Instant, Index)>,
 }
 
 impl Driver {
-    /// Publishes the state of `raft`, which was read from the disk. Then [`Driver::run`] can begin.
+    /// Makes the driver around `raft`, the core as it was read from the disk. Carries out what the core has decided at its start, and
+    /// publishes its state, so that other tasks see it before [`Driver::run`] begins.
     pub fn new(raft: Raft, parts: Parts) -> Driver {
         let usual_bytes = parts.shared.config.max_batch_bytes;
         let now = parts.time(Instant::now());
@@ -186,7 +187,7 @@ impl Driver {
             skips: BTreeMap::new(),
             refused_by: Vec::new(),
             readers: Readers::default(),
-            read_places: Arc::new(Semaphore::new(MAX_WAITING_READS)),
+            read_permits: Arc::new(Semaphore::new(MAX_WAITING_READS)),
             batch: None,
             parts,
         };
@@ -200,7 +201,8 @@ impl Driver {
         self.step(Input::StandAside(true));
     }
 
-    /// Gives inputs to the core, and carries out what it decides, until the daemon ends.
+    /// The main loop of the daemon. Waits for a report of the disk, for requests of other tasks, or for the core's timer, and then handles
+    /// all that waits in one [`Driver::round`]. Returns when the daemon ends.
     pub async fn run(mut self) {
         let mut ending = self.parts.shared.ending.subscribe();
         let mut waiting = Vec::with_capacity(INBOX_BATCH);
@@ -237,9 +239,10 @@ impl Driver {
         }
     }
 
-    /// One round: takes the disk's report and all inputs that wait, and makes one batch of the clients'
-    /// entries. Returns a channel if the daemon is to stop. It must be answered when the peers have been
-    /// told.
+    /// One round of the main loop: gives the core the disk's latest report and all requests that wait, carries out what it decides, and
+    /// publishes its state. The clients' entries of a round become one batch, and its reads share one ReadIndex.
+    ///
+    /// If a request orders the daemon to stop, returns its channel, which must be answered after the goodbye to the peers.
     fn round(&mut self, waiting: &mut Vec<Ask>) -> Option<oneshot::Sender<()>> {
         while waiting.len() < INBOX_BATCH
             && let Ok(ask) = self.parts.inbox.try_recv()
@@ -254,7 +257,7 @@ impl Driver {
         self.carry_out_all();
         let mut stop = None;
         for ask in waiting.drain(..) {
-            stop = self.take(ask).or(stop);
+            stop = self.handle(ask).or(stop);
         }
         if !self.readers.replies.is_empty() {
             let readers = std::mem::take(&mut self.readers);
@@ -274,15 +277,15 @@ impl Driver {
     }
 
     fn carry_out_all(&mut self) {
-        self.publish_first();
+        self.publish_before_effects();
         while let Some(action) = self.raft.next_action() {
             self.carry_out(action);
         }
     }
 
-    /// Gives one input to the core. Entries of clients are only collected: they become one batch at the end
-    /// of the round. So are reads. Returns a channel if this is the order to stop (see [`Driver::round`]).
-    fn take(&mut self, ask: Ask) -> Option<oneshot::Sender<()>> {
+    /// Passes one request of another task to the core, and carries out what the core decides. Entries and reads of clients are only
+    /// collected here: [`Driver::round`] hands them over together at its end. The order to stop is not carried out: its channel is returned.
+    fn handle(&mut self, ask: Ask) -> Option<oneshot::Sender<()>> {
         let now = self.now();
         match ask {
             // Waits for the end of the round.
@@ -327,7 +330,7 @@ impl Driver {
             }
             Ask::ReadIndex { deadline, reply } => {
                 let deadline = self.parts.time(deadline);
-                self.readers.add(&self.read_places, deadline, Reply(reply));
+                self.readers.add(&self.read_permits, deadline, Reply(reply));
                 return None;
             }
             Ask::MachineChanged => self.raft.look_at_machine(now, &self.parts),
@@ -348,13 +351,14 @@ impl Driver {
         None
     }
 
-    /// Carries out one action that [`Entries`] has decided: answers a request, lets it wait for its entry, or
-    /// passes on what is committed.
+    /// Carries out one action that [`Entries`], the layer around the core, has decided. Most actions answer a task that waits. Effects of
+    /// the core itself go to [`Driver::carry_out_effect`].
     fn carry_out(&mut self, action: Action<Channels>) {
         let (metrics, waiters) = (&self.parts.shared.metrics, &self.parts.shared.waiters);
         match action {
             Action::Core(effect) => self.carry_out_effect(effect),
-            Action::Wait {
+            // The log has taken a client's entry. The request now waits until that is applied.
+Action::Wait {
                 position,
                 in_session,
                 caller,
@@ -371,7 +375,8 @@ impl Driver {
                 }
                 let _ = caller.reply.send((answer, Instant::now()));
             }
-            Action::Digested(entries) => {
+            // So many entries of clients were handed to the core as one batch.
+Action::Digested(entries) => {
                 metrics.digest_entries_batch.observe(entries as f64);
                 // If all of them were refused, there is none.
                 if let Some((arrived, last)) = self.batch.take() {
@@ -391,12 +396,13 @@ impl Driver {
                 self.parts.shared.committed.hand_out(entries, index);
                 self.parts.shared.alarm(FETCH_ALARM, None);
             }
-            Action::SteppedDown(answered) => {
+            // Requests that wait for an entry behind this index may never get its outcome here.
+Action::SteppedDown(answered) => {
                 metrics.stages.forget();
                 waiters.stepped_down(answered.unwrap_or(self.parts.recorded()));
             }
             Action::Read(readers, index) => {
-                for (reply, _place) in readers.replies {
+                for (reply, _permit) in readers.replies {
                     reply.send(index.clone());
                 }
             }
@@ -416,7 +422,8 @@ impl Driver {
                     caller.send(sentence);
                 }
             }
-            Action::Knock => {
+            // Opens streams to other nodes, to learn whether they still accept this one. If some refuse it, more are asked.
+Action::Knock => {
                 let mut asked = self.raft.configuration().1.members();
                 if !self.refused_by.is_empty() {
                     let known = self.parts.shared.addresses.nodes();
@@ -434,7 +441,8 @@ impl Driver {
         match effect {
             Effect::Persist(write) => self.parts.disk.submit(write),
             Effect::Send { to, message } => self.links.send(to, message),
-            Effect::Fetch {
+            // A peer needs entries that are no longer in memory.
+Effect::Fetch {
                 peer,
                 from,
                 to,
@@ -469,7 +477,8 @@ impl Driver {
             }
             Effect::RolledBack { peer } => self.parts.shared.note_rolled_back(peer),
             Effect::TrustedAgain { peer } => self.parts.shared.trust_again(peer),
-            Effect::Disowned { by, stay_out } => {
+            // Enough other nodes say that this one may not go on under its id.
+Effect::Disowned { by, stay_out } => {
                 let (id, by) = (self.parts.shared.id, self.names(&by));
                 self.parts.shared.end(match stay_out {
                     true => Ending::TakenOut(format!(
@@ -494,9 +503,11 @@ impl Driver {
         }
     }
 
-    /// This node has left the cluster for good, or the cluster has ended. If it has ended, this node writes that down,
-    /// for nodes that are switched off now and ask later. And it runs on for a moment, so that the others can learn of
-    /// the end from their leader (rule: when a cluster may dissolve).
+    /// Ends the daemon, because the log says that this node is no member any more. There are three cases: a person took it out, it has
+    /// left for good, or its whole cluster has dissolved in favour of another one.
+    ///
+    /// In the last case the node writes that down, for nodes that are switched off now and ask later. And it runs on for a moment, so that
+    /// the others can learn of the end from their leader (rule: when a cluster may dissolve).
     fn retire(&self) {
         let shared = self.parts.shared.clone();
         let id = shared.id;
@@ -526,16 +537,17 @@ impl Driver {
         });
     }
 
-    /// Publishes what other tasks must know before the effects of this step are carried out. Two things
-    /// depend on that. A message to a peer must not say that this node's disk holds less than an earlier
-    /// message said (rule: rolled-back disk). And `digest_commits` must not run an entry that an operator has
-    /// ordered to skip (rule: skipped entry).
-    fn publish_first(&mut self) {
+    /// Publishes the two things that other tasks must know before the effects of a step are carried out:
+    ///
+    /// - How far the disk is. A message to a peer must not say that the disk holds less than an earlier one said (rule: rolled-back disk).
+    /// - Which entries an operator has ordered to skip. The state machine must not get them (rule: skipped entry).
+    fn publish_before_effects(&mut self) {
         let skips = self.raft.skips();
         let new_skips = (*skips != self.skips).then(|| {
             self.skips.clone_from(skips);
-            // If there are several orders to skip the same entry, the first one counts.
-            let by_entry = skips.iter().rev().map(|(at, skipped)| (*skipped, *at));
+            // The core maps the index of each order to the skipped entry, and this maps the other way. Backwards, so that the first
+// of several orders for the same entry counts.
+            let by_entry = skips.iter().rev().map(|(order, skipped)| (*skipped, *order));
             Arc::new(by_entry.collect())
         });
         self.parts.shared.core.send_if_modified(|core| {
@@ -543,15 +555,14 @@ impl Driver {
             // While a new term is being written, there is no new claim, and the last one stays true.
             core.claim = self.raft.durable_claim().unwrap_or(core.claim);
             if let Some(skips) = new_skips {
-                core.skips = skips;
-            }
-            false
+                core.skips = skips; }
+false // Nobody needs to be woken for this.
         });
     }
 
-    /// Publishes the state of the core for the other tasks, and keeps the streams open that it needs. Once the first
-    /// entry of the log is on the disk, binds this node to its cluster.
-    fn publish(&mut self) {
+    /// Copies the state of the core to where the other tasks read it. They are woken only if role, term, leader or the committed
+    /// configuration has changed.
+    fn publish_view(&self) {
         let raft = &self.raft;
         let log_bytes = self.parts.disk.space.log_bytes();
         let (index, latest) = raft.configuration();
@@ -583,6 +594,13 @@ impl Driver {
             let old = std::mem::replace(&mut core.committed, committed);
             old != core.committed || before != (core.role, core.term, core.leader)
         });
+        }
+
+    /// Ends a round: publishes the state of the core, and brings in line with it what lies outside the core. That is the streams to
+    /// other nodes, the file that names this node's cluster, and an alarm.
+    fn publish(&mut self) {
+        self.publish_view();
+        // After its first start with receipts, a node believes a single leader, until one has accepted it for a while.
         if !self.raft.trusts_one() {
             self.parts.shared.receipts.accepted();
         }
@@ -590,23 +608,25 @@ impl Driver {
             self.links.keep(members);
         }
         if self.raft.role() == RoleName::Leader {
-            for peer in self.links.recovered() {
+            // Entries for these peers were dropped from a full queue. As after a new connection, the core sends them again.
+for peer in self.links.recovered() {
                 self.step(Input::Connected { peer });
             }
         }
-        if !self.bound && self.raft.durable_index() >= 1 {
+        // Entry 1 founds the cluster.
+if !self.bound && self.raft.durable_index() >= 1 {
             self.bind();
         }
         let refused_by: Vec<_> = self.raft.refused_by().collect();
         if refused_by != self.refused_by && self.parts.shared.ending.borrow().is_none() {
             self.refused_by = refused_by;
-            self.say_who_refuses();
+            self.alarm_if_refused();
         }
     }
 
     /// Raises an alarm while other nodes refuse this one, and too few of them to be sure that they are right (rule: word
     /// of one peer).
-    fn say_who_refuses(&self) {
+    fn alarm_if_refused(&self) {
         let shared = &self.parts.shared;
         let sentence = (!self.refused_by.is_empty()).then(|| {
             format!(
@@ -625,8 +645,8 @@ impl Driver {
         names.collect::<Vec<_>>().join(" and ")
     }
 
-    /// The founding entry is on this node's disk, so the node belongs to the cluster from now on (rule: bound to a
-    /// cluster).
+    /// The entry that founds the cluster is on this node's disk, so the node belongs to that cluster from now on (rule: bound to a
+    /// cluster). A task writes that into the identity file, and then publishes it. If the write fails, the daemon ends.
     fn bind(&mut self) {
         let Some(cluster_id) = self.raft.cluster_id() else {
             return;
@@ -663,14 +683,14 @@ mod tests {
 
     #[test]
     fn readers_that_have_gone_count_until_their_group_is_answered() {
-        let places = Arc::new(Semaphore::new(1));
+        let permits = Arc::new(Semaphore::new(1));
         let (mut first, mut second) = (Readers::default(), Readers::default());
-        first.add(&places, Time(1), Reply(oneshot::channel().0));
+        first.add(&permits, Time(1), Reply(oneshot::channel().0));
         let (reply, mut answer) = oneshot::channel();
-        second.add(&places, Time(1), Reply(reply));
+        second.add(&permits, Time(1), Reply(reply));
         assert_eq!(answer.try_recv(), Ok(Err(Refusal::Overloaded)));
         drop(first);
-        second.add(&places, Time(1), Reply(oneshot::channel().0));
+        second.add(&permits, Time(1), Reply(oneshot::channel().0));
         assert_eq!(second.replies.len(), 1);
     }
 }

@@ -6,7 +6,8 @@ use raft_core::{Event, Message, NodeId, Trouble};
 use crate::say;
 use crate::shared::DaemonState;
 
-/// Logs an event of the core, and counts it. A sick disk is an alarm instead.
+/// Writes an event of the core to the log, at the level that suits it. Won elections and senseless messages are also counted, and a
+/// refused vote gets a second line. News of the disk's health raises or clears an alarm instead.
 pub fn log(shared: &DaemonState, event: &Event) {
     match event {
         Event::BecameLeader { .. } => _ = shared.metrics.elections_won.inc(),
@@ -41,7 +42,8 @@ pub fn log(shared: &DaemonState, event: &Event) {
     }
 }
 
-/// The name of an event in the log.
+/// The name under which an event stands in the log. These are the names of the Go program that this one began as, and people search
+/// for them.
 fn name(event: &Event) -> &'static str {
     match event {
         Event::ElectTimeout { .. } | Event::LeaderLost { .. } => "ELECTTIMEOUT",

@@ -107,23 +107,25 @@ impl Links {
         }
     }
 
-    /// Sends a message, or queues it, or drops it: any message may be lost. If the stream is not open, begins to open
-    /// it.
+    /// Sends a message of the core to a peer, without waiting. If the stream is not open, this begins to open it, and the message is
+    /// queued. If a queue is full, a message is dropped and counted: Raft allows any message to be lost.
     pub fn send(&mut self, to: NodeId, message: Message) {
         events::log_sent(&self.shared, to, &message);
         let lane = Lane::of(&message);
-        let claim = self.shared.core.borrow().claim;
+        // Receipts are sealed statements of what this node has on its disk. The peer keeps them (rule: receipts).
+let claim = self.shared.core.borrow().claim;
         let receipts = self.shared.receipts.secret.of_message(&message, claim);
         let mut message = convert::to_wire(message, &mut self.encoded);
-        if let Some(address) = convert::receipts_field(&mut message) {
-            *address = convert::receipts(receipts);
+        if let Some(field) = convert::receipts_field(&mut message) {
+            *field = convert::receipts(receipts);
         }
         let is_dropped = !self.open(to, lane)
             || match self.streams.send(to, lane, message) {
                 Fate::Sent(stream, message) => {
                     let sent = stream.sender.try_send(message);
                     let is_full = matches!(sent, Err(mpsc::error::TrySendError::Full(_)));
-                    stream.lost |= is_full && lane == Lane::Bulk;
+                    // Entries that were dropped are sent again when the queue has room: see `recovered`.
+stream.lost |= is_full && lane == Lane::Bulk;
                     is_full
                 }
                 Fate::Delayed => false,
@@ -134,7 +136,9 @@ impl Links {
         }
     }
 
-    /// If the stream to a peer is not open, a task begins to open it. False: there are too many peers, or it is this node.
+    /// Makes sure that the stream of this kind (`lane`) to a peer is open or being opened. If it is not, `streams` calls `begin` with the
+    /// pause that is due after earlier failures, and a task opens the stream after that pause. Returns false if there will be no stream:
+    /// there are too many peers, or `peer` is this node.
     fn open(&mut self, peer: NodeId, lane: Lane) -> bool {
         let members = self.shared.core.borrow().latest.clone();
         let begin = |pause: Duration| {
@@ -163,9 +167,11 @@ impl Links {
         peer != self.shared.id && self.streams.open((peer, lane), &members, begin)
     }
 
-    /// Takes the report of a stream's task, and opens a stream that has ended again, if it must be kept. Returns what the
-    /// core must know. If a bulk stream is open again, messages on the earlier one may be lost, so they must be sent
-    /// again. Or the peer has said that this node may not go on under its id.
+    /// Handles the news from a stream's task that the stream has opened or ended. News of an earlier attempt is ignored. A stream that must
+    /// stay open is opened again.
+    ///
+    /// Returns an input for the core, if there is one. `Connected`: the stream for entries (the bulk stream) is open again, so entries on
+    /// the earlier one may be lost, and must be sent again. `Refused`: the peer says that this node may not go on under its id.
     pub fn report(&mut self, now: Time, report: LinkReport) -> Option<Input> {
         let (peer, lane) = (report.peer, report.lane);
         let stream = self.streams.get(peer, lane);
@@ -233,9 +239,8 @@ impl Links {
     /// Says goodbye on every stream. The returned tasks end when the peers have read that.
     fn close(&mut self) -> Vec<JoinSet<()>> {
         let part = |stream: Outgoing| {
-            let _ = stream
-                .sender
-                .try_send(message(Body::Goodbye(pb::PeerGoodbye {})));
+            let goodbye = message(Body::Goodbye(pb::PeerGoodbye {}));
+let _ = stream.sender.try_send(goodbye);
             stream.task
         };
         self.streams.close().map(part).collect()
@@ -283,7 +288,8 @@ impl Attempt {
         connect(&self.shared, self.peer, CONNECT_DEADLINE).await
     }
 
-    /// Opens the stream and stays until it ends. Returns why it did, and [`LinkNews::Closed::refused`].
+    /// Opens the stream to the peer, sends a Hello and then all `messages`, and returns when the stream has ended. Returns the reason for
+    /// people, and the peer's refusal if it says that this node may not go on under its id.
     async fn stream(
         &self,
         mut client: PeerClient<Channel>,
@@ -303,39 +309,37 @@ impl Attempt {
             Err(status) => {
                 let reason = net::status_line(&status);
                 let addresses = self.shared.addresses.all_of(self.peer);
-                self.shared.note_denial(&addresses, Some(&status));
+                // Raises an alarm if the peer wants a certificate, and this node has none.
+self.shared.note_denial(&addresses, Some(&status));
                 if refusal_of(&status) == Some(RECOVERED)
                     && let Some(address) = addresses.first()
                 {
-                    // This does not end the node: one node of another cluster must not stop a majority. The search
-                    // for other clusters looks at that address, and raises an alarm if it finds one.
+                    // The peer says that its cluster has replaced ours in a recovery. One node of another cluster must not stop a
+// majority, so the search for other clusters only gets its address, and raises an alarm if it is true.
                     self.shared.others.asked_by.send_replace(Some(address.ip()));
                 }
-                let is_older = !self.shared.receipts.are_kept_by(self.peer);
-                (reason, verdict_of(&status, is_older))
+                let may_be_old_program = !self.shared.receipts.are_kept_by(self.peer);
+                (reason, id_refusal_of(&status, may_be_old_program))
             }
         }
     }
 
+    /// The first message of a stream. It says who speaks to whom, and what the speaker has on its disk. With `word` the peer can
+    /// check who speaks (rule: asked back). With `receipts` it can later prove that this disk has lost data (rule: receipts).
     fn hello(&self) -> pb::Hello {
-        let claim = self.shared.core().claim;
-        let (term, durable_index) = claim;
-        let receipts = self
-            .shared
-            .receipts
-            .secret
-            .of_start(self.shared.boot, claim);
+        let shared = &self.shared;
+        let claim @ (term, durable_index) = shared.core().claim;
         pb::Hello {
-            cluster_id: self.shared.cluster_bytes(),
-            from: wire::id_bytes(self.shared.id.0),
+            cluster_id: shared.cluster_bytes(),
+            from: wire::id_bytes(shared.id.0),
             to: wire::id_bytes(self.peer.0),
-            boot: self.shared.boot,
+            boot: shared.boot,
             term,
             durable_index,
-            name: self.shared.config.name.clone(),
+            name: shared.config.name.clone(),
             format: raft_core::FORMAT,
-            word: self.shared.word_for(self.peer),
-            receipts: convert::receipts(receipts),
+            word: shared.word_for(self.peer),
+            receipts: convert::receipts(shared.receipts.secret.of_start(shared.boot, claim)),
         }
     }
 }
@@ -345,23 +349,26 @@ fn refusal_of(status: &Status) -> Option<&str> {
     status.metadata().get(REFUSAL_HEADER)?.to_str().ok()
 }
 
-/// What the peer says of this node, if it says that this node may not go on under its id. `is_older`: its program may be one
-/// that keeps no receipts.
-fn verdict_of(status: &Status, is_older: bool) -> Option<IdRefusal> {
+/// Reads from the headers of a peer's error whether the peer says that this node may not go on under its id, and which voters can
+/// confirm that. `None`: the error is of another kind.
+///
+/// Old programs name no voters, and for them `voters` is `None`. A peer that is known to be newer and names none gets an empty set, so
+/// that it cannot pass for an old program.
+fn id_refusal_of(status: &Status, may_be_old_program: bool) -> Option<IdRefusal> {
     let stay_out = match refusal_of(status)? {
         TAKE_A_NEW_ID => false,
         STAY_OUT => true,
         _ => return None,
     };
-    let named = status.metadata().get(VOTERS_HEADER);
-    let voters = named.map(|named| {
-        let ids = named.to_str().unwrap_or_default().split(',');
+    let header = status.metadata().get(VOTERS_HEADER);
+    let voters = header.map(|header| {
+        let ids = header.to_str().unwrap_or_default().split(',');
         let ids = ids.filter_map(|id| u128::from_str_radix(id, 16).ok());
         ids.take(MAX_PEERS).map(NodeId).collect()
     });
     Some(IdRefusal {
         stay_out,
-        voters: voters.or_else(|| (!is_older).then(BTreeSet::new)),
+        voters: voters.or_else(|| (!may_be_old_program).then(BTreeSet::new)),
     })
 }
 
@@ -386,6 +393,28 @@ pub async fn connect_to(
     Ok(PeerClient::new(channel)
         .max_decoding_message_size(MAX_MESSAGE_BYTES)
         .max_encoding_message_size(MAX_MESSAGE_BYTES))
+}
+
+/// Asks the node at one of these addresses what is on its disk, on a fresh connection. Both sides show each other the receipts
+/// that they have kept, and this daemon ends if they prove that its own disk has lost data (rule: receipts). `word`: the node is
+/// also asked whether this is its secret word for this one (rule: asked back).
+pub async fn exchange_receipts(
+    shared: &DaemonState,
+    peer: NodeId,
+    addresses: &[SocketAddr],
+    word: u64,
+    deadline: Duration,
+) -> Result<pb::DiscoverReply, String> {
+    let mut client = connect_to(shared, Some(peer), addresses, deadline).await?;
+    let request = pb::DiscoverRequest {
+        from: wire::id_bytes(shared.id.0),
+        word,
+        told: convert::receipts(shared.receipts.of(peer)),
+        ..pb::DiscoverRequest::default()
+    };
+    let reply = net::reply(client.discover(request).await)?;
+    shared.check_receipts(reply.told.as_ref());
+    Ok(reply)
 }
 
 #[cfg(test)]

@@ -4,31 +4,39 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use tokio::time::timeout;
 use raft_core::{Boot, Input, NodeId, Term};
 use wire::raft::{DiscoverReply, DiscoverRequest, ProbeReply, ProbeRequest};
 
+use crate::net;
 use crate::convert;
 use crate::limits::{DISCOVER_DEADLINE, PROBE_DEADLINE, SECURE_PROBE_DEADLINE};
 use crate::net::status_line;
-use crate::node::links::connect;
+use crate::node::links::{connect, exchange_receipts};
 use crate::say;
 use crate::shared::DaemonState;
 
-/// Asks another node: "do you lead this term?" (rule: lost leader) A task waits for the answer, and gives it to the
-/// core. No answer in time counts as no.
+/// Asks `peer` whether it still leads in `term`, and has not restarted (`boot` counts its starts). A task waits for the answer, and
+/// gives it to the core (rule: lost leader). No answer in time counts as no.
 pub fn probe(shared: Arc<DaemonState>, peer: NodeId, boot: Boot, term: Term) {
     tokio::spawn(async move {
         let deadline = match shared.identity() {
             None => PROBE_DEADLINE,
             Some(_) => SECURE_PROBE_DEADLINE,
         };
-        let asked = tokio::time::timeout(deadline, ask_probe(&shared, peer, term, deadline)).await;
-        let leads = match asked {
+        let asked = async {
+            let mut client = connect(&shared, peer, deadline).await?;
+            let request = ProbeRequest {
+                cluster_id: shared.cluster_bytes(),
+                node_id: wire::id_bytes(peer.0),
+                term,
+            };
+            net::reply(client.probe(request).await)
+        };
+        let leads = match timeout(deadline, asked).await {
             Ok(Ok(reply)) => {
-                reply.leads
-                    && reply.boot == boot
-                    && reply.node_id == wire::id_bytes(peer.0)
-                    && reply.term == term
+                let is_same_process = reply.node_id == wire::id_bytes(peer.0) && reply.boot == boot;
+                is_same_process && reply.leads && reply.term == term
             }
             Ok(Err(reason)) => {
                 say!(debug, "CONNERROR", "probe of {peer}: {reason}");
@@ -36,23 +44,24 @@ pub fn probe(shared: Arc<DaemonState>, peer: NodeId, boot: Boot, term: Term) {
             }
             Err(_) => false,
         };
-        shared
-            .send_to_core(Input::Probed {
-                peer,
-                boot,
-                term,
-                leads,
-            })
-            .await;
+        let answer = Input::Probed {
+            peer,
+            boot,
+            term,
+            leads,
+        };
+        shared.send_to_core(answer).await;
     });
 }
 
-/// Asks what is on the peer's disk now (rule: rolled-back disk), and shows it what it has told before (rule: receipts). If
-/// there is no answer, the core asks again later.
+/// Asks a peer which term and last entry it has on its disk now, because the core suspects that the disk was put back to an older state
+/// (rule: rolled-back disk). A task waits for the answer, and gives it to the core with the `number` of this challenge. If there is no
+/// answer, the core asks again later.
 pub fn challenge(shared: Arc<DaemonState>, peer: NodeId, number: u64) {
     tokio::spawn(async move {
-        let asked = tokio::time::timeout(DISCOVER_DEADLINE, ask_disk(&shared, peer)).await;
-        match asked {
+        let (addresses, no_word) = (shared.addresses.all_of(peer), 0);
+let asked = exchange_receipts(&shared, peer, &addresses, no_word, DISCOVER_DEADLINE);
+match timeout(DISCOVER_DEADLINE, asked).await {
             Ok(Ok(reply)) if reply.node_id == wire::id_bytes(peer.0) => {
                 shared.keep_receipts(peer, reply.receipts.as_ref());
                 let hello = Input::Hello {
@@ -70,37 +79,4 @@ pub fn challenge(shared: Arc<DaemonState>, peer: NodeId, number: u64) {
     });
 }
 
-async fn ask_disk(shared: &DaemonState, peer: NodeId) -> Result<DiscoverReply, String> {
-    let mut client = connect(shared, peer, DISCOVER_DEADLINE).await?;
-    let request = DiscoverRequest {
-        from: wire::id_bytes(shared.id.0),
-        told: convert::receipts(shared.receipts.of(peer)),
-        ..DiscoverRequest::default()
-    };
-    let reply = client
-        .discover(request)
-        .await
-        .map_err(|status| status_line(&status))?
-        .into_inner();
-    shared.check_receipts(reply.told.as_ref());
-    Ok(reply)
-}
 
-async fn ask_probe(
-    shared: &DaemonState,
-    peer: NodeId,
-    term: Term,
-    deadline: Duration,
-) -> Result<ProbeReply, String> {
-    let mut client = connect(shared, peer, deadline).await?;
-    let request = ProbeRequest {
-        cluster_id: shared.cluster_bytes(),
-        node_id: wire::id_bytes(peer.0),
-        term,
-    };
-    let reply = client
-        .probe(request)
-        .await
-        .map_err(|status| status_line(&status))?;
-    Ok(reply.into_inner())
-}

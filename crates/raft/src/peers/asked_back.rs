@@ -21,12 +21,12 @@ use wire::raft::DiscoverRequest;
 use crate::convert;
 use crate::limits::{HELLO_DEADLINE, MAX_ASKED_BACK, MAX_PEERS};
 use crate::locked;
-use crate::node::links::connect_to;
+use crate::node::links::exchange_receipts;
 use crate::shared::DaemonState;
 
-/// What was said in the name of a node.
+/// What a caller shows to prove that it is a certain node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Said {
+pub struct Proof {
     /// Which start of the node it is.
     pub boot: Boot,
     /// Its word for this node. 0: its program is older, and has none.
@@ -36,50 +36,50 @@ pub struct Said {
 /// The words that were found to be true.
 #[derive(Default)]
 pub struct AskedBack {
-    known: Mutex<HashMap<NodeId, Said>>,
-    /// Places for questions under way: some for each voter, and some (`None`) for all other nodes together.
-    places: Mutex<HashMap<Option<NodeId>, Arc<Semaphore>>>,
+    known: Mutex<HashMap<NodeId, Proof>>,
+    /// Permits for questions under way: some for each voter, and some (`None`) for all other nodes together.
+    permits: Mutex<HashMap<Option<NodeId>, Arc<Semaphore>>>,
 }
 
 impl AskedBack {
-    /// The places for a question to `node`. Strangers can name nodes that never answer, and no voter waits for those.
-    fn places_for(&self, shared: &DaemonState, node: NodeId) -> Arc<Semaphore> {
+    /// The permits for a question to `node`. Strangers can name nodes that never answer, and no voter waits for those.
+    fn permits_for(&self, shared: &DaemonState, node: NodeId) -> Arc<Semaphore> {
         let voter = Some(node).filter(|node| shared.core().latest.is_voter(*node));
-        let mut places = locked(&self.places);
-        places.retain(|_, used| Arc::strong_count(used) > 1);
+        let mut permits = locked(&self.permits);
+        permits.retain(|_, used| Arc::strong_count(used) > 1);
         let free = || Arc::new(Semaphore::new(MAX_ASKED_BACK));
-        places.entry(voter).or_insert_with(free).clone()
+        permits.entry(voter).or_insert_with(free).clone()
     }
 
-    /// Asks `node` whether it has said that, unless it has confirmed the same before. `from` is the address that this
-    /// was said from. It counts only if no other address of the node is known.
+    /// Checks that a caller really is `node`: calls that node back on a new connection, and asks whether this `proof` is its own. A proof
+    /// that was confirmed is remembered. `from` is the caller's address, which is used only if no address of the node is known.
     ///
     /// # Errors
     ///
-    /// The node denies it, or does not answer.
+    /// The node denies it or does not answer, or too many such questions are under way.
     pub async fn check(
         &self,
         shared: &DaemonState,
         node: NodeId,
-        said: Said,
+        proof: Proof,
         from: Option<SocketAddr>,
     ) -> Result<(), Status> {
-        if locked(&self.known).get(&node) == Some(&said) {
+        if locked(&self.known).get(&node) == Some(&proof) {
             return Ok(());
         }
-        let mut places = shared.addresses.all_of(node);
-        if places.is_empty() {
+        let mut addresses = shared.addresses.all_of(node);
+        if addresses.is_empty() {
             let from = from.map(|from| from.ip().to_canonical());
-            places.extend(from.map(|ip| SocketAddr::new(ip, shared.config.rpc_port)));
+            addresses.extend(from.map(|ip| SocketAddr::new(ip, shared.config.rpc_port)));
         }
-        let asking = self.places_for(shared, node);
-        let free = timeout(HELLO_DEADLINE, asking.acquire()).await;
-        let Ok(Ok(_free)) = free else {
+        let permits = self.permits_for(shared, node);
+        let permit = timeout(HELLO_DEADLINE, permits.acquire()).await;
+        let Ok(Ok(_permit)) = permit else {
             return Err(Status::resource_exhausted(
                 "too many nodes are being asked whether they have opened a stream: try again",
             ));
         };
-        let asked = timeout(HELLO_DEADLINE, ask(shared, node, said, &places)).await;
+        let asked = timeout(HELLO_DEADLINE, ask(shared, node, proof, &addresses)).await;
         let answer = asked.unwrap_or_else(|_| Err("it does not answer in time".to_owned()));
         answer.map_err(|reason| {
             let sentence = format!(
@@ -91,35 +91,24 @@ impl AskedBack {
         if known.len() >= MAX_PEERS {
             known.clear(); // They are asked again.
         }
-        known.insert(node, said);
+        known.insert(node, proof);
         Ok(())
     }
 }
 
-/// Asks the node at one of these places. The error says why what was said does not count.
+/// Asks `node`, at one of these addresses, whether the proof is its own. The error says why the proof does not count.
 async fn ask(
     shared: &DaemonState,
     node: NodeId,
-    said: Said,
-    places: &[SocketAddr],
+    proof: Proof,
+    addresses: &[SocketAddr],
 ) -> Result<(), String> {
-    let mut client = connect_to(shared, Some(node), places, HELLO_DEADLINE).await?;
-    let request = DiscoverRequest {
-        from: wire::id_bytes(shared.id.0),
-        word: said.word,
-        told: convert::receipts(shared.receipts.of(node)),
-        ..DiscoverRequest::default()
-    };
-    let reply = client.discover(request).await;
-    let reply = reply.map_err(|status| crate::net::status_line(&status))?;
-    let reply = reply.into_inner();
-    shared.check_receipts(reply.told.as_ref());
+    let reply = exchange_receipts(shared, node, addresses, proof.word, HELLO_DEADLINE).await?;
     if reply.node_id != wire::id_bytes(node.0) {
         return Err("another node is at its address now".to_owned());
     }
-    // An older program has no words. Then the number of the start must do.
-    let is_true = reply.is_my_word.unwrap_or(said.word == 0) && reply.boot == said.boot;
-    match is_true {
+    // An older program has no secret words, and sends 0. Then the number of its start must do.
+    match reply.is_my_word.unwrap_or(proof.word == 0) && reply.boot == proof.boot {
         true => Ok(()),
         false => Err("it has said something else".to_owned()),
     }
@@ -159,8 +148,8 @@ mod tests {
             .core
             .send_modify(|core| core.latest = Arc::new(voters));
         let asked_back = AskedBack::default();
-        let said = Said { boot: 1, word: 1 };
-        let check = |node| asked_back.check(&shared, NodeId(node), said, None);
+        let proof = Proof { boot: 1, word: 1 };
+        let check = |node| asked_back.check(&shared, NodeId(node), proof, None);
         let crowd = (0..3 * MAX_ASKED_BACK).map(|number| check(3 + number as u128 % 3));
         let refused = tokio::select! {
             biased;

@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
+use wire::raft::{DiscoverReply, DiscoverRequest};
 use raft_core::{ClusterId, Ended, NodeId};
 use raft_disk::witness::Answer;
 use tokio::net::lookup_host;
@@ -14,6 +15,7 @@ use crate::limits::{DISCOVER_DEADLINE, MAX_DISCOVERED};
 use crate::node::links::connect_to;
 use crate::shared::DaemonState;
 
+/// What another node says of its disk and its cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DiskReport {
     pub node: NodeId,
@@ -64,48 +66,47 @@ pub async fn is_led(shared: &DaemonState, addresses: &[SocketAddr]) -> Option<(N
     Some((disk.node, answer))
 }
 
-/// Asks the node at one of these places what is on its disk. With `is_led` it first finds out whether a
-/// majority of its cluster follows a leader now. `None` if there was no valid answer in time.
+/// Asks the node at one of these addresses what is on its disk. In a secure cluster `node` must answer there (`None`: any node). With
+/// `confirm_leader` it first finds out whether a majority of its cluster follows a leader now. `None`: no valid answer came in time.
 async fn ask(
     shared: &DaemonState,
     node: Option<NodeId>,
     addresses: &[SocketAddr],
-    is_led: bool,
+    confirm_leader: bool,
 ) -> Option<DiskReport> {
     let asked = async {
-        let mut client = connect_to(shared, node, addresses, DISCOVER_DEADLINE)
-            .await
-            .ok()?;
-        let request = wire::raft::DiscoverRequest {
+        let connected = connect_to(shared, node, addresses, DISCOVER_DEADLINE).await;
+        let request = DiscoverRequest {
             from: wire::id_bytes(shared.id.0),
-            is_led,
-            ..Default::default()
+            is_led: confirm_leader,
+            ..DiscoverRequest::default()
         };
-        let reply = client.discover(request).await;
+        let reply = connected.ok()?.discover(request).await;
+        // Raises an alarm if the other node wants a certificate, and this one has none.
         shared.note_denial(addresses, reply.as_ref().err());
         let reply = reply.ok()?.into_inner();
-        // A node asks this before its first vote.
+        // The reply may prove that this node's own disk has lost data. So a node learns that before its first vote.
         shared.check_receipts(reply.told.as_ref());
-        let node = NodeId(wire::id_from_bytes("node_id", &reply.node_id).ok()?);
-        let cluster = wire::optional_id_from_bytes("cluster_id", &reply.cluster_id).ok()?;
-        Some(DiskReport {
-            node,
-            cluster: cluster.map(ClusterId),
-            is_led: reply.is_led,
-            has_client_entries: reply.has_client_entries,
-            ended: reply.ended.iter().filter_map(convert::from_ended).collect(),
-            is_taken_out: reply.is_taken_out,
-            predecessors: reply
-                .predecessors
-                .iter()
-                .take(MAX_DISCOVERED)
-                .filter_map(|id| wire::id_from_bytes("predecessors", id).ok())
-                .map(ClusterId)
-                .collect(),
-            strangers: ips(&reply.strangers).take(MAX_DISCOVERED).collect(),
-        })
+        report_of(&reply)
     };
     timeout(DISCOVER_DEADLINE, asked).await.ok()?
+}
+
+/// Reads the reply. `None`: the id of the node or of its cluster is not valid.
+fn report_of(reply: &DiscoverReply) -> Option<DiskReport> {
+    let cluster = wire::optional_id_from_bytes("cluster_id", &reply.cluster_id).ok()?;
+    let predecessors = reply.predecessors.iter().take(MAX_DISCOVERED);
+    let predecessors = predecessors.filter_map(|id| wire::id_from_bytes("predecessors", id).ok());
+    Some(DiskReport {
+        node: convert::node_id("node_id", &reply.node_id).ok()?,
+        cluster: cluster.map(ClusterId),
+        is_led: reply.is_led,
+        has_client_entries: reply.has_client_entries,
+        ended: reply.ended.iter().filter_map(convert::from_ended).collect(),
+        is_taken_out: reply.is_taken_out,
+        predecessors: predecessors.map(ClusterId).collect(),
+        strangers: ips(&reply.strangers).take(MAX_DISCOVERED).collect(),
+    })
 }
 
 /// The IPs in "ip:port" addresses of gossip. The port of `raft` is not among them.

@@ -9,6 +9,7 @@ use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex};
 
+use tokio::task::JoinError;
 use raft_core::{ClusterId, Configuration, Format, Input, NodeId, OLDEST_FORMAT};
 use raft_node::streams::Lane;
 use tokio::sync::Semaphore;
@@ -26,7 +27,7 @@ use crate::limits::{CONFIRM_DEADLINE, HELLO_DEADLINE, INBOUND_BYTES, MAX_PEERS, 
 use crate::locked;
 use crate::node::disk::Disk;
 use crate::node::links::{RECOVERED, REFUSAL_HEADER, STAY_OUT, TAKE_A_NEW_ID, VOTERS_HEADER};
-use crate::peers::asked_back::{AskedBack, Said};
+use crate::peers::asked_back::{AskedBack, Proof};
 use crate::peers::stopping;
 use crate::say;
 use crate::shared::DaemonState;
@@ -51,13 +52,19 @@ pub struct PeerService {
 }
 
 /// Why a stream ended.
-enum End {
+enum StreamEnd {
     /// The peer has said goodbye, or this daemon stops.
     Goodbye,
     Replaced(Replaced),
     Lost(String),
     Refused(Status),
 }
+
+/// The answer to a call.
+type Answer<T> = Result<Response<T>, Status>;
+
+/// A call that opens a stream of messages.
+type PeerStream = Request<Streaming<pb::PeerMessage>>;
 
 impl PeerService {
     pub fn new(shared: Arc<DaemonState>, snapshots: Snapshots, disk: Disk) -> PeerService {
@@ -72,8 +79,8 @@ impl PeerService {
     }
 
     /// Checks that a question is for this node and its cluster.
-    fn meant_for_us(&self, node_id: &[u8], cluster_id: &[u8]) -> Result<(), Status> {
-        let node = self.asked_of(node_id, cluster_id)?;
+    fn check_addressee(&self, node_id: &[u8], cluster_id: &[u8]) -> Result<(), Status> {
+        let node = self.addressee_of(node_id, cluster_id)?;
         if node != self.shared.id {
             return Err(Status::failed_precondition(format!(
                 "this is node {}, and node {node} was asked",
@@ -84,9 +91,9 @@ impl PeerService {
     }
 
     /// The node that a question is about. The question must name this node's cluster.
-    fn asked_of(&self, node_id: &[u8], cluster_id: &[u8]) -> Result<NodeId, Status> {
-        let invalid = |error: wire::BadId| Status::invalid_argument(error.to_string());
-        let node = NodeId(wire::id_from_bytes("node_id", node_id).map_err(invalid)?);
+    fn addressee_of(&self, node_id: &[u8], cluster_id: &[u8]) -> Result<NodeId, Status> {
+        
+        let node = convert::node_id("node_id", node_id).map_err(invalid)?;
         let cluster = ClusterId(wire::id_from_bytes("cluster_id", cluster_id).map_err(invalid)?);
         let ours = self.shared.cluster_id();
         if ours != Some(cluster) {
@@ -100,29 +107,30 @@ impl PeerService {
     async fn serve(
         &self,
         lane: Lane,
-        request: Request<Streaming<pb::PeerMessage>>,
-    ) -> Result<Response<pb::PeerGoodbye>, Status> {
+        request: PeerStream,
+    ) -> Answer<pb::PeerGoodbye> {
         let service = self.clone();
         let stream = tokio::spawn(async move { service.stream(lane, request).await });
         stream
             .await
-            .map_err(|error| Status::internal(error.to_string()))?
+            .map_err(internal)?
     }
 
-    /// Serves a stream of another node from its Hello to its end. It ends when the peer closes it, opens a
-    /// newer one, or may no longer use its id, and when this daemon stops.
+    /// Serves a stream of another node: checks its first message, the Hello, and then gives all its messages to the core. The stream ends
+    /// when the peer closes it, opens a newer one, or may no longer use its id; when it is in plain text and the cluster has become
+    /// secure; and when this daemon stops.
     async fn stream(
         self,
         lane: Lane,
-        request: Request<Streaming<pb::PeerMessage>>,
-    ) -> Result<Response<pb::PeerGoodbye>, Status> {
+        request: PeerStream,
+    ) -> Answer<pb::PeerGoodbye> {
         let remote = request.remote_addr();
         let call = request.extensions().get::<Arc<Call>>().cloned();
         let mut messages = request.into_inner();
         let (peer, cluster, hello) = self
             .greet(lane, remote, call.as_ref(), &mut messages)
             .await
-            .inspect_err(|status| self.refused(remote, status))?;
+            .inspect_err(|status| self.log_refusal(remote, status))?;
         let boot = hello.boot;
         let input = Input::Hello {
             peer,
@@ -134,7 +142,7 @@ impl PeerService {
         let speaker = call.as_ref().and_then(|call| call.connection().speaker());
         let is_plain = self.shared.trusts_without_certificate(speaker);
         if let Some(call) = call {
-            // Clients cannot take the place of a peer's connection.
+            // When the port is full, it must not close this connection to make room for a client.
             call.connection().keep();
         }
         let is_voter = self.shared.core().latest.is_voter(peer);
@@ -148,21 +156,21 @@ impl PeerService {
         let mut plain_text = self.shared.hears_plain_text.subscribe();
         let end = tokio::select! {
             end = self.listen(peer, lane, cluster, &mut messages) => end,
-            status = self.loses_its_id(peer), if cluster.is_some() => End::Refused(status),
+            status = self.wait_until_disowned(peer), if cluster.is_some() => StreamEnd::Refused(status),
             _ = plain_text.wait_for(|heard| !heard), if is_plain => {
-                End::Refused(Status::unauthenticated("plain text has ended in this cluster"))
+                StreamEnd::Refused(Status::unauthenticated("plain text has ended in this cluster"))
             }
-            Ok(replaced) = &mut replaced => End::Replaced(replaced),
-            _ = stopping.wait_for(|stopping| *stopping) => End::Goodbye,
+            Ok(replaced) = &mut replaced => StreamEnd::Replaced(replaced),
+            _ = stopping.wait_for(|stopping| *stopping) => StreamEnd::Goodbye,
         };
         self.shared.inbound.remove(peer, lane, serial);
-        self.ended(peer, lane, end).await
+        self.finish_stream(peer, lane, end).await
     }
 
     /// Counts a refusal, and logs it. Refused nodes try again for ever, so each address is logged only now and then.
-    fn refused(&self, remote: Option<SocketAddr>, status: &Status) {
+    fn log_refusal(&self, remote: Option<SocketAddr>, status: &Status) {
         self.shared.metrics.hellos_refused.inc();
-        let ip = remote.map_or(IpAddr::from([0, 0, 0, 0]), |remote| unmapped(remote.ip()));
+        let ip = remote.map_or(IpAddr::from([0, 0, 0, 0]), |remote| remote.ip().to_canonical());
         let mut logged = locked(&self.refusals);
         logged.retain(|_, at| at.elapsed() < REFUSALS_LOGGED);
         if logged.len() < MAX_PEERS && !logged.contains_key(&ip) {
@@ -172,19 +180,19 @@ impl PeerService {
         }
     }
 
-    /// A stream of a peer has ended. If the peer did not say goodbye, the core is told: perhaps the leader is
-    /// lost (rule: lost leader).
-    async fn ended(
+    /// Answers the call of a stream that has ended. If it was the stream for entries (`Bulk`), and the peer has vanished or restarted
+    /// without a goodbye, the core is told, because the leader may be lost (rule: lost leader).
+    async fn finish_stream(
         &self,
         peer: NodeId,
         lane: Lane,
-        end: End,
-    ) -> Result<Response<pb::PeerGoodbye>, Status> {
+        end: StreamEnd,
+    ) -> Answer<pb::PeerGoodbye> {
         let is_gone = match end {
-            End::Goodbye => false,
-            End::Refused(status) => return Err(status),
-            End::Replaced(replaced) => replaced.restarted,
-            End::Lost(reason) => {
+            StreamEnd::Goodbye => false,
+            StreamEnd::Refused(status) => return Err(status),
+            StreamEnd::Replaced(replaced) => replaced.restarted,
+            StreamEnd::Lost(reason) => {
                 let name = self.shared.name_of(peer);
                 say!(
                     info,
@@ -200,25 +208,27 @@ impl PeerService {
         Ok(Response::new(pb::PeerGoodbye {}))
     }
 
-    /// Reads the messages of a peer and gives them to the core, until the stream ends. A message that no correct node
-    /// sends ends it. While the disk is full, entries wait here.
+    /// Reads the messages of a peer and passes them to the driver, until the stream ends. Returns why it ended. `cluster` is the one that
+    /// the peer named in its Hello. A message that no correct node sends ends the stream. Reading pauses while the disk is full, or while
+    /// too many bytes wait for the driver.
     async fn listen(
         &self,
         peer: NodeId,
         lane: Lane,
         cluster: Option<ClusterId>,
         messages: &mut Streaming<pb::PeerMessage>,
-    ) -> End {
+    ) -> StreamEnd {
         loop {
             let mut message = match messages.message().await {
                 Ok(Some(pb::PeerMessage {
                     body: Some(Body::Goodbye(_)),
-                })) => return End::Goodbye,
+                })) => return StreamEnd::Goodbye,
                 Ok(Some(message)) => message,
-                Ok(None) => return End::Lost("it was closed without a goodbye".to_owned()),
-                Err(status) => return End::Lost(crate::net::status_line(&status)),
+                Ok(None) => return StreamEnd::Lost("it was closed without a goodbye".to_owned()),
+                Err(status) => return StreamEnd::Lost(crate::net::status_line(&status)),
             };
-            let receipts = convert::receipts_field(&mut message).and_then(Option::take);
+            // Receipts say what the peer has on its disk. They are kept, to prove it later if that disk loses data.
+let receipts = convert::receipts_field(&mut message).and_then(Option::take);
             if receipts.is_some() {
                 self.shared.keep_receipts(peer, receipts.as_ref());
             }
@@ -232,13 +242,13 @@ impl PeerService {
                         "RPC",
                         "a message of {name} ({peer}) was refused: {error}"
                     );
-                    return End::Refused(Status::invalid_argument(error.to_string()));
+                    return StreamEnd::Refused(Status::invalid_argument(error.to_string()));
                 }
             };
-            if let (Some(ours), theirs) = (self.shared.log_cluster(), cluster)
-                && theirs.is_some_and(|theirs| theirs != ours)
-            {
-                return End::Refused(other_cluster(Some(ours), theirs));
+            // This node may have joined another cluster since the Hello.
+            let ours = self.shared.log_cluster();
+            if ours.is_some() && cluster.is_some() && ours != cluster {
+                return StreamEnd::Refused(other_cluster(ours, cluster));
             }
             let cost = convert::cost_bytes(&message);
             if lane == Lane::Bulk {
@@ -248,7 +258,7 @@ impl PeerService {
             }
             let permits = u32::try_from(cost.min(INBOUND_BYTES)).unwrap_or(u32::MAX);
             let Ok(permit) = self.inbound_bytes.clone().acquire_many_owned(permits).await else {
-                return End::Goodbye;
+                return StreamEnd::Goodbye;
             };
             let input = Ask::Message {
                 from: peer,
@@ -256,7 +266,7 @@ impl PeerService {
                 permit,
             };
             if self.shared.inbox.send(input).await.is_err() {
-                return End::Goodbye;
+                return StreamEnd::Goodbye;
             }
         }
     }
@@ -271,32 +281,16 @@ impl PeerService {
         call: Option<&Arc<Call>>,
         messages: &mut Streaming<pb::PeerMessage>,
     ) -> Result<(NodeId, Option<ClusterId>, pb::Hello), Status> {
-        let first = tokio::time::timeout(HELLO_DEADLINE, messages.message())
-            .await
-            .map_err(|_| {
-                Status::deadline_exceeded("no Hello came: a peer stream begins with one")
-            })??;
-        let Some(pb::PeerMessage {
-            body: Some(Body::Hello(hello)),
-        }) = first
-        else {
-            return Err(Status::invalid_argument(
-                "a peer stream begins with a Hello",
-            ));
-        };
-        let invalid = |error: wire::BadId| Status::invalid_argument(error.to_string());
-        let peer = NodeId(wire::id_from_bytes("Hello.from", &hello.from).map_err(invalid)?);
-        self.speaks_for(call, peer)?;
-        let to = NodeId(wire::id_from_bytes("Hello.to", &hello.to).map_err(invalid)?);
-        let cluster = wire::optional_id_from_bytes("Hello.cluster_id", &hello.cluster_id)
-            .map_err(invalid)?
-            .map(ClusterId);
+        let hello = read_hello(messages).await?;
+let peer = convert::node_id("Hello.from", &hello.from).map_err(invalid)?;
+        self.check_certificate(call, peer)?;
+        let to = convert::node_id("Hello.to", &hello.to).map_err(invalid)?;
+        let cluster = wire::optional_id_from_bytes("Hello.cluster_id", &hello.cluster_id);
+        let cluster = cluster.map_err(invalid)?.map(ClusterId);
         // The peer is still in a cluster that this one has replaced in a recovery.
-        let successor = self.shared.cluster_id().filter(|_| {
-            let latest = self.shared.core().latest;
-            cluster.is_some_and(|theirs| latest.predecessors.contains(&theirs))
-        });
-        if let (Some(theirs), Some(ours)) = (cluster, successor) {
+        if let (Some(theirs), Some(ours)) = (cluster, self.shared.cluster_id())
+            && self.shared.core().latest.predecessors.contains(&theirs)
+        {
             let sentence = format!(
                 "cluster {theirs} was given up for lost, and cluster {ours} took its place: what is written to the old \
                  one now is missing in the new one. Stop one of them"
@@ -315,22 +309,23 @@ impl PeerService {
             )));
         }
         self.check_cluster(peer, lane, cluster)?;
-        let (boot, word) = (hello.boot, hello.word);
-        let said = Said { boot, word };
+        // Anybody can write a Hello, so the node that it names is called back, and must confirm it.
+let (boot, word) = (hello.boot, hello.word);
+        let proof = Proof { boot, word };
         self.asked_back
-            .check(&self.shared, peer, said, remote)
+            .check(&self.shared, peer, proof, remote)
             .await?;
         // This node may have joined another cluster during the question.
         self.check_cluster(peer, lane, cluster)?;
         self.shared.keep_receipts(peer, hello.receipts.as_ref());
         let name = hello.name.chars().take(MAX_NAME_CHARACTERS).collect();
-        self.notice(peer, name, remote);
+        self.note_address(peer, name, remote);
         self.check_format(peer, hello.format.max(OLDEST_FORMAT));
         Ok((peer, cluster, hello))
     }
 
     /// In a secure cluster, a node may speak only in its own name, which is in its certificate.
-    fn speaks_for(&self, call: Option<&Arc<Call>>, node: NodeId) -> Result<(), Status> {
+    fn check_certificate(&self, call: Option<&Arc<Call>>, node: NodeId) -> Result<(), Status> {
         match call.and_then(|call| call.connection().speaker()) {
             Some(Speaker::Node(id)) if *id == node.0 => Ok(()),
             speaker if self.shared.trusts_without_certificate(speaker) => Ok(()),
@@ -341,11 +336,12 @@ impl PeerService {
         }
     }
 
-    /// Whether a node of that cluster may speak to this one.
+    /// Checks that a peer of the cluster `theirs` (`None`: of none yet) may open a stream to this node (rule: bound to a cluster).
     ///
-    /// A node with an empty log listens to one cluster at a time: the first one that speaks to it. A node without a
-    /// cluster may speak only if this node's configuration names it: it is being taken in, and answers (rule: bound to
-    /// a cluster).
+    /// - A peer of the same cluster may, unless it has lost the right to its id.
+    /// - A peer without a cluster may if the configuration names it: it is being taken in. It only answers, so it gets only the stream for
+    ///   small messages.
+    /// - If this node has no cluster yet, it listens to one at a time: the first one that speaks to it.
     fn check_cluster(
         &self,
         peer: NodeId,
@@ -368,8 +364,8 @@ impl PeerService {
         }
     }
 
-    /// Checks that a peer may still use its id: it was not removed from the cluster, and its disk has lost
-    /// no vote or acknowledgement.
+    /// Checks that a peer may still use its id: it was not removed from the cluster, and its disk has lost no vote or acknowledgement.
+    /// The error tells the peer what to do: to stay out, if a person removed it, or else to join again with a new id.
     fn check_identity(&self, peer: NodeId) -> Result<(), Status> {
         let core = self.shared.core();
         if self.shared.is_taken_out(peer) {
@@ -389,7 +385,7 @@ impl PeerService {
     }
 
     /// Resolves when the peer may no longer use its id, so that it is told at once.
-    async fn loses_its_id(&self, peer: NodeId) -> Status {
+    async fn wait_until_disowned(&self, peer: NodeId) -> Status {
         let mut core = self.shared.core.subscribe();
         loop {
             if let Err(status) = self.check_identity(peer) {
@@ -416,18 +412,29 @@ impl PeerService {
 
     /// Remembers the address that the peer speaks from, in case gossip does not know it. The peer's port is unknown,
     /// and probably the same as this node's.
-    fn notice(&self, peer: NodeId, name: String, remote: Option<SocketAddr>) {
-        if let Some(ip) = remote.map(|remote| remote.ip()).map(unmapped) {
-            let address = SocketAddr::new(ip, self.shared.config.rpc_port);
-            self.shared
-                .addresses
-                .notice(peer, Address { address, name });
+    fn note_address(&self, peer: NodeId, name: String, remote: Option<SocketAddr>) {
+        if let Some(remote) = remote {
+            let address = SocketAddr::new(remote.ip().to_canonical(), self.shared.config.rpc_port);
+            let address = Address { address, name };
+            self.shared.addresses.notice(peer, address);
         }
     }
 }
 
 /// Characters of a peer's name that are kept.
 const MAX_NAME_CHARACTERS: usize = 64;
+
+/// Waits for the first message of a stream, which must be a Hello.
+async fn read_hello(messages: &mut Streaming<pb::PeerMessage>) -> Result<pb::Hello, Status> {
+    let first = tokio::time::timeout(HELLO_DEADLINE, messages.message()).await;
+    let late = |_| Status::deadline_exceeded("no Hello came: a peer stream begins with one");
+    match first.map_err(late)??.and_then(|message| message.body) {
+        Some(Body::Hello(hello)) => Ok(hello),
+        _ => Err(Status::invalid_argument(
+            "a peer stream begins with a Hello",
+        )),
+    }
+}
 
 /// The refusal of a node that may not go on under its id. It names the voters, who can confirm that (rule: word of one peer).
 fn disowned(committed: &Configuration, sentence: &str, value: &'static str) -> Status {
@@ -447,60 +454,54 @@ fn refusal(sentence: &str, value: &'static str) -> Status {
     status
 }
 
-fn unmapped(ip: IpAddr) -> IpAddr {
-    ip.to_canonical()
+fn invalid(error: wire::BadId) -> Status {
+    Status::invalid_argument(error.to_string())
 }
+
+fn internal(error: JoinError) -> Status {
+    Status::internal(error.to_string())
+}
+
 
 /// The refusal of a node that belongs to another cluster. It names both clusters.
 fn other_cluster(ours: Option<ClusterId>, theirs: Option<ClusterId>) -> Status {
-    let name = |cluster: Option<ClusterId>| {
-        cluster.map_or_else(
-            || "no cluster".to_owned(),
-            |cluster| format!("cluster {cluster}"),
-        )
+    let detail = ErrorDetail {
+        kind: ErrorKind::OtherCluster.into(),
+        cluster_id: convert::cluster_bytes(ours),
+        ..ErrorDetail::default()
     };
-    let sentence = format!(
-        "this node belongs to {}, the caller to {}",
-        name(ours),
-        name(theirs)
-    );
-    let cluster_id = ours
-        .map(|cluster| wire::id_bytes(cluster.0))
-        .unwrap_or_default();
-    let kind = ErrorKind::OtherCluster.into();
-    wire::status::kind_status(
-        &sentence,
-        ErrorDetail {
-            kind,
-            cluster_id,
-            ..Default::default()
-        },
-    )
+    let [ours, theirs] = [ours, theirs].map(|cluster| match cluster {
+        Some(cluster) => format!("cluster {cluster}"),
+        None => "no cluster".to_owned(),
+    });
+    let sentence = format!("this node belongs to {ours}, the caller to {theirs}");
+    wire::status::kind_status(&sentence, detail)
 }
 
 #[tonic::async_trait]
 impl Peer for PeerService {
     async fn append_entries(
         &self,
-        request: Request<Streaming<pb::PeerMessage>>,
-    ) -> Result<Response<pb::PeerGoodbye>, Status> {
+        request: PeerStream,
+    ) -> Answer<pb::PeerGoodbye> {
         self.serve(Lane::Bulk, request).await
     }
 
     async fn heartbeat(
         &self,
-        request: Request<Streaming<pb::PeerMessage>>,
-    ) -> Result<Response<pb::PeerGoodbye>, Status> {
+        request: PeerStream,
+    ) -> Answer<pb::PeerGoodbye> {
         self.serve(Lane::Small, request).await
     }
 
-    /// Answers the question "do you lead this term?" (rule: lost leader).
+    /// Answers a follower's question "do you still lead this term?" (rule: lost leader). The answer is no if another node was meant, or if
+    /// this daemon is stopping.
     async fn probe(
         &self,
         request: Request<pb::ProbeRequest>,
-    ) -> Result<Response<pb::ProbeReply>, Status> {
+    ) -> Answer<pb::ProbeReply> {
         let request = request.into_inner();
-        let node = self.asked_of(&request.node_id, &request.cluster_id)?;
+        let node = self.addressee_of(&request.node_id, &request.cluster_id)?;
         let core = self.shared.core();
         let leads = node == self.shared.id
             && core.role == raft_core::RoleName::Leader
@@ -514,40 +515,41 @@ impl Peer for PeerService {
         }))
     }
 
+    /// Another node tells this leader that it is about to stop. Checks that the request really comes from that node, by its certificate and
+    /// by calling it back. Answers when the core has decided that the cluster is ready for the stop.
     async fn stop(
         &self,
         request: Request<pb::StopRequest>,
-    ) -> Result<Response<pb::StopReply>, Status> {
+    ) -> Answer<pb::StopReply> {
         let remote = request.remote_addr();
         let call = request.extensions().get::<Arc<Call>>().cloned();
         let request = request.into_inner();
-        self.meant_for_us(&request.node_id, &request.cluster_id)?;
-        let from = wire::id_from_bytes("from", &request.from)
-            .map_err(|error| Status::invalid_argument(error.to_string()))?;
-        let from = NodeId(from);
-        self.speaks_for(call.as_ref(), from)?;
+        self.check_addressee(&request.node_id, &request.cluster_id)?;
+        let from = convert::node_id("from", &request.from).map_err(invalid)?;
+        self.check_certificate(call.as_ref(), from)?;
         let (boot, word) = (request.boot, request.word);
-        let said = Said { boot, word };
+        let proof = Proof { boot, word };
         self.asked_back
-            .check(&self.shared, from, said, remote)
+            .check(&self.shared, from, proof, remote)
             .await?;
         let answer = stopping::answer(&self.shared, from, &request).await;
         answer.map(Response::new)
     }
 
-    /// Describes the snapshot that this node can send to a peer. If the peer needs a newer one, has it taken.
+    /// Describes a snapshot that this node can send to a peer: the one at `position` if it is still here, or else the newest. If that is
+    /// older than `at_least`, a newer one is taken for the peer's next attempt.
     async fn offer_snapshot(
         &self,
         request: Request<pb::SnapshotRequest>,
-    ) -> Result<Response<pb::SnapshotOffer>, Status> {
+    ) -> Answer<pb::SnapshotOffer> {
         let request = request.into_inner();
-        self.meant_for_us(&request.node_id, &request.cluster_id)?;
+        self.check_addressee(&request.node_id, &request.cluster_id)?;
         let asked = request.position.map(convert::from_position);
         let snapshots = self.snapshots.clone();
         let offer = tokio::task::spawn_blocking(move || snapshots.offer(asked, request.at_least));
         let offer = offer
             .await
-            .map_err(|error| Status::internal(error.to_string()))?
+            .map_err(internal)?
             .ok_or_else(|| Status::not_found("there is no snapshot here"))?;
         Ok(Response::new(pb::SnapshotOffer {
             position: convert::position(offer.position),
@@ -562,9 +564,9 @@ impl Peer for PeerService {
     async fn pull_snapshot(
         &self,
         request: Request<pb::SnapshotRequest>,
-    ) -> Result<Response<Self::PullSnapshotStream>, Status> {
+    ) -> Answer<Self::PullSnapshotStream> {
         let request = request.into_inner();
-        self.meant_for_us(&request.node_id, &request.cluster_id)?;
+        self.check_addressee(&request.node_id, &request.cluster_id)?;
         let Some(position) = request.position.map(convert::from_position) else {
             return Err(Status::invalid_argument("a pull names its position"));
         };
@@ -574,22 +576,23 @@ impl Peer for PeerService {
         });
         let parts = parts
             .await
-            .map_err(|error| Status::internal(error.to_string()))??;
+            .map_err(internal)??;
         Ok(Response::new(parts))
     }
 
-    /// Reads entries for a peer whose log is damaged (rule: damaged log).
+    /// Answers a peer whose log is damaged (rule: damaged log). It asks for the entries behind `previous`, up to `anchor`. They are read
+    /// from the disk, and the core adds whether this log has those two entries.
     async fn read_log(
         &self,
         request: Request<pb::ReadLogRequest>,
-    ) -> Result<Response<pb::ReadLogReply>, Status> {
+    ) -> Answer<pb::ReadLogReply> {
         let request = request.into_inner();
-        self.meant_for_us(&request.node_id, &request.cluster_id)?;
+        self.check_addressee(&request.node_id, &request.cluster_id)?;
         let question = convert::repair_question(&request)
             .ok_or_else(|| Status::invalid_argument("a position is missing"))?;
         let from = question.previous.index.saturating_add(1);
-        let most = self.shared.config.max_batch_bytes;
-        let entries = self.disk.read(from, question.anchor.index, most).await;
+        let max_bytes = self.shared.config.max_batch_bytes;
+        let entries = self.disk.read(from, question.anchor.index, max_bytes).await;
         let entries = entries.unwrap_or_default();
         let answer = self
             .shared
@@ -602,82 +605,70 @@ impl Peer for PeerService {
     async fn compare_outcomes(
         &self,
         request: Request<pb::CompareOutcomesRequest>,
-    ) -> Result<Response<pb::CompareOutcomesReply>, Status> {
+    ) -> Answer<pb::CompareOutcomesReply> {
         let request = request.into_inner();
-        self.meant_for_us(&request.node_id, &request.cluster_id)?;
+        self.check_addressee(&request.node_id, &request.cluster_id)?;
         Ok(Response::new(comparison::answer(&self.shared, &request)))
     }
 
-    /// Says what is on this node's disk: its cluster, its last entry and term, and clusters that have ended.
-    /// If the caller asks for it, a majority is asked first whether it follows the leader now. If the caller is no
-    /// member, notes its address, because it may belong to another cluster.
+    /// Answers another node's question what is on this node's disk: its cluster, its last entry and term, and clusters that have
+    /// ended. The caller may ask for three more things:
     ///
-    /// The caller may also show what this node has told it before. If the disk has less now, the daemon ends (rule:
-    /// receipts).
-    async fn discover(
-        &self,
-        request: Request<pb::DiscoverRequest>,
-    ) -> Result<Response<pb::DiscoverReply>, Status> {
-        let (is_led, word) = (request.get_ref().is_led, request.get_ref().word);
-        let address = request.remote_addr().map(|remote| unmapped(remote.ip()));
+    /// - `is_led`: whether a majority follows a leader now.
+    /// - `word`: whether that is this node's secret word for the caller, which proves who has opened a stream (rule: asked back).
+    /// - `key_hash`: whether this node has asked for a certificate for that key.
+    ///
+    /// In `told`, each side shows the receipts that it has from the other. If they prove that this disk has lost data, the daemon
+    /// ends (rule: receipts).
+    async fn discover(&self, request: Request<pb::DiscoverRequest>) -> Answer<pb::DiscoverReply> {
+        let shared = &self.shared;
+        let address = request.remote_addr().map(|from| from.ip().to_canonical());
         let call = request.extensions().get::<Arc<Call>>().cloned();
         let request = request.into_inner();
-        let from = wire::id_from_bytes("from", &request.from).map(NodeId);
-        let core = self.shared.core();
-        let from = from.ok();
+        let from = convert::node_id("from", &request.from).ok();
         let speaker = call.as_ref().and_then(|call| call.connection().speaker());
-        if self.shared.identity().is_some()
-            && self.shared.trusts_without_certificate(speaker)
-            && from.is_none_or(|from| self.shared.is_outside(from))
+        if shared.identity().is_some()
+            && shared.trusts_without_certificate(speaker)
+            && from.is_none_or(|from| shared.is_outside(from))
         {
             // The cluster becomes secure. From now on new nodes need a token.
             return Err(no_node(speaker));
         }
-        if from.is_some_and(|from| !core.latest.contains(from)) {
-            self.shared.others.asked_by.send_replace(address);
+        if from.is_some_and(|from| !shared.core().latest.contains(from)) {
+            // It may belong to another cluster. The search for other clusters looks there.
+            shared.others.asked_by.send_replace(address);
         }
-        let is_taken_out = from.is_some_and(|from| self.shared.is_taken_out(from));
+        let is_taken_out = from.is_some_and(|from| shared.is_taken_out(from));
         // A cluster that is about to end does not count as led (rule: to whom a cluster gives way).
-        let is_led = is_led
-            && !self.shared.core().is_dissolving
-            && self.shared.is_led(CONFIRM_DEADLINE).await;
+        let is_led =
+            request.is_led && !shared.core().is_dissolving && shared.is_led(CONFIRM_DEADLINE).await;
         // The question to the majority took a while, so the state may have changed.
-        let core = self.shared.core();
+        let core = shared.core();
         let (term, durable_index) = core.claim;
-        self.shared.check_receipts(request.told.as_ref());
-        let told = from.map(|from| self.shared.receipts.of(from));
-        let secret = self.shared.receipts.secret;
-        let receipts = secret.of_start(self.shared.boot, core.claim);
-        let client_entry = core.client_entry;
-        let key_hash = locked(&self.shared.key_hash).clone();
-        let ended = locked(&self.shared.others.ended).clone();
+        shared.check_receipts(request.told.as_ref());
+        let key_hash = locked(&shared.key_hash).clone();
+        let ended = locked(&shared.others.ended).clone();
+        let predecessors = core.latest.predecessors.iter();
         Ok(Response::new(pb::DiscoverReply {
-            node_id: wire::id_bytes(self.shared.id.0),
+            node_id: wire::id_bytes(shared.id.0),
             ended: ended.into_iter().map(convert::ended).collect(),
             is_led: is_led && !core.is_dissolving,
             is_taken_out,
             is_my_key: !key_hash.is_empty() && request.key_hash == key_hash,
-            is_my_word: Some(from.is_some_and(|from| word == self.shared.word_for(from))),
-            has_client_entries: client_entry != 0 && client_entry <= core.commit,
-            strangers: locked(&self.shared.others.strangers).clone(),
+            is_my_word: Some(from.is_some_and(|from| request.word == shared.word_for(from))),
+            // `client_entry` is the index of the first entry of a client, or 0.
+            has_client_entries: core.client_entry != 0 && core.client_entry <= core.commit,
+            strangers: locked(&shared.others.strangers).clone(),
             // If a cluster is being founded or joined, this disk is no longer empty.
-            cluster_id: self
-                .shared
-                .log_cluster()
-                .map(|cluster| wire::id_bytes(cluster.0))
-                .unwrap_or_default(),
-            boot: self.shared.boot,
-            has_entries: client_entry != 0 || core.configuration_index > 1,
+            cluster_id: convert::cluster_bytes(shared.log_cluster()),
+            boot: shared.boot,
+            // Entry 1 only founds the cluster.
+            has_entries: core.client_entry != 0 || core.configuration_index > 1,
             term,
             durable_index,
-            receipts: convert::receipts(receipts),
-            told: told.and_then(convert::receipts),
-            predecessors: core
-                .latest
-                .predecessors
-                .iter()
-                .map(|cluster| wire::id_bytes(cluster.0))
-                .collect(),
+            receipts: convert::receipts(shared.receipts.secret.of_start(shared.boot, core.claim)),
+            told: from.and_then(|from| convert::receipts(shared.receipts.of(from))),
+            predecessors: predecessors.map(|it| wire::id_bytes(it.0)).collect(),
         }))
     }
 }

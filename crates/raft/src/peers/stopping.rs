@@ -12,14 +12,16 @@ use tokio::time::Instant;
 use tonic::{Code, Status};
 use wire::raft::{StopReply, StopRequest};
 
+use crate::convert;
 use crate::limits::{CONNECT_DEADLINE, FORWARD_RETRY, STOP_GRACE};
 use crate::net::status_line;
 use crate::node::links::connect;
 use crate::shared::DaemonState;
 use crate::shared::inbox::Ask;
 
-/// Tells the leader that this node stops, and waits until the cluster is ready for that, but no longer than
-/// [`STOP_GRACE`]. If this node leads, it hands over first. Returns the decision, for people.
+/// Tells the leader that this node is about to stop, and waits until the cluster is ready for that, but no longer than [`STOP_GRACE`].
+/// If this node leads, it asks its own core, which hands the leadership over first. After a failure or a change of the leader it asks
+/// again. Returns a sentence for the log: the decision, or why there is none.
 pub async fn tell_leader(shared: &DaemonState) -> String {
     let until = Instant::now() + STOP_GRACE;
     // An election that is under way ends within this time.
@@ -27,44 +29,45 @@ pub async fn tell_leader(shared: &DaemonState) -> String {
     let mut core = shared.core.subscribe();
     let mut reason = "nobody leads".to_owned();
     loop {
-        let known = core.wait_for(|now| now.leader.is_some());
-        let known = tokio::time::timeout_at(until.min(Instant::now() + patience), known);
-        let Some(now) = known.await.ok().and_then(Result::ok).map(|now| now.clone()) else {
+        let led = core.wait_for(|view| view.leader.is_some());
+        let led = tokio::time::timeout_at(until.min(Instant::now() + patience), led);
+        let Some(view) = led.await.ok().and_then(Result::ok).map(|view| view.clone()) else {
             return format!("not told to any leader: {reason}");
         };
         let grace = until.saturating_duration_since(Instant::now());
-        let told = async {
-            match now.leader {
-                Some(leader) if now.role != RoleName::Leader => tell(shared, leader, grace).await,
+        let decision = async {
+            match view.leader {
+                Some(leader) if view.role != RoleName::Leader => tell_other_node(shared, leader, grace).await,
                 _ => decide(shared, shared.id, shared.boot, grace).await,
             }
         };
-        let succeeded = async {
+        let leader_changed = async {
             let mut core = shared.core.subscribe();
-            let _ = core.wait_for(|later| later.leader != now.leader).await;
+            let _ = core.wait_for(|later| later.leader != view.leader).await;
         };
         reason = tokio::select! {
-            told = told => match told {
+            decision = decision => match decision {
                 Ok(sentence) => return sentence,
                 Err(reason) => reason,
             },
             // The old leader may never answer.
-            () = succeeded => "the leader changed".to_owned(),
+            () = leader_changed => "the leader changed".to_owned(),
             () = tokio::time::sleep_until(until) => return "not decided in time".to_owned(),
         };
         tokio::time::sleep(FORWARD_RETRY).await;
     }
 }
 
-/// Tells the leader on another node that this node stops, and waits for its decision.
-async fn tell(shared: &DaemonState, leader: NodeId, grace: Duration) -> Result<String, String> {
+/// Tells the leader on another node that this node stops, and can wait for `grace`. Returns the leader's decision as a sentence. With
+/// `boot` and `word` the leader checks who speaks (rule: asked back).
+async fn tell_other_node(shared: &DaemonState, leader: NodeId, grace: Duration) -> Result<String, String> {
     let mut client = connect(shared, leader, CONNECT_DEADLINE).await?;
     let request = StopRequest {
         cluster_id: shared.cluster_bytes(),
         node_id: wire::id_bytes(leader.0),
         from: wire::id_bytes(shared.id.0),
         boot: shared.boot,
-        grace_ms: u32::try_from(grace.as_millis()).unwrap_or(u32::MAX),
+        grace_ms: convert::millis_u32(grace),
         word: shared.word_for(leader),
     };
     match client.stop(request).await {
