@@ -113,7 +113,10 @@ pub fn millis_u32(time: Duration) -> u32 {
     u32::try_from(time.as_millis()).unwrap_or(u32::MAX)
 }
 
-fn required_position(field: &'static str, from: Option<pb::Position>) -> Result<Position, BadMessage> {
+fn required_position(
+    field: &'static str,
+    from: Option<pb::Position>,
+) -> Result<Position, BadMessage> {
     from.map(from_position).ok_or(BadMessage::Missing(field))
 }
 
@@ -201,7 +204,10 @@ pub fn to_wire(message: Message, encoded: &mut EncodedEntries) -> pb::PeerMessag
             request_term: m.request_term,
             hears_leader: m.hears_leader,
         }),
-        Message::AppendEntries(m) => Body::AppendEntries(pb::AppendEntries { term: m.term, previous: position(m.previous), entries: entries_to_wire(&m.entries, encoded),
+        Message::AppendEntries(m) => Body::AppendEntries(pb::AppendEntries {
+            term: m.term,
+            previous: position(m.previous),
+            entries: entries_to_wire(&m.entries, encoded),
             commit_index: m.commit_index,
             receipts: None,
         }),
@@ -418,7 +424,8 @@ fn heartbeat_from_wire(m: pb::Heartbeat) -> Result<Heartbeat, BadMessage> {
         boot: m.boot,
         commit_index: m.commit_index,
         round: m.round,
-        succession: succession.collect::<Result<_, _>>()?, hand_overs: hand_overs_from_wire(&m.hand_overs),
+        succession: succession.collect::<Result<_, _>>()?,
+        hand_overs: hand_overs_from_wire(&m.hand_overs),
     })
 }
 

@@ -5,17 +5,15 @@
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
-use std::pin::Pin;
-use std::task::{Context, Poll};
 use std::time::Duration;
 
-use tonic::{Response, Status};
-use tokio_util::io::InspectReader;
 use futures_util::future::select_ok;
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::sync::oneshot;
+use tokio_util::io::InspectReader;
 use tonic::transport::{Channel, Endpoint};
+use tonic::{Response, Status};
 use wire::connect::{Io, Opening, connect};
 use wire::listen::{KEEP_ALIVE, prepare};
 

@@ -406,7 +406,9 @@ impl DaemonState {
     /// It cannot be read.
     pub fn decode_agreement(&self, agreement: &Agreement) -> Result<pb::Agreement, ClientError> {
         match (pb::Agreement::decode(&*agreement.content), self.identity()) {
-            (Ok(agreement), Some(identity)) => Ok(under_authority(&identity.fingerprint, agreement)),
+            (Ok(agreement), Some(identity)) => {
+                Ok(under_authority(&identity.fingerprint, agreement))
+            }
             (Ok(agreement), None) => Ok(agreement),
             (Err(error), _) => Err((
                 ErrorKind::Unsupported,
@@ -624,6 +626,11 @@ const MAX_ALARMS: usize = 64;
 
 /// An error for a client: its kind, and a sentence for people.
 pub type ClientError = (ErrorKind, String);
+
+/// The error for a request that makes no sense.
+pub fn invalid(reason: impl ToString) -> ClientError {
+    (ErrorKind::Invalid, reason.to_string())
+}
 
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]

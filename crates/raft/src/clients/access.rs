@@ -16,7 +16,7 @@
 //! of requests are checked again where they are carried out ([`check`]): those of a stream with many (`CallMany`), and those
 //! that another node has forwarded. That node says which role its client has.
 //!
-//! Orders of administrators are written to the log ([`ordered`]).
+//! Orders of administrators are written to the log ([`log_order`]).
 
 use std::sync::Arc;
 
@@ -28,8 +28,7 @@ use raft_core::NodeId;
 use tonic::transport::server::TcpConnectInfo;
 use tonic::{Response, Status};
 use wire::listen::{Call, Routers};
-use wire::raft::{ErrorDetail, ErrorKind, Role, certificates_server, peer_server, raft_server};
-use wire::status::kind_status;
+use wire::raft::{ErrorKind, Role, certificates_server, peer_server, raft_server};
 use wire::tls::Speaker;
 
 use crate::clients::forward::error_status;
@@ -37,44 +36,44 @@ use crate::clients::web;
 use crate::say;
 use crate::shared::DaemonState;
 use crate::shared::credentials::is_revoked;
-use crate::shared::securing::{denied, no_node};
+use crate::shared::securing::{bare_status, denied, no_node};
 
 /// In a secure cluster, refuses each caller what it may not ask. In others this changes nothing.
-pub fn guard(shared: &Arc<DaemonState>, routers: Routers) -> Routers {
+pub fn guard(shared: &Arc<DaemonState>, Routers { grpc, web }: Routers) -> Routers {
     Routers {
-        grpc: routers
-            .grpc
-            .layer(from_fn_with_state(shared.clone(), check_call)),
-        web: routers
-            .web
-            .layer(from_fn_with_state(shared.clone(), check_request)),
+        grpc: grpc.layer(from_fn_with_state(shared.clone(), check_call)),
+        web: web.layer(from_fn_with_state(shared.clone(), check_request)),
     }
 }
 
+/// The layer before all gRPC services: lets a call through, or refuses it, by who calls (the `Speaker`, known from TLS) and by the name
+/// of the call. Members of the cluster have the role `Admin`. Clients need a credential that is not revoked and has the right role.
 async fn check_call(
     State(shared): State<Arc<DaemonState>>,
     request: Request,
     next: Next,
 ) -> response::Response {
     let path = request.uri().path();
-    // A certificate comes with a secret, so nobody gets one in plain text.
-    let is_secret = parts(path).0 == certificates_server::SERVICE_NAME;
-    // `raft-client` asks all nodes for their status, whatever it is to do.
-    let is_noted = parts(path).1 != "Status";
-    if !is_secret && is_believed(&shared, request.extensions(), is_noted) {
+    let (service, call) = service_and_call(path);
+    // A certificate comes with secret keys, so nobody gets one in plain text.
+    let needs_tls = service == certificates_server::SERVICE_NAME;
+    // `raft-client` asks all nodes for their status before any command, so that call says nothing of who uses this node.
+    let note_caller = call != "Status";
+    if !needs_tls && passes_without_certificate(&shared, request.extensions(), note_caller) {
         return next.run(request).await;
     }
     let role = role_of(&shared, request.extensions());
-    let refused = match speaker(request.extensions()) {
-        Some(Speaker::Node(_)) if role != Role::Admin => refuse_outsider(path),
+    let allowed = match speaker(request.extensions()) {
+        // A node with a certificate that is no member.
+        Some(Speaker::Node(_)) if role != Role::Admin => check_outsider_call(path),
         Some(Speaker::Node(id)) if is_forwarded(path) => check_forwarder(&shared, NodeId(*id)),
         Some(Speaker::Node(_)) => Ok(()),
         speaker => match revocation(&shared, speaker) {
             Some(sentence) => Err(denied(&sentence)),
-            None => refuse_call(speaker, role, path),
+            None => check_client_call(speaker, role, path),
         },
     };
-    match refused {
+    match allowed {
         Ok(()) => next.run(request).await,
         Err(status) => status.into_http(),
     }
@@ -85,7 +84,7 @@ async fn check_request(
     request: Request,
     next: Next,
 ) -> response::Response {
-    if is_believed(&shared, request.extensions(), true) {
+    if passes_without_certificate(&shared, request.extensions(), true) {
         return next.run(request).await;
     }
     let role = role_of(&shared, request.extensions());
@@ -100,11 +99,16 @@ fn speaker(extensions: &Extensions) -> Option<&Speaker> {
     extensions.get::<Arc<Call>>()?.connection().speaker()
 }
 
-/// Whether this caller has shown no certificate, and may do everything all the same. `is_noted`: then it needs a credential soon.
-fn is_believed(shared: &DaemonState, extensions: &Extensions, is_noted: bool) -> bool {
+/// Whether this caller has shown no certificate, and may do everything all the same, because the cluster is still open. With
+/// `note_caller`, its address is noted, so that `status` can say who needs a credential before plain text ends.
+fn passes_without_certificate(
+    shared: &DaemonState,
+    extensions: &Extensions,
+    note_caller: bool,
+) -> bool {
     let speaker = speaker(extensions);
-    let is_believed = shared.trusts_without_certificate(speaker);
-    if is_believed && is_noted && speaker == Some(&Speaker::Stranger) {
+    let passes = shared.trusts_without_certificate(speaker);
+    if passes && note_caller && speaker == Some(&Speaker::Stranger) {
         if let Some(call) = extensions.get::<Arc<Call>>() {
             call.connection().note_caller();
         }
@@ -113,7 +117,7 @@ fn is_believed(shared: &DaemonState, extensions: &Extensions, is_noted: bool) ->
             shared.note_caller(from.ip().to_canonical());
         }
     }
-    is_believed
+    passes
 }
 
 /// Says why a client may not ask for anything any more. The port has closed the connections that it had open.
@@ -131,7 +135,7 @@ fn revocation(shared: &DaemonState, speaker: Option<&Speaker>) -> Option<String>
 
 /// Whether a node makes this call for a client.
 fn is_forwarded(path: &str) -> bool {
-    let (service, call) = parts(path);
+    let (service, call) = service_and_call(path);
     // Nodes ask each other about a recovery.
     service == raft_server::SERVICE_NAME && call != "Recover"
 }
@@ -142,16 +146,12 @@ fn is_forwarded(path: &str) -> bool {
 /// # Errors
 /// NOT_LEADER: the node asks again until it has the agreement, or until the client has waited long enough.
 fn check_forwarder(shared: &DaemonState, node: NodeId) -> Result<(), Status> {
-    let is_uninformed = shared.core.borrow().uninformed.contains(&node);
-    match is_uninformed {
-        false => Ok(()),
-        true => Err(error_status(
-            shared,
-            ErrorKind::NotLeader,
-            "the node that forwards this has not stored yet what all have agreed on: nothing was done",
-            0,
-        )),
+    if !shared.core.borrow().uninformed.contains(&node) {
+        return Ok(());
     }
+    let sentence =
+        "the node that forwards this has not stored yet what all have agreed on: nothing was done";
+    Err(error_status(shared, ErrorKind::NotLeader, sentence, 0))
 }
 
 /// Checks a request on a stream that is open already.
@@ -166,7 +166,7 @@ pub fn check_again(shared: &DaemonState, call: Option<&Call>) -> Result<(), Stat
 }
 
 /// The names of the service and of the call.
-fn parts(path: &str) -> (&str, &str) {
+fn service_and_call(path: &str) -> (&str, &str) {
     let path = path.trim_start_matches('/');
     path.split_once('/').unwrap_or_default()
 }
@@ -204,23 +204,20 @@ fn needed_on_the_web(path: &str) -> Role {
 
 /// Checks a call of gRPC of a node that is in no configuration. Its certificate may be good for a long time yet, or was made for a
 /// node that nobody has ever seen. If it leaves at this moment, its clients try again elsewhere.
-fn refuse_outsider(path: &str) -> Result<(), Status> {
-    match parts(path) {
+fn check_outsider_call(path: &str) -> Result<(), Status> {
+    match service_and_call(path) {
         (peer_server::SERVICE_NAME, "AppendEntries" | "Heartbeat" | "Discover")
         | (certificates_server::SERVICE_NAME, _) => Ok(()),
-        _ => Err(kind_status(
+        _ => Err(bare_status(
+            ErrorKind::NotLeader,
             "the node that asks is no member of this cluster: it was removed, or not taken in yet. Nothing was done",
-            ErrorDetail {
-                kind: ErrorKind::NotLeader.into(),
-                ..ErrorDetail::default()
-            },
         )),
     }
 }
 
 /// Checks a call of gRPC of somebody who is no node.
-fn refuse_call(speaker: Option<&Speaker>, role: Role, path: &str) -> Result<(), Status> {
-    let (service, call) = parts(path);
+fn check_client_call(speaker: Option<&Speaker>, role: Role, path: &str) -> Result<(), Status> {
+    let (service, call) = service_and_call(path);
     let needed = match service {
         peer_server::SERVICE_NAME => return Err(no_node(speaker)),
         certificates_server::SERVICE_NAME if speaker == Some(&Speaker::Newcomer) => return Ok(()),
@@ -233,7 +230,7 @@ fn refuse_call(speaker: Option<&Speaker>, role: Role, path: &str) -> Result<(), 
     refusal(role, needed).map_or(Ok(()), |sentence| Err(denied(&sentence)))
 }
 
-/// Says why who has this role may not ask for what takes the role `needed`.
+/// Checks a caller's `role` against the one that a request needs. `None`: it is enough. Otherwise a sentence that says what to do.
 fn refusal(role: Role, needed: Role) -> Option<String> {
     let (has, takes) = (role.name(), needed.name());
     match role {
@@ -292,16 +289,16 @@ pub fn name_of<T>(request: &tonic::Request<T>) -> String {
 
 /// Carries out an order of an administrator. The log says who has given it, and what became of it. If the caller breaks off,
 /// only the first of these lines is there.
-pub async fn ordered<T>(
+pub async fn log_order<T>(
     who: String,
-    order: String,
+    order: &str,
     carried_out: impl Future<Output = Result<Response<T>, Status>>,
-    told: impl FnOnce(&T) -> String,
+    describe: impl FnOnce(&T) -> String,
 ) -> Result<Response<T>, Status> {
     say!(info, "ORDER", "{who} orders: {order}");
     let answer = carried_out.await;
     let outcome = match &answer {
-        Ok(answer) => told(answer.get_ref()),
+        Ok(answer) => describe(answer.get_ref()),
         Err(status) => status.message().to_owned(),
     };
     say!(info, "ORDER", "{order}, as {who} has ordered: {outcome}");
@@ -316,7 +313,8 @@ mod tests {
     #[test]
     fn what_clients_may_not_even_ask_as_administrators() {
         let boss = Speaker::Client("boss".to_owned(), Role::Admin);
-        let code = |path| refuse_call(Some(&boss), Role::Admin, path).map_err(|error| error.code());
+        let code =
+            |path| check_client_call(Some(&boss), Role::Admin, path).map_err(|error| error.code());
         assert_eq!(code("/leeky.raft.v1.Raft/Leave"), Ok(()));
         assert_eq!(code("/grpc.health.v1.Health/Check"), Ok(()));
         let only_nodes = Err(tonic::Code::Unauthenticated);
@@ -329,9 +327,9 @@ mod tests {
             "/leeky.raft.v1.Raft/Status",
             "/leeky.raft.v1.Peer/Stop",
         ] {
-            let asked = refuse_call(Some(&Speaker::Newcomer), Role::Unspecified, path);
+            let asked = check_client_call(Some(&Speaker::Newcomer), Role::Unspecified, path);
             assert_eq!(asked.is_ok(), path == certify, "{path}");
-            let asked = refuse_call(Some(&Speaker::Local), Role::Admin, certify);
+            let asked = check_client_call(Some(&Speaker::Local), Role::Admin, certify);
             assert!(asked.is_err(), "not in plain text");
         }
         for path in ["/leeky.raft.v1.Raft/New", "/leeky.new.v1.New/Call", "/", ""] {
@@ -343,17 +341,17 @@ mod tests {
     fn a_node_outside_only_hears_that() {
         for call in ["AppendEntries", "Heartbeat", "Discover"] {
             let path = format!("/leeky.raft.v1.Peer/{call}");
-            assert!(refuse_outsider(&path).is_ok(), "{path}");
+            assert!(check_outsider_call(&path).is_ok(), "{path}");
         }
         // Everybody may ask for that without a certificate, too.
-        assert!(refuse_outsider("/leeky.raft.v1.Certificates/Certify").is_ok());
+        assert!(check_outsider_call("/leeky.raft.v1.Certificates/Certify").is_ok());
         for path in [
             "/leeky.raft.v1.Peer/PullSnapshot",
             "/leeky.raft.v1.Peer/ReadLog",
             "/leeky.raft.v1.Raft/Tokens",
             "/",
         ] {
-            assert!(refuse_outsider(path).is_err(), "{path}");
+            assert!(check_outsider_call(path).is_err(), "{path}");
         }
     }
 

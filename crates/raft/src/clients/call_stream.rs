@@ -18,15 +18,18 @@ use prost::Message;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Request, Response, Status, Streaming};
+use tonic::{Request, Status, Streaming};
 use wire::calls::REQUESTS_MAX;
 use wire::listen::{Call, Held};
 use wire::raft::numbered_reply::Reply;
+use wire::raft::numbered_request::Request as Body;
 use wire::raft::raft_server::Raft;
 use wire::raft::{self as pb, ErrorKind, Role};
 use wire::status::detail_of;
 
+use crate::clients::access;
 use crate::clients::service::ClientService;
+use crate::convert;
 use crate::limits::{MAX_MESSAGE_BYTES, REPLIES_BYTES, REQUEST_BYTES, STREAM_BYTES};
 
 /// The replies of one stream, for its client. Dropping them ends its requests.
@@ -49,7 +52,7 @@ impl Caller {
         match self.until {
             Some(until) if timeout_ms == 0 => {
                 let left = until.saturating_duration_since(Instant::now());
-                u32::try_from(left.as_millis()).unwrap_or(u32::MAX).max(1)
+                convert::millis_u32(left).max(1)
             }
             _ => timeout_ms,
         }
@@ -57,9 +60,10 @@ impl Caller {
 }
 
 /// A reply that is ready, with its size and the memory that it uses.
-type Answered = (pb::NumberedReply, usize, Option<Held>);
+type ReadyReply = (pb::NumberedReply, usize, Option<Held>);
 
-/// Answers the requests of a stream until it ends. `role` is that of the client.
+/// Starts a task that answers all requests of a client's stream (`CallMany`), and returns the stream of the replies. `role` says what
+/// the client may do.
 pub fn serve(
     clients: Arc<ClientService>,
     role: Role,
@@ -73,33 +77,36 @@ pub fn serve(
     };
     let requests = requests.into_inner();
     tokio::spawn(answer_all(clients, caller, requests, sender));
+    // The memory of a message counts against the port's limit until the message is taken here.
     let replies = ReceiverStream::new(replies);
     replies.map(|next| next.map(|(message, _)| message)).boxed()
 }
 
-/// Reads requests, works on a limited number of them at a time, and sends replies, until the client has sent its last
-/// request and all are answered. If the connection breaks first, nobody can receive the replies, and this returns at
-/// once.
+/// Serves one stream of requests. Each request goes through three stages: `waiting` (read), `running`, and `finished` (its reply is not
+/// sent yet). At most [`REQUESTS_MAX`] are in the last two, and no more are read while the stream holds too much memory.
+///
+/// Returns when the client has sent its last request and all are answered, or at once when nobody can receive the replies any more.
 async fn answer_all(
     clients: Arc<ClientService>,
     caller: Caller,
     mut requests: Streaming<pb::ManyRequests>,
     replies: mpsc::Sender<Result<Outgoing, Status>>,
 ) {
-    // Of requests without a reply, and of replies that were not sent.
+    // The memory of requests without a reply, and of replies that were not sent.
     let bytes_held = AtomicUsize::new(0);
-    let mut begun = FuturesUnordered::new();
-    let (mut waiting, mut answered) = (VecDeque::new(), VecDeque::new());
+    let mut running = FuturesUnordered::new();
+    let (mut waiting, mut finished) = (VecDeque::new(), VecDeque::new());
+    // How the stream of requests has ended, once it has.
     let mut end = None;
     loop {
-        while begun.len() + answered.len() < REQUESTS_MAX
+        while running.len() + finished.len() < REQUESTS_MAX
             && let Some(request) = waiting.pop_front()
         {
-            begun.push(answer(&clients, &caller, &bytes_held, request));
+            running.push(answer(&clients, &caller, &bytes_held, request));
         }
         if let Some(end) = &end
-            && begun.is_empty()
-            && answered.is_empty()
+            && running.is_empty()
+            && finished.is_empty()
         {
             if let Err(status) = end {
                 let _ = replies.send(Err(Status::clone(status))).await;
@@ -109,9 +116,9 @@ async fn answer_all(
         tokio::select! {
             biased;
             () = replies.closed() => return,
-            () = take_ready(&mut begun, &mut answered), if !begun.is_empty() => {}
-            Ok(room) = replies.reserve(), if !answered.is_empty() => {
-                room.send(Ok(next_message(&mut answered, &bytes_held)));
+            () = take_ready(&mut running, &mut finished), if !running.is_empty() => {}
+            Ok(slot) = replies.reserve(), if !finished.is_empty() => {
+                slot.send(Ok(next_message(&mut finished, &bytes_held)));
             }
             message = requests.message(), if waiting.is_empty()
                 && end.is_none()
@@ -134,17 +141,17 @@ async fn answer_all(
     }
 }
 
-/// Moves all replies that are ready to `answered`. Waits for the first one.
+/// Waits until at least one of the `running` futures has finished, and moves the results of all that have to `finished`.
 async fn take_ready<F: Future>(
-    begun: &mut FuturesUnordered<F>,
-    answered: &mut VecDeque<F::Output>,
+    running: &mut FuturesUnordered<F>,
+    finished: &mut VecDeque<F::Output>,
 ) {
-    let before = answered.len();
+    let before = finished.len();
     poll_fn(|cx| {
-        while let Poll::Ready(Some(reply)) = begun.poll_next_unpin(cx) {
-            answered.push_back(reply);
+        while let Poll::Ready(Some(reply)) = running.poll_next_unpin(cx) {
+            finished.push_back(reply);
         }
-        match answered.len() > before {
+        match finished.len() > before {
             true => Poll::Ready(()),
             false => Poll::Pending,
         }
@@ -152,44 +159,26 @@ async fn take_ready<F: Future>(
     .await;
 }
 
-/// Answers one request. Its reply then uses the memory that was held for the request.
+/// Answers one request of a stream. `request_bytes` of memory are counted for it, both in the stream's `bytes_held` and, by `held`,
+/// in the limit of the port. When the reply is ready, both count the size of the reply instead.
 async fn answer(
     clients: &ClientService,
     caller: &Caller,
     bytes_held: &AtomicUsize,
     (request, request_bytes, mut held): (pb::NumberedRequest, usize, Option<Held>),
-) -> Answered {
-    use pb::numbered_request::Request as Body;
-    let reply = match request.request {
-        Some(Body::PutEntry(mut request)) => {
-            request.timeout_ms = caller.patience_ms(request.timeout_ms);
-            let reply = match clients.check_again(caller.call.as_deref()) {
-                // In a box, so that a query does not take the memory of a put.
-                Ok(()) => Box::pin(clients.put(caller.role, request)).await,
-                Err(status) => Err(status),
-            };
-            reply.map(Response::into_inner).map(Reply::PutEntry)
-        }
-        Some(Body::Query(mut request)) => {
-            request.timeout_ms = caller.patience_ms(request.timeout_ms);
-            let reply = clients.query(Request::new(request)).await;
-            reply.map(Response::into_inner).map(Reply::Query)
-        }
-        None => clients.refuse(
-            ErrorKind::Invalid,
-            "the request is of a kind that this program does not know: nothing was done",
-        ),
-    };
+) -> ReadyReply {
+    let result = carry_out(clients, caller, request.request).await;
     let mut reply = pb::NumberedReply {
         number: request.number,
-        reply: Some(reply.unwrap_or_else(|status| error_of(&status))),
+        reply: Some(result.unwrap_or_else(|status| error_of(&status))),
     };
     let mut bytes = reply.encoded_len();
+    // The margin leaves room for the message around the reply.
     if bytes > MAX_MESSAGE_BYTES - REQUEST_BYTES {
         // The client would refuse the message, and that would end the stream for all its callers.
         let sentence = "the reply is too large for a stream: a call of its own may bring it";
-        let refused = clients.refuse::<Reply>(ErrorKind::OutcomeUnknown, sentence);
-        reply.reply = refused.map_err(|status| error_of(&status)).err();
+        let status = clients.error(ErrorKind::OutcomeUnknown, sentence);
+        reply.reply = Some(error_of(&status));
         bytes = reply.encoded_len();
     }
     bytes_held.fetch_add(bytes, Relaxed);
@@ -198,6 +187,33 @@ async fn answer(
         held.resize(bytes);
     }
     (reply, bytes, held)
+}
+
+/// Carries out a put or a query of a stream, by the function that answers the same request as a call of its own.
+async fn carry_out(
+    clients: &ClientService,
+    caller: &Caller,
+    request: Option<Body>,
+) -> Result<Reply, Status> {
+    match request {
+        Some(Body::PutEntry(mut request)) => {
+            request.timeout_ms = caller.patience_ms(request.timeout_ms);
+            // The stream was checked when it was opened, but a node that forwards may have fallen behind since.
+            access::check_again(&clients.shared, caller.call.as_deref())?;
+            // In a box, so that a query does not take the memory of a put.
+            let reply = Box::pin(clients.put(caller.role, request)).await?;
+            Ok(Reply::PutEntry(reply.into_inner()))
+        }
+        Some(Body::Query(mut request)) => {
+            request.timeout_ms = caller.patience_ms(request.timeout_ms);
+            let reply = clients.query(Request::new(request)).await?;
+            Ok(Reply::Query(reply.into_inner()))
+        }
+        None => clients.refuse(
+            ErrorKind::Invalid,
+            "the request is of a kind that this program does not know: nothing was done",
+        ),
+    }
 }
 
 fn error_of(status: &Status) -> Reply {
@@ -212,16 +228,17 @@ fn error_of(status: &Status) -> Reply {
     })
 }
 
-/// A message of the first replies: at least one, and no further one beyond [`REPLIES_BYTES`].
-fn next_message(answered: &mut VecDeque<Answered>, bytes_held: &AtomicUsize) -> Outgoing {
+/// Takes replies from the front of the queue for one message: as many as fit into [`REPLIES_BYTES`], and at least one. Their memory no
+/// longer counts for the stream. It still counts for the port, until the returned guards are dropped.
+fn next_message(finished: &mut VecDeque<ReadyReply>, bytes_held: &AtomicUsize) -> Outgoing {
     let mut total = 0;
-    let fits = |(_, bytes, _): &&Answered| {
+    let fits = |(_, bytes, _): &&ReadyReply| {
         let is_first = total == 0;
         total += bytes;
         is_first || total <= REPLIES_BYTES
     };
-    let count = answered.iter().take_while(fits).count();
-    let first = answered.drain(..count);
+    let count = finished.iter().take_while(fits).count();
+    let first = finished.drain(..count);
     let sent = first.map(|(reply, bytes, held)| {
         bytes_held.fetch_sub(bytes, Relaxed);
         (reply, held)

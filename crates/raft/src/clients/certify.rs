@@ -29,9 +29,10 @@ use wire::tls::{Authority, Speaker};
 use crate::clients::forward::error_status;
 use crate::clients::securing;
 use crate::clients::tokens;
+use crate::convert;
 use crate::limits::{CERTIFY_DEADLINE, HELLO_DEADLINE};
 use crate::say;
-use crate::shared::{ClientError, DaemonState};
+use crate::shared::{ClientError, DaemonState, invalid};
 
 pub struct CertificateService {
     pub shared: Arc<DaemonState>,
@@ -59,6 +60,9 @@ fn behind() -> ClientError {
 }
 
 impl CertificateService {
+    /// Answers a node that asks for a certificate. `speaker` is who it has proved to be on the connection, and `from` its address.
+    /// Only a node that holds the key of the cluster's certificate authority can answer. A node that has its certificate already
+    /// asks for keys instead.
     async fn answer(
         &self,
         speaker: Option<Speaker>,
@@ -66,9 +70,7 @@ impl CertificateService {
         request: CertifyRequest,
     ) -> Result<CertifyReply, ClientError> {
         let shared = &self.shared;
-        let node = wire::id_from_bytes("node_id", &request.node_id);
-        let node = node.map_err(|error| (ErrorKind::Invalid, error.to_string()))?;
-        let node = NodeId(node);
+        let node = convert::node_id("node_id", &request.node_id).map_err(invalid)?;
         let secrets = shared.secrets();
         let Some(Secrets::Authority(authority)) = secrets.as_deref() else {
             let sentence = "this node has not got the key of the authority itself";
@@ -77,45 +79,47 @@ impl CertificateService {
         if speaker == Some(Speaker::Node(node.0)) {
             return self.give_keys(authority, node, &request.secret).await;
         }
-        let (earlier, public_key) = match authority.node_in(&request.certificate) {
+        // The request may hold an earlier certificate of the node.
+        let (earlier_id, public_key) = match authority.node_in(&request.certificate) {
             Some((id, public_key)) => (Some(NodeId(id)), public_key),
             None => (None, request.public_key.to_vec()),
         };
-        let earlier = earlier.filter(|earlier| !shared.is_taken_out(*earlier));
-        let no_keys = GossipKeys::new();
-        let gossip_keys = match earlier {
-            Some(earlier) if earlier == node => &no_keys,
-            Some(_) => {
-                self.check_new(node).await?;
-                &no_keys
-            }
-            None if request.secret.is_empty() && shared.members_without_tls().contains(&node) => {
+        let earlier_id = earlier_id.filter(|earlier| !shared.is_taken_out(*earlier));
+        let lacks_tls = || shared.members_without_tls().contains(&node);
+        match earlier_id {
+            // It renews its certificate.
+            Some(earlier) if earlier == node => {}
+            // It has taken a new id.
+            Some(_) => self.check_new(node).await?,
+            // It is a member of an open cluster that becomes secure.
+            None if request.secret.is_empty() && lacks_tls() => {
                 // After a start, this node may not know yet that plain text has ended.
-                if !self.is_present().await || !shared.members_without_tls().contains(&node) {
+                if !self.is_up_to_date().await || !lacks_tls() {
                     return Err(behind());
                 }
                 securing::check_member(shared, node, &public_key).await?;
-                authority.gossip_keys()
             }
-            None => {
-                let deadline = Instant::now() + CERTIFY_DEADLINE;
-                tokens::redeem(shared, node, &request.secret, deadline).await?;
-                authority.gossip_keys()
-            }
-        };
-        // Clients may call the node where it is, and it has just shown where.
-        let place: Vec<String> = from.iter().map(IpAddr::to_string).collect();
-        let certificate = authority.certify(node.0, &public_key, &place);
-        let certificate = certificate.map_err(|it| (ErrorKind::Invalid, it.to_string()))?;
-        say!(info, "SELF", "signed a certificate for node {node}");
+            // It is new, and must show the secret of a join token.
+            None => tokens::redeem(shared, node, &request.secret).await?,
+        }
+        // The certificate names the node's address, so that clients can call it there.
+        let hosts: Vec<String> = from.iter().map(IpAddr::to_string).collect();
+        let certificate = authority.certify(node.0, &public_key, &hosts);
         let reply = CertifyReply {
-            certificate,
+            certificate: certificate.map_err(invalid)?,
             ..CertifyReply::default()
         };
-        Ok(reply.with_gossip_keys(gossip_keys))
+        say!(info, "SELF", "signed a certificate for node {node}");
+        // Only the first certificate of a machine comes with the keys that encrypt gossip.
+        Ok(match earlier_id {
+            Some(_) => reply.with_gossip_keys(&GossipKeys::new()),
+            None => reply.with_gossip_keys(authority.gossip_keys()),
+        })
     }
 
-    /// Answers a node that has shown its certificate: a voter gets the key of the authority, and a member the keys of gossip.
+    /// Answers a node that has shown its certificate, and asks for keys. A voter gets the key of the certificate authority. Every member
+    /// gets the keys that encrypt gossip. A node that is no member gets those only for the `secret` of a join token; without one it hears
+    /// just their numbers, and so learns whether its own are out of date.
     async fn give_keys(
         &self,
         authority: &Authority,
@@ -126,8 +130,8 @@ impl CertificateService {
         let agreed = shared
             .decode_agreement(&shared.core().latest.agreement)?
             .gossip_keys;
-        // If this node got its keys by asking, its log may not say yet who was taken out before they were made.
-        if is_newer(&numbers(keys), &agreed) && !self.is_present().await {
+        // If this node's keys are newer than its log, the log may not say yet who was taken out before the keys were made.
+        if is_newer(&numbers(keys), &agreed) && !self.is_up_to_date().await {
             return Err(behind());
         }
         let core = shared.core();
@@ -139,14 +143,13 @@ impl CertificateService {
         } else if secret.is_empty() {
             return Ok(reply.with_gossip_numbers(keys));
         } else {
-            let deadline = Instant::now() + CERTIFY_DEADLINE;
-            tokens::redeem(shared, node, secret, deadline).await?;
+            tokens::redeem(shared, node, secret).await?;
         }
         Ok(reply.with_gossip_keys(keys))
     }
 
     /// Whether this node has all entries that are committed by now.
-    async fn is_present(&self) -> bool {
+    async fn is_up_to_date(&self) -> bool {
         let confirmed = self
             .shared
             .read_index(Instant::now() + HELLO_DEADLINE)

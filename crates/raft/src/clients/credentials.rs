@@ -5,7 +5,7 @@ use wire::raft::{self as pb, ErrorKind, ListedCredential};
 use wire::tls::{LOCAL_CLIENT, may_be_client};
 
 use crate::node::agreement;
-use crate::shared::credentials::list;
+use crate::shared::credentials::update_list;
 use crate::shared::{ClientError, DaemonState};
 
 /// What is asked, for the log.
@@ -17,7 +17,8 @@ pub fn order(changed: Option<&ListedCredential>) -> String {
     }
 }
 
-/// Answers with the list, after this change. This node leads.
+/// Returns the list of clients' credentials, which all nodes share through the log. With `changed`, first adds that credential to the
+/// list or revokes its name, and waits until this is committed. This node leads.
 pub async fn answer(
     shared: &DaemonState,
     changed: Option<ListedCredential>,
@@ -30,20 +31,21 @@ pub async fn answer(
                 .decode_agreement(&shared.core().committed.agreement)?
                 .credentials
         }
-        Some(it) if !may_be_client(&it.name) => {
+        Some(credential) if !may_be_client(&credential.name) => {
             let sentence = format!(
                 "no client has the name {:?}: nothing was changed. Whoever can read the data directory of a node is \
                  {LOCAL_CLIENT:?}, and needs no credential",
-                it.name
+                credential.name
             );
             return Err((ErrorKind::Invalid, sentence));
         }
-        Some(it) => {
-            // What has ended leaves the list for good. The clock of one machine may be wrong.
+        Some(credential) => {
+            // Expired credentials leave the list for good. So this uses the date of the log, if it has one: the clock of one
+            // machine may be wrong.
             let date_ms = shared.read_core(|raft, _| raft.date_ms()).await.flatten();
             let now_ms = date_ms.map_or_else(wire::unix_ms, |(date_ms, _)| date_ms);
             let changed = agreement::change(shared, deadline, |agreement| {
-                list(agreement, it.clone(), now_ms);
+                update_list(agreement, credential.clone(), now_ms);
                 Ok(agreement.credentials.clone())
             });
             changed.await?

@@ -6,7 +6,7 @@
 //! position).
 //!
 //! The last attempt's error says nothing about the earlier ones. If one of them may have been carried out, the client
-//! is told that the outcome is unknown ([`Forwarder::of_all_attempts`]).
+//! is told that the outcome is unknown ([`Forwarder::final_answer`]).
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -22,6 +22,7 @@ use wire::raft::raft_client::RaftClient;
 use wire::raft::{ErrorDetail, ErrorKind};
 use wire::status::{detail_of, kind_status};
 
+use crate::convert;
 use crate::limits::{
     CONNECT_DEADLINE, FORWARD_RETRY, MAX_MESSAGE_BYTES, MAX_PEERS, RETRY_AFTER_MS,
 };
@@ -60,7 +61,7 @@ pub enum IfBroken {
 
 /// Why a call is to be repeated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Again {
+pub enum Retry {
     /// The leader did nothing.
     Untouched,
     /// The leader may have received the call.
@@ -117,7 +118,8 @@ impl Forwarder {
         self.status(ErrorKind::NotLeader, &sentence)
     }
 
-    /// Waits until a leader is known.
+    /// Finds out where a request for the leader must go: here, or to another node. If no leader is known, waits for one. `forwarded`:
+    /// another node has forwarded the request, so it must not be forwarded again.
     ///
     /// # Errors
     /// NO_LEADER at the deadline; NOT_LEADER at once for a request that was forwarded already.
@@ -145,19 +147,21 @@ impl Forwarder {
         }
     }
 
-    /// Makes one call to `leader`, with the time that is left. `broken` says what to do if the connection breaks after
-    /// the call was sent. Returns [`Again`], after a pause, if the call must be repeated, perhaps to another leader.
+    /// Makes one attempt to forward a call to `leader`. `call` gets the connection, and the milliseconds that are left. `if_broken` says
+    /// whether the call may be repeated if the connection breaks after it was sent.
+    ///
+    /// Returns `Ok(Ok(reply))`, or `Ok(Err(retry))` after a short pause if the caller is to try again, perhaps with another leader.
     ///
     /// # Errors
     ///
-    /// The leader's own error, or that the outcome is unknown.
+    /// The client gets this error: the leader's own, or that the outcome is unknown.
     pub async fn call<T, F>(
         &self,
         leader: NodeId,
         deadline: Instant,
-        broken: IfBroken,
+        if_broken: IfBroken,
         call: impl FnOnce(Calls, u32) -> F,
-    ) -> Result<Result<Response<T>, Again>, Status>
+    ) -> Result<Result<Response<T>, Retry>, Status>
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
@@ -165,55 +169,59 @@ impl Forwarder {
             connected = self.connect(leader, deadline) => connected,
             () = self.another_leader(leader) => Err("another node leads now".to_owned()),
         };
-        let again = match connected {
+        let retry = match connected {
             Ok(calls) => {
                 let left = deadline.saturating_duration_since(Instant::now());
-                let left_ms = u32::try_from(left.as_millis()).unwrap_or(u32::MAX).max(1);
+                let left_ms = convert::millis_u32(left).max(1); // 0 would mean "not given".
                 let answer = tokio::select! {
                     answer = timeout_at(deadline + ANSWER_MARGIN, call(calls.clone(), left_ms)) => {
                         answer.unwrap_or_else(|_| Err(Status::deadline_exceeded("the leader did not answer")))
                     }
                     // If a leader hangs, there is another one long before the deadline.
-                    () = self.another_leader(leader), if broken != IfBroken::Unknown => {
+                    () = self.another_leader(leader), if if_broken != IfBroken::Unknown => {
                         Err(Status::unavailable("another node leads now"))
                     }
                 };
                 match answer {
                     Ok(reply) => return Ok(Ok(reply)),
-                    Err(status) => self.may_repeat(leader, &calls, deadline, broken, status)?,
+                    Err(status) => {
+                        self.decide_retry(leader, &calls, deadline, if_broken, status)?
+                    }
                 }
             }
             Err(reason) => {
                 let sentence = format!("the leader {leader} cannot be reached: {reason}");
                 say!(debug, "CONNERROR", "{sentence}");
-                Again::Untouched
+                Retry::Untouched
             }
         };
         self.pause(leader, deadline).await;
-        Ok(Err(again))
+        Ok(Err(retry))
     }
 
-    /// The call to `leader` has failed. Finds out whether it is to be repeated.
+    /// A forwarded call to `leader` has failed with `status`. Decides whether to try again, and says whether the leader may have received
+    /// the call. A status with an [`ErrorKind`] comes from the leader. One without means that the connection (`calls`) broke, which is then
+    /// forgotten. [`IfBroken::Unknown`] marks a call that must not arrive twice.
     ///
     /// # Errors
     ///
-    /// It is not. The client hears this.
-    fn may_repeat(
+    /// There is no further attempt, and the client gets this error.
+    fn decide_retry(
         &self,
         leader: NodeId,
         calls: &Calls,
         deadline: Instant,
-        broken: IfBroken,
+        if_broken: IfBroken,
         status: Status,
-    ) -> Result<Again, Status> {
+    ) -> Result<Retry, Status> {
         match detail_of(&status).map(|detail| detail.kind()) {
-            Some(ErrorKind::NotLeader | ErrorKind::NoLeader) => return Ok(Again::Untouched),
+            Some(ErrorKind::NotLeader | ErrorKind::NoLeader) => return Ok(Retry::Untouched),
             // Close to the deadline there is no time for another attempt. The leader's own sentence says
             // most, so the client gets that.
             Some(ErrorKind::OutcomeUnknown)
-                if broken != IfBroken::Unknown && Instant::now() + FORWARD_RETRY < deadline =>
+                if if_broken != IfBroken::Unknown && Instant::now() + FORWARD_RETRY < deadline =>
             {
-                return Ok(Again::MaybeSent);
+                return Ok(Retry::MaybeSent);
             }
             Some(_) => return Err(status),
             None if status.code() == Code::Unimplemented => {
@@ -224,15 +232,15 @@ impl Forwarder {
             }
             None => {}
         }
-        // A newer connection stays, because many callers see the same failure.
+        // Many callers see the same failure, and one of them may have opened a new connection already. That one stays.
         self.forget(leader, |open| {
             open.as_ref().is_ok_and(|open| open.is(calls))
         });
         let reason = net::status_line(&status);
         let sentence = format!("the call to the leader {leader} broke: {reason}");
         say!(debug, "CONNERROR", "{sentence}");
-        match broken {
-            IfBroken::Harmless | IfBroken::Retry => Ok(Again::MaybeSent),
+        match if_broken {
+            IfBroken::Harmless | IfBroken::Retry => Ok(Retry::MaybeSent),
             IfBroken::Unknown => Err(self.status(
                 ErrorKind::OutcomeUnknown,
                 "the connection to the leader broke after the request had been sent: it may or may not have been carried out",
@@ -240,13 +248,9 @@ impl Forwarder {
         }
     }
 
-    /// The answer for the client when `last`, the last attempt, has failed. If an earlier attempt may have
-    /// been carried out, each error becomes OUTCOME_UNKNOWN (rule: tools that repeat).
-    pub fn of_all_attempts<T>(
-        &self,
-        last: Result<T, Status>,
-        maybe_sent: bool,
-    ) -> Result<T, Status> {
+    /// The answer for the client, given the result of the `last` attempt. `maybe_sent`: an earlier attempt may have been carried out. Then
+    /// every error becomes OUTCOME_UNKNOWN, because the client must not believe that nothing was done (rule: tools that repeat).
+    pub fn final_answer<T>(&self, last: Result<T, Status>, maybe_sent: bool) -> Result<T, Status> {
         let Err(status) = last else {
             return last;
         };

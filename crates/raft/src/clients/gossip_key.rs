@@ -14,37 +14,42 @@ use tokio::time::{Instant, timeout};
 use wire::raft::{self as pb, ErrorKind};
 use wire::tls::gossip::{is_newer, new_number, numbers};
 
-use crate::clients::securing::heard;
+use crate::clients::securing::running_nodes;
 use crate::limits::{CERTIFY_DEADLINE, GOSSIP_KEY_PATIENCE, GOSSIP_KEY_PAUSE, MAX_GOSSIP_KEYS};
 use crate::node::agreement;
 use crate::shared::inbox::Ask;
 use crate::shared::{ClientError, DaemonState};
 
-/// While this node leads, takes the steps that are the leader's. Runs as long as the daemon.
+/// Finishes the replacement of the key that encrypts gossip, while this node leads. Runs as long as the daemon.
+///
+/// The agreement (settings that all nodes share through the log) lists the keys in force, and has more than one during a replacement.
+/// When the list has not changed for a while, and all running nodes have stored it, this takes the next [`step`]: first the new key
+/// moves to the front, then the old ones go. Nodes that lag are waited for up to [`GOSSIP_KEY_PATIENCE`].
 pub async fn run(shared: Arc<DaemonState>) {
     let mut agreement = shared.agreement.subscribe();
-    let mut since = Instant::now();
+    let mut last_change = Instant::now();
     loop {
-        let present = agreement.borrow_and_update().gossip_keys.clone();
-        let changed = agreement.wait_for(|it| it.gossip_keys != present);
+        let keys = agreement.borrow_and_update().gossip_keys.clone();
+        let changed = agreement.wait_for(|it| it.gossip_keys != keys);
         match timeout(GOSSIP_KEY_PAUSE, changed).await {
             Ok(Ok(_)) => {
-                since = Instant::now();
+                last_change = Instant::now();
                 continue;
             }
             Ok(Err(_)) => return,
-            Err(_) if present.len() < 2 || !shared.leads() => continue,
+            // The list has stayed the same for the whole pause.
+            Err(_) if keys.len() < 2 || !shared.leads() => continue,
             Err(_) => {}
         }
-        // Who still fetches a snapshot would not understand the others any more.
-        let runs = heard(&shared).await;
-        let all_know = runs.is_disjoint(&shared.core().uninformed);
-        if !all_know && since.elapsed() < GOSSIP_KEY_PATIENCE {
+        // A node that lacks the list, perhaps because it still fetches a snapshot, would not understand the others after the step.
+        let running = running_nodes(&shared).await;
+        let all_know = running.is_disjoint(&shared.core().uninformed);
+        if !all_know && last_change.elapsed() < GOSSIP_KEY_PATIENCE {
             continue;
         }
         let deadline = Instant::now() + CERTIFY_DEADLINE;
         let stepped = agreement::change(&shared, deadline, |agreement| {
-            if agreement.gossip_keys == present {
+            if agreement.gossip_keys == keys {
                 step(&mut agreement.gossip_keys);
             }
             Ok(())
@@ -55,21 +60,23 @@ pub async fn run(shared: Arc<DaemonState>) {
     }
 }
 
-/// A person orders another key. This node leads.
+/// A person orders a new key for encrypting gossip. Adds its number to the list in the agreement (settings that all nodes share through
+/// the log), and answers when that is committed. [`run`] takes the later steps. This node leads.
 pub async fn answer(
     shared: &DaemonState,
     deadline: Instant,
 ) -> Result<pb::SecureReply, ClientError> {
     let refuse = |sentence: &str| Err((ErrorKind::Unsupported, sentence.to_owned()));
-    let known = shared.secrets().map(|it| numbers(it.gossip_keys()));
-    let known = known.unwrap_or_default();
+    let own_keys = shared.secrets().map(|it| numbers(it.gossip_keys()));
+    let own_keys = own_keys.unwrap_or_default();
     agreement::change(shared, deadline, |agreement| {
-        if !agreement.authority_key.is_empty() {
+        // This is set only while an open cluster becomes secure.
+if !agreement.authority_key.is_empty() {
             return refuse(
                 "the cluster only becomes secure. First end plain text (raft-client secure close). Nothing was changed",
             );
         }
-        add(&mut agreement.gossip_keys, &known, new_number());
+        add(&mut agreement.gossip_keys, &own_keys, new_number());
         if agreement.gossip_keys.len() > MAX_GOSSIP_KEYS {
             return refuse(
                 "the key was replaced several times, and the nodes still take these keys. Ask again in a minute. Nothing was changed",

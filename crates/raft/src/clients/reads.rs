@@ -27,37 +27,36 @@ const QUERY_RETRY: Duration = Duration::from_millis(20);
 
 pub struct Reads {
     shared: Arc<DaemonState>,
-    places: Semaphore,
+    permits: Semaphore,
 }
 
 impl Reads {
     pub fn new(shared: Arc<DaemonState>) -> Reads {
         Reads {
             shared,
-            places: Semaphore::new(MAX_WAITING_READS),
+            permits: Semaphore::new(MAX_WAITING_READS),
         }
     }
 
-    /// Answers a client's query from the state machine. `stale`: the leader need not confirm that the answer
-    /// is up to date.
+    /// Answers a client's query from the state machine beside this node. For a linearizable answer it gets the commit index from the
+    /// leader (ReadIndex), and waits until that is applied; `stale` leaves this out. If the connection to the state machine (an epoch) ends
+    /// meanwhile, the query is repeated on the next one, until `deadline`.
     pub async fn query(
         &self,
         query: Bytes,
         stale: bool,
         deadline: Instant,
     ) -> Result<pb::QueryReply, ClientError> {
-        let _place = self.places.try_acquire().map_err(|_| {
-            (
-                ErrorKind::Overloaded,
-                "too many reads wait here: try again shortly".to_owned(),
-            )
-        })?;
+        let Ok(_permit) = self.permits.try_acquire() else {
+            let sentence = "too many reads wait here: try again shortly";
+            return Err((ErrorKind::Overloaded, sentence.to_owned()));
+        };
         let index = match stale {
             true => 0,
             false => self.read_index(deadline).await?,
         };
         loop {
-            let asked = match self.queries_at(index, deadline).await? {
+            let asked = match self.wait_until_applied(index, deadline).await? {
                 Some(queries) => {
                     let asked = queries.ask(query.clone(), index);
                     timeout_at(deadline, asked).await.map_err(|_| late())?
@@ -65,7 +64,8 @@ impl Reads {
                 None => Err(Status::unavailable("the epoch is over")),
             };
             match asked {
-                // Its state may have been found to be wrong meanwhile (rule: deviating state).
+                // A state machine is in quarantine, and must not answer, if its state differs from the others'. That may have been
+                // found meanwhile (rule: deviating state).
                 Ok(reply) if self.shared.machine.borrow().quarantine.is_none() => {
                     return Ok(reply);
                 }
@@ -90,13 +90,14 @@ impl Reads {
     pub async fn read_index(&self, deadline: Instant) -> Result<Index, ClientError> {
         match self.shared.read_index(deadline).await {
             Some(Ok(index)) => Ok(index),
-            Some(Err(refusal)) => Err(self.refused(&refusal).await),
+            Some(Err(refusal)) => Err(self.explain_refusal(&refusal).await),
             None => Err((ErrorKind::NoLeader, "this node is stopping".to_owned())),
         }
     }
 
-    /// Explains why a read was not confirmed. "No majority" is said only if the leader does not reach one.
-    async fn refused(&self, refusal: &Refusal) -> ClientError {
+    /// Turns the core's refusal to confirm a read into an error for the client. "No majority" is said only if this node leads and really
+    /// does not reach one. Otherwise the confirmation was just late.
+    async fn explain_refusal(&self, refusal: &Refusal) -> ClientError {
         let leader = self.shared.leader();
         match (refusal, leader) {
             (Refusal::Overloaded, _) => (ErrorKind::Overloaded, refusal.to_string()),
@@ -107,7 +108,9 @@ impl Reads {
             ),
             (_, Some(leader)) => {
                 let facts = Facts::gather(&self.shared, self.shared.inspect_core().await.as_ref());
-                if let Some((answering, voters, false)) = facts.voters {
+                if let Some((answering, voters, is_majority)) = facts.voters
+                    && !is_majority
+                {
                     let sentence = format!(
                         "the read cannot be confirmed: {answering} of {voters} voters answer the leader, and a \
                          majority must"
@@ -128,34 +131,28 @@ impl Reads {
         }
     }
 
-    /// Waits until the current epoch has acknowledged `index`. `None`: it ended before.
-    async fn queries_at(
+    /// Waits until the state machine has applied the entry at `index`, and returns the handle for sending it queries. `None`: the
+    /// connection to it has ended before that, and the caller may try again.
+    async fn wait_until_applied(
         &self,
         index: Index,
         deadline: Instant,
     ) -> Result<Option<Queries>, ClientError> {
         let mut machine = machine_in_use(&self.shared, deadline).await?;
         let ready = machine.wait_for(|m| m.queries.is_none() || m.applied >= index || m.lacks_room);
-        match timeout_at(deadline, ready).await {
-            Ok(Ok(machine)) if machine.lacks_room && machine.applied < index => Err((
-                ErrorKind::StateMachineDown,
-                format!(
-                    "the disk of the state machine beside this node is full, and it cannot apply entry {index}, \
-                     which this read must see: ask another node, or read with --stale"
-                ),
-            )),
-            Ok(Ok(machine)) => Ok(machine.queries.clone()),
-            _ => Err((
-                ErrorKind::StateMachineDown,
-                format!("the state machine has not applied entry {index} in time"),
-            )),
-        }
+        let sentence = match timeout_at(deadline, ready).await {
+            Ok(Ok(machine)) if machine.lacks_room && machine.applied < index => format!(
+                "the disk of the state machine beside this node is full, and it cannot apply entry {index}, \
+                 which this read must see: ask another node, or read with --stale"
+            ),
+            Ok(Ok(machine)) => return Ok(machine.queries.clone()),
+            _ => format!("the state machine has not applied entry {index} in time"),
+        };
+        Err((ErrorKind::StateMachineDown, sentence))
     }
 }
 
 fn late() -> ClientError {
-    (
-        ErrorKind::StateMachineDown,
-        "the state machine did not answer in time".to_owned(),
-    )
+    let sentence = "the state machine did not answer in time";
+    (ErrorKind::StateMachineDown, sentence.to_owned())
 }

@@ -25,14 +25,15 @@ use wire::tls::{AUTHORITY_FILE, Authority, NEW_AUTHORITY_FILE, Speaker};
 
 use crate::clients::service::ClientService;
 use crate::cluster::certificates;
+use crate::convert;
 use crate::limits::{CERTIFY_DEADLINE, CERTIFY_PAUSE, CONNECT_DEADLINE, HELLO_DEADLINE};
 use crate::locked;
-use crate::net::status_line;
+use crate::net::{self, status_line};
 use crate::node::agreement;
 use crate::node::links::connect;
 use crate::say;
 use crate::shared::securing::{note_plain_text, without_certificate};
-use crate::shared::{ClientError, DaemonState, Ending};
+use crate::shared::{ClientError, DaemonState, Ending, invalid};
 
 /// Takes the steps that are this node's, for as long as the daemon runs.
 pub async fn run(shared: Arc<DaemonState>, clients: Arc<ClientService>) {
@@ -51,24 +52,27 @@ pub async fn run(shared: Arc<DaemonState>, clients: Arc<ClientService>) {
     }
 }
 
-/// Takes the next step, if it is one of this node. The error says what it waits for.
+/// Takes this node's next step in making an open cluster secure, if there is one. It depends on whether the node has a certificate
+/// (`identity`), and on the agreement (settings that all nodes share through the log). `began` is when this daemon started. The error
+/// says what the node waits for.
 async fn step(
     shared: &Arc<DaemonState>,
     clients: &ClientService,
     began: Instant,
 ) -> anyhow::Result<()> {
-    let present = shared.agreement.borrow().clone();
-    let becomes_secure = !present.authority_key.is_empty();
+    let agreement = shared.agreement.borrow().clone();
+    let becomes_secure = !agreement.authority_key.is_empty();
     match shared.identity() {
         None if becomes_secure => get_certificate(shared).await,
+        // The others have ended plain text, so this node can no longer get a certificate.
         None if is_closed(shared) => {
             let sentence = without_certificate(&shared.config.data_dir);
             shared.end(Ending::Failed(sentence));
             Ok(())
         }
-        None => order(shared, clients).await,
-        Some(_) if becomes_secure && shared.leads() => note_ready(shared).await,
-        Some(_) if present.closed && *shared.hears_plain_text.borrow() => {
+        None => begin_if_ordered(shared, clients).await,
+        Some(_) if becomes_secure && shared.leads() => note_tls_nodes(shared).await,
+        Some(_) if agreement.closed && *shared.hears_plain_text.borrow() => {
             end_plain_text(shared, began).await;
             Ok(())
         }
@@ -82,10 +86,10 @@ fn is_closed(shared: &DaemonState) -> bool {
 }
 
 /// If a person has put the key of an authority here, asks the leader to begin.
-async fn order(shared: &DaemonState, clients: &ClientService) -> anyhow::Result<()> {
+async fn begin_if_ordered(shared: &DaemonState, clients: &ClientService) -> anyhow::Result<()> {
     if let Some(authority) = Authority::read_new(&shared.config.data_dir)? {
         let authority_key = authority.public_key();
-        *locked(&shared.key_hash) = hash(&named(&authority_key));
+        *locked(&shared.key_hash) = hash(&holder_proof(&authority_key));
         let request = pb::SecureRequest {
             authority_key,
             key_holder: wire::id_bytes(shared.id.0),
@@ -97,8 +101,9 @@ async fn order(shared: &DaemonState, clients: &ClientService) -> anyhow::Result<
     Ok(())
 }
 
-/// Gets what makes this node one of the secure cluster: the key of the authority, if it lies here, or else a certificate that
-/// another node signs.
+/// Gets this node its first certificate while an open cluster becomes secure, and switches TLS on. If a person has put the key of the
+/// agreed certificate authority on this node, it signs for itself. Otherwise it asks the other nodes. Does nothing before the choice of
+/// the authority is committed.
 async fn get_certificate(shared: &Arc<DaemonState>) -> anyhow::Result<()> {
     let agreement = shared.settled_agreement().unwrap_or_default();
     let key = agreement.authority_key;
@@ -114,10 +119,9 @@ async fn get_certificate(shared: &Arc<DaemonState>) -> anyhow::Result<()> {
         // Perhaps two people have ordered it at two nodes. Then that authority counts which the agreement names.
         _ => {
             let applicant = Applicant::of_member(&key)?;
+            // The signer calls this node back, and asks whether this key is really its own.
             *locked(&shared.key_hash) = hash(&applicant.request.public_key);
-            let (shown, request) = (&applicant.credential, applicant.request.clone());
-            let read = |reply: &_| applicant.file(shared.id.0, reply);
-            let asked = certificates::ask(shared, shown, request, read).await;
+            let asked = certificates::apply_for(shared, &applicant).await;
             let file = asked.with_context(|| {
                 let holder = shared.key_holder().map(|node| shared.name_of(node));
                 let holder = holder.unwrap_or_default();
@@ -132,7 +136,7 @@ async fn get_certificate(shared: &Arc<DaemonState>) -> anyhow::Result<()> {
         }
     };
     shared.become_secure(secrets)?;
-    // If it stays, it is good for nothing.
+    // The key that a person has put here is not needed any more. If it cannot be removed, it does no harm.
     let _ = std::fs::remove_file(data.join(NEW_AUTHORITY_FILE));
     say!(
         info,
@@ -143,8 +147,9 @@ async fn get_certificate(shared: &Arc<DaemonState>) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Notes in the agreement which nodes speak TLS by now. This node leads.
-async fn note_ready(shared: &DaemonState) -> anyhow::Result<()> {
+/// While an open cluster becomes secure, tries a TLS connection to each member that is not known to speak TLS yet. Those that do are
+/// added to the list `ready` in the agreement (settings that all nodes share through the log). This node leads.
+async fn note_tls_nodes(shared: &DaemonState) -> anyhow::Result<()> {
     let Some(identity) = shared.identity() else {
         return Ok(());
     };
@@ -152,9 +157,11 @@ async fn note_ready(shared: &DaemonState) -> anyhow::Result<()> {
         .members_without_tls()
         .into_iter()
         .map(|node| async move {
-            let (shown, addresses) = (Some(&identity.credential), shared.addresses.all_of(node));
+            let (credential, addresses) =
+                (Some(&identity.credential), shared.addresses.all_of(node));
             let speaks_tls = node == shared.id || {
-                let opened = shared.connect_as(shown, Some(node), &addresses, CONNECT_DEADLINE);
+                let opened =
+                    shared.connect_as(credential, Some(node), &addresses, CONNECT_DEADLINE);
                 opened.await.is_ok()
             };
             speaks_tls.then(|| wire::id_bytes(node.0))
@@ -172,9 +179,7 @@ async fn note_ready(shared: &DaemonState) -> anyhow::Result<()> {
         }
         Ok(())
     });
-    noted
-        .await
-        .map_err(|(_, sentence)| anyhow::Error::msg(sentence))
+    noted.await.map_err(|(_, why)| anyhow::Error::msg(why))
 }
 
 /// The agreement says that plain text has ended. Calls that have begun may still end. This node has run since `began`: if it was
@@ -209,28 +214,29 @@ pub async fn answer(
 
 /// In the place of the authority's public key, its holder confirms this. Everybody knows that public key. If the holder confirmed the
 /// key itself, a stranger could ask for a certificate for it, in the name of the holder.
-fn named(authority_key: &[u8]) -> Vec<u8> {
+fn holder_proof(authority_key: &[u8]) -> Vec<u8> {
     hash(authority_key)
 }
 
-/// Names the authority of the cluster, if it has none. Each node then asks for its certificate.
+/// Begins to make an open cluster secure: writes into the agreement (settings that all nodes share through the log) which certificate
+/// authority counts, and which node holds its key. Each node then asks for its certificate. Does nothing if this has begun already.
 async fn begin(
     shared: &DaemonState,
     request: pb::SecureRequest,
     deadline: Instant,
 ) -> Result<(), ClientError> {
     let key = request.authority_key;
-    let authority = fingerprint_of(&key).map_err(|it| (ErrorKind::Invalid, it.to_string()))?;
-    let holder = wire::id_from_bytes("key_holder", &request.key_holder);
-    let holder = holder.map_err(|error| (ErrorKind::Invalid, error.to_string()))?;
+    let authority = fingerprint_of(&key).map_err(invalid)?;
+    let holder = convert::node_id("key_holder", &request.key_holder).map_err(invalid)?;
     let is_open =
         |agreement: &pb::Agreement| !agreement.closed && agreement.authority_key.is_empty();
     if shared.identity().is_some() || !is_open(&shared.agreement.borrow()) {
         return Ok(()); // Somebody was faster, or the answer was lost.
     }
-    // Otherwise a stranger could do this with a key of his own, and nobody could take it back.
-    check_member(shared, NodeId(holder), &named(&key)).await?;
-    agreement::agree(shared, deadline, |agreement| {
+    // The holder must be a member, and confirm the key. Otherwise a stranger could name a key of his own, and nobody could take
+    // that back.
+    check_member(shared, holder, &holder_proof(&key)).await?;
+    agreement::change_also_if_open(shared, deadline, |agreement| {
         if is_open(agreement) {
             agreement.authority = authority.clone();
             agreement.authority_key = key.clone();
@@ -241,12 +247,15 @@ async fn begin(
     .await
 }
 
-/// Ends plain text, unless that would cut off a node that runs.
+/// The last step in making a cluster secure: ends plain text for good, by a change of the agreement (settings that all nodes share
+/// through the log). It is refused while a running member does not speak TLS yet. Members without TLS that are switched off prevent it,
+/// too, unless the person says `without_absent`.
 async fn close(
     shared: &DaemonState,
     without_absent: bool,
     deadline: Instant,
 ) -> Result<(), ClientError> {
+    // The authority's key is named only while the cluster becomes secure. Without it, the cluster is open, or secure already.
     if shared.agreement.borrow().authority_key.is_empty() {
         if shared.identity().is_none() {
             let sentence = "this cluster is open: nothing was changed. If you have just said `raft-client secure init`, wait until \
@@ -257,14 +266,11 @@ async fn close(
             return Ok(());
         }
     }
-    let unready = shared.members_without_tls();
-    let heard = heard(shared).await;
-    let running: BTreeSet<NodeId> = unready.intersection(&heard).copied().collect();
+    let without_tls = shared.members_without_tls();
+    let running = &without_tls & &running_nodes(shared).await;
     let refuse = |why: String| {
-        Err((
-            ErrorKind::Unsupported,
-            format!("{why}. Nothing was changed"),
-        ))
+        let sentence = format!("{why}. Nothing was changed");
+        Err((ErrorKind::Unsupported, sentence))
     };
     if !running.is_empty() {
         return refuse(format!(
@@ -273,11 +279,11 @@ async fn close(
             shared.names_of(&running)
         ));
     }
-    if !unready.is_empty() && !without_absent {
+    if !without_tls.is_empty() && !without_absent {
         return refuse(format!(
             "these nodes are away, and have no certificate yet: {}. Start them first. Or say --without-absent, and copy \
              secure/authority.pem from another node to each of them before it starts again",
-            shared.names_of(&unready)
+            shared.names_of(&without_tls)
         ));
     }
     agreement::change(shared, deadline, |agreement| {
@@ -290,19 +296,19 @@ async fn close(
 }
 
 /// The nodes that run, as far as this leader knows. Those that it has not heard yet may run.
-pub async fn heard(shared: &DaemonState) -> BTreeSet<NodeId> {
-    let mut heard = BTreeSet::from([shared.id]);
+pub async fn running_nodes(shared: &DaemonState) -> BTreeSet<NodeId> {
+    let mut nodes = BTreeSet::from([shared.id]);
     if let Some(inspection) = shared.inspect_core().await {
         let patience = shared.config.elect_timeout_max * 2;
         let runs = |peer: &PeerView| inspection.now.since(peer.last_contact) < patience;
         let running = inspection.peers.iter().filter(|(_, peer)| runs(peer));
-        heard.extend(running.map(|(node, _)| *node));
+        nodes.extend(running.map(|(node, _)| *node));
     }
-    heard
+    nodes
 }
 
-/// Checks that somebody who shows no certificate and no token speaks for `node`: it must be a member, and confirm that it has just
-/// said something about this public key. So who only listens gets nothing.
+/// Checks that `public_key` really belongs to `node`, when somebody without a certificate or token claims that. The node must be a
+/// member. It is called back at its known address, and must confirm the hash of the key.
 pub async fn check_member(
     shared: &DaemonState,
     node: NodeId,
@@ -321,8 +327,7 @@ pub async fn check_member(
             key_hash: hash(public_key).into(),
             ..DiscoverRequest::default()
         };
-        let reply = client.discover(request).await;
-        let reply = reply.map_err(|status| status_line(&status))?.into_inner();
+        let reply = net::reply(client.discover(request).await)?;
         match reply.is_my_key && reply.node_id == wire::id_bytes(node.0) {
             true => Ok(()),
             false => Err("it has not asked for this".to_owned()),
@@ -332,9 +337,8 @@ pub async fn check_member(
     let answer = answer.unwrap_or_else(|_| Err("it does not answer in time".to_owned()));
     answer.map_err(|reason: String| {
         let name = shared.name_of(node);
-        (
-            ErrorKind::Denied,
-            format!("{name} ({node}) does not confirm that this key is its own: {reason}"),
-        )
+        let sentence =
+            format!("{name} ({node}) does not confirm that this key is its own: {reason}");
+        (ErrorKind::Denied, sentence)
     })
 }

@@ -14,14 +14,14 @@ use wire::raft::raft_server::Raft;
 use wire::raft::{self as pb, ErrorKind, RecoverStep, Role};
 use wire::state_machine::OutcomeKind as Kind;
 
-use crate::clients::access::{self, ordered};
+use crate::clients::access::{self, log_order};
 use crate::clients::call_stream::{self, ManyReplies};
-use crate::clients::forward::{Again, Forwarder, IfBroken, Route};
+use crate::clients::forward::{Forwarder, IfBroken, Retry, Route};
 use crate::clients::reads::Reads;
 use crate::clients::watch::{Replies, Watches};
 use crate::clients::{credentials, gossip_key, securing, tokens};
 use crate::cluster::membership::MemberView;
-use crate::cluster::recovery::{self, stands_aside};
+use crate::cluster::recovery;
 use crate::limits::{
     LAST_ANSWERS, LEAVE_WAIT, MAX_CLIENT_WAIT, MAX_SAVE_WAIT, SAVE_CONFIRM, TRANSFER_DEADLINE,
 };
@@ -36,12 +36,12 @@ use crate::state_machine::sessions::has_room;
 use crate::state_machine::snapshots::{SavedParts, Saver, Snapshots};
 
 /// The answer to a call.
-type Answered<T> = Result<Response<T>, Status>;
+type Reply<T> = Result<Response<T>, Status>;
 
 pub struct ClientService {
     /// This service, for the tasks of streams.
     this: Weak<ClientService>,
-    shared: Arc<DaemonState>,
+    pub shared: Arc<DaemonState>,
     forwarder: Forwarder,
     reads: Arc<Reads>,
     waiting: Waiting,
@@ -52,7 +52,7 @@ pub struct ClientService {
 }
 
 /// A request that this node may carry out, or forward to the leader.
-struct Asked {
+struct Admitted {
     /// The name of the call, as in `raft.proto`.
     call: &'static str,
     cluster: ClusterId,
@@ -64,7 +64,8 @@ struct Asked {
 }
 
 impl ClientService {
-    /// Makes the service from the parts of the daemon that it uses.
+    /// Makes the service that answers clients. `view` is what gossip knows of the other nodes, for `status`. The service keeps a weak
+    /// reference to itself, to hand it to the tasks of streams.
     pub fn new(
         shared: Arc<DaemonState>,
 
@@ -99,11 +100,8 @@ impl ClientService {
         self.watches.drained().await;
     }
 
-    fn deadline(&self, timeout_ms: u32) -> Instant {
-        self.deadline_within(timeout_ms, MAX_CLIENT_WAIT)
-    }
-
-    fn deadline_within(&self, timeout_ms: u32, most: Duration) -> Instant {
+    /// When a request ends whose client waits for `timeout_ms` (0: it has not said), but at the latest after `most`.
+    fn deadline(&self, timeout_ms: u32, most: Duration) -> Instant {
         let wait = match timeout_ms {
             0 => self.shared.config.rpc_timeout,
             ms => Duration::from_millis(ms.into()).min(most),
@@ -111,8 +109,12 @@ impl ClientService {
         Instant::now() + wait
     }
 
+    pub fn error(&self, kind: ErrorKind, sentence: &str) -> Status {
+        self.forwarder.status(kind, sentence)
+    }
+
     pub fn refuse<T>(&self, kind: ErrorKind, sentence: &str) -> Result<T, Status> {
-        Err(self.forwarder.status(kind, sentence))
+        Err(self.error(kind, sentence))
     }
 
     /// An id in a field of a request. `None`: the field is empty.
@@ -122,23 +124,26 @@ impl ClientService {
     }
 
     /// The answer to a client.
-    fn answered<T>(&self, answer: Result<T, ClientError>) -> Answered<T> {
+    fn answered<T>(&self, answer: Result<T, ClientError>) -> Reply<T> {
         let answer = answer.map(Response::new);
         answer.or_else(|(kind, sentence)| self.refuse(kind, &sentence))
     }
 
-    /// Checks whether this client may make this call, and means this cluster.
+    /// The checks before every request that the leader carries out: the client's `role` must allow this `call`, and if the request names a
+    /// cluster, it must be this one. Returns what [`ClientService::at_leader`] needs. `forwarded` is the role of the original client if
+    /// another node has forwarded the request, and 0 otherwise.
     async fn admit(
         &self,
         call: &'static str,
         role: Role,
         request: &mut impl Fields,
-    ) -> Result<Asked, Status> {
+    ) -> Result<Admitted, Status> {
         let forwarded = request.forwarded().copied().unwrap_or_default();
         access::check(call, role, forwarded)?;
-        let deadline = self.deadline(request.timeout_ms().copied().unwrap_or_default());
+        let timeout_ms = request.timeout_ms().copied().unwrap_or_default();
+        let deadline = self.deadline(timeout_ms, MAX_CLIENT_WAIT);
         let pinned = request.cluster_id().cloned().unwrap_or_default();
-        Ok(Asked {
+        Ok(Admitted {
             call,
             cluster: self.check_cluster(&pinned, deadline).await?,
             role,
@@ -147,41 +152,37 @@ impl ClientService {
         })
     }
 
-    /// Checks that this node has a cluster, and that the client means this one (rule: only the first introducer
-    /// founds). If the node already has a leader but is still writing down its cluster, this waits until it has done
-    /// so.
-    async fn check_cluster(&self, pinned: &Bytes, deadline: Instant) -> Result<ClusterId, Status> {
-        let pinned = self.id_in("cluster_id", pinned)?;
+    /// Returns the cluster of this node. Fails if it has none, or if the client names another one in `wanted`, which may be empty
+    /// (rule: only the first introducer founds). If the node already has a leader but is still writing down its cluster, this waits
+    /// until it has done so.
+    async fn check_cluster(&self, wanted: &Bytes, deadline: Instant) -> Result<ClusterId, Status> {
+        let wanted = self.id_in("cluster_id", wanted)?.map(ClusterId);
         if self.shared.cluster_id().is_none() && self.shared.leader().is_some() {
-            let bound = self.shared.wait_for_cluster();
             // If the deadline passes, there is no cluster, and the client is told so.
-            let _ = Box::pin(timeout_at(deadline, bound)).await;
+            let _ = Box::pin(timeout_at(deadline, self.shared.wait_for_cluster())).await;
         }
-        match (self.shared.cluster_id(), pinned) {
-            (None, _) => self.refuse(
-                ErrorKind::NoCluster,
-                "this node belongs to no cluster yet: it waits to found one or to be taken in",
-            ),
-            // The client may mean the cluster that took the place of this one. Another node knows.
-            (Some(ours), Some(pinned)) if ours.0 != pinned && stands_aside(&self.shared) => self
-                .refuse(
-                    ErrorKind::NoLeader,
-                    &format!("this node takes no part in its cluster, {ours}, any more"),
-                ),
-            (Some(ours), Some(pinned)) if ours.0 != pinned => self.refuse(
-                ErrorKind::OtherCluster,
-                &format!(
-                    "this node belongs to cluster {ours}; the client has spoken to cluster {}",
-                    ClusterId(pinned)
-                ),
-            ),
-            (Some(ours), _) => Ok(ours),
+        let Some(ours) = self.shared.cluster_id() else {
+            let sentence =
+                "this node belongs to no cluster yet: it waits to found one or to be taken in";
+            return self.refuse(ErrorKind::NoCluster, sentence);
+        };
+        let Some(other) = wanted.filter(|wanted| *wanted != ours) else {
+            return Ok(ours);
+        };
+        if recovery::stands_aside(&self.shared) {
+            // The client may mean the cluster that has replaced this one in a recovery. NO_LEADER sends it to another node.
+            let sentence = format!("this node takes no part in its cluster, {ours}, any more");
+            return self.refuse(ErrorKind::NoLeader, &sentence);
         }
+        let sentence = format!(
+            "this node belongs to cluster {ours}; the client has spoken to cluster {other}"
+        );
+        self.refuse(ErrorKind::OtherCluster, &sentence)
     }
 
     /// Sessions and indices belong to one cluster (rule: numbers of one cluster). So a request that contains one must
     /// name the cluster.
-    fn check_number(&self, what: &str, pinned: &Bytes) -> Result<(), Status> {
+    fn require_cluster_id(&self, what: &str, pinned: &Bytes) -> Result<(), Status> {
         if !pinned.is_empty() {
             return Ok(());
         }
@@ -192,14 +193,15 @@ impl ClientService {
         self.refuse(ErrorKind::Invalid, &sentence)
     }
 
-    /// Appends an entry to the log of this node, which leads, and waits for its outcome.
+    /// Appends an entry to the log of this node, which leads, and waits until the state machine has applied it. Returns its position and its
+    /// outcome. It is refused at once if too many entries wait. At the `deadline` the outcome is unknown: the entry may yet be applied.
     async fn append(
         &self,
         payload: Payload,
         deadline: Instant,
     ) -> Result<(Position, Outcome), Status> {
         let arrived = Instant::now();
-        let Some(_place) = self.waiting.take(payload.encoded_len()) else {
+        let Some(_slot) = self.waiting.take(payload.encoded_len()) else {
             return self.refuse(
                 ErrorKind::Overloaded,
                 "too much waits already: try again shortly",
@@ -214,8 +216,8 @@ impl ClientService {
         let answer = timeout_at(deadline, asked).await;
         let (metrics, now) = (&self.shared.metrics, Instant::now());
         metrics.put_seconds.observe((now - arrived).as_secs_f64());
-        if let Ok(Some((Answer::Outcome(..), since))) = &answer {
-            metrics.stages.observe(Stage::Answer, *since, now);
+        if let Ok(Some((Answer::Outcome(..), applied_at))) = &answer {
+            metrics.stages.observe(Stage::Answer, *applied_at, now);
         }
         match answer {
             Ok(answer) => self.outcome_of(answer.map_or(Answer::Unknown, |(answer, _)| answer)),
@@ -232,8 +234,9 @@ impl ClientService {
         }
     }
 
-    /// Appends the order to skip an entry. This node leads, or is alone in a recovery.
-    async fn skip_here(&self, index: Index, deadline: Instant) -> Answered<pb::SkipReply> {
+    /// Appends an operator's order that all nodes skip the entry at `index`, and answers with the index of that order. Only the entry at
+    /// which this node's state machine keeps failing (`poison`; 0: none) may be skipped. This node leads, or is alone in a recovery.
+    async fn skip_here(&self, index: Index, deadline: Instant) -> Reply<pb::SkipReply> {
         let poison = self.shared.machine.borrow().poison;
         if poison == 0 {
             let sentence = "the leader's state machine fails at no entry: there is nothing to skip";
@@ -250,8 +253,9 @@ impl ClientService {
         Ok(Response::new(pb::SkipReply { index }))
     }
 
-    /// Sets the date by the clocks of most voters. This node leads.
-    async fn set_date_here(&self, deadline: Instant) -> Answered<pb::SetDateReply> {
+    /// Entries carry a date, which the leader keeps in the log. This sets it anew by the clocks of most voters, and answers with the date
+    /// before and after (0: the log has none). This node leads.
+    async fn set_date_here(&self, deadline: Instant) -> Reply<pb::SetDateReply> {
         let date_ms = async || {
             let date_ms = self
                 .shared
@@ -268,7 +272,7 @@ impl ClientService {
                 "no answer came in time. The date may be set all the same: ask again, it does no harm",
             );
         };
-        let (position, _) = self.outcome_of(answer.map_or(Answer::Unknown, |it| it.0))?;
+        let (position, _) = self.outcome_of(answer.map_or(Answer::Unknown, |(it, _)| it))?;
         Ok(Response::new(pb::SetDateReply {
             index: position.index,
             before_ms,
@@ -285,7 +289,8 @@ impl ClientService {
         })
     }
 
-    /// Says why this node serves no requests, after asking the leader and its majority. None: it serves them.
+    /// The check behind `/readyz`: says why this node serves no requests, or `None` if it does. It looks at this node's own state, has a
+    /// read confirmed by a majority, and on a follower also asks the leader whether it serves.
     pub async fn not_ready(&self) -> Option<String> {
         let deadline = Instant::now() + READY_DEADLINE;
         if let Some(reason) = Facts::gather(&self.shared, None).why_not() {
@@ -315,8 +320,8 @@ impl ClientService {
         }
     }
 
-    /// The outcome of an appended entry, which is empty if it only concerns a session. Each error says whether the entry was, or
-    /// may have been, applied.
+    /// Turns what became of an appended entry into the state machine's outcome, or into an error for the client. An entry that only opens or
+    /// renews a session has an empty outcome. Each error says whether the entry was, or may have been, applied.
     fn outcome_of(&self, answer: Answer) -> Result<(Position, Outcome), Status> {
         match answer {
             Answer::Outcome(position, outcome) => Ok((position, outcome)),
@@ -377,8 +382,9 @@ impl ClientService {
         Ok(())
     }
 
-    /// A session keeps the results of a limited number of sequences. This sequence may push out the lowest open one, which may
-    /// never have run (rule: window of a session). If the client does not say which one is the lowest, nothing is checked.
+    /// A session remembers the results of only [`SESSION_WINDOW`] sequences. This refuses an entry whose sequence would push out an older
+    /// one that may never have run (rule: window of a session). `acked_below` is the lowest sequence whose outcome the client still waits
+    /// for. Nothing is checked without a session, or if the client does not name that sequence (both are 0 then).
     async fn check_window(
         &self,
         request: &pb::PutEntryRequest,
@@ -390,7 +396,7 @@ impl ClientService {
             return Ok(());
         }
         let numbers = (request.session, sequence, open);
-        // Few clients need this, and the others do without the memory for it.
+        // The session table must decide. In a box, because few requests come here, and the futures of all others would grow.
         match Box::pin(has_room(&self.shared, numbers, deadline)).await {
             Ok(true) => Ok(()),
             Ok(false) => {
@@ -431,34 +437,37 @@ impl ClientService {
         }
     }
 
-    /// Has a request carried out by the leader, which is this node (`here`) or another one (`there`), until it is answered or the
-    /// time is up.
+    /// Has a request carried out by the leader. If this node leads, `here` does it. Otherwise `there` sends a copy to the leader, with the
+    /// client's role and the time that is left. That is repeated, perhaps with another leader, until there is an answer or the time is up.
+    /// `if_broken` says whether a request may be repeated when it may have arrived already.
     async fn at_leader<Q, T, F, G>(
         &self,
-        asked: &Asked,
+        admitted: &Admitted,
         request: &Q,
-        broken: IfBroken,
+        if_broken: IfBroken,
         there: impl Fn(Calls, Q) -> F,
         here: impl FnOnce() -> G,
-    ) -> Answered<T>
+    ) -> Reply<T>
     where
         Q: Fields,
-        F: Future<Output = Answered<T>>,
-        G: Future<Output = Answered<T>>,
+        F: Future<Output = Reply<T>>,
+        G: Future<Output = Reply<T>>,
     {
-        let mut sent = false;
+        let mut maybe_sent = false;
         let last = loop {
-            let route = self.forwarder.route(asked.is_forwarded, asked.deadline);
+            let route = self
+                .forwarder
+                .route(admitted.is_forwarded, admitted.deadline);
             let leader = match route.await {
                 Ok(Route::Here) => break here().await,
                 Ok(Route::There(leader)) => leader,
                 Err(status) => break Err(status),
             };
-            let name = || in_log(asked.call);
+            let name = || in_log(admitted.call);
             say!(debug, "PUTENTRY->", "REDIRECTING {} to {leader}", name());
             let mut request = request.clone();
             if let Some(forwarded) = request.forwarded() {
-                *forwarded = asked.role.into();
+                *forwarded = admitted.role.into();
             }
             let call = |raft, left_ms| {
                 if let Some(timeout_ms) = request.timeout_ms() {
@@ -466,20 +475,22 @@ impl ClientService {
                 }
                 there(raft, request)
             };
-            let called = self.forwarder.call(leader, asked.deadline, broken, call);
-            // A request that is answered here does without the memory for this.
+            let called = self
+                .forwarder
+                .call(leader, admitted.deadline, if_broken, call);
+            // In a box, so that the future of a request that is answered here stays small.
             match Box::pin(called).await {
                 Ok(Ok(reply)) => break Ok(reply),
-                Ok(Err(again)) => {
-                    sent |= again == Again::MaybeSent && broken != IfBroken::Harmless;
+                Ok(Err(retry)) => {
+                    maybe_sent |= retry == Retry::MaybeSent && if_broken != IfBroken::Harmless;
                 }
                 Err(status) => break Err(status),
             }
-            if Instant::now() >= asked.deadline {
-                break self.no_answer(sent);
+            if Instant::now() >= admitted.deadline {
+                break self.no_answer(maybe_sent);
             }
         };
-        self.forwarder.of_all_attempts(last, sent)
+        self.forwarder.final_answer(last, maybe_sent)
     }
 }
 
@@ -555,29 +566,20 @@ impl ClientService {
 
     /// A node in an order, for the log.
     fn named(&self, node_id: &[u8]) -> String {
-        match wire::optional_id_from_bytes("node_id", node_id) {
-            Ok(Some(id)) => format!(
-                "{} ({})",
-                self.shared.reference(NodeId(id)).name,
-                NodeId(id)
-            ),
+        match wire::optional_id_from_bytes("node_id", node_id).map(|id| id.map(NodeId)) {
+            Ok(Some(id)) => format!("{} ({id})", self.shared.reference(id).name),
             Ok(None) => "any node".to_owned(),
             Err(error) => error.to_string(),
         }
     }
 
-    /// See [`access::check_again`].
-    pub fn check_again(&self, call: Option<&Call>) -> Result<(), Status> {
-        access::check_again(&self.shared, call)
-    }
-
-    /// Appends an entry of a client and answers with its outcome. If the client has a session, a retry with
-    /// the same sequence is never applied twice.
+    /// Appends an entry of a client to the leader's log, forwarding it if necessary, and answers with the state machine's outcome. If the
+    /// client has a session (not 0), a retry with the same sequence is never applied twice.
     pub async fn put(
         &self,
         role: Role,
         mut request: pb::PutEntryRequest,
-    ) -> Answered<pb::PutEntryReply> {
+    ) -> Reply<pb::PutEntryReply> {
         say!(
             debug,
             "PUTENTRY",
@@ -586,19 +588,20 @@ impl ClientService {
             request.session,
             request.sequence
         );
-        let asked = self.admit("PutEntry", role, &mut request).await?;
+        let admitted = self.admit("PutEntry", role, &mut request).await?;
         self.check_entry(&request.entry)?;
-        let mut broken = IfBroken::Unknown;
+        // Only within a session may an entry be sent to the leader again after a connection broke.
+        let mut if_broken = IfBroken::Unknown;
         if request.session != 0 {
-            self.check_number("a session", &request.cluster_id)?;
+            self.require_cluster_id("a session", &request.cluster_id)?;
             if request.sequence == 0 {
                 return self.refuse(ErrorKind::Invalid, "sequences of a session begin with 1");
             }
-            broken = IfBroken::Retry;
+            if_broken = IfBroken::Retry;
         }
         let there = |mut raft: Calls, request| async move { raft.put_entry(request).await };
-        self.at_leader(&asked, &request, broken, there, || async {
-            self.check_window(&request, asked.deadline).await?;
+        self.at_leader(&admitted, &request, if_broken, there, || async {
+            self.check_window(&request, admitted.deadline).await?;
             let payload = Payload::Command(Command {
                 session: request.session,
                 sequence: request.sequence,
@@ -606,13 +609,13 @@ impl ClientService {
                 // A slice would keep the whole receive buffer in memory for as long as the log keeps this entry.
                 bytes: Bytes::copy_from_slice(&request.entry),
             });
-            let (position, outcome) = self.append(payload, asked.deadline).await?;
+            let (position, outcome) = self.append(payload, admitted.deadline).await?;
             Ok(Response::new(pb::PutEntryReply {
                 kind: outcome.kind.code().into(),
                 data: outcome.data,
                 index: position.index,
                 term: position.term,
-                cluster_id: wire::id_bytes(asked.cluster.0),
+                cluster_id: wire::id_bytes(admitted.cluster.0),
                 leader: self.shared.leader_reference(),
             }))
         })
@@ -626,9 +629,9 @@ impl ClientService {
         role: Role,
         mut request: pb::TransferLeadershipRequest,
         deadline: Instant,
-    ) -> Answered<pb::TransferLeadershipReply> {
+    ) -> Reply<pb::TransferLeadershipReply> {
         let call = "TransferLeadership";
-        let asked = Asked {
+        let admitted = Admitted {
             deadline,
             ..self.admit(call, role, &mut request).await?
         };
@@ -641,13 +644,13 @@ impl ClientService {
         }
         // If the connection breaks, a call without a target must not be sent again: the new leader would hand
         // over, too.
-        let broken = match to {
+        let if_broken = match to {
             Some(_) => IfBroken::Retry,
             None => IfBroken::Unknown,
         };
         let there =
             |mut raft: Calls, request| async move { raft.transfer_leadership(request).await };
-        self.at_leader(&asked, &request, broken, there, || async {
+        self.at_leader(&admitted, &request, if_broken, there, || async {
             if to != Some(self.shared.id) {
                 self.shared.send_to_core(Input::Transfer { to }).await;
                 self.wait_for_other_leader(deadline).await?;
@@ -658,17 +661,17 @@ impl ClientService {
         .await
     }
 
-    /// Removes a node from the cluster for good, and answers when the leader has decided that. `wait`: for how long, if somebody has
-    /// said that.
+    /// Has the leader remove a node from the cluster for good, and answers with its decision. Without `node_id`, this node is meant. With
+    /// `stay_out` the node does not join again by itself. `wait` is how long the client waits, if it has said so.
     pub async fn take_out(
         &self,
         role: Role,
         mut request: pb::LeaveRequest,
         wait: Option<Duration>,
-    ) -> Answered<pb::LeaveReply> {
+    ) -> Reply<pb::LeaveReply> {
         let wait = wait.map_or(LEAVE_WAIT, |it| it.min(MAX_CLIENT_WAIT));
         let deadline = Instant::now() + wait;
-        let asked = Asked {
+        let admitted = Admitted {
             deadline,
             ..self.admit("Leave", role, &mut request).await?
         };
@@ -676,9 +679,9 @@ impl ClientService {
         let node = node.map_or(self.shared.id, NodeId);
         request.node_id = wire::id_bytes(node.0);
         let there = |mut raft: Calls, request| async move { raft.leave(request).await };
-        self.at_leader(&asked, &request, IfBroken::Retry, there, || async {
+        self.at_leader(&admitted, &request, IfBroken::Retry, there, || async {
             let stay_out = request.stay_out;
-            let votes = self.shared.core().latest.is_voter(node);
+            let is_voter = self.shared.core().latest.is_voter(node);
             let asked = self.shared.ask_driver(|reply| Ask::Leave {
                 node,
                 stay_out,
@@ -690,28 +693,30 @@ impl ClientService {
                     "the leave was not decided in time: ask again, it does no harm",
                 );
             };
-            if removed && stay_out && self.shared.identity().is_some() {
-                let stolen = match votes {
+            // In a secure cluster the node has secrets on its disk, so the person is told what to do if it was stolen.
+if removed && stay_out && self.shared.identity().is_some() {
+                let advice = match is_voter {
                     true => {
                         "Its disk has the key of the whole cluster. If it was stolen, stop all nodes, and give them a new \
                          key: see"
                     }
                     false => "If it was stolen, see",
                 };
-                sentence += &format!(". {stolen} raft-client secure new-gossip-key --help");
+                sentence += &format!(". {advice} raft-client secure new-gossip-key --help");
             }
             Ok(Response::new(pb::LeaveReply { removed, sentence }))
         })
         .await
     }
 
-    /// Makes or revokes a join token, or tells which there are.
+    /// Has the leader make or revoke a join token, or list them. The secret of a new token is drawn on the node that the client has called,
+    /// and is put into the reply there.
     pub async fn tokens_for(
         &self,
         role: Role,
         mut request: pb::TokensRequest,
-    ) -> Answered<pb::TokensReply> {
-        let asked = self.admit("Tokens", role, &mut request).await?;
+    ) -> Reply<pb::TokensReply> {
+        let admitted = self.admit("Tokens", role, &mut request).await?;
         // The leader learns only the hash, and a repeated request is the same token.
         let mut token = String::new();
         if let (Some(made), Some(identity)) = (&mut request.made, self.shared.identity())
@@ -723,9 +728,8 @@ impl ClientService {
             token = new.to_string();
         }
         let there = |mut raft: Calls, request| async move { raft.tokens(request).await };
-        let answered = self.at_leader(&asked, &request, IfBroken::Retry, there, || async {
-            let request = request.clone();
-            let answer = tokens::answer(&self.shared, request, asked.deadline);
+        let answered = self.at_leader(&admitted, &request, IfBroken::Retry, there, || async {
+            let answer = tokens::answer(&self.shared, request.clone(), admitted.deadline);
             self.answered(answer.await)
         });
         let mut reply = answered.await?;
@@ -738,12 +742,11 @@ impl ClientService {
         &self,
         role: Role,
         mut request: pb::SecureRequest,
-    ) -> Answered<pb::SecureReply> {
-        let asked = self.admit("Secure", role, &mut request).await?;
+    ) -> Reply<pb::SecureReply> {
+        let admitted = self.admit("Secure", role, &mut request).await?;
         let there = |mut raft: Calls, request| async move { raft.secure(request).await };
-        self.at_leader(&asked, &request, IfBroken::Retry, there, || async {
-            let request = request.clone();
-            let answer = securing::answer(&self.shared, request, asked.deadline);
+        self.at_leader(&admitted, &request, IfBroken::Retry, there, || async {
+            let answer = securing::answer(&self.shared, request.clone(), admitted.deadline);
             self.answered(answer.await)
         })
         .await
@@ -752,21 +755,19 @@ impl ClientService {
 
 #[tonic::async_trait]
 impl Raft for ClientService {
-    async fn put_entry(
-        &self,
-        request: Request<pb::PutEntryRequest>,
-    ) -> Answered<pb::PutEntryReply> {
+    async fn put_entry(&self, request: Request<pb::PutEntryRequest>) -> Reply<pb::PutEntryReply> {
         self.put(self.role_of(&request), message_of(request)).await
     }
 
     /// Answers a query from the state machine beside this node. Nothing is written to the log.
-    async fn query(&self, request: Request<pb::QueryRequest>) -> Answered<pb::QueryReply> {
+    async fn query(&self, request: Request<pb::QueryRequest>) -> Reply<pb::QueryReply> {
         let request = message_of(request);
-        let deadline = self.deadline(request.timeout_ms);
+        let deadline = self.deadline(request.timeout_ms, MAX_CLIENT_WAIT);
         let cluster = self.check_cluster(&request.cluster_id, deadline).await?;
         self.check_entry(&request.query)?;
         let answer = self.reads.query(request.query, request.stale, deadline);
         let reply = self.answered(answer.await)?.into_inner();
+        // A query has only three kinds of results. Whatever else the state machine says counts as a rejection.
         let kind = match reply.kind() {
             Kind::Ok | Kind::NotFound => reply.kind,
             _ => Kind::Rejected.into(),
@@ -785,7 +786,7 @@ impl Raft for ClientService {
     async fn call_many(
         &self,
         requests: Request<Streaming<pb::ManyRequests>>,
-    ) -> Answered<ManyReplies> {
+    ) -> Reply<ManyReplies> {
         let Some(this) = self.this.upgrade() else {
             return self.refuse(ErrorKind::NoLeader, "this node is stopping");
         };
@@ -793,101 +794,110 @@ impl Raft for ClientService {
         Ok(Response::new(call_stream::serve(this, role, requests)))
     }
 
-    /// Opens a session for a client. The session's id is the index of the entry that opens it.
+    /// Opens a session for a client, by an entry in the leader's log. The session's id is the index of that entry. `there` forwards the
+    /// request if another node leads.
     async fn register_session(
         &self,
         request: Request<pb::RegisterSessionRequest>,
-    ) -> Answered<pb::RegisterSessionReply> {
+    ) -> Reply<pb::RegisterSessionReply> {
         let (role, mut request) = (self.role_of(&request), message_of(request));
-        let asked = self.admit("RegisterSession", role, &mut request).await?;
-        // If the answer is lost, the session stays unused, and ends when its place is needed.
+        let admitted = self.admit("RegisterSession", role, &mut request).await?;
+        // A repetition is harmless: if an answer is lost, that session stays unused, and ends when there are too many.
         let there = |mut raft: Calls, request| async move { raft.register_session(request).await };
-        self.at_leader(&asked, &request, IfBroken::Harmless, there, || async {
-            let opened = self.append(Payload::RegisterSession, asked.deadline);
+        self.at_leader(&admitted, &request, IfBroken::Harmless, there, || async {
+            let opened = self.append(Payload::RegisterSession, admitted.deadline);
             Ok(Response::new(pb::RegisterSessionReply {
                 session: opened.await?.0.index,
-                cluster_id: wire::id_bytes(asked.cluster.0),
+                cluster_id: wire::id_bytes(admitted.cluster.0),
                 leader: self.shared.leader_reference(),
             }))
         })
         .await
     }
 
-    /// Keeps a client's session open while it has no entries to put.
+    /// Keeps a client's session open while it has no entries to put, by an entry in the leader's log. `there` forwards the request if
+    /// another node leads.
     async fn keep_alive(
         &self,
         request: Request<pb::KeepAliveRequest>,
-    ) -> Answered<pb::KeepAliveReply> {
+    ) -> Reply<pb::KeepAliveReply> {
         let (role, mut request) = (self.role_of(&request), message_of(request));
-        let asked = self.admit("KeepAlive", role, &mut request).await?;
-        self.check_number("a session", &request.cluster_id)?;
+        let admitted = self.admit("KeepAlive", role, &mut request).await?;
+        self.require_cluster_id("a session", &request.cluster_id)?;
         let there = |mut raft: Calls, request| async move { raft.keep_alive(request).await };
-        self.at_leader(&asked, &request, IfBroken::Harmless, there, || async {
+        self.at_leader(&admitted, &request, IfBroken::Harmless, there, || async {
             let payload = Payload::KeepAlive {
                 session: request.session,
                 acked_below: request.acked_below,
             };
-            self.append(payload, asked.deadline).await?;
-            let cluster_id = wire::id_bytes(asked.cluster.0);
+            self.append(payload, admitted.deadline).await?;
+            let cluster_id = wire::id_bytes(admitted.cluster.0);
             Ok(Response::new(pb::KeepAliveReply { cluster_id }))
         })
         .await
     }
 
-    async fn skip(&self, request: Request<pb::SkipRequest>) -> Answered<pb::SkipReply> {
+    /// An operator orders that all nodes skip the entry at which the state machine fails. The leader appends the order: `here` if that is
+    /// this node, and `there` forwards it otherwise. The daemon's log says who has ordered it, and the result.
+    async fn skip(&self, request: Request<pb::SkipRequest>) -> Reply<pb::SkipReply> {
         let (who, role) = (access::name_of(&request), self.role_of(&request));
         let mut request = message_of(request);
         let order = format!("skip entry {}", request.index);
         let skipped = async {
-            let asked = self.admit("Skip", role, &mut request).await?;
-            self.check_number("an index", &request.cluster_id)?;
-            let here = || self.skip_here(request.index, asked.deadline);
+            let admitted = self.admit("Skip", role, &mut request).await?;
+            self.require_cluster_id("an index", &request.cluster_id)?;
+            let here = || self.skip_here(request.index, admitted.deadline);
+            // In a recovery there is no leader, and this node takes the order itself.
             if recovery::has_begun(&self.shared) {
                 return here().await;
             }
             let there = |mut raft: Calls, request| async move { raft.skip(request).await };
-            self.at_leader(&asked, &request, IfBroken::Retry, there, here)
+            self.at_leader(&admitted, &request, IfBroken::Retry, there, here)
                 .await
         };
-        let told = |reply: &pb::SkipReply| format!("the log has it at {}", reply.index);
-        ordered(who, order, skipped, told).await
+        let describe = |reply: &pb::SkipReply| format!("the log has it at {}", reply.index);
+        log_order(who, &order, skipped, describe).await
     }
 
-    async fn set_date(&self, request: Request<pb::SetDateRequest>) -> Answered<pb::SetDateReply> {
+    async fn set_date(&self, request: Request<pb::SetDateRequest>) -> Reply<pb::SetDateReply> {
         let (who, role) = (access::name_of(&request), self.role_of(&request));
         let mut request = message_of(request);
         let set = async {
-            let asked = self.admit("SetDate", role, &mut request).await?;
+            let admitted = self.admit("SetDate", role, &mut request).await?;
             let there = |mut raft: Calls, request| async move { raft.set_date(request).await };
-            let here = || self.set_date_here(asked.deadline);
-            self.at_leader(&asked, &request, IfBroken::Retry, there, here)
+            let here = || self.set_date_here(admitted.deadline);
+            self.at_leader(&admitted, &request, IfBroken::Retry, there, here)
                 .await
         };
-        let told = |reply: &pb::SetDateReply| format!("it is {}", wire::date(reply.now_ms));
-        ordered(who, "set the date".to_owned(), set, told).await
+        let describe = |reply: &pb::SetDateReply| format!("it is {}", wire::date(reply.now_ms));
+        log_order(who, "set the date", set, describe).await
     }
 
+    /// An administrator lists the credentials of clients, adds one to the list, or revokes one. The leader carries it out: `there` forwards
+    /// the request if that is another node. The daemon's log says who has ordered it, and the result.
     async fn credentials(
         &self,
         request: Request<pb::CredentialsRequest>,
-    ) -> Answered<pb::CredentialsReply> {
+    ) -> Reply<pb::CredentialsReply> {
         let (who, role) = (access::name_of(&request), self.role_of(&request));
         let mut request = message_of(request);
         let order = credentials::order(request.changed.as_ref());
         let answered = async {
-            let asked = self.admit("Credentials", role, &mut request).await?;
+            let admitted = self.admit("Credentials", role, &mut request).await?;
             let there = |mut raft: Calls, request| async move { raft.credentials(request).await };
-            self.at_leader(&asked, &request, IfBroken::Retry, there, || async {
-                let (changed, deadline) = (request.changed.clone(), asked.deadline);
+            self.at_leader(&admitted, &request, IfBroken::Retry, there, || async {
+                let (changed, deadline) = (request.changed.clone(), admitted.deadline);
                 let answer = credentials::answer(&self.shared, changed, deadline);
                 self.answered(answer.await)
             })
             .await
         };
-        ordered(who, order, answered, done).await
+        log_order(who, &order, answered, done).await
     }
 
-    async fn tokens(&self, request: Request<pb::TokensRequest>) -> Answered<pb::TokensReply> {
+    /// An administrator makes, revokes or lists join tokens. Once this node has a certificate, it makes no token for a caller that has
+    /// shown none. The daemon's log says who has ordered it, and the result.
+    async fn tokens(&self, request: Request<pb::TokensRequest>) -> Reply<pb::TokensReply> {
         let (who, role) = (access::name_of(&request), self.role_of(&request));
         let is_plain = access::is_plain(&request) && self.shared.identity().is_some();
         let request = message_of(request);
@@ -903,10 +913,13 @@ impl Raft for ClientService {
             }
             self.tokens_for(role, request).await
         };
-        ordered(who, order, carried_out, done).await
+        log_order(who, &order, carried_out, done).await
     }
 
-    async fn secure(&self, request: Request<pb::SecureRequest>) -> Answered<pb::SecureReply> {
+    /// Begins to make an open cluster secure (the request names the key of a certificate authority), or finishes that by ending plain text
+    /// (it names none). A caller on another machine that speaks plain text itself (a stranger) may not end it. The daemon's log says who
+    /// has ordered it, and the result.
+    async fn secure(&self, request: Request<pb::SecureRequest>) -> Reply<pb::SecureReply> {
         let (who, role) = (access::name_of(&request), self.role_of(&request));
         let is_stranger = access::is_stranger(&request);
         let request = message_of(request);
@@ -922,30 +935,28 @@ impl Raft for ClientService {
             }
             self.secure_for(role, request).await
         };
-        ordered(who, order.to_owned(), carried_out, done).await
+        log_order(who, order, carried_out, done).await
     }
 
-    async fn new_gossip_key(
-        &self,
-        request: Request<pb::SecureRequest>,
-    ) -> Answered<pb::SecureReply> {
+    /// An administrator orders a new key for encrypting gossip. The leader carries it out: `there` forwards the request if that is another
+    /// node. The daemon's log says who has ordered it, and the result.
+    async fn new_gossip_key(&self, request: Request<pb::SecureRequest>) -> Reply<pb::SecureReply> {
         let (who, role) = (access::name_of(&request), self.role_of(&request));
         let mut request = message_of(request);
         let carried_out = async {
-            let asked = self.admit("NewGossipKey", role, &mut request).await?;
+            let admitted = self.admit("NewGossipKey", role, &mut request).await?;
             let there =
                 |mut raft: Calls, request| async move { raft.new_gossip_key(request).await };
-            self.at_leader(&asked, &request, IfBroken::Retry, there, || async {
-                let answer = gossip_key::answer(&self.shared, asked.deadline);
+            self.at_leader(&admitted, &request, IfBroken::Retry, there, || async {
+                let answer = gossip_key::answer(&self.shared, admitted.deadline);
                 self.answered(answer.await)
             })
             .await
         };
-        let order = "take another key for gossip".to_owned();
-        ordered(who, order, carried_out, done).await
+        log_order(who, "take another key for gossip", carried_out, done).await
     }
 
-    async fn status(&self, _: Request<pb::StatusRequest>) -> Answered<pb::StatusReply> {
+    async fn status(&self, _: Request<pb::StatusRequest>) -> Reply<pb::StatusReply> {
         let view = self.view.borrow().clone();
         let status = status::status(&self.shared, &view);
         Ok(Response::new(status.await))
@@ -953,50 +964,49 @@ impl Raft for ClientService {
 
     type SaveSnapshotStream = SavedParts;
 
-    /// Sends a snapshot of this node's state to a client. With `stale` it is the present state of this node,
-    /// without a confirmation by the leader.
-    async fn save_snapshot(
-        &self,
-        request: Request<pb::SaveSnapshotRequest>,
-    ) -> Answered<SavedParts> {
+    /// Sends a snapshot of this node's state to a client. It contains everything that was committed before the request, which the leader
+    /// must confirm soon (ReadIndex). With `stale` it is just the present state of this node. The daemon's log says who has ordered it.
+    async fn save_snapshot(&self, request: Request<pb::SaveSnapshotRequest>) -> Reply<SavedParts> {
         let (who, client) = (access::name_of(&request), Saver::of(&request));
         let request = message_of(request);
-        let deadline = self.deadline_within(request.timeout_ms, MAX_SAVE_WAIT);
-        let confirm = deadline.min(Instant::now() + SAVE_CONFIRM);
+        let deadline = self.deadline(request.timeout_ms, MAX_SAVE_WAIT);
+        let confirm_by = deadline.min(Instant::now() + SAVE_CONFIRM);
         let saved = async {
             if request.stale {
                 return self.snapshots.save_stale(deadline).await;
             }
-            let index = self.reads.read_index(confirm).await?;
+            let index = self.reads.read_index(confirm_by).await?;
             self.snapshots.save(client, index, deadline).await
         };
         let sent = async {
-            self.check_cluster(&request.cluster_id, confirm).await?;
+            self.check_cluster(&request.cluster_id, confirm_by).await?;
             self.answered(saved.await)
         };
-        let told = |_: &SavedParts| "it is being sent".to_owned();
-        ordered(who, "save a snapshot".to_owned(), sent, told).await
+        let describe = |_: &SavedParts| "it is being sent".to_owned();
+        log_order(who, "save a snapshot", sent, describe).await
     }
 
+    /// An administrator orders the leader to hand over, to the node `to` or to any voter. Answers when another node leads. The daemon's log
+    /// says who has ordered it, and the result.
     async fn transfer_leadership(
         &self,
         request: Request<pb::TransferLeadershipRequest>,
-    ) -> Answered<pb::TransferLeadershipReply> {
+    ) -> Reply<pb::TransferLeadershipReply> {
         let (who, role) = (access::name_of(&request), self.role_of(&request));
-        // Who does not lead by then will not.
+        // A transfer that has not succeeded after `TRANSFER_DEADLINE` has failed, so no client waits longer.
         let wait = wire::patience(request.metadata());
         let wait = wait.map_or(TRANSFER_DEADLINE, |it| it.min(TRANSFER_DEADLINE));
         let request = request.into_inner();
         let order = format!("transfer the leadership to {}", self.named(&request.to));
         let transferred = self.transfer(role, request, Instant::now() + wait);
-        let told = |reply: &pb::TransferLeadershipReply| {
+        let describe = |reply: &pb::TransferLeadershipReply| {
             let leader = reply.leader.as_ref();
             format!("{} leads", leader.map_or("nobody", |leader| &leader.name))
         };
-        ordered(who, order, transferred, told).await
+        log_order(who, &order, transferred, describe).await
     }
 
-    async fn leave(&self, request: Request<pb::LeaveRequest>) -> Answered<pb::LeaveReply> {
+    async fn leave(&self, request: Request<pb::LeaveRequest>) -> Reply<pb::LeaveReply> {
         let (who, role) = (access::name_of(&request), self.role_of(&request));
         let wait = wire::patience(request.metadata());
         let mut request = request.into_inner();
@@ -1005,10 +1015,10 @@ impl Raft for ClientService {
         }
         let order = format!("leave {}", self.named(&request.node_id));
         let left = self.take_out(role, request, wait);
-        ordered(who, order, left, |reply| reply.sentence.clone()).await
+        log_order(who, &order, left, |reply| reply.sentence.clone()).await
     }
 
-    async fn recover(&self, request: Request<pb::RecoverRequest>) -> Answered<pb::RecoverReply> {
+    async fn recover(&self, request: Request<pb::RecoverRequest>) -> Reply<pb::RecoverReply> {
         let who = access::name_of(&request);
         let request = request.into_inner();
         let step = request.step();
@@ -1020,14 +1030,14 @@ impl Raft for ClientService {
             return answered.await;
         }
         let order = format!("recover: {}", step.as_str_name());
-        ordered(who, order, answered, done).await
+        log_order(who, &order, answered, done).await
     }
 
     type WatchStream = Replies;
 
-    async fn watch(&self, request: Request<pb::WatchRequest>) -> Answered<Replies> {
+    async fn watch(&self, request: Request<pb::WatchRequest>) -> Reply<Replies> {
         let call = request.extensions().get::<Arc<Call>>().cloned();
-        let deadline = self.deadline(wire::patience_ms(request.metadata()));
+        let deadline = self.deadline(wire::patience_ms(request.metadata()), MAX_CLIENT_WAIT);
         let request = request.into_inner();
         let cluster = self.check_cluster(&request.cluster_id, deadline).await?;
         let replies = self.watches.open(request, cluster, deadline, call).await;

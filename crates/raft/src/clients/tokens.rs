@@ -12,9 +12,9 @@ use wire::raft::{self as pb, ErrorKind, JoinToken, Role};
 use wire::tls::newcomers::{FIRST_FILE, hash, token_name};
 
 use crate::clients::service::ClientService;
-use crate::limits::{CERTIFY_PAUSE, MAX_TOKENS};
+use crate::limits::{CERTIFY_DEADLINE, CERTIFY_PAUSE, MAX_TOKENS};
 use crate::node::agreement;
-use crate::shared::{ClientError, DaemonState};
+use crate::shared::{ClientError, DaemonState, invalid};
 
 /// What is to be done if a node cannot join with the token that it has.
 const MAKE_ONE: &str = "Make a new join token on any node (raft-client secure token), and start this one again with that";
@@ -28,7 +28,8 @@ pub fn order(request: &pb::TokensRequest) -> String {
     }
 }
 
-/// Makes or revokes a token, if the request says so. Then answers with all. This node leads.
+/// Answers an administrator's request about join tokens: adds the token `made`, or revokes the one named `revoked`, or neither. Then
+/// lists all tokens. They are in the agreement (settings that all nodes share through the log). This node leads.
 pub async fn answer(
     shared: &DaemonState,
     request: pb::TokensRequest,
@@ -36,7 +37,7 @@ pub async fn answer(
 ) -> Result<pb::TokensReply, ClientError> {
     let now_ms = log_time_ms(shared).await?;
     let present = match (&request.made, request.revoked.as_str()) {
-        // A newer one may be taken back.
+        // Only a list is wanted. It is the committed one, because a newer one may be taken back.
         (None, "") => shared.decode_agreement(&shared.core().committed.agreement)?,
         (made, revoked) => {
             agreement::change(shared, deadline, |agreement| {
@@ -44,7 +45,7 @@ pub async fn answer(
                     Some(made) => add(&mut agreement.tokens, made.clone(), now_ms),
                     None => revoke(&mut agreement.tokens, revoked),
                 };
-                changed.map_err(|sentence| (ErrorKind::Invalid, sentence))?;
+                changed.map_err(invalid)?;
                 Ok(agreement.clone())
             })
             .await?
@@ -58,13 +59,11 @@ pub async fn answer(
     })
 }
 
-/// A new node has shown this secret. This node leads.
-pub async fn redeem(
-    shared: &DaemonState,
-    node: NodeId,
-    secret: &[u8],
-    deadline: Instant,
-) -> Result<(), ClientError> {
+/// Checks the `secret` of the join token that a new node shows, and counts this use of the token in the log. Returns when that is
+/// committed. The cluster must not know the node yet. This node leads.
+pub async fn redeem(shared: &DaemonState, node: NodeId, secret: &[u8]) -> Result<(), ClientError> {
+    let deadline = Instant::now() + CERTIFY_DEADLINE;
+    // Without a token, it is a member that has lost its certificate, or a node whose certificate no longer counts.
     if secret.is_empty() {
         if shared.core().latest.contains(node) {
             check_new(shared, node)?;
@@ -101,15 +100,15 @@ pub fn check_new(shared: &DaemonState, node: NodeId) -> Result<(), ClientError> 
     Err((ErrorKind::Denied, sentence))
 }
 
-/// `raft-client secure init` has ordered this node to found the cluster, and to make its first token. Does the latter, as soon as
-/// there is a cluster.
+/// Adds the first join token of a new secure cluster. `raft-client secure init` has left it in a file in the data directory. This tries
+/// until the cluster exists and has the token, and then removes the file. Without such a file it does nothing.
 pub async fn make_first(shared: Arc<DaemonState>, clients: Arc<ClientService>) {
     let file = shared.config.data_dir.join(FIRST_FILE);
-    let Ok(ordered) = std::fs::read(&file) else {
+    let Ok(encoded) = std::fs::read(&file) else {
         return;
     };
     let request = pb::TokensRequest {
-        made: JoinToken::decode(&*ordered).ok(),
+        made: JoinToken::decode(&*encoded).ok(),
         ..pb::TokensRequest::default()
     };
     while let Err(status) = clients.tokens_for(Role::Admin, request.clone()).await {
@@ -144,7 +143,8 @@ fn is_used_up(token: &JoinToken) -> bool {
     token.uses != 0 && token.used_by.len() >= token.uses as usize
 }
 
-/// Adds a token whose end counts from now.
+/// Adds a token to the list. In `made`, `ends_ms` is how long it is valid; in the list it is the time at which it ends. In both, 0 means
+/// for ever. Tokens that have ended or are used up are removed only when the list is full.
 fn add(tokens: &mut Vec<JoinToken>, made: JoinToken, now_ms: u64) -> Result<(), String> {
     // The same request may arrive twice.
     if tokens.iter().any(|it| it.secret_hash == made.secret_hash) {
@@ -180,7 +180,8 @@ fn revoke(tokens: &mut Vec<JoinToken>, revoked: &str) -> Result<(), String> {
     }
 }
 
-/// The node `by` joins with the token of this hash. `users` names those that have.
+/// Counts that the node `by` joins with the token whose secret has this `hash`, or says why it may not. A token with `uses` 0 is for any
+/// number of nodes, and they are not counted. `users` gives the names of the nodes that have used a token, for the error.
 fn spend(
     tokens: &mut [JoinToken],
     hash: &[u8],
@@ -193,7 +194,7 @@ fn spend(
     };
     let by = wire::id_bytes(by.0);
     if token.used_by.contains(&by) {
-        return Ok(()); // The answer was lost.
+        return Ok(()); // It asks again, because the answer was lost.
     }
     if has_ended(token, now_ms) {
         return Err(format!("the join token has ended. {MAKE_ONE}"));

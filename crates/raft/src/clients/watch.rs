@@ -45,19 +45,19 @@ pub struct Watches {
     reads: Arc<Reads>,
     /// Every watch needs a file descriptor for its connection to the state machine.
     most: usize,
-    places: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
     /// An epoch, and why its watches must end. One task finds that out for all of them.
-    over: Mutex<(u64, Over)>,
+    epoch_end: Mutex<(u64, EndReason)>,
 }
 
-type Over = watch::Receiver<Option<String>>;
+type EndReason = watch::Receiver<Option<String>>;
 
 /// The replies of one watch, for its client. Dropping them ends it.
 pub struct Replies {
     shared: Arc<DaemonState>,
     watch: Arc<Mutex<Watch>>,
     /// Resolves, with the reason, when all watches of this epoch must end.
-    over: Pin<Box<dyn Future<Output = String> + Send>>,
+    epoch_end: Pin<Box<dyn Future<Output = String> + Send>>,
 }
 
 /// A watch that is open or has ended.
@@ -65,28 +65,28 @@ struct Watch {
     /// The first reply, without events.
     first: Option<pb::WatchReply>,
     /// The replies of the state machine. None: the watch has ended.
-    from: Option<Streaming<machine::WatchReply>>,
+    source: Option<Streaming<machine::WatchReply>>,
     /// The client has received everything before this index.
     next: Index,
     why: String,
-    told: bool,
-    place: Option<OwnedSemaphorePermit>,
+    is_end_sent: bool,
+    permit: Option<OwnedSemaphorePermit>,
 }
 
 impl Watch {
     fn end(&mut self, why: String) {
-        if self.from.take().is_some() {
+        if self.source.take().is_some() {
             say!(debug, "WATCH-X", "before {}: {why}", self.next);
             self.why = why;
         }
     }
 
-    /// Makes the client's reply from the state machine's. It is an error of the state machine if the indices
-    /// do not rise.
+    /// Turns a reply of the state machine into one for the client, and notes how far the client has come. Fails if the index goes back,
+    /// which is an error of the state machine.
     fn pass_on(&mut self, reply: machine::WatchReply) -> Result<pb::WatchReply, String> {
-        // A reply without events may repeat an index; one with events may not.
-        let marks = u64::from(reply.events.is_empty());
-        if reply.index.saturating_add(marks) < self.next {
+        // `next` is one above the last index. A reply without events may repeat that index; one with events may not.
+        let may_repeat = reply.events.is_empty();
+        if reply.index.saturating_add(may_repeat.into()) < self.next {
             return Err(format!(
                 "the state machine told of index {} after index {}, and its indices must rise",
                 reply.index,
@@ -105,21 +105,22 @@ impl Watch {
 impl Stream for Replies {
     type Item = Result<pb::WatchReply, Status>;
 
-    /// The next reply for the client. When the watch ends, the client first gets an error that says why, and
-    /// from which index it can go on at another node.
+    /// The next item for the client of a watch: the `first` reply, and then the replies of the state machine (`source`). The watch ends
+    /// when the state machine ends it, or when `epoch_end` resolves. Then the client gets one error that says why, and from which index it
+    /// can go on at another node.
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let this = &mut *self;
         let mut watch = locked(&this.watch);
         if let Some(first) = watch.first.take() {
             return Poll::Ready(Some(Ok(first)));
         }
-        if watch.from.is_some()
-            && let Poll::Ready(why) = this.over.as_mut().poll(cx)
+        if watch.source.is_some()
+            && let Poll::Ready(why) = this.epoch_end.as_mut().poll(cx)
         {
             watch.end(why);
         }
-        if let Some(from) = &mut watch.from {
-            let why = match ready!(Pin::new(from).poll_next(cx)) {
+        if let Some(source) = &mut watch.source {
+            let why = match ready!(Pin::new(source).poll_next(cx)) {
                 Some(Ok(reply)) => match watch.pass_on(reply) {
                     Ok(reply) => return Poll::Ready(Some(Ok(reply))),
                     Err(why) => why,
@@ -132,7 +133,7 @@ impl Stream for Replies {
             };
             watch.end(why);
         }
-        if std::mem::replace(&mut watch.told, true) {
+        if std::mem::replace(&mut watch.is_end_sent, true) {
             return Poll::Ready(None);
         }
         let (why, next) = (&watch.why, watch.next);
@@ -153,7 +154,7 @@ async fn end_if_unread(watch: Weak<Mutex<Watch>>, call: Arc<Call>) {
         if call.untaken() >= WATCH_WAIT {
             let mut watch = locked(&watch);
             watch.end(TOO_SLOW.to_owned());
-            watch.place = None;
+            watch.permit = None;
             return;
         }
     }
@@ -167,36 +168,38 @@ impl Watches {
             shared,
             reads,
             most,
-            places: Arc::new(Semaphore::new(most)),
-            over: Mutex::new((0, watch::channel(Some(String::new())).1)),
+            permits: Arc::new(Semaphore::new(most)),
+            epoch_end: Mutex::new((0, watch::channel(Some(String::new())).1)),
         }
     }
 
-    /// Resolves, with the reason, when all watches of this epoch must end.
-    fn over(&self, epoch: u64) -> impl Future<Output = String> + use<> {
-        let mut over = locked(&self.over);
-        if over.0 != epoch || over.1.borrow().is_some() {
+    /// Returns a future that resolves, with the reason, when all watches of this epoch (one connection to the state machine) must
+    /// end. They share one task that waits for this. It is started here if there is none for this epoch, or if it has ended.
+    fn wait_for_epoch_end(&self, epoch: u64) -> impl Future<Output = String> + use<> {
+        let (watched_epoch, reason) = &mut *locked(&self.epoch_end);
+        if *watched_epoch != epoch || reason.borrow().is_some() {
             let (sender, receiver) = watch::channel(None);
-            *over = (epoch, receiver);
+            (*watched_epoch, *reason) = (epoch, receiver);
             let shared = self.shared.clone();
             tokio::spawn(async move {
                 sender.send_replace(Some(must_end(&shared, epoch).await));
             });
         }
-        let mut over = over.1.clone();
+        let mut reason = reason.clone();
         async move {
-            let why = over.wait_for(Option::is_some).await;
+            let why = reason.wait_for(Option::is_some).await;
             let why = why.ok().and_then(|why| why.clone());
             why.unwrap_or_else(|| "the node stops".to_owned())
         }
     }
 
-    /// Opens a watch for `call`. Its first reply is there when this returns.
+    /// Opens a watch: a stream of the changes in the state machine that match `request.query`, from `request.from_index` on. Its first
+    /// reply is there when this returns. With `call`, the client's connection, the watch ends if the client stops reading.
     ///
     /// # Errors
-    /// WATCH_COMPACTED with the first index that can be watched; UNSUPPORTED when the state machine has no
-    /// watches; INVALID when it does not understand the query, or the log does not reach so far; TOO_LARGE when
-    /// that is over MaxEntryBytes; OVERLOADED; NO_LEADER; STATE_MACHINE_DOWN.
+    /// WATCH_COMPACTED with the first index that can be watched; UNSUPPORTED when the state machine has no watches; INVALID when it does
+    /// not understand the query, or the log does not reach so far; TOO_LARGE when that is over MaxEntryBytes; OVERLOADED; NO_LEADER;
+    /// STATE_MACHINE_DOWN.
     pub async fn open(
         &self,
         mut request: pb::WatchRequest,
@@ -209,7 +212,7 @@ impl Watches {
             let sentence = format!("the query has {length} bytes, and MaxEntryBytes is {limit}");
             return Err(self.status(ErrorKind::TooLarge, &sentence, 0));
         }
-        let place = self.places.clone().try_acquire_owned().map_err(|_| {
+        let permit = self.permits.clone().try_acquire_owned().map_err(|_| {
             let sentence = format!("{} watches are open here: ask another node", self.most);
             self.status(ErrorKind::Overloaded, &sentence, 0)
         })?;
@@ -219,28 +222,27 @@ impl Watches {
         let machine = machine.map_err(|(kind, sentence)| self.status(kind, &sentence, 0))?;
         let machine = machine.borrow().clone();
         // Without an index, the watch shows only what is committed from now on.
-        let next_known = self.next_unknown_index(&machine);
+        let first_new_index = self.next_unknown_index(&machine);
         if request.from_index == 0 {
-            request.from_index = next_known;
+            request.from_index = first_new_index;
         }
-        if request.from_index > next_known {
+        if request.from_index > first_new_index {
             self.check_log_reaches(request.from_index, deadline).await?;
         }
-        let (asked_from, epoch) = (request.from_index, machine.epoch);
-        let opened = timeout_at(deadline, self.ask(&machine, request)).await;
-        let (first, from) = opened.unwrap_or_else(|_| {
+        let next = request.from_index;
+        let opened = timeout_at(deadline, self.open_source(&machine, request)).await;
+        let (first, source) = opened.unwrap_or_else(|_| {
             let sentence = "the state machine did not answer in time";
             Err(self.status(ErrorKind::StateMachineDown, sentence, 0))
         })?;
-        // The first reply has no events. It shows that the same process answers, and where the watch begins.
-        let strange = first.nonce != machine.nonce || !first.events.is_empty();
-        if strange || first.index.saturating_add(1) != asked_from {
+        // The first reply has no events. Its nonce shows that the same process answers, and its index is the one before the watch.
+        let is_marker = first.nonce == machine.nonce && first.events.is_empty();
+        if !is_marker || first.index.saturating_add(1) != next {
             let sentence = "the state machine began the watch with something else than a mark of this \
                             instance and of the index before the first one";
             return Err(self.status(ErrorKind::StateMachineDown, sentence, 0));
         }
-        say!(debug, "WATCH", "from {} on", first.index.saturating_add(1));
-        let next = first.index.saturating_add(1);
+        say!(debug, "WATCH", "from {next} on");
         let first = pb::WatchReply {
             index: first.index,
             events: Vec::new(),
@@ -248,11 +250,11 @@ impl Watches {
         };
         let watch = Arc::new(Mutex::new(Watch {
             first: Some(first),
-            from: Some(from),
+            source: Some(source),
             next,
             why: String::new(),
-            told: false,
-            place: Some(place),
+            is_end_sent: false,
+            permit: Some(permit),
         }));
         if let Some(call) = call {
             tokio::spawn(end_if_unread(Arc::downgrade(&watch), call));
@@ -260,7 +262,7 @@ impl Watches {
         Ok(Replies {
             shared: self.shared.clone(),
             watch,
-            over: Box::pin(self.over(epoch)),
+            epoch_end: Box::pin(self.wait_for_epoch_end(machine.epoch)),
         })
     }
 
@@ -268,7 +270,7 @@ impl Watches {
     pub async fn drained(&self) {
         let all = u32::try_from(self.most).unwrap_or(u32::MAX);
         // After this time, clients learn of the end when their connections close.
-        let _ = timeout(FAREWELL, self.places.acquire_many(all)).await;
+        let _ = timeout(FAREWELL, self.permits.acquire_many(all)).await;
     }
 
     fn status(&self, kind: ErrorKind, sentence: &str, index: Index) -> Status {
@@ -311,8 +313,9 @@ impl Watches {
         known.saturating_add(1)
     }
 
-    /// Opens a connection to the state machine for this watch alone, and waits for its first reply.
-    async fn ask(
+    /// Opens a connection to the state machine for this watch alone, and asks for the changes. Returns the first reply, and the stream of
+    /// the later ones.
+    async fn open_source(
         &self,
         machine: &MachineView,
         request: pb::WatchRequest,
@@ -333,7 +336,8 @@ impl Watches {
         }
     }
 
-    /// Translates a refusal of the state machine into an error for the client.
+    /// Translates the state machine's refusal of a watch into an error for the client. Besides its code, the refusal may have a reason and
+    /// an index in its headers: with `COMPACTED`, that is the first index that can still be watched.
     fn refused(&self, status: &Status) -> Status {
         let kind = match status.code() {
             Code::Unimplemented => ErrorKind::Unsupported,
@@ -356,9 +360,7 @@ impl Watches {
 
 fn header<'a>(status: &'a Status, header: &str) -> &'a str {
     let value = status.metadata().get(header);
-    value
-        .and_then(|value| value.to_str().ok())
-        .unwrap_or_default()
+    value.and_then(|it| it.to_str().ok()).unwrap_or_default()
 }
 
 /// Resolves, with the reason, when all watches of this epoch must end.

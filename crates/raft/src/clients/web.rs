@@ -108,7 +108,8 @@ fn call<T>(Extension(caller): Caller, message: T) -> tonic::Request<T> {
     call
 }
 
-/// Answers all requests that are no calls of gRPC, by means of `raft`, the service behind those calls.
+/// The routes of the HTTP API. Each is answered by means of `raft`, the gRPC service. Requests that a web page in a browser has sent are
+/// refused, and so are bodies over `MaxEntryBytes`.
 pub fn router<R: Raft>(raft: Arc<R>, config: &Config) -> Router {
     let max_entry_bytes = config.max_entry_bytes;
     Router::new()
@@ -146,6 +147,8 @@ async fn put_entry<R: Raft>(State(web): WebState<R>, caller: Caller, request: Re
     web.put(call(caller, request), Effect::Writes).await
 }
 
+/// `PUT /v1/sessions/{session}/entries/{sequence}`: appends the body as an entry. If the request is repeated, the entry is not applied
+/// again. In the path, a session is its number, `-`, and the id of its cluster.
 async fn put_in_session<R: Raft>(
     State(web): WebState<R>,
     caller: Caller,
@@ -154,7 +157,7 @@ async fn put_in_session<R: Raft>(
 ) -> Answer {
     let numbers = path.ok().and_then(|Path((session, sequence))| {
         let (session, cluster_id) = number_of_cluster(&session)?;
-        // Without a session, a repetition would be a second entry.
+        // 0 would mean "no session", and then a repetition would be a second entry.
         (session > 0).then_some((session, cluster_id, sequence.parse().ok()?))
     });
     let Some((session, cluster_id, sequence)) = numbers else {
@@ -182,8 +185,8 @@ async fn query<R: Raft>(State(web): WebState<R>, request: Request) -> Answer {
     };
     let reply = web.raft.query(tonic::Request::new(request)).await;
     let reply = reply.map_err(of_read)?.into_inner();
-    let about = about(reply.applied_index, &reply.cluster_id);
-    Ok(outcome(reply.kind(), reply.data, about, Written::No))
+    let headers = log_headers(reply.applied_index, &reply.cluster_id);
+    Ok(outcome(reply.kind(), reply.data, headers, Written::No))
 }
 
 async fn open_session<R: Raft>(
@@ -202,12 +205,14 @@ async fn open_session<R: Raft>(
     Ok((StatusCode::CREATED, session).into_response())
 }
 
-/// Tells the changes as server-sent events. The id of each is its index, with the cluster.
+/// `GET /v1/watch?query=...`: sends the changes in the state machine as server-sent events. The id of each event is its index, `-`, and
+/// the cluster. A client that connects again names the last id in `Last-Event-ID`, and the watch goes on behind it.
 async fn watch<R: Raft>(State(web): WebState<R>, caller: Caller, request: Request) -> Answer {
     let Some(query) = parameter(request.uri(), "query") else {
         return Err(invalid("say what is to be watched: /v1/watch?query=..."));
     };
     let (from_index, cluster_id) = match request.headers().get(LAST_EVENT_HEADER) {
+        // Index 0 means "from now on".
         None => (0, pinned_cluster(request.headers())?),
         Some(last) => {
             let last = last.to_str().ok().and_then(number_of_cluster);
@@ -231,7 +236,8 @@ async fn watch<R: Raft>(State(web): WebState<R>, caller: Caller, request: Reques
         Ok(replies) => replies,
         Err(status) => {
             let refusal = of_read(status);
-            return match is_event_source && refusal.is_for_now() {
+            // A browser's `EventSource` gives up for good after an error code, but tries again after a stream that ends.
+            return match is_event_source && refusal.is_temporary() {
                 true => Ok(event_stream(once(ready(end_of_watch(&refusal))))),
                 false => Err(refusal),
             };
@@ -283,17 +289,12 @@ async fn status<R: Raft>(State(web): WebState<R>) -> Answer {
 }
 
 async fn no_such_page(uri: Uri) -> Refusal {
-    Refusal {
-        code: StatusCode::NOT_FOUND,
-        ..invalid(&format!("there is no {} here", uri.path()))
-    }
+    invalid(&format!("there is no {} here", uri.path())).with_code(StatusCode::NOT_FOUND)
 }
 
 async fn wrong_method(method: Method, uri: Uri) -> Refusal {
-    Refusal {
-        code: StatusCode::METHOD_NOT_ALLOWED,
-        ..invalid(&format!("{} does not take {method}", uri.path()))
-    }
+    let sentence = format!("{} does not take {method}", uri.path());
+    invalid(&sentence).with_code(StatusCode::METHOD_NOT_ALLOWED)
 }
 
 impl<R: Raft> Web<R> {
@@ -301,8 +302,8 @@ impl<R: Raft> Web<R> {
         let reply = self.raft.put_entry(request).await;
         let reply = reply.map_err(|status| refusal(&status, effect))?;
         let reply = reply.into_inner();
-        let about = about(reply.index, &reply.cluster_id);
-        Ok(outcome(reply.kind(), reply.data, about, Written::Yes))
+        let headers = log_headers(reply.index, &reply.cluster_id);
+        Ok(outcome(reply.kind(), reply.data, headers, Written::Yes))
     }
 
     /// The body of a request. A body that is too large is refused before it is sent, if its length is known.
@@ -316,7 +317,7 @@ impl<R: Raft> Web<R> {
         if request.body().size_hint().lower() > self.max_entry_bytes as u64 {
             return Err(too_large());
         }
-        // This copies each piece. A short piece would else keep the whole buffer that it was received in.
+        // `BytesMut` copies each piece. With `Bytes`, a short piece would keep the whole receive buffer in memory.
         let read = BytesMut::from_request(request, &()).await;
         let read = read.map(BytesMut::freeze);
         read.map_err(|rejection| match rejection.status() {
@@ -368,25 +369,26 @@ fn pinned_cluster(headers: &HeaderMap) -> Result<Bytes, Refusal> {
 // ---- answers ----
 
 /// What the headers of an answer say: where in which log it belongs.
-type About = [(&'static str, String); 2];
+type LogHeaders = [(&'static str, String); 2];
 
-fn about(index: u64, cluster_id: &[u8]) -> About {
+fn log_headers(index: u64, cluster_id: &[u8]) -> LogHeaders {
     [
         (INDEX_HEADER, index.to_string()),
         (CLUSTER_HEADER, hex(cluster_id)),
     ]
 }
 
-/// The answer of the state machine.
-fn outcome(kind: ResultKind, data: Bytes, about: About, written: Written) -> Response {
-    let told = || String::from_utf8_lossy(&data).into_owned();
+/// Turns the state machine's result into an HTTP response: its `data` as they are for a success, and otherwise an error as JSON.
+/// `written` tells the client whether its entry is in the log.
+fn outcome(kind: ResultKind, data: Bytes, headers: LogHeaders, written: Written) -> Response {
+    let as_text = || String::from_utf8_lossy(&data).into_owned();
     let (code, error, message) = match kind {
         ResultKind::Ok => {
-            let bytes = [(CONTENT_TYPE, "application/octet-stream")];
-            return (about, bytes, data).into_response();
+            let content_type = [(CONTENT_TYPE, "application/octet-stream")];
+            return (headers, content_type, data).into_response();
         }
-        ResultKind::Rejected => (StatusCode::UNPROCESSABLE_ENTITY, "REJECTED", told()),
-        ResultKind::NotFound => (StatusCode::NOT_FOUND, "NOT_FOUND", told()),
+        ResultKind::Rejected => (StatusCode::UNPROCESSABLE_ENTITY, "REJECTED", as_text()),
+        ResultKind::NotFound => (StatusCode::NOT_FOUND, "NOT_FOUND", as_text()),
         ResultKind::AlreadyApplied | ResultKind::Unspecified => {
             let sentence = "it was applied before, and its outcome is no longer known";
             (StatusCode::GONE, "ALREADY_APPLIED", sentence.to_owned())
@@ -398,16 +400,20 @@ fn outcome(kind: ResultKind, data: Bytes, about: About, written: Written) -> Res
         written,
         message,
     };
-    (about, refusal).into_response()
+    (headers, refusal).into_response()
 }
 
 impl Refusal {
     /// Whether the same request may succeed soon, here or at another node.
-    fn is_for_now(&self) -> bool {
+    fn is_temporary(&self) -> bool {
         matches!(
             self.code,
             StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE
         )
+    }
+
+    fn with_code(self, code: StatusCode) -> Refusal {
+        Refusal { code, ..self }
     }
 
     fn to_json(&self) -> String {
@@ -502,10 +508,7 @@ async fn refuse_web_pages(
     let Some(sentence) = names.refusal(&parts) else {
         return next.run(Request::from_parts(parts, body)).await;
     };
-    let refusal = Refusal {
-        code: StatusCode::FORBIDDEN,
-        ..invalid(sentence)
-    };
+    let refusal = invalid(sentence).with_code(StatusCode::FORBIDDEN);
     refusal.into_response()
 }
 

@@ -33,7 +33,7 @@ pub async fn change<T>(
             Some(_) => "the leader has no certificate yet: try again soon",
         };
         let sentence = format!("{sentence}. Nothing was changed");
-return Err((ErrorKind::Unsupported, sentence));
+        return Err((ErrorKind::Unsupported, sentence));
     }
     change_also_if_open(shared, deadline, change).await
 }
@@ -64,7 +64,7 @@ pub async fn change_also_if_open<T>(
         // The authority's key is named only while an open cluster becomes secure. Without it, plain text has ended for good.
         next.closed = next.authority_key.is_empty();
         // The oldest format of the log whose programs keep all of this agreement; 0: any.
-let format = match next.gossip_keys.is_empty() {
+        let format = match next.gossip_keys.is_empty() {
             true => 0,
             false => FORMAT_WITH_GOSSIP_KEYS,
         };

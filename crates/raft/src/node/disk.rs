@@ -26,7 +26,7 @@ const READ_ALARM: &str = "log-read";
 pub struct Disk {
     thread: Arc<DiskThread>,
     /// Knows where the log begins and ends, without waiting for the disk. Entries are read by [`Disk::read`].
-pub reader: LogReader,
+    pub reader: LogReader,
     identity: Arc<Mutex<Identity>>,
     witness: Arc<WitnessKeeper>,
     shared: Arc<DaemonState>,
@@ -106,10 +106,6 @@ impl Disk {
         })
     }
 
-
-
-
-
     /// Writes into the identity file that this node belongs to this cluster. While the disk is full, this raises an alarm, and tries
     /// again. The future borrows nothing, so that it can run in a task of its own.
     pub fn bind(&self, cluster_id: ClusterId) -> impl Future<Output = Result<(), String>> + use<> {
@@ -147,7 +143,7 @@ impl Disk {
     pub async fn renew_witness(&self) -> bool {
         let (witness, data) = (self.witness.clone(), self.shared.config.data_dir.clone());
         // Another node has proved that this disk has lost data. The next start must know that, too.
-if let Some(lost) = self.shared.receipts.lost.get() {
+        if let Some(lost) = self.shared.receipts.lost.get() {
             witness.remember(*lost);
         }
         let renewed = tokio::task::spawn_blocking(move || {

@@ -50,7 +50,6 @@ impl DiskSpace {
         segment_bytes: u64,
         usage: Arc<AtomicU64>,
     ) -> DiskSpace {
-        
         DiskSpace {
             directory,
             max_log_bytes,
@@ -84,7 +83,7 @@ impl DiskSpace {
         let mut measured = locked(&self.measured);
         let is_stale = measured.at.is_none_or(|at| at.elapsed() > ROOM_MEASURED);
         // It is measured again as soon as an eighth of it is used, because the state machine's file may grow on the same disk by
-// several bytes for each byte of the log.
+        // several bytes for each byte of the log.
         if is_stale || measured.admitted.saturating_add(bytes) > measured.free / 8 {
             self.measure(&mut measured);
         }

@@ -358,7 +358,7 @@ impl Driver {
         match action {
             Action::Core(effect) => self.carry_out_effect(effect),
             // The log has taken a client's entry. The request now waits until that is applied.
-Action::Wait {
+            Action::Wait {
                 position,
                 in_session,
                 caller,
@@ -376,7 +376,7 @@ Action::Wait {
                 let _ = caller.reply.send((answer, Instant::now()));
             }
             // So many entries of clients were handed to the core as one batch.
-Action::Digested(entries) => {
+            Action::Digested(entries) => {
                 metrics.digest_entries_batch.observe(entries as f64);
                 // If all of them were refused, there is none.
                 if let Some((arrived, last)) = self.batch.take() {
@@ -397,7 +397,7 @@ Action::Digested(entries) => {
                 self.parts.shared.alarm(FETCH_ALARM, None);
             }
             // Requests that wait for an entry behind this index may never get its outcome here.
-Action::SteppedDown(answered) => {
+            Action::SteppedDown(answered) => {
                 metrics.stages.forget();
                 waiters.stepped_down(answered.unwrap_or(self.parts.recorded()));
             }
@@ -423,7 +423,7 @@ Action::SteppedDown(answered) => {
                 }
             }
             // Opens streams to other nodes, to learn whether they still accept this one. If some refuse it, more are asked.
-Action::Knock => {
+            Action::Knock => {
                 let mut asked = self.raft.configuration().1.members();
                 if !self.refused_by.is_empty() {
                     let known = self.parts.shared.addresses.nodes();
@@ -442,7 +442,7 @@ Action::Knock => {
             Effect::Persist(write) => self.parts.disk.submit(write),
             Effect::Send { to, message } => self.links.send(to, message),
             // A peer needs entries that are no longer in memory.
-Effect::Fetch {
+            Effect::Fetch {
                 peer,
                 from,
                 to,
@@ -478,7 +478,7 @@ Effect::Fetch {
             Effect::RolledBack { peer } => self.parts.shared.note_rolled_back(peer),
             Effect::TrustedAgain { peer } => self.parts.shared.trust_again(peer),
             // Enough other nodes say that this one may not go on under its id.
-Effect::Disowned { by, stay_out } => {
+            Effect::Disowned { by, stay_out } => {
                 let (id, by) = (self.parts.shared.id, self.names(&by));
                 self.parts.shared.end(match stay_out {
                     true => Ending::TakenOut(format!(
@@ -546,8 +546,11 @@ Effect::Disowned { by, stay_out } => {
         let new_skips = (*skips != self.skips).then(|| {
             self.skips.clone_from(skips);
             // The core maps the index of each order to the skipped entry, and this maps the other way. Backwards, so that the first
-// of several orders for the same entry counts.
-            let by_entry = skips.iter().rev().map(|(order, skipped)| (*skipped, *order));
+            // of several orders for the same entry counts.
+            let by_entry = skips
+                .iter()
+                .rev()
+                .map(|(order, skipped)| (*skipped, *order));
             Arc::new(by_entry.collect())
         });
         self.parts.shared.core.send_if_modified(|core| {
@@ -555,8 +558,9 @@ Effect::Disowned { by, stay_out } => {
             // While a new term is being written, there is no new claim, and the last one stays true.
             core.claim = self.raft.durable_claim().unwrap_or(core.claim);
             if let Some(skips) = new_skips {
-                core.skips = skips; }
-false // Nobody needs to be woken for this.
+                core.skips = skips;
+            }
+            false // Nobody needs to be woken for this.
         });
     }
 
@@ -594,7 +598,7 @@ false // Nobody needs to be woken for this.
             let old = std::mem::replace(&mut core.committed, committed);
             old != core.committed || before != (core.role, core.term, core.leader)
         });
-        }
+    }
 
     /// Ends a round: publishes the state of the core, and brings in line with it what lies outside the core. That is the streams to
     /// other nodes, the file that names this node's cluster, and an alarm.
@@ -609,12 +613,12 @@ false // Nobody needs to be woken for this.
         }
         if self.raft.role() == RoleName::Leader {
             // Entries for these peers were dropped from a full queue. As after a new connection, the core sends them again.
-for peer in self.links.recovered() {
+            for peer in self.links.recovered() {
                 self.step(Input::Connected { peer });
             }
         }
         // Entry 1 founds the cluster.
-if !self.bound && self.raft.durable_index() >= 1 {
+        if !self.bound && self.raft.durable_index() >= 1 {
             self.bind();
         }
         let refused_by: Vec<_> = self.raft.refused_by().collect();

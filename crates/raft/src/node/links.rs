@@ -113,7 +113,7 @@ impl Links {
         events::log_sent(&self.shared, to, &message);
         let lane = Lane::of(&message);
         // Receipts are sealed statements of what this node has on its disk. The peer keeps them (rule: receipts).
-let claim = self.shared.core.borrow().claim;
+        let claim = self.shared.core.borrow().claim;
         let receipts = self.shared.receipts.secret.of_message(&message, claim);
         let mut message = convert::to_wire(message, &mut self.encoded);
         if let Some(field) = convert::receipts_field(&mut message) {
@@ -125,7 +125,7 @@ let claim = self.shared.core.borrow().claim;
                     let sent = stream.sender.try_send(message);
                     let is_full = matches!(sent, Err(mpsc::error::TrySendError::Full(_)));
                     // Entries that were dropped are sent again when the queue has room: see `recovered`.
-stream.lost |= is_full && lane == Lane::Bulk;
+                    stream.lost |= is_full && lane == Lane::Bulk;
                     is_full
                 }
                 Fate::Delayed => false,
@@ -240,7 +240,7 @@ stream.lost |= is_full && lane == Lane::Bulk;
     fn close(&mut self) -> Vec<JoinSet<()>> {
         let part = |stream: Outgoing| {
             let goodbye = message(Body::Goodbye(pb::PeerGoodbye {}));
-let _ = stream.sender.try_send(goodbye);
+            let _ = stream.sender.try_send(goodbye);
             stream.task
         };
         self.streams.close().map(part).collect()
@@ -310,12 +310,12 @@ impl Attempt {
                 let reason = net::status_line(&status);
                 let addresses = self.shared.addresses.all_of(self.peer);
                 // Raises an alarm if the peer wants a certificate, and this node has none.
-self.shared.note_denial(&addresses, Some(&status));
+                self.shared.note_denial(&addresses, Some(&status));
                 if refusal_of(&status) == Some(RECOVERED)
                     && let Some(address) = addresses.first()
                 {
                     // The peer says that its cluster has replaced ours in a recovery. One node of another cluster must not stop a
-// majority, so the search for other clusters only gets its address, and raises an alarm if it is true.
+                    // majority, so the search for other clusters only gets its address, and raises an alarm if it is true.
                     self.shared.others.asked_by.send_replace(Some(address.ip()));
                 }
                 let may_be_old_program = !self.shared.receipts.are_kept_by(self.peer);

@@ -2,16 +2,13 @@
 //! the answer is an input of the driver.
 
 use std::sync::Arc;
-use std::time::Duration;
 
-use tokio::time::timeout;
 use raft_core::{Boot, Input, NodeId, Term};
-use wire::raft::{DiscoverReply, DiscoverRequest, ProbeReply, ProbeRequest};
+use tokio::time::timeout;
+use wire::raft::ProbeRequest;
 
-use crate::net;
-use crate::convert;
 use crate::limits::{DISCOVER_DEADLINE, PROBE_DEADLINE, SECURE_PROBE_DEADLINE};
-use crate::net::status_line;
+use crate::net;
 use crate::node::links::{connect, exchange_receipts};
 use crate::say;
 use crate::shared::DaemonState;
@@ -60,8 +57,8 @@ pub fn probe(shared: Arc<DaemonState>, peer: NodeId, boot: Boot, term: Term) {
 pub fn challenge(shared: Arc<DaemonState>, peer: NodeId, number: u64) {
     tokio::spawn(async move {
         let (addresses, no_word) = (shared.addresses.all_of(peer), 0);
-let asked = exchange_receipts(&shared, peer, &addresses, no_word, DISCOVER_DEADLINE);
-match timeout(DISCOVER_DEADLINE, asked).await {
+        let asked = exchange_receipts(&shared, peer, &addresses, no_word, DISCOVER_DEADLINE);
+        match timeout(DISCOVER_DEADLINE, asked).await {
             Ok(Ok(reply)) if reply.node_id == wire::id_bytes(peer.0) => {
                 shared.keep_receipts(peer, reply.receipts.as_ref());
                 let hello = Input::Hello {
@@ -78,5 +75,3 @@ match timeout(DISCOVER_DEADLINE, asked).await {
         }
     });
 }
-
-

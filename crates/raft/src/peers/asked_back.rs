@@ -16,9 +16,7 @@ use raft_core::{Boot, NodeId};
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 use tonic::Status;
-use wire::raft::DiscoverRequest;
 
-use crate::convert;
 use crate::limits::{HELLO_DEADLINE, MAX_ASKED_BACK, MAX_PEERS};
 use crate::locked;
 use crate::node::links::exchange_receipts;

@@ -4,11 +4,11 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
-use wire::raft::{DiscoverReply, DiscoverRequest};
 use raft_core::{ClusterId, Ended, NodeId};
 use raft_disk::witness::Answer;
 use tokio::net::lookup_host;
 use tokio::time::timeout;
+use wire::raft::{DiscoverReply, DiscoverRequest};
 
 use crate::convert;
 use crate::limits::{DISCOVER_DEADLINE, MAX_DISCOVERED};

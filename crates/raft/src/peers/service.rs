@@ -9,10 +9,10 @@ use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex};
 
-use tokio::task::JoinError;
 use raft_core::{ClusterId, Configuration, Format, Input, NodeId, OLDEST_FORMAT};
 use raft_node::streams::Lane;
 use tokio::sync::Semaphore;
+use tokio::task::JoinError;
 use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::metadata::AsciiMetadataValue;
@@ -92,7 +92,6 @@ impl PeerService {
 
     /// The node that a question is about. The question must name this node's cluster.
     fn addressee_of(&self, node_id: &[u8], cluster_id: &[u8]) -> Result<NodeId, Status> {
-        
         let node = convert::node_id("node_id", node_id).map_err(invalid)?;
         let cluster = ClusterId(wire::id_from_bytes("cluster_id", cluster_id).map_err(invalid)?);
         let ours = self.shared.cluster_id();
@@ -104,26 +103,16 @@ impl PeerService {
 
     /// Serves one stream, in a task of its own. When the connection breaks, the future of the call is dropped at once,
     /// and the task can still tell the core that the stream has ended.
-    async fn serve(
-        &self,
-        lane: Lane,
-        request: PeerStream,
-    ) -> Answer<pb::PeerGoodbye> {
+    async fn serve(&self, lane: Lane, request: PeerStream) -> Answer<pb::PeerGoodbye> {
         let service = self.clone();
         let stream = tokio::spawn(async move { service.stream(lane, request).await });
-        stream
-            .await
-            .map_err(internal)?
+        stream.await.map_err(internal)?
     }
 
     /// Serves a stream of another node: checks its first message, the Hello, and then gives all its messages to the core. The stream ends
     /// when the peer closes it, opens a newer one, or may no longer use its id; when it is in plain text and the cluster has become
     /// secure; and when this daemon stops.
-    async fn stream(
-        self,
-        lane: Lane,
-        request: PeerStream,
-    ) -> Answer<pb::PeerGoodbye> {
+    async fn stream(self, lane: Lane, request: PeerStream) -> Answer<pb::PeerGoodbye> {
         let remote = request.remote_addr();
         let call = request.extensions().get::<Arc<Call>>().cloned();
         let mut messages = request.into_inner();
@@ -170,7 +159,9 @@ impl PeerService {
     /// Counts a refusal, and logs it. Refused nodes try again for ever, so each address is logged only now and then.
     fn log_refusal(&self, remote: Option<SocketAddr>, status: &Status) {
         self.shared.metrics.hellos_refused.inc();
-        let ip = remote.map_or(IpAddr::from([0, 0, 0, 0]), |remote| remote.ip().to_canonical());
+        let ip = remote.map_or(IpAddr::from([0, 0, 0, 0]), |remote| {
+            remote.ip().to_canonical()
+        });
         let mut logged = locked(&self.refusals);
         logged.retain(|_, at| at.elapsed() < REFUSALS_LOGGED);
         if logged.len() < MAX_PEERS && !logged.contains_key(&ip) {
@@ -228,7 +219,7 @@ impl PeerService {
                 Err(status) => return StreamEnd::Lost(crate::net::status_line(&status)),
             };
             // Receipts say what the peer has on its disk. They are kept, to prove it later if that disk loses data.
-let receipts = convert::receipts_field(&mut message).and_then(Option::take);
+            let receipts = convert::receipts_field(&mut message).and_then(Option::take);
             if receipts.is_some() {
                 self.shared.keep_receipts(peer, receipts.as_ref());
             }
@@ -282,7 +273,7 @@ let receipts = convert::receipts_field(&mut message).and_then(Option::take);
         messages: &mut Streaming<pb::PeerMessage>,
     ) -> Result<(NodeId, Option<ClusterId>, pb::Hello), Status> {
         let hello = read_hello(messages).await?;
-let peer = convert::node_id("Hello.from", &hello.from).map_err(invalid)?;
+        let peer = convert::node_id("Hello.from", &hello.from).map_err(invalid)?;
         self.check_certificate(call, peer)?;
         let to = convert::node_id("Hello.to", &hello.to).map_err(invalid)?;
         let cluster = wire::optional_id_from_bytes("Hello.cluster_id", &hello.cluster_id);
@@ -310,7 +301,7 @@ let peer = convert::node_id("Hello.from", &hello.from).map_err(invalid)?;
         }
         self.check_cluster(peer, lane, cluster)?;
         // Anybody can write a Hello, so the node that it names is called back, and must confirm it.
-let (boot, word) = (hello.boot, hello.word);
+        let (boot, word) = (hello.boot, hello.word);
         let proof = Proof { boot, word };
         self.asked_back
             .check(&self.shared, peer, proof, remote)
@@ -462,7 +453,6 @@ fn internal(error: JoinError) -> Status {
     Status::internal(error.to_string())
 }
 
-
 /// The refusal of a node that belongs to another cluster. It names both clusters.
 fn other_cluster(ours: Option<ClusterId>, theirs: Option<ClusterId>) -> Status {
     let detail = ErrorDetail {
@@ -480,26 +470,17 @@ fn other_cluster(ours: Option<ClusterId>, theirs: Option<ClusterId>) -> Status {
 
 #[tonic::async_trait]
 impl Peer for PeerService {
-    async fn append_entries(
-        &self,
-        request: PeerStream,
-    ) -> Answer<pb::PeerGoodbye> {
+    async fn append_entries(&self, request: PeerStream) -> Answer<pb::PeerGoodbye> {
         self.serve(Lane::Bulk, request).await
     }
 
-    async fn heartbeat(
-        &self,
-        request: PeerStream,
-    ) -> Answer<pb::PeerGoodbye> {
+    async fn heartbeat(&self, request: PeerStream) -> Answer<pb::PeerGoodbye> {
         self.serve(Lane::Small, request).await
     }
 
     /// Answers a follower's question "do you still lead this term?" (rule: lost leader). The answer is no if another node was meant, or if
     /// this daemon is stopping.
-    async fn probe(
-        &self,
-        request: Request<pb::ProbeRequest>,
-    ) -> Answer<pb::ProbeReply> {
+    async fn probe(&self, request: Request<pb::ProbeRequest>) -> Answer<pb::ProbeReply> {
         let request = request.into_inner();
         let node = self.addressee_of(&request.node_id, &request.cluster_id)?;
         let core = self.shared.core();
@@ -517,10 +498,7 @@ impl Peer for PeerService {
 
     /// Another node tells this leader that it is about to stop. Checks that the request really comes from that node, by its certificate and
     /// by calling it back. Answers when the core has decided that the cluster is ready for the stop.
-    async fn stop(
-        &self,
-        request: Request<pb::StopRequest>,
-    ) -> Answer<pb::StopReply> {
+    async fn stop(&self, request: Request<pb::StopRequest>) -> Answer<pb::StopReply> {
         let remote = request.remote_addr();
         let call = request.extensions().get::<Arc<Call>>().cloned();
         let request = request.into_inner();
@@ -574,18 +552,13 @@ impl Peer for PeerService {
         let parts = tokio::task::spawn_blocking(move || {
             snapshots.parts(position, request.checksum, request.offset)
         });
-        let parts = parts
-            .await
-            .map_err(internal)??;
+        let parts = parts.await.map_err(internal)??;
         Ok(Response::new(parts))
     }
 
     /// Answers a peer whose log is damaged (rule: damaged log). It asks for the entries behind `previous`, up to `anchor`. They are read
     /// from the disk, and the core adds whether this log has those two entries.
-    async fn read_log(
-        &self,
-        request: Request<pb::ReadLogRequest>,
-    ) -> Answer<pb::ReadLogReply> {
+    async fn read_log(&self, request: Request<pb::ReadLogRequest>) -> Answer<pb::ReadLogReply> {
         let request = request.into_inner();
         self.check_addressee(&request.node_id, &request.cluster_id)?;
         let question = convert::repair_question(&request)

@@ -37,7 +37,9 @@ pub async fn tell_leader(shared: &DaemonState) -> String {
         let grace = until.saturating_duration_since(Instant::now());
         let decision = async {
             match view.leader {
-                Some(leader) if view.role != RoleName::Leader => tell_other_node(shared, leader, grace).await,
+                Some(leader) if view.role != RoleName::Leader => {
+                    tell_other_node(shared, leader, grace).await
+                }
                 _ => decide(shared, shared.id, shared.boot, grace).await,
             }
         };
@@ -60,7 +62,11 @@ pub async fn tell_leader(shared: &DaemonState) -> String {
 
 /// Tells the leader on another node that this node stops, and can wait for `grace`. Returns the leader's decision as a sentence. With
 /// `boot` and `word` the leader checks who speaks (rule: asked back).
-async fn tell_other_node(shared: &DaemonState, leader: NodeId, grace: Duration) -> Result<String, String> {
+async fn tell_other_node(
+    shared: &DaemonState,
+    leader: NodeId,
+    grace: Duration,
+) -> Result<String, String> {
     let mut client = connect(shared, leader, CONNECT_DEADLINE).await?;
     let request = StopRequest {
         cluster_id: shared.cluster_bytes(),

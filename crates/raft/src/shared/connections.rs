@@ -42,7 +42,8 @@ impl DaemonState {
         addresses: &[SocketAddr],
         deadline: Duration,
     ) -> Result<Channel, String> {
-        self.open(credential, false, node, addresses, deadline).await
+        self.open(credential, false, node, addresses, deadline)
+            .await
     }
 
     /// Opens an HTTP/2 connection to the first of `addresses` that answers, within `deadline`. With a `credential` it uses TLS, and the
@@ -68,7 +69,8 @@ impl DaemonState {
             let stream = dial().await?;
             let stream = match credential {
                 None => Either::Left(stream),
-                Some(credential) => match credential.connect(node.map(|node| node.0), stream).await {
+                Some(credential) => match credential.connect(node.map(|node| node.0), stream).await
+                {
                     Err(error) if may_be_plain && is_plain_text(&error) => {
                         Either::Left(dial().await?)
                     }
@@ -122,4 +124,3 @@ impl DaemonState {
         self.set_alarm(name.into(), sentence, Some(Instant::now() + REFUSAL_SHOWN));
     }
 }
-

@@ -48,7 +48,7 @@ impl Streams {
     ) -> Result<(u64, oneshot::Receiver<Replaced>), Status> {
         let mut by_peer = locked(&self.by_peer);
         // Each peer has two streams.
-let is_full = by_peer.len() >= 2 * MAX_PEERS && !by_peer.contains_key(&(peer, lane));
+        let is_full = by_peer.len() >= 2 * MAX_PEERS && !by_peer.contains_key(&(peer, lane));
         if is_full && !is_voter {
             return Err(Status::resource_exhausted(
                 "too many nodes have a stream to this one",
@@ -74,7 +74,7 @@ let is_full = by_peer.len() >= 2 * MAX_PEERS && !by_peer.contains_key(&(peer, la
     pub fn remove(&self, peer: NodeId, lane: Lane, serial: u64) {
         let mut by_peer = locked(&self.by_peer);
         let present = by_peer.get(&(peer, lane));
-if present.is_some_and(|inbound| inbound.serial == serial) {
+        if present.is_some_and(|inbound| inbound.serial == serial) {
             by_peer.remove(&(peer, lane));
         }
     }

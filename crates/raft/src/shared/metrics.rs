@@ -46,7 +46,11 @@ impl Default for Metrics {
             put_seconds: put_seconds(&mut registry),
             stages: Stages::new(&mut registry),
             digest_entries_batch: sizes(&mut registry, "digest_entries_batch", "Entries per batch"),
-            digest_commits_batch: sizes(&mut registry, "digest_commits_batch", "Entries per Execute"),
+            digest_commits_batch: sizes(
+                &mut registry,
+                "digest_commits_batch",
+                "Entries per Execute",
+            ),
             registry,
         }
     }

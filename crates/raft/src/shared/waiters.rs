@@ -57,7 +57,6 @@ impl Waiters {
         }
     }
 
-
     pub fn is_empty(&self) -> bool {
         locked(&self.waiting).is_empty()
     }
@@ -76,7 +75,7 @@ impl Answers {
     pub fn tell(self, since: Instant) {
         let mut answers = self.0.into_iter();
         // Sends the next few answers, and returns whether more are left.
-let mut send_some = move || {
+        let mut send_some = move || {
             for (reply, answer) in answers.by_ref().take(ANSWERED_AT_ONCE) {
                 // A client that gave up is not told.
                 let _ = reply.send((answer, since));
