@@ -52,7 +52,10 @@
 
 #![allow(rustdoc::private_intra_doc_links)] // This page is for readers of the sources.
 
+use std::fmt::Display;
 use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use tokio::task::JoinHandle;
 
 pub use server::run;
 pub use shared::Ending;
@@ -132,4 +135,11 @@ mod shared;
 /// insertion, so the value is whole.
 fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+
+/// Waits for work on another thread. Its error, or its panic, becomes a sentence.
+async fn joined<T, E: Display>(work: JoinHandle<Result<T, E>>) -> Result<T, String> {
+    let done = work.await.map_err(|error| error.to_string())?;
+    done.map_err(|error| error.to_string())
 }

@@ -78,8 +78,11 @@ pub const MAX_DISCOVERED: usize = 32;
 /// Addresses that are asked in one search for another cluster.
 pub const MAX_LOOKED_AT: usize = 128;
 
-/// The first and the longest pause between two such searches (rule: to whom a cluster gives way).
-pub const OTHERS_INTERVAL: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(4));
+/// The first pause between two such searches (rule: to whom a cluster gives way).
+pub const SEARCH_PAUSE_MIN: Duration = Duration::from_secs(1);
+
+/// The longest such pause.
+pub const SEARCH_PAUSE_MAX: Duration = Duration::from_secs(4);
 
 /// A node that is alive, but whose `raft` has not announced itself to gossip, may hold a cluster. So many discovery
 /// windows are waited for it before a cluster is founded.
@@ -310,9 +313,11 @@ pub const RECOVERY_PAUSE: Duration = Duration::from_secs(2);
 
 // ---- `member` ----
 
-/// The first and the longest pause between two attempts to reach `member` on this node.
-pub const MEMBER_BACKOFF: (Duration, Duration) =
-    (Duration::from_millis(50), Duration::from_secs(2));
+/// The first pause between two attempts to reach `member` on this node.
+pub const MEMBER_PAUSE_MIN: Duration = Duration::from_millis(50);
+
+/// The longest such pause.
+pub const MEMBER_PAUSE_MAX: Duration = Duration::from_secs(2);
 
 /// `member` must answer a call within this time.
 pub const MEMBER_DEADLINE: Duration = Duration::from_secs(3);

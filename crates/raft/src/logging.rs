@@ -60,7 +60,8 @@ where
     S: Subscriber + for<'a> LookupSpan<'a>,
     N: for<'a> FormatFields<'a> + 'static,
 {
-    /// Writes a line in the form that [`Human`] describes.
+    /// Writes one line of the log for people: `time level [RAFT] [PID=n] [EVENT]: message field=value`. A line without an event name has
+    /// its module there.
     fn format_event(
         &self,
         _: &FmtContext<'_, S, N>,

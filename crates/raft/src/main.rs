@@ -32,7 +32,8 @@ const TAKEN_OUT: u8 = 76;
 /// to do.
 fn main() -> ExitCode {
     output::run(|| {
-        if std::env::var_os("CLIENT").is_some_and(|client| client != "0" && !client.is_empty()) {
+        // In the Go program that this one began as, this variable made the same program a client.
+if std::env::var_os("CLIENT").is_some_and(|client| client != "0" && !client.is_empty()) {
             let words: Vec<_> = std::env::args().skip(1).collect();
             let words = words.join(" ");
             let sentence = format!("raft is only the daemon now. Say: raft-client entry {words}");
@@ -50,7 +51,7 @@ fn main() -> ExitCode {
     })
 }
 
-/// Runs the daemon. If it does not end because it was told to, says why.
+/// Runs the daemon. Unless it was told to stop, returns the exit code and a sentence that says why it ended.
 fn run(config: config::Config) -> Result<(), output::ClientError> {
     Err(match raft::run(config) {
         Ok(Ending::Stopped) => return Ok(()),

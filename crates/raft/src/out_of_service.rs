@@ -9,6 +9,9 @@ pub mod taken_out;
 
 use std::sync::{Arc, Mutex};
 
+use tonic_health::server::HealthReporter;
+use tokio_util::sync::CancellationToken;
+use tokio::task::JoinHandle;
 use anyhow::Context as _;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
@@ -21,6 +24,7 @@ use wire::raft::raft_server::{Raft, RaftServer};
 use wire::raft::{self as pb, ErrorKind};
 use wire::status::kind_status;
 
+use crate::shared::securing::bare_status;
 use crate::clients::access;
 use crate::clients::web;
 use crate::cluster::certificates;
@@ -32,125 +36,141 @@ use crate::reports::http;
 use crate::reports::status;
 use crate::shared::{DaemonState, Ending};
 
-#[derive(Clone)]
+/// The two ports of the daemon, which it has taken at its start.
+pub struct Listeners {
+    /// For clients and peers.
+    pub rpc: std::net::TcpListener,
+    /// For health checks and metrics.
+    pub web: std::net::TcpListener,
+    /// The page `/log-level` on that port changes this.
+    pub level: LevelHandle,
+}
+
+/// Starts a task that serves the port for clients and peers until `closing` resolves: the gRPC `routes`, and the HTTP API of `raft`.
+/// In a secure cluster, each caller is first checked for what it may ask.
+pub fn serve_rpc(
+    shared: &Arc<DaemonState>,
+    listener: TcpListener,
+    routes: Routes,
+    raft: Arc<impl Raft>,
+    health: HealthReporter,
+    closing: impl Future<Output = ()> + Send + 'static,
+) -> JoinHandle<()> {
+    let routers = Routers {
+        grpc: routes.prepare().into_axum_router(),
+        web: web::router(raft, &shared.config),
+    };
+    let (port, routers) = (shared.ports.rpc.clone(), access::guard(shared, routers));
+    tokio::spawn(async move {
+        // Dropping the reporter would end the streams of those who watch the health.
+        let _health = health;
+        port.serve(listener, routers, closing).await;
+    })
+}
+
+/// The service of a node whose core does not run. It refuses every request except `status`.
 pub struct OutOfService {
     pub shared: Arc<DaemonState>,
     /// `status` shows this in the place of a role. It is also the name of the alarm.
-    pub role: &'static str,
+    role: &'static str,
     /// The answer to all requests except `status`.
-    pub refusal: &'static str,
+    refusal: &'static str,
     /// Why the core does not run.
-    pub why: Arc<Mutex<String>>,
+    why: Mutex<String>,
+    /// What `member` knows of the other nodes. It stays empty if `member` is not asked.
+    view: watch::Sender<Arc<MemberView>>,
+    /// Tells the ports to close their connections.
+    closing: CancellationToken,
 }
 
 impl OutOfService {
+    pub fn new(shared: DaemonState, role: &'static str, refusal: &'static str) -> Arc<Self> {
+        Arc::new(OutOfService {
+            shared: Arc::new(shared),
+            role,
+            refusal,
+            why: Mutex::default(),
+            view: watch::Sender::default(),
+            closing: CancellationToken::new(),
+        })
+    }
+
     /// Says why the core does not run, in the log, in `status` and on `/readyz`.
     pub fn say(&self, sentence: String) {
         (*locked(&self.why)).clone_from(&sentence);
         self.shared.alarm(self.role, Some(sentence));
     }
 
-    /// Tells all clients that this node cannot serve them, until `work` is done.
+    /// Runs `work`, and returns its result. Meanwhile this serves both ports, which tell clients that this node is out of service,
+    /// follows what the daemon `member` knows, and keeps the node's certificate valid. It fails early if the daemon must end.
     pub async fn serve_during<T>(
-        &self,
-        (rpc, web): (&std::net::TcpListener, &std::net::TcpListener),
-        level: LevelHandle,
+        self: &Arc<Self>,
+        listeners: &Listeners,
         work: impl Future<Output = anyhow::Result<T>>,
     ) -> anyhow::Result<T> {
         let shared = &self.shared;
-        let (view_sender, view) = watch::channel(Arc::new(MemberView::default()));
-        let members = tokio::spawn(membership::run(shared.clone(), view_sender));
-        // It may have been away for so long that the others do not accept it any more.
+        // If this future is dropped, the ports close, too.
+        let _closes = self.closing.clone().drop_guard();
+        let members = tokio::spawn(membership::run(shared.clone(), self.view.clone()));
+        // The node may have been away for so long that the others do not accept its certificate any more.
         let certificate = tokio::spawn(certificates::keep(shared.clone()));
-        let (over, done) = watch::channel(());
-        let service = self.service(view);
-        let server = self.serve(service.clone(), rpc, done.clone()).await?;
-        let web = TcpListener::from_std(web.try_clone()?)?;
-        let why = self.why.clone();
-        let why = move || std::future::ready(Some(locked(&why).clone()));
-        let pages = http::router(shared.clone(), service, why, level);
-        let web = tokio::spawn(shared.ports.web.clone().serve(web, pages, ended(done)));
-        let mut ending = shared.ending.subscribe();
-        let worked = tokio::select! {
-            worked = work => worked,
-            ended = ending.wait_for(Option::is_some) => match ended.ok().and_then(|ended| ended.clone()) {
+        let rpc = self.serve(&listeners.rpc).await?;
+        let web = TcpListener::from_std(listeners.web.try_clone()?)?;
+        let this = self.clone();
+        let why = move || std::future::ready(Some(locked(&this.why).clone()));
+        let pages = http::router(shared.clone(), self.clone(), why, listeners.level.clone());
+        let closing = self.closing.clone().cancelled_owned();
+        let web = tokio::spawn(shared.ports.web.clone().serve(web, pages, closing));
+        let result = tokio::select! {
+            result = work => result,
+            ending = shared.wait_for_ending() => match ending {
                 Some(Ending::Failed(sentence)) => Err(anyhow::anyhow!(sentence)),
                 _ => Err(anyhow::anyhow!("stopped while this node waits")),
             },
         };
         members.abort();
         certificate.abort();
-        // Open connections would go on and say that the core does not run. Their clients are told to open new ones.
-        drop(over);
-        for mut task in [server, web] {
-            if tokio::time::timeout(FAREWELL, &mut task).await.is_err() {
-                task.abort();
-            }
-        }
-        worked
+        self.close(rpc).await;
+        self.close(web).await;
+        result
     }
 
-    /// Refuses everything except `status`.
-    pub fn service(&self, view: watch::Receiver<Arc<MemberView>>) -> Arc<Service> {
-        Arc::new(Service {
-            standby: self.clone(),
-            view,
-        })
-    }
-
-    /// Tells all clients that this node cannot serve them, until `done` ends. Health checks hear "not
-    /// serving".
-    pub async fn serve(
-        &self,
-        service: Arc<Service>,
-        listener: &std::net::TcpListener,
-        done: watch::Receiver<()>,
-    ) -> anyhow::Result<tokio::task::JoinHandle<()>> {
-        let listener = TcpListener::from_std(listener.try_clone().context("cannot listen")?)?;
+    /// Starts a task that serves the port for clients, until [`OutOfService::close`]. Health checks hear "not serving".
+    async fn serve(self: &Arc<Self>, rpc: &std::net::TcpListener) -> anyhow::Result<JoinHandle<()>> {
+        let rpc = TcpListener::from_std(rpc.try_clone().context("cannot listen")?)?;
         let (health, health_service) = tonic_health::server::health_reporter();
-        for service in ["", RaftServer::<Service>::NAME] {
+        for service in ["", RaftServer::<Self>::NAME] {
             let not_serving = tonic_health::ServingStatus::NotServing;
             health.set_service_status(service, not_serving).await;
         }
-        let routes = Routes::new(health_service).add_service(RaftServer::from_arc(service.clone()));
-        let routers = Routers {
-            grpc: routes.prepare().into_axum_router(),
-            web: web::router(service, &self.shared.config),
-        };
-        let routers = access::guard(&self.shared, routers);
-        let door = self.shared.ports.rpc.clone();
-        Ok(tokio::spawn(async move {
-            // Dropping the reporter would end the streams of those who watch the health.
-            let _health = health;
-            door.serve(listener, routers, ended(done)).await;
-        }))
+        let routes = Routes::new(health_service).add_service(RaftServer::from_arc(self.clone()));
+        let (raft, closing) = (self.clone(), self.closing.clone().cancelled_owned());
+        Ok(serve_rpc(&self.shared, rpc, routes, raft, health, closing))
     }
-}
 
-/// Resolves when `done` ends.
-async fn ended(mut done: watch::Receiver<()>) {
-    // Nothing is ever sent, so this waits until the sender is dropped.
-    let _ = done.changed().await;
-}
-
-pub struct Service {
-    standby: OutOfService,
-    view: watch::Receiver<Arc<MemberView>>,
+    /// Closes the ports, and waits a moment for the task that serves one. Open connections would go on and say that the core does not
+    /// run, so their clients are told to open new ones.
+    async fn close(&self, mut server: JoinHandle<()>) {
+        self.closing.cancel();
+        if tokio::time::timeout(FAREWELL, &mut server).await.is_err() {
+            server.abort();
+        }
+    }
 }
 
 macro_rules! refused {
     ($($name:ident($request:ty) -> $reply:ty;)+) => {
         #[tonic::async_trait]
-        impl Raft for Service {
+        impl Raft for OutOfService {
             async fn status(
                 &self,
                 _: Request<pb::StatusRequest>,
             ) -> Result<Response<pb::StatusReply>, Status> {
                 let view = self.view.borrow().clone();
-                let mut reply = status::status(&self.standby.shared, &view).await;
-                self.standby.role.clone_into(&mut reply.role);
+                let mut reply = status::status(&self.shared, &view).await;
+                self.role.clone_into(&mut reply.role);
                 reply.takes_no_part = true;
-                reply.not_serving = locked(&self.standby.why).clone();
+                reply.not_serving = locked(&self.why).clone();
                 Ok(Response::new(reply))
             }
 
@@ -162,11 +182,7 @@ macro_rules! refused {
                 &self,
                 _: Request<$request>,
             ) -> Result<Response<$reply>, Status> {
-                let detail = pb::ErrorDetail {
-                    kind: ErrorKind::NoLeader.into(),
-                    ..pb::ErrorDetail::default()
-                };
-                Err(kind_status(self.standby.refusal, detail))
+                Err(bare_status(ErrorKind::NoLeader, self.refusal))
             })+
         }
     };

@@ -1,5 +1,6 @@
 //! Starts everything, and stops it in the right order.
 
+use std::future::pending;
 use std::net::SocketAddr;
 use std::ops::ControlFlow::{self, Break, Continue};
 use std::pin::Pin;
@@ -44,10 +45,7 @@ use crate::logging::{self, LevelHandle};
 use crate::node::directory::{self, Directory, Opened};
 use crate::node::disk::Disk;
 use crate::node::driver::{Driver, Parts};
-use crate::out_of_service::joining;
-use crate::out_of_service::lost_log;
-use crate::out_of_service::repair;
-use crate::out_of_service::taken_out;
+use crate::out_of_service::{Listeners, joining, lost_log, repair, serve_rpc, taken_out};
 use crate::peers::service::PeerService;
 use crate::peers::stopping;
 use crate::reports::http;
@@ -117,10 +115,10 @@ pub fn run(config: Config) -> anyhow::Result<Ending> {
     ending
 }
 
-/// The ports for gRPC and for the web pages.
-type Listeners = (std::net::TcpListener, std::net::TcpListener);
 
-/// Runs the daemon until `shutdown` resolves, or until it must end by itself.
+
+/// The life of the daemon: takes its ports and its data directory, gets a certificate if it needs one, opens the log, and serves.
+/// Returns when `shutdown` resolves, which it may at each of these steps, or when the daemon must end by itself.
 async fn run_until(
     mut config: Config,
     level: LevelHandle,
@@ -128,6 +126,8 @@ async fn run_until(
 ) -> anyhow::Result<Ending> {
     tokio::pin!(shutdown);
     descriptors::raise();
+    // A node without certificates that the network can reach needs permission to start. Without that, it may still join a cluster
+    // that runs in this way already.
     if Secrets::read(&config.data_dir, &config.join_token)?.is_none()
         && let Err(refusal) = config::may_be_open(&config)
     {
@@ -137,50 +137,41 @@ async fn run_until(
             found = find_open_cluster(&introducers, own, refusal) => found.map_err(anyhow::Error::msg)?,
             () = shutdown.as_mut() => return Ok(Ending::Stopped),
         }
-        // It may only join that cluster. If the cluster vanishes meanwhile, nobody has allowed this node to found another one.
+        // If that cluster vanishes meanwhile, nobody has allowed this node to found another one.
         (config.introducer, config.found_alone) = (false, false);
     }
     let config = Arc::new(config);
-    let (directory, member, listeners) = match prepare(&config, &level, shutdown.as_mut()).await? {
+    let (directory, new_id, listeners) = match prepare(&config, level, shutdown.as_mut()).await? {
         Continue(prepared) => prepared,
         Break(ending) => return Ok(ending),
     };
-    if let Some(id) = directory.node_id()?.or(member) {
-        let joined = joining::join(id, &config, (&listeners.0, &listeners.1), level.clone());
+    if let Some(id) = directory.node_id()?.or(new_id) {
         tokio::select! {
-            joined = joined => joined?,
+            joined = joining::join(id, &config, &listeners) => joined?,
             () = shutdown.as_mut() => return Ok(Ending::Stopped),
         }
     }
-    let began = Instant::now();
-    let opened = open_or_repair(
-        &config,
-        directory,
-        member,
-        &listeners,
-        &level,
-        shutdown.as_mut(),
-    );
-    let (directory, opened, repairs) = match opened.await? {
+    let (began, directory) = (Instant::now(), Arc::new(directory));
+    let opened = open_or_repair(&config, &directory, new_id, &listeners, shutdown.as_mut());
+    let (opened, repairs) = match opened.await? {
         Continue(opened) => opened,
         Break(ending) => return Ok(ending),
     };
-    let daemon = Daemon::start(config, directory, opened, began)?;
+    let daemon = Daemon::start(config, &directory, opened, began)?;
     daemon.shared.metrics.log_damages.inc_by(repairs);
     daemon.shared.metrics.log_repairs.inc_by(repairs);
-    daemon.serve_until(listeners, level, shutdown).await
+    // `directory` stays locked until this returns.
+    daemon.serve_until(listeners, shutdown).await
 }
 
-/// Takes the ports and locks the data directory. Returns them, with the id that `member` gives this node if its disk is
-/// empty.
+/// Everything before the log is opened: takes the ports, locks the data directory, and, if the disk is empty, asks the daemon `new_id`
+/// for the id of this node. `Continue` has these three.
 ///
-/// A node whose data are missing, or that a person took out of its cluster, does not start. It waits here until that
-/// has changed. Then this returns how the daemon must end.
+/// `Break` says how the daemon must end instead. A node whose log is missing, or that a person took out of its cluster, does not start:
+/// it waits here until that has changed.
 async fn prepare(
     config: &Arc<Config>,
-    level: &LevelHandle,
-    mut shutdown: Pin<&mut impl Future<Output = ()>>,
-) -> anyhow::Result<ControlFlow<Ending, (Directory, Option<NodeId>, Listeners)>> {
+    level: LevelHandle, mut shutdown: Pin<&mut impl Future<Output = ()>>, ) -> anyhow::Result<ControlFlow<Ending, (Directory, Option<NodeId>, Listeners)>> {
     tokio::select! {
         () = wire::await_address(config.bind_ip, |sentence| say!(warn, "SELF", "{sentence}")) => {}
         () = shutdown.as_mut() => return Ok(Break(Ending::Stopped)),
@@ -188,8 +179,7 @@ async fn prepare(
     match taken_out::read(config)? {
         Standing::In => {}
         Standing::WantedBack(node) => {
-            let ending = taken_out::come_back(config.clone(), node).await;
-            return ending.map(Break);
+            return taken_out::come_back(config.clone(), node).await.map(Break);
         }
         Standing::Out { node, marker } => {
             let rpc = listen(config, config.rpc_port, "RPCPort").await?;
@@ -198,69 +188,65 @@ async fn prepare(
         }
     }
     // The folder is read before the ports are taken, and a node without its folder still answers `status` there.
-    let directory = match lost_log::look(config)? {
+    let directory = match lost_log::detect(config)? {
         Some(lost) => Err(lost),
         None => Ok(Directory::open(config)?),
     };
-    let rpc = listen(config, config.rpc_port, "RPCPort").await?;
-    let web = listen(config, config.http_port, "HTTPPort").await?;
+    let listeners = Listeners {
+        rpc: listen(config, config.rpc_port, "RPCPort").await?,
+        web: listen(config, config.http_port, "HTTPPort").await?,
+        level,
+    };
     let directory = match directory {
         Ok(directory) => directory,
-        Err(lost) => {
-            let ending = lost_log::wait(lost, config, (&rpc, &web), level.clone(), shutdown).await;
-            return ending.map(Break);
-        }
+        Err(lost) => return Ok(Break(lost_log::wait(lost, config, &listeners, shutdown).await?)),
     };
     if let Some(ending) = recovery::continue_at_start(config, directory.node_id()?)? {
         return Ok(Break(ending));
     }
-    let member = match directory.node_id()? {
+    let new_id = match directory.node_id()? {
         Some(_) => None,
         None => tokio::select! {
             id = membership::ask_own_id(config, directory.retired) => Some(id),
             () = shutdown.as_mut() => return Ok(Break(Ending::Stopped)),
         },
     };
-    if let Some(waiting) = directory.to_restore(config)? {
+    // A person has put a saved snapshot here. Only a node that may found a cluster may begin one with it.
+if let Some(snapshot) = directory.to_restore(config)? {
         tokio::select! {
-            allowed = founding::may_restore(config, &waiting) => allowed?,
+            allowed = founding::may_restore(config, &snapshot) => allowed?,
             () = shutdown => return Ok(Break(Ending::Stopped)),
         }
     }
-    Ok(Continue((directory, member, (rpc, web))))
+    Ok(Continue((directory, new_id, listeners)))
 }
 
-/// Opens identity and log. If the log is damaged, fetches the missing entries from other nodes, and opens it again.
-/// Also returns how often that was necessary.
+/// Opens identity and log. If the log is damaged, fetches the missing entries from other nodes, and opens it again. `Continue` also
+/// says how often that was necessary. `new_id` is the id for a node whose disk is empty.
 ///
-/// If the log turns out to be older than this node's votes and acknowledgements, the node waits here until that has
-/// changed. Then this returns how the daemon must end.
+/// If the log turns out to be older than this node's votes and acknowledgements, the node waits here until that has changed. Then
+/// `Break` says how the daemon must end.
 async fn open_or_repair(
     config: &Arc<Config>,
-    mut directory: Directory,
-    member: Option<NodeId>,
-    (rpc, web): &Listeners,
-    level: &LevelHandle,
+    directory: &Arc<Directory>,
+    new_id: Option<NodeId>,
+    listeners: &Listeners,
     mut shutdown: Pin<&mut impl Future<Output = ()>>,
-) -> anyhow::Result<ControlFlow<Ending, (Directory, Opened, u64)>> {
+) -> anyhow::Result<ControlFlow<Ending, (Opened, u64)>> {
     let mut repairs = 0;
     loop {
-        let (back, opened) = open(config, directory, member).await?;
-        directory = back;
-        let error = match opened {
-            Ok(opened) => return Ok(Continue((directory, opened, repairs))),
+        let (folder, settings) = (directory.clone(), config.clone());
+        let open = move || directory::open(&folder, &settings, new_id);
+        let error = match tokio::task::spawn_blocking(open).await? {
+            Ok(opened) => return Ok(Continue((opened, repairs))),
             Err(error) => error,
         };
-        let error = match lost_log::lost(error) {
-            Ok(lost) => {
-                let ending =
-                    lost_log::wait(lost, config, (rpc, web), level.clone(), shutdown).await;
-                return ending.map(Break);
-            }
+        let error = match lost_log::from_error(error) {
+            Ok(lost) => return Ok(Break(lost_log::wait(lost, config, listeners, shutdown).await?)),
             Err(error) => error,
         };
         tokio::select! {
-            repaired = repair::repair(error, config, directory.disk(), (rpc, web), level.clone()) => repaired?,
+            repaired = repair::repair(error, config, directory.disk(), listeners) => repaired?,
             () = shutdown.as_mut() => return Ok(Break(Ending::Stopped)),
         }
         repairs += 1;
@@ -275,26 +261,13 @@ async fn listen(config: &Config, port: u16, key: &str) -> anyhow::Result<std::ne
     Ok(listener.into_std()?)
 }
 
-/// Opens identity and log. Also returns the directory, so that this can be repeated.
-async fn open(
-    config: &Arc<Config>,
-    directory: Directory,
-    member: Option<NodeId>,
-) -> anyhow::Result<(Directory, anyhow::Result<Opened>)> {
-    let config = config.clone();
-    let open = move || {
-        let opened = directory::open(&directory, &config, member);
-        (directory, opened)
-    };
-    Ok(tokio::task::spawn_blocking(open).await?)
-}
 
 struct Daemon {
     shared: Arc<DaemonState>,
     clients: Arc<ClientService>,
     peers: PeerService,
     disk: Disk,
-    _directory: Directory,
+    
 }
 
 impl Daemon {
@@ -302,8 +275,7 @@ impl Daemon {
     /// when the log began to open.
     fn start(
         config: Arc<Config>,
-        directory: Directory,
-        opened: Opened,
+        directory: &Directory, opened: Opened,
         began: Instant,
     ) -> anyhow::Result<Daemon> {
         let (identity, recovered) = (opened.identity, opened.recovered);
@@ -350,53 +322,49 @@ impl Daemon {
             peers: PeerService::new(shared.clone(), snapshots, disk.clone()),
             disk,
             shared,
-            _directory: directory,
+            
         })
     }
 
-    /// Serves clients, peers and web pages until `shutdown` resolves or the daemon must end by itself. Then the parts are
-    /// stopped in the right order. Returns why the daemon ends.
+    /// Serves clients, peers and web pages until `shutdown` resolves or the daemon must end by itself. Then it writes down what the
+    /// next start must know, and returns why it ends.
     async fn serve_until(
         self,
-        (rpc, web): Listeners,
-        level: LevelHandle,
+        Listeners { rpc, web, level }: Listeners,
         shutdown: impl Future<Output = ()>,
     ) -> anyhow::Result<Ending> {
+        let (shared, clients) = (&self.shared, &self.clients);
         let (rpc, web) = (TcpListener::from_std(rpc)?, TcpListener::from_std(web)?);
         let server = self.serve(rpc).await;
-        tokio::spawn(certificates::keep(self.shared.clone()));
-        let gossip_key = gossip_key::run(self.shared.clone());
-        tokio::spawn(gossip_key);
-        let first = tokens::make_first(self.shared.clone(), self.clients.clone());
-        tokio::spawn(first);
-        let securing = securing::run(self.shared.clone(), self.clients.clone());
-        tokio::spawn(securing);
-        let clients = self.clients.clone();
+        tokio::spawn(certificates::keep(shared.clone()));
+        tokio::spawn(gossip_key::run(shared.clone()));
+        tokio::spawn(tokens::make_first(shared.clone(), clients.clone()));
+        tokio::spawn(securing::run(shared.clone(), clients.clone()));
+        let checker = clients.clone();
         let not_ready = move || {
-            let clients = clients.clone();
-            async move { clients.not_ready().await }
+            let checker = checker.clone();
+            async move { checker.not_ready().await }
         };
-        let pages = http::router(self.shared.clone(), self.clients.clone(), not_ready, level);
-        let door = self.shared.ports.web.clone();
-        let web = tokio::spawn(door.serve(web, pages, std::future::pending()));
-        let mut ending = self.shared.ending.subscribe();
-        let ended = tokio::select! {
-            ended = ending.wait_for(Option::is_some) => ended.ok().and_then(|ended| ended.clone()),
+        let pages = http::router(shared.clone(), clients.clone(), not_ready, level);
+        let web = tokio::spawn(shared.ports.web.clone().serve(web, pages, pending()));
+        let ended_by_itself = tokio::select! {
+            ending = shared.wait_for_ending() => ending,
             () = shutdown => None,
         };
-        let ending = match ended {
+        let ending = match ended_by_itself {
             Some(ending) => ending,
             None => self.stop().await,
         };
-        let witness = self.disk.renew_witness();
-        let _ = tokio::time::timeout(FAREWELL, witness).await;
+        // The witness says how far this node has voted and acknowledged, so that the next start notices a lost log.
+        let _ = tokio::time::timeout(FAREWELL, self.disk.renew_witness()).await;
         if let Ending::Retired(_) = &ending {
-            self.retire().await?;
+            // The next start takes a new id.
+            directory::retire_async(shared.config.clone(), shared.id).await?;
             // The client that asked for this must still get its answer.
             tokio::time::sleep(FAREWELL).await;
         }
         if let Ending::TakenOut(_) = &ending {
-            taken_out::write(self.shared.config.clone(), self.shared.id).await?;
+            taken_out::write(shared.config.clone(), shared.id).await?;
             tokio::time::sleep(FAREWELL).await;
         }
         server.abort();
@@ -404,9 +372,9 @@ impl Daemon {
         Ok(ending)
     }
 
-    /// Starts a task that serves clients, peers and health checks, and returns it. "Serving" does not mean that there
-    /// is a leader.
-    async fn serve(&self, listener: TcpListener) -> tokio::task::JoinHandle<()> {
+    /// Starts the task that serves the port for clients and peers, with all gRPC services, and returns it. Health checks hear "serving",
+    /// which does not mean that there is a leader.
+    async fn serve(&self, listener: TcpListener) -> JoinHandle<()> {
         let (health, health_service) = tonic_health::server::health_reporter();
         health.set_serving::<RaftServer<ClientService>>().await;
         let clients = RaftServer::from_arc(self.clients.clone())
@@ -422,21 +390,11 @@ impl Daemon {
             .add_service(CertificatesServer::new(certificates))
             .add_service(clients)
             .add_service(peers);
-        let routers = Routers {
-            grpc: routes.prepare().into_axum_router(),
-            web: web::router(self.clients.clone(), &self.shared.config),
-        };
-        let routers = access::guard(&self.shared, routers);
-        let door = self.shared.ports.rpc.clone();
-        tokio::spawn(async move {
-            // Dropping the reporter would end the streams of those who watch the health.
-            let _health = health;
-            door.serve(listener, routers, std::future::pending()).await;
-        })
-    }
+        let (shared, raft) = (&self.shared, self.clients.clone());
+serve_rpc(shared, listener, routes, raft, health, pending()) }
 
-    /// Stops the parts of the daemon. Before that, hands over the leadership, or tells the leader that this node stops.
-    /// If the configuration says so, leaves the cluster for good. Returns how the daemon ends.
+    /// Stops the daemon after a signal. If `LeaveOnTerminate` is set, the node leaves the cluster for good. Otherwise it tells the leader that
+    /// it stops, or hands over if it leads. Then it stops the driver, and answers the clients that wait. Returns how the daemon ends.
     async fn stop(&self) -> Ending {
         say!(info, "SELF", "stopping");
         // From now on no leader hands over to this node (rule: graceful leave).
@@ -453,7 +411,9 @@ impl Daemon {
         let _ = tokio::time::timeout(FAREWELL * 2, asked).await;
         self.clients.tell_waiting_clients().await;
         self.clients.wait_for_watches().await;
-        if left && let Err(error) = self.retire().await {
+        // A node that has left takes a new id at its next start.
+let (config, id) = (&self.shared.config, self.shared.id);
+if left && let Err(error) = directory::retire_async(config.clone(), id).await {
             return Ending::Failed(format!("{error:#}"));
         }
         if let Some(Ending::TakenOut(sentence)) = &*self.shared.ending.borrow() {
@@ -468,7 +428,7 @@ impl Daemon {
             return false;
         }
         let request = pb::LeaveRequest::default();
-        // It needs much memory, and few nodes ever leave.
+        // A request without an id means this node. The box keeps this large future out of that of the whole daemon.
         let leaving = Box::pin(self.clients.take_out(Role::Admin, request, None));
         match tokio::time::timeout(LEAVE_DEADLINE, leaving).await {
             Ok(Ok(reply)) => {
@@ -477,12 +437,8 @@ impl Daemon {
                 reply.removed
             }
             Ok(Err(status)) => {
-                say!(
-                    warn,
-                    "SELF",
-                    "not removed, stays a voter: {}",
-                    status.message()
-                );
+                let reason = status.message();
+say!(warn, "SELF", "not removed, stays a voter: {reason}");
                 false
             }
             Err(_) => {
@@ -492,10 +448,6 @@ impl Daemon {
         }
     }
 
-    async fn retire(&self) -> anyhow::Result<()> {
-        let (config, id) = (self.shared.config.clone(), self.shared.id);
-        tokio::task::spawn_blocking(move || directory::retire(&config, id)).await?
-    }
 }
 
 /// Fills the state that all tasks share with what is on the disk: the addresses of other nodes, the newest configuration, the

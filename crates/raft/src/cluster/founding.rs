@@ -33,16 +33,22 @@ use crate::say;
 use crate::shared::{DaemonState, Ending};
 
 /// What a node without a cluster knows. Times count from its start.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FoundingFacts {
-    introducer: bool,
-    alone: bool,
+    /// Its configuration makes it an introducer: one of the nodes at which others look for the cluster.
+    is_introducer: bool,
+    /// `FoundAlone`: it is meant to be a cluster by itself.
+    may_found_alone: bool,
+    /// `DiscoveryWindow`: for so long it listens for an existing cluster.
     window: Duration,
-    first_introducer: bool,
-    first_empty: Option<Duration>,
-    unannounced: bool,
+    is_first_introducer: bool,
+    /// When another node first said that its disk is empty, too.
+    empty_node_seen_at: Option<Duration>,
+    /// A living node has not said yet what is on its disk.
+    has_silent_node: bool,
+    /// Its last cluster dissolved in favour of another one.
     gave_way: bool,
-    heard: Option<ClusterId>,
+    heard_cluster: Option<ClusterId>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -58,25 +64,21 @@ pub enum FoundingStep {
 }
 
 impl FoundingFacts {
-    /// Opens for a node whose disk is empty.
-    pub fn new(introducer: bool, alone: bool, window: Duration) -> FoundingFacts {
+    /// What a node with an empty disk knows at its start.
+    pub fn new(is_introducer: bool, may_found_alone: bool, window: Duration) -> FoundingFacts {
         FoundingFacts {
-            introducer,
-            alone,
+            is_introducer,
+            may_found_alone,
             window,
-            first_introducer: false,
-            first_empty: None,
-            unannounced: false,
-            gave_way: false,
-            heard: None,
+            ..FoundingFacts::default()
         }
     }
 
     /// `member` says whether this node is the first of its introducers (rule: only the first introducer founds), and
     /// whether there is a living node that has not said what is on its disk.
     pub fn see_members(&mut self, first_introducer: bool, unannounced: bool) {
-        self.first_introducer = first_introducer;
-        self.unannounced = unannounced;
+        self.is_first_introducer = first_introducer;
+        self.has_silent_node = unannounced;
     }
 
     /// This node belonged to a cluster that has given way to another one. So it waits for that one for a while, even if
@@ -87,17 +89,19 @@ impl FoundingFacts {
 
     /// Another node answered that its disk is empty.
     pub fn see_empty(&mut self, now: Duration) {
-        self.first_empty.get_or_insert(now);
+        self.empty_node_seen_at.get_or_insert(now);
     }
 
     /// A node, or a gossip message, named an existing cluster.
     pub fn see_cluster(&mut self, cluster: ClusterId) {
-        self.heard.get_or_insert(cluster);
+        self.heard_cluster.get_or_insert(cluster);
     }
 
-    /// Decides what a node without a cluster does now: found a cluster, or wait, and for what.
+    /// Decides what a node without a cluster does at the time `now`: found a cluster, or wait. Two clusters must not arise. So only the
+    /// first of the introducers (the nodes that the configuration names) founds one, and only after it has seen a second empty node and
+    /// then heard of no cluster for a whole `window`. `Joining` means to wait until a leader takes this node in.
     pub fn decide(&self, now: Duration) -> FoundingStep {
-        if self.heard.is_some() {
+        if self.heard_cluster.is_some() {
             return FoundingStep::Joining;
         }
         let patience = self.window * UNANNOUNCED_WINDOWS;
@@ -106,16 +110,16 @@ impl FoundingFacts {
                 "waiting for the cluster that the last one here gave way to",
             );
         }
-        if self.alone {
+        if self.may_found_alone {
             return FoundingStep::Found { alone: true };
         }
-        if !self.introducer {
+        if !self.is_introducer {
             return FoundingStep::Joining;
         }
-        if !self.first_introducer {
+        if !self.is_first_introducer {
             return FoundingStep::Wait("only the first introducer of the list may found a cluster");
         }
-        let Some(since) = self.first_empty.map(|first| now.saturating_sub(first)) else {
+        let Some(since) = self.empty_node_seen_at.map(|first| now.saturating_sub(first)) else {
             return FoundingStep::Wait(
                 "waiting for a second empty node before a cluster is founded",
             );
@@ -123,7 +127,7 @@ impl FoundingFacts {
         if since < self.window {
             return FoundingStep::Wait("listening for a cluster before one is founded");
         }
-        if self.unannounced && since < patience {
+        if self.has_silent_node && since < patience {
             return FoundingStep::Wait("waiting for a node that has not said what is on its disk");
         }
         FoundingStep::Found { alone: false }
@@ -131,42 +135,30 @@ impl FoundingFacts {
 
     /// Whether the answers of other nodes can still change the decision.
     pub fn asks(&self) -> bool {
-        self.introducer && self.first_introducer && self.heard.is_none()
+        self.is_introducer && self.is_first_introducer && self.heard_cluster.is_none()
     }
 }
 
-/// Asks the other nodes what they know, until this node has joined a cluster or founded one. Ends the daemon if a
-/// person has taken this node out meanwhile.
+/// Runs while this node has no cluster. Collects what gossip (`view`) and the other nodes say, and lets [`FoundingFacts::decide`]
+/// whether to found a cluster or to wait. Returns when the node belongs to a cluster. Ends the daemon if a person takes the node
+/// out while it waits to be taken in.
 pub async fn run(shared: Arc<DaemonState>, mut view: watch::Receiver<Arc<MemberView>>) {
-    let config = shared.config.clone();
-    let has = |file| config.data_dir.join(file).exists();
-    let is_ordered = has(FIRST_FILE);
-    let may_found = is_ordered || (config.join_token.is_empty() && !has(NODE_FILE));
-    let mut facts = FoundingFacts::new(
-        is_ordered || (may_found && config.introducer),
-        may_found && config.found_alone,
-        config.discovery_window,
-    );
-    if is_ordered {
-        facts.see_empty(Duration::ZERO);
-    }
-    if !locked(&shared.others.ended).is_empty() {
-        facts.gave_way();
-    }
-    let opened = Instant::now();
-    let mut bound = shared.cluster.subscribe();
+    // `raft-client secure init` leaves this file, as the order to found a cluster.
+    let is_ordered = shared.config.data_dir.join(FIRST_FILE).exists();
+    let mut facts = facts_at_start(&shared, is_ordered);
+    let began = Instant::now();
+    let mut cluster = shared.cluster.subscribe();
     let mut founded = false;
-    let mut said = String::new();
+    let mut logged = String::new();
     let asks_introducers = ask_introducers(&shared, view.clone());
     tokio::pin!(asks_introducers);
-    while bound.borrow().is_none() {
-        let now = view.borrow_and_update().clone();
-        look(&mut facts, shared.id, &now, is_ordered);
+    while cluster.borrow().is_none() {
+        let members = view.borrow_and_update().clone();
+        note_gossip(&mut facts, shared.id, &members, is_ordered);
         if facts.asks() && !founded {
-            ask_everyone(&mut facts, &shared, &now, opened).await;
+            ask_everyone(&mut facts, &shared, &members, began).await;
         }
-        let step = facts.decide(opened.elapsed());
-        let joins = step == FoundingStep::Joining;
+        let step = facts.decide(began.elapsed());
         match step {
             FoundingStep::Found { alone } if !founded => {
                 founded = true;
@@ -176,22 +168,15 @@ pub async fn run(shared: Arc<DaemonState>, mut view: watch::Receiver<Arc<MemberV
                 shared.send_to_core(found).await;
             }
             FoundingStep::Found { .. } => {}
-            FoundingStep::Joining => tell(&shared, "joining", "waiting to be taken in", &mut said),
-            FoundingStep::Wait(why) => tell(&shared, "lobby", why, &mut said),
+            FoundingStep::Joining => show(&shared, "joining", "waiting to be taken in", &mut logged),
+            FoundingStep::Wait(why) => show(&shared, "lobby", why, &mut logged),
         }
-        // Ask again after a while, if the answers can still change the decision.
-        let again = async {
-            let waits = facts.alone && facts.gave_way;
-            if (facts.asks() || waits) && !founded {
-                tokio::time::sleep(DISCOVER_INTERVAL).await;
-            } else {
-                std::future::pending::<()>().await;
-            }
-        };
-        let taken_out = async { while !is_taken_out(&shared, &now).await {} };
+        // Answers of other nodes, or time alone, may still change the decision.
+        let may_change = facts.asks() || (facts.may_found_alone && facts.gave_way);
+        let taken_out = async { while !is_taken_out(&shared, &members).await {} };
         tokio::select! {
-            _ = bound.changed() => {}
-            () = taken_out, if joins => {
+            _ = cluster.changed() => {}
+            () = taken_out, if step == FoundingStep::Joining => {
                 let sentence = format!("a person took node {} out of the cluster", shared.id);
                 return shared.end(Ending::TakenOut(sentence));
             }
@@ -201,10 +186,31 @@ pub async fn run(shared: Arc<DaemonState>, mut view: watch::Receiver<Arc<MemberV
                 }
             }
             () = &mut asks_introducers => return,
-            () = again => {}
+            () = tokio::time::sleep(DISCOVER_INTERVAL), if may_change && !founded => {}
         }
     }
     locked(&shared.founding).clear();
+}
+
+/// What the configuration and the data directory say about founding. `is_ordered`: a person has ordered this node to found a cluster.
+fn facts_at_start(shared: &DaemonState, is_ordered: bool) -> FoundingFacts {
+    let config = &shared.config;
+    // A join token or a certificate shows that the node is meant for an existing cluster.
+    let is_to_join = !config.join_token.is_empty() || config.data_dir.join(NODE_FILE).exists();
+    let may_found = is_ordered || !is_to_join;
+    let mut facts = FoundingFacts::new(
+        is_ordered || (may_found && config.introducer),
+        may_found && config.found_alone,
+        config.discovery_window,
+    );
+    if is_ordered {
+        // It needs no second node: the others get their certificates only when there is a cluster.
+        facts.see_empty(Duration::ZERO);
+    }
+    if !locked(&shared.others.ended).is_empty() {
+        facts.gave_way();
+    }
+    facts
 }
 
 /// While no other `member` answers, asks the `raft` of each introducer. If it refuses this node, an alarm says why. Gossip
@@ -248,15 +254,16 @@ async fn is_taken_out(shared: &DaemonState, view: &MemberView) -> bool {
     most(&answers, |disk| disk.is_taken_out)
 }
 
-fn tell(shared: &DaemonState, standing: &str, why: &str, said: &mut String) {
+/// Shows in `status` what this node waits for, and logs it if it differs from what was `logged` last.
+fn show(shared: &DaemonState, standing: &str, why: &str, logged: &mut String) {
     *locked(&shared.founding) = format!("{standing}: {why}");
-    if said != why {
+    if logged != why {
         say!(info, "SELF", "{standing}: {why}");
-        *said = why.to_owned();
+        *logged = why.to_owned();
     }
 }
 
-fn look(facts: &mut FoundingFacts, own: NodeId, view: &MemberView, is_ordered: bool) {
+fn note_gossip(facts: &mut FoundingFacts, own: NodeId, view: &MemberView, is_ordered: bool) {
     let others = || view.nodes.iter().filter(|(node, _)| **node != own);
     facts.see_members(
         view.first_introducer || is_ordered,
@@ -348,7 +355,7 @@ mod tests {
         for is_ordered in [false, true] {
             let mut facts = introducer();
             facts.see_empty(at(0));
-            look(&mut facts, NodeId(1), &view, is_ordered);
+            note_gossip(&mut facts, NodeId(1), &view, is_ordered);
             let founds = facts.decide(WINDOW) == FoundingStep::Found { alone: false };
             assert_eq!(founds, is_ordered);
         }

@@ -16,8 +16,9 @@ use tonic::transport::Channel;
 use wire::member::membership_client::MembershipClient;
 use wire::member::{self as pb, MemberState};
 
+use crate::convert;
 use crate::limits::{
-    CONNECT_DEADLINE, MAX_MESSAGE_BYTES, MEMBER_BACKOFF, MEMBER_DEADLINE, MEMBER_PATIENCE,
+    CONNECT_DEADLINE, MAX_MESSAGE_BYTES, MEMBER_PAUSE_MAX, MEMBER_PAUSE_MIN, MEMBER_DEADLINE, MEMBER_PATIENCE,
     MEMBER_REMINDER,
 };
 use crate::locked;
@@ -68,81 +69,67 @@ impl MemberView {
 
     /// One word for people.
     pub fn health(&self, node: NodeId) -> &'static str {
-        self.nodes
-            .get(&node)
-            .map_or("unknown", |member| member.health)
+        self.nodes.get(&node).map_or("unknown", |it| it.health)
     }
 }
 
+
+
 /// Where `member` listens.
-fn places(config: &Config) -> Vec<SocketAddr> {
+fn addresses(config: &Config) -> Vec<SocketAddr> {
     wire::own_places(config.bind_ip, config.member_rpc_port)
 }
 
-/// The same, for people.
-fn address(config: &Config) -> String {
-    let places = places(config)
-        .into_iter()
-        .map(|address| address.to_string());
-    places.collect::<Vec<_>>().join(" or ")
-}
-
 async fn connect(config: &Config) -> Result<MembershipClient<Channel>, String> {
-    let stream = net::dial_any(&places(config), config.bind_ip, CONNECT_DEADLINE)
-        .await
-        .map_err(|error| error.to_string())?;
-    let channel = net::channel(stream)
-        .await
-        .map_err(|error| net::root_cause(&error))?;
+    let stream = net::dial_any(&addresses(config), config.bind_ip, CONNECT_DEADLINE).await;
+    let channel = net::channel(stream.map_err(|error| error.to_string())?).await;
+    let channel = channel.map_err(|error| net::root_cause(&error))?;
     Ok(MembershipClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES))
 }
 
 async fn within<T>(
     call: impl Future<Output = Result<tonic::Response<T>, tonic::Status>>,
 ) -> Result<T, String> {
-    match tokio::time::timeout(MEMBER_DEADLINE, call).await {
-        Ok(Ok(reply)) => Ok(reply.into_inner()),
-        Ok(Err(status)) => Err(net::status_line(&status)),
-        Err(_) => Err("no answer in time".to_owned()),
-    }
+    net::reply_within(MEMBER_DEADLINE, call, "no answer in time").await
 }
 
-/// Waits until `member` says which id this node has. While `member` still has the `retired` id, it has not started
-/// again yet.
+/// Waits before the next attempt to reach `member`, and doubles the `pause` for the one after that.
+async fn back_off(pause: &mut Duration) {
+    tokio::time::sleep(*pause).await;
+    *pause = (*pause * 2).min(MEMBER_PAUSE_MAX);
+}
+
+/// Asks the daemon `member` on this machine which id this node has, again and again until it answers. While `member` still has the
+/// `retired` id, which this node has given up, it has not started again yet, and its answer does not count.
 pub async fn ask_own_id(config: &Config, retired: Option<NodeId>) -> NodeId {
-    let mut wait = MEMBER_BACKOFF.0;
-    let mut told: Option<Instant> = None;
+    let mut pause = MEMBER_PAUSE_MIN;
+    let mut logged_at: Option<Instant> = None;
     loop {
         let asked = async {
             let mut client = connect(config).await?;
             let reply = within(client.self_(pb::SelfRequest {})).await?;
-            let id = wire::id_from_bytes("node_id", &reply.node_id).map_err(|e| e.to_string())?;
-            match NodeId(id) {
-                id if Some(id) == retired => Err(format!("it still has the retired id {id}")),
-                id => Ok(id),
-            }
+            convert::node_id("node_id", &reply.node_id).map_err(|error| error.to_string())
         };
-        match asked.await {
+        let reason = match asked.await {
+            Ok(id) if Some(id) == retired => format!("it still has the retired id {id}"),
             Ok(id) => return id,
-            Err(reason) => {
-                if told.is_none_or(|told| told.elapsed() >= MEMBER_REMINDER) {
-                    told = Some(Instant::now());
-                    let address = address(config);
-                    say!(
-                        info,
-                        "SELF",
-                        "waiting for member at {address} to give this node its id: {reason}"
-                    );
-                }
-            }
+            Err(reason) => reason,
+        };
+        if logged_at.is_none_or(|at| at.elapsed() >= MEMBER_REMINDER) {
+            logged_at = Some(Instant::now());
+            let address = net::listed(&addresses(config));
+            say!(
+                info,
+                "SELF",
+                "waiting for member at {address} to give this node its id: {reason}"
+            );
         }
-        tokio::time::sleep(wait).await;
-        wait = (wait * 2).min(MEMBER_BACKOFF.1);
+        back_off(&mut pause).await;
     }
 }
 
-/// Whether `member` says within `patience` that this node is the first of its introducers (rule: only the first
-/// introducer founds). It may take a moment until their names are resolved.
+/// Whether the daemon `member` on this machine says within `patience` that this node is the first of the introducers, the nodes that the
+/// configuration names. Only that one may found a cluster. It may take a moment until their names are resolved, so this waits for a yes.
 pub async fn is_first_introducer(config: &Config, patience: Duration) -> bool {
     let says_so = async || {
         let mut client = connect(config).await?;
@@ -154,54 +141,47 @@ pub async fn is_first_introducer(config: &Config, patience: Duration) -> bool {
         }
         Err::<(), String>("it ended the stream".to_owned())
     };
-    let mut wait = MEMBER_BACKOFF.0;
+    let mut pause = MEMBER_PAUSE_MIN;
     let asked = async {
         while let Err(reason) = says_so().await {
             tracing::debug!("member does not say whether this node may found: {reason}");
-            tokio::time::sleep(wait).await;
-            wait = (wait * 2).min(MEMBER_BACKOFF.1);
+            back_off(&mut pause).await;
         }
     };
     tokio::time::timeout(patience, asked).await.is_ok()
 }
 
-/// Gets the map of all members from `member`, and every change of it, for as long as the daemon runs. While `member`
-/// does not answer, tries again and again, and notes in the view since when it is silent.
+/// Keeps `view` up to date with what the daemon `member` on this machine knows of all nodes, for as long as this daemon runs. When
+/// the connection to `member` ends, notes in the view since when it is silent, and connects again after a pause.
 pub async fn run(shared: Arc<DaemonState>, view: watch::Sender<Arc<MemberView>>) {
-    let mut wait = MEMBER_BACKOFF.0;
-    let mut follower = Follower { shared, view };
+    let mut pause = MEMBER_PAUSE_MIN;
+    let subscriber = Subscriber { shared, view };
     loop {
         let began = Instant::now();
-        let Err(reason) = follower.follow().await;
-        let fell_silent = follower.view.borrow().silent_since.is_none();
-        if fell_silent {
-            say!(
-                warn,
-                "CONNERROR",
-                "member at {}: {reason}",
-                address(&follower.shared.config)
-            );
-            let now = Some(Instant::now());
-            follower
-                .view
-                .send_modify(|view| Arc::make_mut(view).silent_since = now);
+        let Err(reason) = subscriber.follow().await;
+        let view = &subscriber.view;
+        if view.borrow().silent_since.is_none() {
+            let address = net::listed(&addresses(&subscriber.shared.config));
+            say!(warn, "CONNERROR", "member at {address}: {reason}");
+            view.send_modify(|view| Arc::make_mut(view).silent_since = Some(Instant::now()));
         }
-        if began.elapsed() > MEMBER_BACKOFF.1 {
-            wait = MEMBER_BACKOFF.0;
+        // After a connection that has lasted for a while, the pauses begin anew.
+        if began.elapsed() > MEMBER_PAUSE_MAX {
+            pause = MEMBER_PAUSE_MIN;
         }
-        tokio::time::sleep(wait).await;
-        wait = (wait * 2).min(MEMBER_BACKOFF.1);
+        back_off(&mut pause).await;
     }
 }
 
-struct Follower {
+struct Subscriber {
     shared: Arc<DaemonState>,
     view: watch::Sender<Arc<MemberView>>,
 }
 
-impl Follower {
-    /// Opens one connection, announces this daemon, and then takes every change until the connection breaks.
-    async fn follow(&mut self) -> Result<std::convert::Infallible, String> {
+impl Subscriber {
+    /// Opens one connection to the daemon `member`, and takes every change of its member map until the connection breaks. Returns only
+    /// why it did. At the beginning, and whenever this node's cluster or configuration changes, tells `member` what it must know of that.
+    async fn follow(&self) -> Result<std::convert::Infallible, String> {
         let mut client = connect(&self.shared.config).await?;
         let mut cluster = self.shared.cluster.subscribe();
         let mut core = self.shared.core.subscribe();
@@ -210,7 +190,7 @@ impl Follower {
         self.announce(&mut client).await?;
         let mut changes = within(client.watch(pb::WatchRequest {})).await?;
         loop {
-            let news = async {
+            let own_change = async {
                 tokio::select! {
                     changed = cluster.changed() => changed,
                     changed = core.changed() => changed,
@@ -219,11 +199,11 @@ impl Follower {
             };
             tokio::select! {
                 change = changes.message() => match change {
-                    Ok(Some(reply)) => self.take(reply).await?,
+                    Ok(Some(reply)) => self.update(reply).await?,
                     Ok(None) => return Err("it ended the stream".to_owned()),
                     Err(status) => return Err(net::status_line(&status)),
                 },
-                changed = news => {
+                changed = own_change => {
                     changed.map_err(|error| error.to_string())?;
                     self.announce(&mut client).await?;
                 }
@@ -246,11 +226,10 @@ impl Follower {
         within(client.announce(request)).await.map(|_| ())
     }
 
-    /// Takes a new member map from `member`: publishes it, and saves addresses that have changed. If `member`
-    /// has the id of another node, the folders were mixed up, and the daemon ends.
-    async fn take(&mut self, reply: pb::SelfReply) -> Result<(), String> {
-        let us = wire::id_from_bytes("node_id", &reply.node_id).map_err(|e| e.to_string())?;
-        let us = NodeId(us);
+    /// Takes a new member map from the daemon `member`: publishes it as the view, and saves addresses that have changed. If `member` has the
+    /// id of another node, the folders of two nodes were mixed up, and this daemon ends.
+    async fn update(&self, reply: pb::SelfReply) -> Result<(), String> {
+        let us = convert::node_id("node_id", &reply.node_id).map_err(|error| error.to_string())?;
         if us != self.shared.id {
             self.shared.end(Ending::Failed(format!(
                 "member says that this node is {us}, but the folder of raft says {}: the two folders \
@@ -267,16 +246,17 @@ impl Follower {
             strangers: strangers(&reply.strangers),
             ..MemberView::default()
         };
-        let heard = reply.strangers.iter().map(|one| one.address.clone());
+        // Strangers are members of other clusters.
+let heard = reply.strangers.iter().map(|one| one.address.clone());
         *locked(&self.shared.others.strangers) = heard.collect();
-        let (mut save, members) = (false, self.shared.core().latest);
+        let (mut must_save, members) = (false, self.shared.core().latest);
         for node in reply.member_map {
-            let Some((id, member, address)) = self.member(node) else {
+            let Some((id, member, address)) = self.read_node(node) else {
                 continue;
             };
             match address {
                 Some(address) if id != us => {
-                    save |= self.shared.addresses.learn(id, address, &members);
+                    must_save |= self.shared.addresses.learn(id, address, &members);
                 }
                 Some(address) => self.shared.addresses.set_own_ip(address.address.ip()),
                 None => {}
@@ -290,47 +270,42 @@ impl Follower {
             }
             changed
         });
-        if save {
+        if must_save {
             self.save().await;
         }
         Ok(())
     }
 
-    /// Reads one node of the map. `None` if the message makes no sense.
-    fn member(&self, node: pb::MemberNode) -> Option<(NodeId, Member, Option<Address>)> {
-        let id = NodeId(wire::id_from_bytes("node_id", &node.node_id).ok()?);
+    /// Reads one node of the member map: its id, its state, and the address of its `raft` if that is known. This node itself always
+    /// counts as alive. `None` if an id is not valid.
+    fn read_node(&self, node: pb::MemberNode) -> Option<(NodeId, Member, Option<Address>)> {
+        let id = convert::node_id("node_id", &node.node_id).ok()?;
         let cluster = wire::optional_id_from_bytes("cluster_id", &node.cluster_id).ok()?;
-        let ours = id == self.shared.id;
+        let is_this_node = id == self.shared.id;
         let (alive, health) = match node.state() {
-            _ if ours => (true, "alive"),
+            _ if is_this_node => (true, "alive"),
             MemberState::Alive => (true, "alive"),
             MemberState::Suspect => (false, "suspect"),
             MemberState::Dead => (false, "dead"),
             MemberState::Left => (false, "left"),
             MemberState::Unspecified => (false, "unknown"),
         };
-        let ip = node.ip.parse::<IpAddr>().ok();
-        let port = u16::try_from(node.raft_port).ok().filter(|port| *port != 0);
-        let port = if ours {
-            Some(self.shared.config.rpc_port)
-        } else {
-            port
+        let member = Member {
+            alive,
+            health,
+            announced: node.raft_announced,
+            cluster: cluster.map(ClusterId),
         };
+        let port = match is_this_node {
+            true => Some(self.shared.config.rpc_port),
+            false => u16::try_from(node.raft_port).ok().filter(|port| *port != 0),
+        };
+        let ip = node.ip.parse::<IpAddr>().ok();
         let address = ip.zip(port).map(|(ip, port)| Address {
             address: SocketAddr::new(ip, port),
-            name: node.name.clone(),
+            name: node.name,
         });
-        let cluster = cluster.map(ClusterId);
-        Some((
-            id,
-            Member {
-                alive,
-                health,
-                announced: node.raft_announced,
-                cluster,
-            },
-            address,
-        ))
+        Some((id, member, address))
     }
 
     async fn save(&self) {

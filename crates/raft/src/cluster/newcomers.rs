@@ -21,43 +21,38 @@ struct Newcomers {
     /// They have said that their disk is empty, or of this cluster.
     answered: BTreeSet<NodeId>,
     /// How often the others were asked in vain.
-    asked: BTreeMap<NodeId, u32>,
+    attempts: BTreeMap<NodeId, u32>,
 }
 
-/// While this node leads, tells the core which nodes exist and whether they could join. Runs as long as the daemon.
+/// While this node leads, tells the core which other nodes are alive and could be members. Gossip (`view`) shows the candidates, and
+/// each new one is first asked what is on its disk. The core hears only of changes. Runs as long as the daemon.
 pub async fn run(shared: Arc<DaemonState>, mut view: watch::Receiver<Arc<MemberView>>) {
     let mut core = shared.core.subscribe();
     let mut cluster = shared.cluster.subscribe();
     let mut newcomers = Newcomers::default();
-    let mut told = None;
+    let mut last_sent = None;
     loop {
-        let now = view.borrow_and_update().clone();
+        let members = view.borrow_and_update().clone();
         let leads = core.borrow_and_update().role == RoleName::Leader;
         let ours = *cluster.borrow_and_update();
         if leads && let Some(ours) = ours {
-            newcomers.look(&shared, &now, ours);
+            newcomers.note_gossip(&shared, &members, ours);
             newcomers.ask(&shared, ours).await;
-            let hints = hints(&shared, &now, ours, &newcomers.answered);
-            if told.as_ref() != Some(&hints) {
-                told = Some(hints.clone());
+            let hints = hints(&shared, &members, ours, &newcomers.answered);
+            if last_sent.as_ref() != Some(&hints) {
+                last_sent = Some(hints.clone());
                 shared.send_to_core(Input::Members(hints)).await;
             }
         } else {
             newcomers = Newcomers::default();
-            told = None;
+            last_sent = None;
         }
-        // Nodes that did not answer are asked again soon.
-        let again = async {
-            if newcomers.asked.is_empty() {
-                std::future::pending::<()>().await;
-            }
-            tokio::time::sleep(DISCOVER_INTERVAL).await;
-        };
         let ended = tokio::select! {
             changed = view.changed() => changed.is_err(),
             changed = core.changed() => changed.is_err(),
             changed = cluster.changed() => changed.is_err(),
-            () = again => false,
+            // Nodes that did not answer are asked again soon.
+            () = tokio::time::sleep(DISCOVER_INTERVAL), if !newcomers.attempts.is_empty() => false,
         };
         if ended {
             return;
@@ -72,7 +67,7 @@ fn could_join(member: &Member, ours: ClusterId) -> bool {
 
 impl Newcomers {
     /// Notes the nodes that gossip shows now. One that was away is asked again.
-    fn look(&mut self, shared: &DaemonState, view: &MemberView, ours: ClusterId) {
+    fn note_gossip(&mut self, shared: &DaemonState, view: &MemberView, ours: ClusterId) {
         let configuration = shared.core().latest;
         let is_new =
             |node: &NodeId| !configuration.contains(*node) && !configuration.removed.contains(node);
@@ -81,20 +76,17 @@ impl Newcomers {
         });
         let shown: BTreeSet<NodeId> = shown.map(|(node, _)| *node).collect();
         self.answered.retain(|node| shown.contains(node));
-        self.asked.retain(|node, _| shown.contains(node));
+        self.attempts.retain(|node, _| shown.contains(node));
         for node in shown.difference(&self.answered) {
-            self.asked.entry(*node).or_default();
+            self.attempts.entry(*node).or_default();
         }
     }
 
-    /// Asks some of the nodes that have not answered yet: first those that were asked least often, so that nobody waits
-    /// behind a crowd that never answers.
+    /// Asks some of the new nodes what is on their disks: first those with the fewest `attempts`, so that nobody waits behind a crowd that
+    /// never answers. A node whose disk is empty, or of the cluster `ours`, moves to `answered`.
     async fn ask(&mut self, shared: &DaemonState, ours: ClusterId) {
-        let mut next: Vec<_> = self
-            .asked
-            .iter()
-            .map(|(node, asked)| (*asked, *node))
-            .collect();
+        let attempts = self.attempts.iter();
+let mut next: Vec<_> = attempts.map(|(node, count)| (*count, *node)).collect();
         next.sort_unstable();
         next.truncate(MAX_DISCOVERED);
         let answers = next.iter().map(|(_, node)| discover(shared, *node));
@@ -102,17 +94,17 @@ impl Newcomers {
         for ((_, node), disk) in next.into_iter().zip(answers) {
             let may_join = |theirs: Option<ClusterId>| theirs.is_none_or(|theirs| theirs == ours);
             if disk.is_some_and(|disk| may_join(disk.cluster)) {
-                self.asked.remove(&node);
+                self.attempts.remove(&node);
                 self.answered.insert(node);
-            } else if let Some(asked) = self.asked.get_mut(&node) {
-                *asked = asked.saturating_add(1);
+            } else if let Some(count) = self.attempts.get_mut(&node) {
+                *count = count.saturating_add(1);
             }
         }
     }
 }
 
-/// The nodes that the core may take into the cluster, or that belong to it and live. A new node must have answered. The
-/// core does not hear of the others: a stranger can invent thousands of them.
+/// The list of living nodes for the core: members of the cluster `ours`, and new nodes that have `answered` what is on their disks. The
+/// core does not hear of other nodes that gossip (`view`) shows, because a stranger can invent thousands of them.
 fn hints(
     shared: &DaemonState,
     view: &MemberView,

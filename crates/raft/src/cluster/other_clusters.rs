@@ -24,7 +24,7 @@ use tokio::time::timeout;
 
 use crate::cluster::membership::MemberView;
 use crate::cluster::recovery::{give_way_to, replaced_by, stands_aside};
-use crate::limits::{MAX_DISCOVERED, MAX_LOOKED_AT, OTHERS_INTERVAL};
+use crate::limits::{MAX_DISCOVERED, MAX_LOOKED_AT, SEARCH_PAUSE_MAX, SEARCH_PAUSE_MIN};
 use crate::peers::discover::{DiskReport, discover_at, introducers};
 use crate::say;
 use crate::shared::DaemonState;
@@ -32,31 +32,33 @@ use crate::shared::DaemonState;
 /// Name of the alarm while there is another cluster.
 const ALARM: &str = "other-cluster";
 
-/// Looks for other clusters for as long as the daemon runs, once this node belongs to one.
+/// Searches for other clusters where there should be only one, for as long as the daemon runs, once this node belongs to a cluster.
+/// Each round asks some nodes to which cluster they belong, and acts on the answers. A cluster may "give way" (dissolve, so that its nodes
+/// join the other one) only while it holds no entry of a client.
 pub async fn run(shared: Arc<DaemonState>, mut view: watch::Receiver<Arc<MemberView>>) {
     let Some(ours) = shared.wait_for_cluster().await else {
         return;
     };
     let mut asked_by = shared.others.asked_by.subscribe();
-    let mut pause = OTHERS_INTERVAL.0;
+    let mut pause = SEARCH_PAUSE_MIN;
     loop {
         let heard = view.borrow_and_update().strangers.clone();
         let asker = *asked_by.borrow_and_update();
-        // Nodes of other clusters of which this node knows already.
-        let near = at_our_port(&shared, heard.into_keys().chain(asker)).collect();
-        // Only a cluster without entries of clients can give way.
+        // Gossip has heard members of other clusters there, or a node that is no member has called from there.
+        let suspects = at_our_port(&shared, heard.into_keys().chain(asker)).collect();
+        // `client_entry` is the index of the first entry of a client, or 0.
         let may_give_way = shared.core().client_entry == 0;
         let is_led = shared.leader().is_some();
         // Such a leader also looks for clusters of which it has not heard. So does each node without a leader,
         // because its cluster may have ended.
-        let far = !is_led || (may_give_way && shared.leads());
-        let found = look(&shared, ours, near, far).await;
-        let met = act(&shared, ours, &found).await;
-        tokio::time::sleep(OTHERS_INTERVAL.0).await;
+        let ask_all = !is_led || (may_give_way && shared.leads());
+        let found = search(&shared, ours, suspects, ask_all).await;
+        let found_other = act(&shared, ours, &found).await;
+        tokio::time::sleep(SEARCH_PAUSE_MIN).await;
         // Look again soon if something is to be decided, and otherwise more and more rarely.
-        pause = match met || !is_led {
-            true => OTHERS_INTERVAL.0,
-            false => (pause * 2).min(OTHERS_INTERVAL.1),
+        pause = match found_other || !is_led {
+            true => SEARCH_PAUSE_MIN,
+            false => (pause * 2).min(SEARCH_PAUSE_MAX),
         };
         let changed = async {
             tokio::select! {
@@ -65,7 +67,7 @@ pub async fn run(shared: Arc<DaemonState>, mut view: watch::Receiver<Arc<MemberV
             }
         };
         // A cluster that is led and has entries of clients looks again only when it hears of another cluster.
-        let goes_on = match may_give_way || met || !is_led {
+        let goes_on = match may_give_way || found_other || !is_led {
             true => timeout(pause, changed).await.unwrap_or(true),
             false => changed.await,
         };
@@ -84,18 +86,18 @@ struct Found {
     ended: Vec<Ended>,
 }
 
-/// Asks the nodes at these addresses to which cluster they belong; if `far`, also all others that may know of
-/// another cluster. Returns the other clusters, and whether somebody knows that this one has ended.
-async fn look(
+/// Asks the nodes at the `suspects` addresses to which cluster they belong. With `ask_all` it also asks the introducers and every node
+/// whose address is known. Returns the nodes of other clusters than `ours`, and the reports that `ours` has ended.
+async fn search(
     shared: &DaemonState,
     ours: ClusterId,
-    near: BTreeSet<SocketAddr>,
-    far: bool,
+    suspects: BTreeSet<SocketAddr>,
+    ask_all: bool,
 ) -> Found {
     let mut found = Found::default();
     let mut asked = BTreeSet::new();
-    let mut next: Vec<SocketAddr> = near.into_iter().collect();
-    if far {
+    let mut next: Vec<SocketAddr> = suspects.into_iter().collect();
+    if ask_all {
         next.extend(introducers(shared).await);
         let known = shared.addresses.nodes().into_iter();
         next.extend(known.filter_map(|node| Some(shared.addresses.get(node)?.address)));
@@ -103,26 +105,24 @@ async fn look(
     // The first round also shows where this cluster's own members have heard others. They are asked in the second.
     for _ in 0..2 {
         next.retain(|address| asked.len() < MAX_LOOKED_AT && asked.insert(*address));
-        let mut named = Vec::new();
-        for some in next.chunks(MAX_DISCOVERED) {
-            let answers = some.iter().map(|address| async {
+        let mut reported = Vec::new();
+        for chunk in next.chunks(MAX_DISCOVERED) {
+            let answers = chunk.iter().map(|address| async {
                 let disk = discover_at(shared, *address).await?;
                 Some((*address, disk))
             });
             let answers = futures_util::future::join_all(answers).await;
             for (address, disk) in answers.into_iter().flatten() {
-                let ended = disk.ended.iter().rev();
-                found
-                    .ended
-                    .extend(ended.copied().find(|ended| ended.cluster == ours));
+                let newest_of_ours = disk.ended.iter().rfind(|ended| ended.cluster == ours);
+found.ended.extend(newest_of_ours);
                 if disk.cluster.is_some_and(|theirs| theirs != ours) {
                     found.others.insert(address, disk);
-                } else if far && disk.cluster.is_some() {
-                    named.extend(at_our_port(shared, disk.strangers));
+                } else if ask_all && disk.cluster.is_some() {
+                    reported.extend(at_our_port(shared, disk.strangers));
                 }
             }
         }
-        next = named;
+        next = reported;
     }
     found
 }
@@ -141,11 +141,15 @@ const AFTER_RECOVERY: &str = "which took the place of this one in a recovery: wh
     missing in the other. Choose one. On each node of the other, save what you need (raft-client snapshot save), \
     stop it, delete its data directory and start it: it joins";
 
-/// Ends this cluster or this node's part in it, if one of the clusters that were found is to stay instead. Raises an
-/// alarm if there is another cluster, and clears it if there is none. Returns whether there is one.
+/// Acts on what a search for other clusters has `found`, and returns whether there is one that this node must deal with.
+///
+/// - If this cluster (`ours`) must give way to another, which [`meet`] decides, its leader begins to dissolve it.
+/// - If other nodes say that it has ended, and this node has no leader, the core is told.
+/// - If another cluster has replaced it in a recovery, this node stops taking part ("stands aside").
+/// - An alarm tells a person about the most serious case, or is cleared.
 async fn act(shared: &DaemonState, ours: ClusterId, found: &Found) -> bool {
     let holds_entries = shared.core().client_entry != 0;
-    let judged = found.others.iter().filter_map(|(address, disk)| {
+    let meetings = found.others.iter().filter_map(|(address, disk)| {
         let stranger = Stranger {
             cluster: disk.cluster?,
             led: disk.is_led,
@@ -154,10 +158,8 @@ async fn act(shared: &DaemonState, ours: ClusterId, found: &Found) -> bool {
         let meeting = meet(ours, holds_entries, &stranger);
         Some((meeting, *address, stranger.cluster))
     });
-    let judged: Vec<_> = judged.collect();
-    let gives_way = judged
-        .iter()
-        .find(|(meeting, ..)| *meeting == Meeting::GivesWay);
+    let meetings: Vec<_> = meetings.collect();
+    let gives_way = meetings.iter().find(|(it, ..)| *it == Meeting::GivesWay);
     if let Some((_, address, theirs)) = gives_way
         && shared.leads()
     {
@@ -181,8 +183,8 @@ async fn act(shared: &DaemonState, ours: ClusterId, found: &Found) -> bool {
         give_way_to(shared, replaced).await;
     }
     // A node that stands aside has an alarm of its own, which says what to do.
-    let judged = judged.iter().filter(|_| !stands_aside(shared));
-    let worst = judged.max_by_key(|(meeting, ..)| *meeting);
+    let meetings = meetings.iter().filter(|_| !stands_aside(shared));
+    let worst = meetings.max_by_key(|(meeting, ..)| *meeting);
     let sentence = worst.map(|(meeting, address, theirs)| {
         let here = format!(
             "this node belongs to cluster {ours}, and the one at {address} to cluster {theirs}"
@@ -198,7 +200,8 @@ async fn act(shared: &DaemonState, ours: ClusterId, found: &Found) -> bool {
     worst.is_some()
 }
 
-/// What a person must do about another cluster. `is_led`: this node's own cluster has a leader.
+/// What a person must do about another cluster, for an alarm. `meeting` says how the two compare: one without entries of clients
+/// dissolves by itself ("gives way"). `is_led`: this node's own cluster has a leader.
 fn advice(meeting: Meeting, is_led: bool) -> &'static str {
     match (meeting, is_led) {
         (Meeting::Same, _) => "they are one",

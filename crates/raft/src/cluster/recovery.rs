@@ -36,6 +36,7 @@ use tokio::time::{Instant, sleep, timeout};
 use wire::raft::raft_client::RaftClient;
 use wire::raft::{self as pb, ErrorKind, RecoverStep};
 
+use crate::joined;
 use crate::convert;
 use crate::limits::{
     DISCOVER_DEADLINE, DISCOVER_INTERVAL, MAX_DISCOVERED, RECOVERY_PAUSE, SAVE_CONFIRM,
@@ -47,7 +48,7 @@ use crate::node::driver::Driver;
 use crate::peers::discover::{DiskReport, discover_at, introducers, known_at};
 use crate::say;
 use crate::shared::inbox::look;
-use crate::shared::{ClientError, DaemonState, Ending};
+use crate::shared::{ClientError, DaemonState, Ending, invalid};
 use crate::state_machine::snapshots::Snapshots;
 
 /// Name of the alarm while this node takes no part in its cluster.
@@ -78,9 +79,8 @@ pub fn what_was_done(shared: &DaemonState) -> Option<String> {
 
 /// Whether a new cluster begins with this node's log.
 pub fn has_begun(shared: &DaemonState) -> bool {
-    shared
-        .recovery_promise()
-        .is_some_and(|recovery| recovery.stage == Stage::Begun)
+    let promised = shared.recovery_promise();
+promised.is_some_and(|recovery| recovery.stage == Stage::Begun)
 }
 
 /// Whether this node takes no part in its cluster, because of a recovery.
@@ -205,7 +205,8 @@ pub fn replaced_by(shared: &DaemonState, disk: &DiskReport) -> Option<Recovery> 
     })
 }
 
-/// Raises the alarm that says which part this node has in a recovery, or clears it.
+/// Raises the alarm that says which part this node has in a recovery, or clears it if there is none or it is done. In a recovery, a
+/// person begins a new cluster (the `successor`) with the log of one surviving node, because most nodes of the old one are gone.
 fn show(shared: &DaemonState, recovery: Option<&Recovery>) {
     let recovery = recovery.filter(|recovery| recovery.stage != Stage::Done);
     let sentence = recovery.map(|recovery| match recovery.stage {
@@ -218,10 +219,10 @@ fn show(shared: &DaemonState, recovery: Option<&Recovery>) {
         Stage::Promised => format!(
             "{}. It takes no part in its cluster any more. Once the new cluster serves, give this node an empty data \
              directory, and it joins. Until then `raft-client recover --withdraw` takes the promise back",
-            promise(shared, recovery)
+            describe_promise(shared, recovery)
         ),
-        _ => format!(
-            "cluster {} begins with the log of this node, as soon as its state machine has applied all of it and has \
+        // `Begun`: this is the node with that log.
+_ => format!("cluster {} begins with the log of this node, as soon as its state machine has applied all of it and has \
              written down its state",
             recovery.successor
         ),
@@ -229,7 +230,7 @@ fn show(shared: &DaemonState, recovery: Option<&Recovery>) {
     shared.alarm(ALARM, sentence);
 }
 
-fn promise(shared: &DaemonState, recovery: &Recovery) -> String {
+fn describe_promise(shared: &DaemonState, recovery: &Recovery) -> String {
     if recovery.stage == Stage::Replaced {
         let successor = recovery.successor;
         return format!("cluster {successor} took the place of this node's one in a recovery");
@@ -241,7 +242,15 @@ fn promise(shared: &DaemonState, recovery: &Recovery) -> String {
     )
 }
 
-/// Carries out a request of `raft-client recover`, and describes this node. After an error nothing was changed.
+/// Carries out one step of `raft-client recover` on this node, and describes the node. A recovery begins a new cluster (`successor`)
+/// with the log of one survivor (`source`), when most nodes of the old one are gone. The steps are:
+///
+/// - `Look`: only describe.
+/// - `Promise`: take no more part in the old cluster ("stand aside"), and none in any other recovery.
+/// - `Begin`: on the source, begin the new cluster.
+/// - `Withdraw`: take the promise back, unless the new cluster may exist.
+///
+/// A step that is repeated changes nothing. After an error nothing was changed.
 pub async fn answer(
     shared: &Arc<DaemonState>,
     snapshots: &Snapshots,
@@ -255,93 +264,82 @@ pub async fn answer(
     if matches!(step, RecoverStep::Look | RecoverStep::Unspecified) {
         return describe(shared, cluster_id).await;
     }
-    let asked = asked(shared.id, &request);
-    let asked = asked.map_err(|error| (ErrorKind::Invalid, error.to_string()))?;
+    let asked = recovery_in(shared.id, &request).map_err(invalid)?;
     if asked.cluster_id != cluster_id {
         let sentence = format!("this node belongs to cluster {cluster_id}");
         return Err((ErrorKind::OtherCluster, sentence));
     }
-    // While the node starts, `drive` needs the lock before the driver runs, and the steps below need the driver.
+    // This only waits until the driver runs. Before it does, `drive` needs the lock below, and the steps need the driver.
     shared.read_core(|_, _| ()).await.ok_or_else(stopping)?;
     let _one = shared.others.recovering.lock().await;
-    let held = shared.recovery_promise();
-    if let Some(held) = &held
-        && !may_promise(Some(held.successor), asked.successor)
+    let promised = shared.recovery_promise();
+    if let Some(promised) = &promised
+        && !may_promise(Some(promised.successor), asked.successor)
     {
-        return Err((ErrorKind::NoRecovery, promise(shared, held)));
+        return Err((ErrorKind::NoRecovery, describe_promise(shared, promised)));
     }
-    match (step, held) {
+    match (step, promised) {
         (RecoverStep::Promise, None) => {
             refuse_if_led(shared).await?;
             store(shared, Some(asked)).await?;
-            shared
-                .tell_core(Input::StandAside(true))
-                .await
-                .ok_or_else(stopping)?;
+            let told = shared.tell_core(Input::StandAside(true)).await;
+told.ok_or_else(stopping)?;
         }
-        (RecoverStep::Begin, Some(held)) if held.source == shared.id => {
-            begin(shared, snapshots, held, asked.note).await?;
+        (RecoverStep::Begin, Some(promised)) if promised.source == shared.id => {
+            begin(shared, snapshots, promised, asked.note).await?;
         }
         (RecoverStep::Begin, _) => {
             let sentence =
                 "this node was not asked to promise that a new cluster begins with its log";
             return Err((ErrorKind::NoRecovery, sentence.to_owned()));
         }
-        (RecoverStep::Withdraw, Some(held)) if held.stage == Stage::Begun => {
+        (RecoverStep::Withdraw, Some(promised)) if promised.stage == Stage::Begun => {
             let sentence = "the new cluster begins already with the log of this node";
             return Err((ErrorKind::NoRecovery, sentence.to_owned()));
         }
-        (RecoverStep::Withdraw, Some(held)) => {
-            refuse_if_it_exists(shared, &held, request.source_is_gone).await?;
-            let withdrawn = request.source_is_gone.then(|| withdrawn(shared, &held));
+        (RecoverStep::Withdraw, Some(promised)) => {
+            refuse_if_it_exists(shared, &promised, request.source_is_gone).await?;
+            let withdrawn = request.source_is_gone.then(|| withdrawn(shared, &promised));
             store(shared, withdrawn).await?;
-            shared
-                .tell_core(Input::StandAside(false))
-                .await
-                .ok_or_else(stopping)?;
+            let told = shared.tell_core(Input::StandAside(false)).await;
+told.ok_or_else(stopping)?;
         }
         _ => {}
     }
     describe(shared, cluster_id).await
 }
 
-/// The new cluster begins with the log of this node, as promised. Writes to the disk that it has begun, and starts a
-/// task that does the work. Repeating the order changes nothing.
+/// Begins the new cluster of a recovery with the log of this node, as it has `promised`. Writes to the disk that this has begun, with
+/// the person's `note`, and starts a task that does the work. Repeating the order changes nothing.
 async fn begin(
     shared: &Arc<DaemonState>,
     snapshots: &Snapshots,
-    held: Recovery,
+    mut promised: Recovery,
     note: String,
 ) -> Result<(), ClientError> {
-    if held.stage != Stage::Promised {
+    if promised.stage != Stage::Promised {
         return Ok(());
     }
+    // The state machine must be able to write a snapshot. If its state is ahead of this log, it answers no clients, so that cannot
+    // be checked.
     if shared.machine.borrow().beyond_log.index == 0 {
-        snapshots
-            .check_machine(Instant::now() + SAVE_CONFIRM)
-            .await?;
+        let deadline = Instant::now() + SAVE_CONFIRM;
+        snapshots.check_machine(deadline).await?;
     }
-    say!(warn, "SELF", "cluster {} begins: {note}", held.successor);
-    let stage = Stage::Begun;
-    store(
-        shared,
-        Some(Recovery {
-            stage,
-            note,
-            ..held
-        }),
-    )
-    .await?;
+    let successor = promised.successor;
+    say!(warn, "SELF", "cluster {successor} begins: {note}");
+    (promised.stage, promised.note) = (Stage::Begun, note);
+    store(shared, Some(promised)).await?;
     carry_out(shared, snapshots);
     Ok(())
 }
 
-fn asked(node: NodeId, request: &pb::RecoverRequest) -> Result<Recovery, wire::BadId> {
+fn recovery_in(node: NodeId, request: &pb::RecoverRequest) -> Result<Recovery, wire::BadId> {
     Ok(Recovery {
         node,
         cluster_id: ClusterId(wire::id_from_bytes("cluster_id", &request.cluster_id)?),
         successor: ClusterId(wire::id_from_bytes("successor", &request.successor)?),
-        source: NodeId(wire::id_from_bytes("source", &request.source)?),
+        source: convert::node_id("source", &request.source)?,
         stage: Stage::Promised,
         note: request.note.clone(),
     })
@@ -357,12 +355,12 @@ async fn refuse_if_led(shared: &DaemonState) -> Result<(), ClientError> {
     Ok(())
 }
 
-/// When the new cluster exists, a promise to it cannot be withdrawn. While the source begins that cluster, it answers
-/// nobody, perhaps for minutes. So the source must answer, and must have withdrawn its own promise, unless a person says
-/// that the source `is_gone`.
+/// Checks that this node may withdraw what it has `promised` to a recovery: the new cluster (`successor`) must not exist. That cluster
+/// begins on the node `source`, which answers nobody while it does so, perhaps for minutes. So the source must answer, and must have
+/// withdrawn its own promise, unless a person says that it `is_gone`.
 async fn refuse_if_it_exists(
     shared: &DaemonState,
-    held: &Recovery,
+    promised: &Recovery,
     is_gone: bool,
 ) -> Result<(), ClientError> {
     let refuse = |sentence: String| Err((ErrorKind::NoRecovery, sentence));
@@ -371,11 +369,11 @@ async fn refuse_if_it_exists(
             "the new cluster, {successor}, exists: {address} belongs to it"
         ));
     }
-    if held.source == shared.id {
+    if promised.source == shared.id {
         return Ok(());
     }
-    let (name, successor) = (shared.name_of(held.source), held.successor);
-    match look_at(shared, held.source).await {
+    let (name, successor) = (shared.name_of(promised.source), promised.successor);
+    match ask_about_recovery(shared, promised.source).await {
         Some(source) if source.successor == wire::id_bytes(successor.0) => refuse(format!(
             "{name} still has promised to begin cluster {successor}: it must take that back first"
         )),
@@ -383,14 +381,14 @@ async fn refuse_if_it_exists(
             "cluster {successor} may have begun, or begin at this moment: {name} ({}), on which that depends, is not \
              seen in the old one. Wait until it answers. If it is switched off for good, say so: raft-client recover \
              --withdraw --yes",
-            held.source
+            promised.source
         )),
         _ => Ok(()),
     }
 }
 
-/// Asks another node of this cluster about its part in a recovery. None: it does not answer, or has another id now.
-async fn look_at(shared: &DaemonState, node: NodeId) -> Option<pb::RecoverReply> {
+/// Asks another node of this cluster about its part in a recovery. None: it does not answer, or has another id or cluster now.
+async fn ask_about_recovery(shared: &DaemonState, node: NodeId) -> Option<pb::RecoverReply> {
     let addresses = shared.addresses.all_of(node);
     let asked = async {
         let connecting = shared.connect(Some(node), &addresses, DISCOVER_DEADLINE);
@@ -409,16 +407,16 @@ async fn look_at(shared: &DaemonState, node: NodeId) -> Option<pb::RecoverReply>
 
 /// What is kept of a recovery that a person withdraws though the new cluster may exist: this node's own cluster goes on,
 /// even if the other one answers again.
-fn withdrawn(shared: &DaemonState, held: &Recovery) -> Recovery {
+fn withdrawn(shared: &DaemonState, promised: &Recovery) -> Recovery {
     Recovery {
         node: shared.id,
-        cluster_id: held.successor,
-        successor: held.cluster_id,
+        cluster_id: promised.successor,
+        successor: promised.cluster_id,
         source: shared.id,
         stage: Stage::Done,
         note: format!(
             "a person gave up the recovery that began cluster {}: this one goes on instead",
-            held.successor
+            promised.successor
         ),
     }
 }
@@ -433,11 +431,8 @@ async fn store(shared: &DaemonState, recovery: Option<Recovery>) -> Result<(), C
             None => Recovery::withdraw(&data),
         }
     };
-    let stored = tokio::task::spawn_blocking(write).await;
-    let stored = stored.map_err(|error| error.to_string());
-    stored
-        .and_then(|stored| stored.map_err(|failure| failure.to_string()))
-        .map_err(|sentence| (ErrorKind::NoRecovery, sentence))?;
+    let stored = joined(tokio::task::spawn_blocking(write)).await;
+stored.map_err(|sentence| (ErrorKind::NoRecovery, sentence))?;
     show(shared, recovery.as_ref());
     *locked(&shared.others.recovery) = recovery;
     Ok(())
@@ -460,42 +455,38 @@ async fn describe(
     });
     let last = stored.await.ok_or_else(stopping)?;
     let beyond_log = shared.machine.borrow().beyond_log;
-    let ends = match beyond_log.is_up_to_date(last) {
+    // The state machine may have applied entries that this log has lost. Then its state is the best that this node has.
+let ends = match beyond_log.is_up_to_date(last) {
         true => beyond_log,
         false => last,
     };
     let latest = shared.core().latest;
     let mut configuration = BytesMut::with_capacity(latest.encoded_len());
     latest.encode(&mut configuration);
-    let held = shared.recovery_promise();
-    Ok(pb::RecoverReply {
+    let promised = shared.recovery_promise();
+let members = latest.members().into_iter();
+Ok(pb::RecoverReply {
         node: Some(shared.reference(shared.id)),
         cluster_id: wire::id_bytes(cluster_id.0),
         ends: convert::position(ends),
         commit_index: shared.core().commit,
         snapshot_index: shared.core().snapshot,
         configuration: configuration.freeze(),
-        members: latest
-            .members()
-            .into_iter()
-            .map(|node| shared.reference(node))
-            .collect(),
-        successor: held
-            .as_ref()
-            .map(|held| wire::id_bytes(held.successor.0))
-            .unwrap_or_default(),
-        source: held.as_ref().map(|held| shared.reference(held.source)),
-        begun: held.is_some_and(|held| held.stage == Stage::Begun),
+        members: members.map(|node| shared.reference(node)).collect(),
+successor: convert::cluster_bytes(promised.as_ref().map(|it| it.successor)),
+        source: promised.as_ref().map(|it| shared.reference(it.source)),
+        begun: promised.is_some_and(|promised| promised.stage == Stage::Begun),
     })
 }
 
-/// Lets the state machine apply the whole log and write its state into the data directory, and then ends the daemon.
-/// When the daemon starts again, the new cluster begins with that state. This is repeated until it succeeds, because
-/// a recovery that has begun cannot be withdrawn.
+/// Starts the task that begins the new cluster of a recovery. It lets the state machine apply the whole log and write its state into the
+/// data directory, and then ends the daemon. When the daemon starts again, the new cluster begins with that state. Writing is repeated
+/// until it succeeds, because a recovery that has begun cannot be withdrawn.
 pub fn carry_out(shared: &Arc<DaemonState>, snapshots: &Snapshots) {
     let (shared, snapshots) = (shared.clone(), snapshots.clone());
     tokio::spawn(async move {
-        shared.tell_core(Input::TakeWhole).await;
+        // From now on the whole log counts as committed.
+shared.tell_core(Input::TakeWhole).await;
         let Some(last) = shared.read_core(|raft, _| raft.last().index).await else {
             return; // The daemon is stopping, and continues at its next start.
         };

@@ -12,15 +12,15 @@ use crate::cluster::certificates;
 use crate::limits::CERTIFY_PAUSE;
 use crate::logging::{self, LevelHandle};
 use crate::node::directory;
-use crate::out_of_service::OutOfService;
+use crate::out_of_service::{Listeners, OutOfService};
 use crate::shared::DaemonState;
 
-/// If the node `id` needs a certificate, gets one, and answers only `status` until then.
+/// Gets the node `id` a certificate of its secure cluster, if it needs one. That is so if it has a join token and no certificate, or the
+/// certificate of an earlier id. It asks the other nodes until one signs, and meanwhile answers only `status`.
 pub async fn join(
     id: NodeId,
     config: &Arc<Config>,
-    places: (&std::net::TcpListener, &std::net::TcpListener),
-    level: LevelHandle,
+    listeners: &Listeners,
 ) -> anyhow::Result<()> {
     let token = &config.join_token;
     let applicant = match Secrets::read(&config.data_dir, token)? {
@@ -30,28 +30,17 @@ pub async fn join(
     };
     logging::set_pid(id);
     let addresses = directory::addresses(config).never_saved();
-    let shared = Arc::new(DaemonState::with_secrets(
-        None,
-        id,
-        0,
-        config.clone(),
-        addresses,
-    )?);
-    let standby = OutOfService {
-        shared: shared.clone(),
-        role: "no-certificate",
-        refusal: "this node has no certificate yet: ask another one, see its status",
-        why: Arc::default(),
-    };
-    let asks = async {
+    let no_boot = 0;
+let shared = DaemonState::with_secrets(None, id, no_boot, config.clone(), addresses)?;
+let refusal = "this node has no certificate yet: ask another one, see its status";
+let service = OutOfService::new(shared, "no-certificate", refusal);
+let asks = async {
         loop {
-            let (shown, request) = (&applicant.credential, applicant.request.clone());
-            let read = |reply: &_| applicant.file(id.0, reply);
-            match certificates::ask(&shared, shown, request, read).await {
+            match certificates::apply_for(&service.shared, &applicant).await {
                 Ok(file) => {
                     return certificates::write(&config.data_dir, NODE_FILE, file.text).await;
                 }
-                Err(reason) => standby.say(format!(
+                Err(reason) => service.say(format!(
                     "this node is new, and asks for the certificate that it needs to join: {reason:#}. If no node of the \
                      cluster is left, begin a new one on one machine: stop the node, raft-client secure init --data {}, start it",
                     config.data_dir.display()
@@ -60,5 +49,5 @@ pub async fn join(
             sleep(CERTIFY_PAUSE).await;
         }
     };
-    standby.serve_during(places, level, asks).await
+    service.serve_during(listeners, asks).await
 }

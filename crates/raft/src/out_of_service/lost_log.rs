@@ -35,24 +35,21 @@ use tokio::time::Instant;
 use crate::limits::{MAX_DISCOVERED, MEMORY_PAUSE};
 use crate::logging::{self, LevelHandle};
 use crate::node::directory::{self, FOLDER};
-use crate::out_of_service::OutOfService;
-use crate::out_of_service::taken_out;
+use crate::out_of_service::{Listeners, OutOfService, taken_out};
 use crate::peers::discover::{introducers, is_led};
 use crate::shared::{DaemonState, Ending};
 
 /// Whether this node has made promises and has no log. This creates no files, because the folder may still be mounted
 /// or put back.
-pub fn look(config: &Config) -> anyhow::Result<Option<MemoryLost>> {
+pub fn detect(config: &Config) -> anyhow::Result<Option<MemoryLost>> {
     let folder = RealDisk::read_only(config.data_dir.join(FOLDER));
     let ours = raft_disk::Identity::node_id_on(&folder)?;
     if ours.is_some() && ours == retired::read(&config.data_dir)? {
         // This folder is moved aside before anybody reads it.
         return Ok(None);
     }
-    Ok(witness::missing(
-        &folder,
-        directory::witness(config)?.as_ref(),
-    )?)
+    let witness = directory::witness(config)?;
+Ok(witness::missing(&folder, witness.as_ref())?)
 }
 
 /// What an attempt to open the log has found to be missing.
@@ -60,7 +57,7 @@ pub fn look(config: &Config) -> anyhow::Result<Option<MemoryLost>> {
 /// # Errors
 ///
 /// The error itself, if it has another reason.
-pub fn lost(error: anyhow::Error) -> Result<MemoryLost, anyhow::Error> {
+pub fn from_error(error: anyhow::Error) -> Result<MemoryLost, anyhow::Error> {
     let error = match error.downcast::<MemoryLost>() {
         Ok(lost) => return Ok(lost),
         Err(error) => error,
@@ -71,85 +68,67 @@ pub fn lost(error: anyhow::Error) -> Result<MemoryLost, anyhow::Error> {
     }
 }
 
-/// This node has lost its log. Waits until the whole node must start again, or until somebody stops it. Returns how the
-/// daemon must end.
+/// This node has lost its log, so its core must not run. Answers only `status`, until the log is back, the node may give up its id,
+/// or `shutdown` resolves. Returns how the daemon must end.
 pub async fn wait(
     lost: MemoryLost,
     config: &Arc<Config>,
-    places: (&std::net::TcpListener, &std::net::TcpListener),
-    level: LevelHandle,
+    listeners: &Listeners,
     shutdown: impl Future<Output = ()>,
 ) -> anyhow::Result<Ending> {
     logging::set_pid(lost.node_id);
-    let addresses = directory::addresses(config).never_saved();
-    let shared = Arc::new(DaemonState::new(
-        lost.node_id,
-        0,
-        config.clone(),
-        addresses,
-    )?);
+    let (no_boot, addresses) = (0, directory::addresses(config).never_saved());
+    let shared = DaemonState::new(lost.node_id, no_boot, config.clone(), addresses)?;
     shared.cluster.send_replace(Some(lost.cluster_id));
-    let standby = OutOfService {
-        shared: shared.clone(),
-        role: "no-memory",
-        refusal: "the log of this node is missing: ask another one, see its status",
-        why: Arc::default(),
-    };
-    let waiting = Waiting {
-        lost,
-        shared,
-        standby: &standby,
-    };
+    let refusal = "the log of this node is missing: ask another one, see its status";
+    let service = &OutOfService::new(shared, "no-memory", refusal);
+    let waiting = Waiting { lost, service };
     tokio::select! {
-        ending = standby.serve_during(places, level, waiting.run()) => ending,
+        ending = service.serve_during(listeners, waiting.run()) => ending,
         () = shutdown => Ok(Ending::Stopped),
     }
 }
 
 struct Waiting<'a> {
     lost: MemoryLost,
-    shared: Arc<DaemonState>,
-    standby: &'a OutOfService,
+    service: &'a OutOfService,
 }
 
 impl Waiting<'_> {
-    /// Looks again and again whether somebody has put the lost folder back, or whether the other nodes have a
-    /// leader without this one. In the second case this node gives up its id, and writes that down. If a person took
-    /// the node out, it writes that down instead. Returns how the daemon must end.
+    /// Looks once a second whether this node, which has lost its log, can stop waiting. Returns how the daemon must end:
+    ///
+    /// - The files in the folder of the log have changed: somebody has put it back. The daemon starts again.
+    /// - Most nodes say that a person took this one out. It stays out.
+    /// - Most nodes say that they have a leader without this one, and that leader takes it for dead by now. It gives up its id.
     async fn run(&self) -> anyhow::Result<Ending> {
-        let config = &self.shared.config;
+        let (config, id) = (&self.service.shared.config, self.lost.node_id);
         let folder = config.data_dir.join(FOLDER);
         let began = Instant::now();
-        let first = files(&folder).await?;
-        let mut before = first.clone();
+        let files_at_start = files(&folder).await?;
+        let mut files_before = files_at_start.clone();
         loop {
             let answers = self.ask_others().await;
-            let ours: Vec<_> = answers.iter().filter(|it| self.lost.concerns(it)).collect();
-            let led = most(&ours, |it| self.lost.may_begin_anew(Some(*it)));
-            let now = files(&folder).await?;
-            if now != first {
-                // Somebody may still be copying files.
-                if now == before {
+            let of_our_cluster: Vec<_> = answers.iter().filter(|it| self.lost.concerns(it)).collect();
+            let are_led = most(&of_our_cluster, |it| self.lost.may_begin_anew(Some(*it)));
+            let files_now = files(&folder).await?;
+            if files_now != files_at_start {
+                // While the files still change, somebody may be copying them.
+                if files_now == files_before {
                     let what = format!("there is something else in {} now", folder.display());
                     return Ok(Ending::Again(what));
                 }
-            } else if most(&ours, |it| self.lost.stays_out(it)) {
-                let id = self.lost.node_id;
+            } else if most(&of_our_cluster, |it| self.lost.stays_out(it)) {
                 taken_out::write(config.clone(), id).await?;
                 let sentence = format!("a person took node {id} out of this cluster");
                 return Ok(Ending::TakenOut(sentence));
-            } else if led && began.elapsed() >= config.dead_server_timeout {
-                let id = self.lost.node_id;
-                let config = config.clone();
-                tokio::task::spawn_blocking(move || directory::retire(&config, id)).await??;
-                return Ok(Ending::Retired(format!(
-                    "{}, and the other nodes go on without {id}",
-                    self.lost
-                )));
+            } else if are_led && began.elapsed() >= config.dead_server_timeout {
+                directory::retire_async(config.clone(), id).await?;
+                let sentence = format!("{}, and the other nodes go on without {id}", self.lost);
+                return Ok(Ending::Retired(sentence));
             }
-            let other = answers.iter().filter(|it| it.is_led && !led);
-            self.say(led, other.filter_map(|it| it.cluster_id).next());
-            before = now;
+            let led_elsewhere = answers.iter().filter(|it| it.is_led && !are_led);
+            self.say(are_led, led_elsewhere.filter_map(|it| it.cluster_id).next());
+            files_before = files_now;
             tokio::time::sleep(MEMORY_PAUSE).await;
         }
     }
@@ -164,10 +143,10 @@ impl Waiting<'_> {
                 "the nodes that answer belong to cluster {other}, and this one to {}. If that cluster took the place of \
                  this one, stop this node, remove its data directory {}, and start it: it joins as a new node",
                 self.lost.cluster_id,
-                self.shared.config.data_dir.display()
+                self.service.shared.config.data_dir.display()
             ),
         };
-        self.standby.say(format!(
+        self.service.say(format!(
             "{}. Without it this node neither votes nor stores entries. Put the folder back, or mount its volume. If \
              the folder is lost for good, wait: once the other nodes have a leader, this node joins them as a new one \
              ({so_far})",
@@ -178,15 +157,15 @@ impl Waiting<'_> {
     /// What the other nodes know now of the cluster and of this node. The introducers are asked, too, because after a
     /// recovery `member` hears nobody of the old cluster.
     async fn ask_others(&self) -> Vec<Answer> {
-        let book = &self.shared.addresses;
-        let others = book.nodes().into_iter();
-        let others = others.filter(|node| *node != self.shared.id);
-        let known = others.map(|node| book.all_of(node));
-        let named = introducers(&self.shared).await.into_iter();
-        let places = known.chain(named.map(|place| vec![place]));
-        let asked = places
+        let shared = &self.service.shared;
+let others = shared.addresses.nodes().into_iter();
+let others = others.filter(|node| *node != shared.id);
+let known = others.map(|node| shared.addresses.all_of(node));
+let named = introducers(shared).await.into_iter();
+        let addresses = known.chain(named.map(|address| vec![address]));
+        let asked = addresses
             .take(MAX_DISCOVERED)
-            .map(|places| async move { is_led(&self.shared, &places).await });
+            .map(|addresses| async move { is_led(shared, &addresses).await });
         let answers = futures_util::future::join_all(asked).await;
         // An introducer may be asked twice, and counts once.
         let by_node: BTreeMap<NodeId, Answer> = answers.into_iter().flatten().collect();

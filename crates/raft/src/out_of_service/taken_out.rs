@@ -35,13 +35,13 @@ pub async fn write(config: Arc<Config>, node: NodeId) -> anyhow::Result<()> {
 
 /// A person wants this node back: it gives up its id, and the whole node must start again.
 pub async fn come_back(config: Arc<Config>, node: NodeId) -> anyhow::Result<Ending> {
-    tokio::task::spawn_blocking(move || directory::retire(&config, node)).await??;
+    directory::retire_async(config, node).await?;
     let sentence = format!("a person had taken node {node} out, and wants it back");
     Ok(Ending::Retired(sentence))
 }
 
-/// A person has taken this node out of its cluster. Answers only `status`, until the person removes the file
-/// `marker`, or the daemon is told to stop.
+/// A person has taken this node out of its cluster, and the file `marker` says so. Answers only `status` on the port `rpc`, until the
+/// person removes that file or `shutdown` resolves. Returns how the daemon must end.
 pub async fn wait(
     node: NodeId,
     marker: &Path,
@@ -50,24 +50,17 @@ pub async fn wait(
     shutdown: impl Future<Output = ()>,
 ) -> anyhow::Result<Ending> {
     logging::set_pid(node);
-    let addresses = directory::addresses(config);
-    let shared = Arc::new(DaemonState::new(node, 0, config.clone(), addresses)?);
+    let (no_boot, addresses) = (0, directory::addresses(config));
+let shared = DaemonState::new(node, no_boot, config.clone(), addresses)?;
     let sentence = format!(
         "a person took this node out of its cluster, and it stays out. To bring it back, as a new node, remove the \
          file {}",
         marker.display()
     );
-    let standby = OutOfService {
-        shared,
-        role: ROLE,
-        refusal: REFUSAL,
-        why: Arc::default(),
-    };
-    standby.say(sentence.clone());
-    // `member` is not asked, because it would tell the other nodes that this `raft` runs.
-    let (_nobody, view) = watch::channel(Arc::new(MemberView::default()));
-    let (over, done) = watch::channel(());
-    let mut server = standby.serve(standby.service(view), rpc, done).await?;
+    let service = OutOfService::new(shared, ROLE, REFUSAL);
+    service.say(sentence.clone());
+    // Not `serve_during`: that speaks to `member`, which would tell the other nodes that this `raft` runs.
+    let server = service.serve(rpc).await?;
     let wanted_back = async {
         while marker.exists() {
             tokio::time::sleep(WANTED_INTERVAL).await;
@@ -78,9 +71,6 @@ pub async fn wait(
         ending = wanted_back => ending,
         () = shutdown => Ok(Ending::TakenOut(sentence)),
     };
-    drop(over);
-    if tokio::time::timeout(FAREWELL, &mut server).await.is_err() {
-        server.abort();
-    }
+    service.close(server).await;
     ending
 }

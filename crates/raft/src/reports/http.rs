@@ -28,8 +28,8 @@ struct Pages {
     level: LevelHandle,
 }
 
-/// All web pages of the daemon. `raft` knows the status of this node. `not_ready` returns why requests are not served here, or
-/// None.
+/// The pages on the daemon's HTTP port: `/livez`, `/readyz`, `/metrics` and `/log-level`. `raft` is the gRPC service, which knows the
+/// status of this node. `not_ready` returns why requests are not served here, or None.
 pub fn router<F>(
     shared: Arc<DaemonState>,
     raft: Arc<impl Raft>,
@@ -39,11 +39,11 @@ pub fn router<F>(
 where
     F: Future<Output = Option<String>> + Send + 'static,
 {
-    let measured = shared.clone();
+    let for_metrics = shared.clone();
     let metrics_page = move || {
-        let (shared, raft) = (measured.clone(), raft.clone());
+        let (shared, raft) = (for_metrics.clone(), raft.clone());
         async move {
-            // It always answers.
+            // `status` never fails.
             let status = raft.status(tonic::Request::new(StatusRequest {})).await;
             let status = status.map(tonic::Response::into_inner);
             let kind = "application/openmetrics-text; version=1.0.0; charset=utf-8";
@@ -51,12 +51,10 @@ where
             ([("content-type", kind)], text)
         }
     };
-    Router::new()
+    let ready_page = move || async move { readyz(not_ready().await) };
+Router::new()
         .route("/livez", get(async || "the daemon runs\n"))
-        .route(
-            "/readyz",
-            get(move || async move { readyz(not_ready().await) }),
-        )
+        .route("/readyz", get(ready_page))
         .route("/metrics", get(metrics_page))
         .route("/log-level", put(log_level))
         .layer(DefaultBodyLimit::max(MAX_BODY_BYTES))
@@ -108,10 +106,8 @@ fn metrics(shared: &DaemonState, status: &StatusReply) -> String {
     };
     let (leads, has_leader) = (core.role == RoleName::Leader, core.leader.is_some());
     let (voters, learners) = (core.latest.voters.len(), core.latest.learners.len());
-    let (is_open, alarms) = (
-        machine.queries.is_some(),
-        Survey::of_one(status.clone()).alarms.len(),
-    );
+    let machine_answers = machine.queries.is_some();
+let alarms = Survey::of_one(status.clone()).alarms.len();
     gauge("term", "Current term", core.term);
     gauge("is_leader", "1 while this node leads", leads.into());
     gauge("has_leader", "1 while a leader is known", has_leader.into());
@@ -121,7 +117,7 @@ fn metrics(shared: &DaemonState, status: &StatusReply) -> String {
     let help = "Applied by the state machine";
     gauge("applied_index", help, machine.applied);
     let help = "1 while the state machine answers";
-    gauge("state_machine_open", help, is_open.into());
+    gauge("state_machine_open", help, machine_answers.into());
     let help = "Voters in the latest configuration";
     gauge("voters", help, voters as u64);
     gauge("learners", "Learners in it", learners as u64);
@@ -132,11 +128,8 @@ fn metrics(shared: &DaemonState, status: &StatusReply) -> String {
     let help = "MaxLogBytes: writes are refused when the log has reached it";
     gauge("max_log_bytes", help, status.max_log_bytes);
     if let Some((free, _)) = RealDisk::read_only(&shared.config.data_dir).room() {
-        gauge(
-            "disk_free_bytes",
-            "What is free on the disk of DataDir",
-            free,
-        );
+        let help = "What is free on the disk of DataDir";
+gauge("disk_free_bytes", help, free);
     }
     gauge("boot", "Starts of raft on this data directory", shared.boot);
     text += &config::build_info("leeky_raft");

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use raft_core::{Configuration, NodeId, RoleName};
+use raft_core::{Configuration, NodeId, PeerView, RoleName};
 
 use crate::shared::DaemonState;
 use crate::shared::inbox::Inspection;
@@ -49,14 +49,9 @@ impl Facts {
         let leads = core.role == RoleName::Leader;
         let patience = shared.config.elect_timeout_max;
         let voters = inspection.filter(|_| leads).map(|inspection| {
-            let answers = |node: NodeId| {
-                node == shared.id
-                    || inspection
-                        .peers
-                        .get(&node)
-                        .is_some_and(|peer| inspection.now.since(peer.last_contact) < patience)
-            };
-            count(&core.latest, answers)
+            let is_recent = |peer: &PeerView| inspection.now.since(peer.last_contact) < patience;
+let answers = |node| node == shared.id || inspection.peers.get(&node).is_some_and(is_recent);
+count(&core.latest, answers)
         });
         Facts {
             stopping: *shared.stopping.borrow(),
@@ -67,18 +62,19 @@ impl Facts {
             voters,
             quarantine: machine.quarantine,
             machine_answers: machine.queries.is_some(),
-            // A state machine without data on a disk starts from the beginning.
+            // Both the state machine and the session table (`recorded`) must have come so far. After a restart they may differ.
             applied: machine.applied.min(machine.recorded),
             committed: core.commit,
             usual_lag: shared.config.max_batch_entries as u64,
         }
     }
 
-    /// Why requests are not served here. None: as far as this node knows, they are.
+    /// Why this node serves no requests: the first reason that applies, as a sentence. None: as far as it knows, it serves them.
     pub fn why_not(&self) -> Option<String> {
         let sentence = match self {
             _ if self.stopping => "the daemon is stopping".to_owned(),
-            _ if !self.in_cluster => match self.founding.split_once(": ") {
+            // `founding` has the form "stage: reason".
+_ if !self.in_cluster => match self.founding.split_once(": ") {
                 Some((_, why)) => format!("this node belongs to no cluster yet: {why}"),
                 None => "this node belongs to no cluster yet".to_owned(),
             },
@@ -87,8 +83,8 @@ impl Facts {
                                       majority of the voters are up and reach each other"
                     .to_owned()
             }
-            Facts {
-                voters: Some((answering, voters, false)),
+            // `false`: those that answer are no majority.
+Facts { voters: Some((answering, voters, false)),
                 ..
             } => format!(
                 "there is no majority: {answering} of {voters} voters answer the leader, itself included"

@@ -9,12 +9,13 @@ use raft_core::{Configuration, FIRST_VERSION, NodeId, RoleName, Version};
 use serde_json::Value;
 use wire::raft as pb;
 
+use crate::convert::{millis, millis_u32};
 use crate::cluster::membership::MemberView;
 use crate::cluster::recovery;
 use crate::locked;
 use crate::reports::readiness::Facts;
 use crate::shared::DaemonState;
-use crate::shared::credentials::ending;
+use crate::shared::credentials::expiry_warnings;
 use crate::shared::inbox::Inspection;
 
 /// A new leader names no node that has not reported any version yet before it has led for so long.
@@ -24,7 +25,7 @@ const REPORTS_PATIENCE: Duration = Duration::from_secs(10);
 const CLOCK_OFF_MS: u64 = 60_000;
 
 /// A cluster from before `Insecure` goes on as it is.
-const NOT_MEANT: &str = "whoever reaches this node over the network may do everything, and nobody has said that this is wanted. \
+const OPEN_WARNING: &str = "whoever reaches this node over the network may do everything, and nobody has said that this is wanted. \
                          Make the cluster secure (raft-client secure init --help); or, if you trust everybody on that network, set \
                          LEEKY_INSECURE=true in the environment of all nodes. Without that, a node with an empty data \
                          directory starts only while one of its Introducers answers";
@@ -42,11 +43,11 @@ pub async fn status(shared: &DaemonState, view: &MemberView) -> pb::StatusReply 
     alarms.extend(inspection.as_ref().and_then(|it| newer_version(shared, it)));
     alarms.extend(inspection.iter().flat_map(|it| wrong_dates(shared, it)));
     if shared.leads() {
-        alarms.extend(ending(&shared.agreement.borrow(), wire::unix_ms()));
+        alarms.extend(expiry_warnings(&shared.agreement.borrow(), wire::unix_ms()));
         alarms.extend(shared.securing_progress());
     }
-    pb::StatusReply {
-        node: Some(shared.reference(shared.id)),
+    let plain_callers = shared.plain_callers();
+pb::StatusReply { node: Some(shared.reference(shared.id)),
         cluster_id: shared.cluster_bytes(),
         role: role(core.role).to_owned(),
         term: core.term,
@@ -67,18 +68,14 @@ pub async fn status(shared: &DaemonState, view: &MemberView) -> pb::StatusReply 
         snapshot_index: core.snapshot,
         log_format: core.log_format,
         not_serving: not_serving.unwrap_or_default(),
-        leader_for_ms: whole_ms(core.led_since.elapsed()),
+        leader_for_ms: millis(core.led_since.elapsed()),
         log_bytes: core.log_bytes,
         max_log_bytes: shared.config.max_log_bytes,
-        disk_ms: u32::try_from(whole_ms(sync.unwrap_or_default())).unwrap_or(u32::MAX),
+        disk_ms: millis_u32(sync.unwrap_or_default()),
         recovered: recovery::what_was_done(shared).unwrap_or_default(),
         takes_no_part: recovery::stands_aside(shared),
         is_open: is_open(shared),
-        plain_callers: shared
-            .plain_callers()
-            .iter()
-            .map(IpAddr::to_string)
-            .collect(),
+        plain_callers: plain_callers.iter().map(IpAddr::to_string).collect(),
     }
 }
 
@@ -97,7 +94,8 @@ pub fn hex(id: &[u8]) -> String {
     id.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// What is known about each member, and about all other nodes that are known and were not removed.
+/// One row of `status` for each member, and for each other node that gossip (`view`) knows and that was not removed. The progress of a
+/// node is known only on the leader, from `inspection`, and is 0 elsewhere.
 fn nodes(
     shared: &DaemonState,
     configuration: &Configuration,
@@ -120,7 +118,7 @@ fn nodes(
             standing: standing.to_owned(),
             health: view.health(node).to_owned(),
             match_index: peer.map_or(0, |(peer, _)| peer.match_index),
-            contact_ms_ago: peer.map_or(0, |(peer, now)| whole_ms(now.since(peer.last_contact))),
+            contact_ms_ago: peer.map_or(0, |(peer, now)| millis(now.since(peer.last_contact))),
             is_unheard: peer.is_some_and(|(peer, _)| !peer.answered),
             applied_index: peer.map_or(0, |(peer, _)| peer.health.applied_index),
         }
@@ -133,17 +131,15 @@ fn is_open(shared: &DaemonState) -> bool {
     *shared.hears_plain_text.borrow() && shared.config.is_open_to_network()
 }
 
-/// The alarms of this daemon, and what `member` reports that a person should know.
+/// All alarms of this node, as sentences: those that the tasks of this daemon have raised, those of the daemon `member` (from `view`),
+/// and a warning if the node is open to the network although nobody has said that this is wanted.
 fn alarms(shared: &DaemonState, configuration: &Configuration, view: &MemberView) -> Vec<String> {
     let mut alarms = shared.alarms();
     if view.member_is_silent() {
         alarms.push("the member daemon beside this node does not answer".to_owned());
     }
     // A single node that has a cluster of its own need not wait for others.
-    let alone = configuration
-        .members()
-        .iter()
-        .all(|node| *node == shared.id);
+    let alone = configuration.members().iter().all(|it| *it == shared.id);
     if !view.waits_for.is_empty() && (shared.cluster_id().is_none() || !alone) {
         alarms.push(view.waits_for.clone());
     }
@@ -152,12 +148,13 @@ fn alarms(shared: &DaemonState, configuration: &Configuration, view: &MemberView
     }
     // It may stay for long, so it comes after all others.
     if is_open(shared) && !shared.config.insecure {
-        alarms.push(NOT_MEANT.to_owned());
+        alarms.push(OPEN_WARNING.to_owned());
     }
     alarms
 }
 
-/// If nodes hold up a newer version of the state machine, the leader names them (rule: version in force).
+/// A newer version of the state machine comes into force only when all nodes can run it (rule: version in force). If some nodes hold
+/// that up, this is a sentence that names them. Only the leader knows the versions of its peers.
 fn newer_version(shared: &DaemonState, inspection: &Inspection) -> Option<String> {
     let peers = inspection.peers.iter();
     let highest = peers.map(|(node, peer)| (*node, peer.health.versions.highest));
@@ -165,12 +162,11 @@ fn newer_version(shared: &DaemonState, inspection: &Inspection) -> Option<String
     let highest: Vec<(NodeId, Version)> = highest.chain([own]).collect();
     let newest = highest.iter().map(|(_, version)| *version).max()?;
     let in_force = shared.machine.borrow().version.max(FIRST_VERSION);
-    let may_be_old = shared.core().led_since.elapsed() >= REPORTS_PATIENCE;
+    // Version 0 means that a node has reported none. After a while that is taken for an old program.
+let may_be_old = shared.core().led_since.elapsed() >= REPORTS_PATIENCE;
     let holds_up = |version: Version| version < newest && (version > 0 || may_be_old);
     let nodes = highest.iter().filter(|(_, version)| holds_up(*version));
-    let names: Vec<String> = nodes
-        .map(|(node, _)| shared.reference(*node).name)
-        .collect();
+    let names: Vec<_> = nodes.map(|(it, _)| shared.reference(*it).name).collect();
     (newest > in_force && !names.is_empty()).then(|| {
         let names = names.join(", ");
         format!(
@@ -180,8 +176,9 @@ fn newer_version(shared: &DaemonState, inspection: &Inspection) -> Option<String
     })
 }
 
-/// If the date of the log stands still because it is later than the clocks of most voters show, the leader says how to set it
-/// back. It also names each voter whose clock differs (rule: dates).
+/// The leader's warnings about clocks (rule: dates). Entries carry a date (`date_ms`), which follows the clocks of most voters
+/// (`by_clocks_ms`), but never goes back. There is one warning for each voter whose clock is far off (0: it has reported none), and one
+/// if the date stands still because the clocks were set back.
 fn wrong_dates(shared: &DaemonState, inspection: &Inspection) -> Vec<String> {
     let Some((date_ms, by_clocks_ms)) = inspection.date_ms else {
         return Vec::new();
@@ -210,9 +207,6 @@ fn wrong_dates(shared: &DaemonState, inspection: &Inspection) -> Vec<String> {
     sentences
 }
 
-fn whole_ms(time: Duration) -> u64 {
-    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
-}
 
 fn role(role: RoleName) -> &'static str {
     match role {

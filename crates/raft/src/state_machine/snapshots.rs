@@ -30,6 +30,7 @@ use tokio::time::Instant;
 use tonic::Streaming;
 use wire::state_machine as machine;
 
+use crate::joined;
 use crate::limits::{
     KEPT_FOR_OTHERS, MAX_SAVES, MAX_SNAPSHOT_CHUNK_BYTES, MAX_SNAPSHOT_STREAMS,
     SNAPSHOT_CHUNK_DEADLINE, SNAPSHOT_PARTS,
@@ -311,11 +312,6 @@ impl Log for Snapshots {
     }
 }
 
-/// The result of work on a thread that may block, with a sentence as its error.
-async fn joined<T, E: Display>(work: JoinHandle<Result<T, E>>) -> Result<T, String> {
-    let done = work.await.map_err(|error| error.to_string())?;
-    done.map_err(|error| error.to_string())
-}
 
 /// Checks the chunks of the state machine, and hands them to the thread that writes them.
 async fn pass_on(

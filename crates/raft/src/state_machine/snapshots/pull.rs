@@ -10,7 +10,8 @@ use tonic::transport::Channel;
 use wire::raft as pb;
 use wire::raft::peer_client::PeerClient;
 
-use super::{Snapshots, joined};
+use super::{Snapshots};
+use crate::joined;
 use crate::convert;
 use crate::limits::{
     CONNECT_DEADLINE, DISCOVER_DEADLINE, MAX_SNAPSHOT_BYTES, SNAPSHOT_PART_DEADLINE,

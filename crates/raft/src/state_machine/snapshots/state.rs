@@ -14,7 +14,8 @@ use raft_disk::{
 use tokio::sync::oneshot;
 use tokio::task::spawn_blocking;
 
-use super::{Snapshots, Taken, joined};
+use super::{Snapshots, Taken};
+use crate::joined;
 use crate::locked;
 
 /// The state is written in this folder of the data directory. Any file in it may be removed.
