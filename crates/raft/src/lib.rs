@@ -137,7 +137,6 @@ fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-
 /// Waits for work on another thread. Its error, or its panic, becomes a sentence.
 async fn joined<T, E: Display>(work: JoinHandle<Result<T, E>>) -> Result<T, String> {
     let done = work.await.map_err(|error| error.to_string())?;

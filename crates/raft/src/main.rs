@@ -33,7 +33,7 @@ const TAKEN_OUT: u8 = 76;
 fn main() -> ExitCode {
     output::run(|| {
         // In the Go program that this one began as, this variable made the same program a client.
-if std::env::var_os("CLIENT").is_some_and(|client| client != "0" && !client.is_empty()) {
+        if std::env::var_os("CLIENT").is_some_and(|client| client != "0" && !client.is_empty()) {
             let words: Vec<_> = std::env::args().skip(1).collect();
             let words = words.join(" ");
             let sentence = format!("raft is only the daemon now. Say: raft-client entry {words}");

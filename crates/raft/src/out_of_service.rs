@@ -9,22 +9,20 @@ pub mod taken_out;
 
 use std::sync::{Arc, Mutex};
 
-use tonic_health::server::HealthReporter;
-use tokio_util::sync::CancellationToken;
-use tokio::task::JoinHandle;
 use anyhow::Context as _;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
+use tokio::task::JoinHandle;
 use tokio_stream::wrappers::ReceiverStream;
+use tokio_util::sync::CancellationToken;
 use tonic::server::NamedService as _;
 use tonic::service::Routes;
 use tonic::{Request, Response, Status, Streaming};
+use tonic_health::server::HealthReporter;
 use wire::listen::Routers;
 use wire::raft::raft_server::{Raft, RaftServer};
 use wire::raft::{self as pb, ErrorKind};
-use wire::status::kind_status;
 
-use crate::shared::securing::bare_status;
 use crate::clients::access;
 use crate::clients::web;
 use crate::cluster::certificates;
@@ -34,6 +32,7 @@ use crate::locked;
 use crate::logging::LevelHandle;
 use crate::reports::http;
 use crate::reports::status;
+use crate::shared::securing::bare_status;
 use crate::shared::{DaemonState, Ending};
 
 /// The two ports of the daemon, which it has taken at its start.
@@ -136,7 +135,10 @@ impl OutOfService {
     }
 
     /// Starts a task that serves the port for clients, until [`OutOfService::close`]. Health checks hear "not serving".
-    async fn serve(self: &Arc<Self>, rpc: &std::net::TcpListener) -> anyhow::Result<JoinHandle<()>> {
+    async fn serve(
+        self: &Arc<Self>,
+        rpc: &std::net::TcpListener,
+    ) -> anyhow::Result<JoinHandle<()>> {
         let rpc = TcpListener::from_std(rpc.try_clone().context("cannot listen")?)?;
         let (health, health_service) = tonic_health::server::health_reporter();
         for service in ["", RaftServer::<Self>::NAME] {

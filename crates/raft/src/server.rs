@@ -19,14 +19,13 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use tonic::service::Routes;
 use wire::introducers::find_open_cluster;
-use wire::listen::{Routers, descriptors};
+use wire::listen::descriptors;
 use wire::raft::certificates_server::CertificatesServer;
 use wire::raft::peer_server::PeerServer;
 use wire::raft::raft_server::RaftServer;
 use wire::raft::{self as pb, Role};
 use wire::tls::newcomers::Secrets;
 
-use crate::clients::access;
 use crate::clients::certify::CertificateService;
 use crate::clients::gossip_key;
 use crate::clients::securing;
@@ -115,8 +114,6 @@ pub fn run(config: Config) -> anyhow::Result<Ending> {
     ending
 }
 
-
-
 /// The life of the daemon: takes its ports and its data directory, gets a certificate if it needs one, opens the log, and serves.
 /// Returns when `shutdown` resolves, which it may at each of these steps, or when the daemon must end by itself.
 async fn run_until(
@@ -171,7 +168,9 @@ async fn run_until(
 /// it waits here until that has changed.
 async fn prepare(
     config: &Arc<Config>,
-    level: LevelHandle, mut shutdown: Pin<&mut impl Future<Output = ()>>, ) -> anyhow::Result<ControlFlow<Ending, (Directory, Option<NodeId>, Listeners)>> {
+    level: LevelHandle,
+    mut shutdown: Pin<&mut impl Future<Output = ()>>,
+) -> anyhow::Result<ControlFlow<Ending, (Directory, Option<NodeId>, Listeners)>> {
     tokio::select! {
         () = wire::await_address(config.bind_ip, |sentence| say!(warn, "SELF", "{sentence}")) => {}
         () = shutdown.as_mut() => return Ok(Break(Ending::Stopped)),
@@ -199,7 +198,11 @@ async fn prepare(
     };
     let directory = match directory {
         Ok(directory) => directory,
-        Err(lost) => return Ok(Break(lost_log::wait(lost, config, &listeners, shutdown).await?)),
+        Err(lost) => {
+            return Ok(Break(
+                lost_log::wait(lost, config, &listeners, shutdown).await?,
+            ));
+        }
     };
     if let Some(ending) = recovery::continue_at_start(config, directory.node_id()?)? {
         return Ok(Break(ending));
@@ -212,7 +215,7 @@ async fn prepare(
         },
     };
     // A person has put a saved snapshot here. Only a node that may found a cluster may begin one with it.
-if let Some(snapshot) = directory.to_restore(config)? {
+    if let Some(snapshot) = directory.to_restore(config)? {
         tokio::select! {
             allowed = founding::may_restore(config, &snapshot) => allowed?,
             () = shutdown => return Ok(Break(Ending::Stopped)),
@@ -242,7 +245,11 @@ async fn open_or_repair(
             Err(error) => error,
         };
         let error = match lost_log::from_error(error) {
-            Ok(lost) => return Ok(Break(lost_log::wait(lost, config, listeners, shutdown).await?)),
+            Ok(lost) => {
+                return Ok(Break(
+                    lost_log::wait(lost, config, listeners, shutdown).await?,
+                ));
+            }
             Err(error) => error,
         };
         tokio::select! {
@@ -261,13 +268,11 @@ async fn listen(config: &Config, port: u16, key: &str) -> anyhow::Result<std::ne
     Ok(listener.into_std()?)
 }
 
-
 struct Daemon {
     shared: Arc<DaemonState>,
     clients: Arc<ClientService>,
     peers: PeerService,
     disk: Disk,
-    
 }
 
 impl Daemon {
@@ -275,7 +280,8 @@ impl Daemon {
     /// when the log began to open.
     fn start(
         config: Arc<Config>,
-        directory: &Directory, opened: Opened,
+        directory: &Directory,
+        opened: Opened,
         began: Instant,
     ) -> anyhow::Result<Daemon> {
         let (identity, recovered) = (opened.identity, opened.recovered);
@@ -322,7 +328,6 @@ impl Daemon {
             peers: PeerService::new(shared.clone(), snapshots, disk.clone()),
             disk,
             shared,
-            
         })
     }
 
@@ -391,7 +396,8 @@ impl Daemon {
             .add_service(clients)
             .add_service(peers);
         let (shared, raft) = (&self.shared, self.clients.clone());
-serve_rpc(shared, listener, routes, raft, health, pending()) }
+        serve_rpc(shared, listener, routes, raft, health, pending())
+    }
 
     /// Stops the daemon after a signal. If `LeaveOnTerminate` is set, the node leaves the cluster for good. Otherwise it tells the leader that
     /// it stops, or hands over if it leads. Then it stops the driver, and answers the clients that wait. Returns how the daemon ends.
@@ -412,8 +418,8 @@ serve_rpc(shared, listener, routes, raft, health, pending()) }
         self.clients.tell_waiting_clients().await;
         self.clients.wait_for_watches().await;
         // A node that has left takes a new id at its next start.
-let (config, id) = (&self.shared.config, self.shared.id);
-if left && let Err(error) = directory::retire_async(config.clone(), id).await {
+        let (config, id) = (&self.shared.config, self.shared.id);
+        if left && let Err(error) = directory::retire_async(config.clone(), id).await {
             return Ending::Failed(format!("{error:#}"));
         }
         if let Some(Ending::TakenOut(sentence)) = &*self.shared.ending.borrow() {
@@ -438,7 +444,7 @@ if left && let Err(error) = directory::retire_async(config.clone(), id).await {
             }
             Ok(Err(status)) => {
                 let reason = status.message();
-say!(warn, "SELF", "not removed, stays a voter: {reason}");
+                say!(warn, "SELF", "not removed, stays a voter: {reason}");
                 false
             }
             Err(_) => {
@@ -447,7 +453,6 @@ say!(warn, "SELF", "not removed, stays a voter: {reason}");
             }
         }
     }
-
 }
 
 /// Fills the state that all tasks share with what is on the disk: the addresses of other nodes, the newest configuration, the

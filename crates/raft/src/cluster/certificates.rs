@@ -211,7 +211,8 @@ async fn take_gossip_keys(
     let keys = match secrets.gossip_keys_with(&agreed) {
         Some(keys) if is_outdated => keys,
         _ if is_outdated || is_cut_off => {
-            let (credential, request) = (identity.credential.to_signers(), CertifyRequest::default());
+            let (credential, request) =
+                (identity.credential.to_signers(), CertifyRequest::default());
             let read = |reply: &CertifyReply| secrets.newer_gossip_keys(reply, &agreed);
             match ask(shared, &credential, request, read).await {
                 Ok(keys) if keys.is_empty() => {
@@ -252,15 +253,18 @@ async fn renew(
     };
     let newer = match &*present {
         // Only a certificate that is still valid gets the key.
-Secrets::Node(file) if is_voter && !identity.left().is_zero() => {
+        Secrets::Node(file) if is_voter && !identity.left().is_zero() => {
             let (credential, request) = (&identity.credential, CertifyRequest::default());
-            let authority = ask(shared, credential, request, |reply| file.authority_in(reply)).await?;
+            let authority = ask(shared, credential, request, |reply| {
+                file.authority_in(reply)
+            })
+            .await?;
             write(data, AUTHORITY_FILE, authority.text()).await?;
             Arc::new(Secrets::Authority(Box::new(authority)))
         }
         Secrets::Node(file) if is_due => {
             let no_token = "";
-let file = apply_for(shared, &file.applicant(no_token)?).await?;
+            let file = apply_for(shared, &file.applicant(no_token)?).await?;
             write(data, NODE_FILE, file.text.clone()).await?;
             Arc::new(Secrets::Node(file))
         }

@@ -119,7 +119,10 @@ impl FoundingFacts {
         if !self.is_first_introducer {
             return FoundingStep::Wait("only the first introducer of the list may found a cluster");
         }
-        let Some(since) = self.empty_node_seen_at.map(|first| now.saturating_sub(first)) else {
+        let Some(since) = self
+            .empty_node_seen_at
+            .map(|first| now.saturating_sub(first))
+        else {
             return FoundingStep::Wait(
                 "waiting for a second empty node before a cluster is founded",
             );
@@ -168,7 +171,9 @@ pub async fn run(shared: Arc<DaemonState>, mut view: watch::Receiver<Arc<MemberV
                 shared.send_to_core(found).await;
             }
             FoundingStep::Found { .. } => {}
-            FoundingStep::Joining => show(&shared, "joining", "waiting to be taken in", &mut logged),
+            FoundingStep::Joining => {
+                show(&shared, "joining", "waiting to be taken in", &mut logged)
+            }
             FoundingStep::Wait(why) => show(&shared, "lobby", why, &mut logged),
         }
         // Answers of other nodes, or time alone, may still change the decision.

@@ -18,8 +18,8 @@ use wire::member::{self as pb, MemberState};
 
 use crate::convert;
 use crate::limits::{
-    CONNECT_DEADLINE, MAX_MESSAGE_BYTES, MEMBER_PAUSE_MAX, MEMBER_PAUSE_MIN, MEMBER_DEADLINE, MEMBER_PATIENCE,
-    MEMBER_REMINDER,
+    CONNECT_DEADLINE, MAX_MESSAGE_BYTES, MEMBER_DEADLINE, MEMBER_PATIENCE, MEMBER_PAUSE_MAX,
+    MEMBER_PAUSE_MIN, MEMBER_REMINDER,
 };
 use crate::locked;
 use crate::net;
@@ -72,8 +72,6 @@ impl MemberView {
         self.nodes.get(&node).map_or("unknown", |it| it.health)
     }
 }
-
-
 
 /// Where `member` listens.
 fn addresses(config: &Config) -> Vec<SocketAddr> {
@@ -247,7 +245,7 @@ impl Subscriber {
             ..MemberView::default()
         };
         // Strangers are members of other clusters.
-let heard = reply.strangers.iter().map(|one| one.address.clone());
+        let heard = reply.strangers.iter().map(|one| one.address.clone());
         *locked(&self.shared.others.strangers) = heard.collect();
         let (mut must_save, members) = (false, self.shared.core().latest);
         for node in reply.member_map {

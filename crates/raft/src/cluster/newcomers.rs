@@ -86,7 +86,7 @@ impl Newcomers {
     /// never answers. A node whose disk is empty, or of the cluster `ours`, moves to `answered`.
     async fn ask(&mut self, shared: &DaemonState, ours: ClusterId) {
         let attempts = self.attempts.iter();
-let mut next: Vec<_> = attempts.map(|(node, count)| (*count, *node)).collect();
+        let mut next: Vec<_> = attempts.map(|(node, count)| (*count, *node)).collect();
         next.sort_unstable();
         next.truncate(MAX_DISCOVERED);
         let answers = next.iter().map(|(_, node)| discover(shared, *node));

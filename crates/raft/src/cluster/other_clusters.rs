@@ -114,7 +114,7 @@ async fn search(
             let answers = futures_util::future::join_all(answers).await;
             for (address, disk) in answers.into_iter().flatten() {
                 let newest_of_ours = disk.ended.iter().rfind(|ended| ended.cluster == ours);
-found.ended.extend(newest_of_ours);
+                found.ended.extend(newest_of_ours);
                 if disk.cluster.is_some_and(|theirs| theirs != ours) {
                     found.others.insert(address, disk);
                 } else if ask_all && disk.cluster.is_some() {

@@ -36,8 +36,8 @@ use tokio::time::{Instant, sleep, timeout};
 use wire::raft::raft_client::RaftClient;
 use wire::raft::{self as pb, ErrorKind, RecoverStep};
 
-use crate::joined;
 use crate::convert;
+use crate::joined;
 use crate::limits::{
     DISCOVER_DEADLINE, DISCOVER_INTERVAL, MAX_DISCOVERED, RECOVERY_PAUSE, SAVE_CONFIRM,
     SUCCESSOR_DEADLINE,
@@ -80,7 +80,7 @@ pub fn what_was_done(shared: &DaemonState) -> Option<String> {
 /// Whether a new cluster begins with this node's log.
 pub fn has_begun(shared: &DaemonState) -> bool {
     let promised = shared.recovery_promise();
-promised.is_some_and(|recovery| recovery.stage == Stage::Begun)
+    promised.is_some_and(|recovery| recovery.stage == Stage::Begun)
 }
 
 /// Whether this node takes no part in its cluster, because of a recovery.
@@ -283,7 +283,7 @@ pub async fn answer(
             refuse_if_led(shared).await?;
             store(shared, Some(asked)).await?;
             let told = shared.tell_core(Input::StandAside(true)).await;
-told.ok_or_else(stopping)?;
+            told.ok_or_else(stopping)?;
         }
         (RecoverStep::Begin, Some(promised)) if promised.source == shared.id => {
             begin(shared, snapshots, promised, asked.note).await?;
@@ -302,7 +302,7 @@ told.ok_or_else(stopping)?;
             let withdrawn = request.source_is_gone.then(|| withdrawn(shared, &promised));
             store(shared, withdrawn).await?;
             let told = shared.tell_core(Input::StandAside(false)).await;
-told.ok_or_else(stopping)?;
+            told.ok_or_else(stopping)?;
         }
         _ => {}
     }
@@ -432,7 +432,7 @@ async fn store(shared: &DaemonState, recovery: Option<Recovery>) -> Result<(), C
         }
     };
     let stored = joined(tokio::task::spawn_blocking(write)).await;
-stored.map_err(|sentence| (ErrorKind::NoRecovery, sentence))?;
+    stored.map_err(|sentence| (ErrorKind::NoRecovery, sentence))?;
     show(shared, recovery.as_ref());
     *locked(&shared.others.recovery) = recovery;
     Ok(())
@@ -456,7 +456,7 @@ async fn describe(
     let last = stored.await.ok_or_else(stopping)?;
     let beyond_log = shared.machine.borrow().beyond_log;
     // The state machine may have applied entries that this log has lost. Then its state is the best that this node has.
-let ends = match beyond_log.is_up_to_date(last) {
+    let ends = match beyond_log.is_up_to_date(last) {
         true => beyond_log,
         false => last,
     };
@@ -464,8 +464,8 @@ let ends = match beyond_log.is_up_to_date(last) {
     let mut configuration = BytesMut::with_capacity(latest.encoded_len());
     latest.encode(&mut configuration);
     let promised = shared.recovery_promise();
-let members = latest.members().into_iter();
-Ok(pb::RecoverReply {
+    let members = latest.members().into_iter();
+    Ok(pb::RecoverReply {
         node: Some(shared.reference(shared.id)),
         cluster_id: wire::id_bytes(cluster_id.0),
         ends: convert::position(ends),
@@ -473,7 +473,7 @@ Ok(pb::RecoverReply {
         snapshot_index: shared.core().snapshot,
         configuration: configuration.freeze(),
         members: members.map(|node| shared.reference(node)).collect(),
-successor: convert::cluster_bytes(promised.as_ref().map(|it| it.successor)),
+        successor: convert::cluster_bytes(promised.as_ref().map(|it| it.successor)),
         source: promised.as_ref().map(|it| shared.reference(it.source)),
         begun: promised.is_some_and(|promised| promised.stage == Stage::Begun),
     })
@@ -486,7 +486,7 @@ pub fn carry_out(shared: &Arc<DaemonState>, snapshots: &Snapshots) {
     let (shared, snapshots) = (shared.clone(), snapshots.clone());
     tokio::spawn(async move {
         // From now on the whole log counts as committed.
-shared.tell_core(Input::TakeWhole).await;
+        shared.tell_core(Input::TakeWhole).await;
         let Some(last) = shared.read_core(|raft, _| raft.last().index).await else {
             return; // The daemon is stopping, and continues at its next start.
         };

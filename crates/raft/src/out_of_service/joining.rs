@@ -10,18 +10,14 @@ use wire::tls::newcomers::{Applicant, NODE_FILE, Secrets};
 
 use crate::cluster::certificates;
 use crate::limits::CERTIFY_PAUSE;
-use crate::logging::{self, LevelHandle};
+use crate::logging;
 use crate::node::directory;
 use crate::out_of_service::{Listeners, OutOfService};
 use crate::shared::DaemonState;
 
 /// Gets the node `id` a certificate of its secure cluster, if it needs one. That is so if it has a join token and no certificate, or the
 /// certificate of an earlier id. It asks the other nodes until one signs, and meanwhile answers only `status`.
-pub async fn join(
-    id: NodeId,
-    config: &Arc<Config>,
-    listeners: &Listeners,
-) -> anyhow::Result<()> {
+pub async fn join(id: NodeId, config: &Arc<Config>, listeners: &Listeners) -> anyhow::Result<()> {
     let token = &config.join_token;
     let applicant = match Secrets::read(&config.data_dir, token)? {
         Some(Secrets::Node(file)) if file.id != id.0 => file.applicant(token)?,
@@ -31,10 +27,10 @@ pub async fn join(
     logging::set_pid(id);
     let addresses = directory::addresses(config).never_saved();
     let no_boot = 0;
-let shared = DaemonState::with_secrets(None, id, no_boot, config.clone(), addresses)?;
-let refusal = "this node has no certificate yet: ask another one, see its status";
-let service = OutOfService::new(shared, "no-certificate", refusal);
-let asks = async {
+    let shared = DaemonState::with_secrets(None, id, no_boot, config.clone(), addresses)?;
+    let refusal = "this node has no certificate yet: ask another one, see its status";
+    let service = OutOfService::new(shared, "no-certificate", refusal);
+    let asks = async {
         loop {
             match certificates::apply_for(&service.shared, &applicant).await {
                 Ok(file) => {

@@ -33,7 +33,7 @@ use raft_disk::{LOCK_FILE, OpenError, RealDisk, retired};
 use tokio::time::Instant;
 
 use crate::limits::{MAX_DISCOVERED, MEMORY_PAUSE};
-use crate::logging::{self, LevelHandle};
+use crate::logging;
 use crate::node::directory::{self, FOLDER};
 use crate::out_of_service::{Listeners, OutOfService, taken_out};
 use crate::peers::discover::{introducers, is_led};
@@ -49,7 +49,7 @@ pub fn detect(config: &Config) -> anyhow::Result<Option<MemoryLost>> {
         return Ok(None);
     }
     let witness = directory::witness(config)?;
-Ok(witness::missing(&folder, witness.as_ref())?)
+    Ok(witness::missing(&folder, witness.as_ref())?)
 }
 
 /// What an attempt to open the log has found to be missing.
@@ -108,7 +108,8 @@ impl Waiting<'_> {
         let mut files_before = files_at_start.clone();
         loop {
             let answers = self.ask_others().await;
-            let of_our_cluster: Vec<_> = answers.iter().filter(|it| self.lost.concerns(it)).collect();
+            let of_our_cluster: Vec<_> =
+                answers.iter().filter(|it| self.lost.concerns(it)).collect();
             let are_led = most(&of_our_cluster, |it| self.lost.may_begin_anew(Some(*it)));
             let files_now = files(&folder).await?;
             if files_now != files_at_start {
@@ -158,10 +159,10 @@ impl Waiting<'_> {
     /// recovery `member` hears nobody of the old cluster.
     async fn ask_others(&self) -> Vec<Answer> {
         let shared = &self.service.shared;
-let others = shared.addresses.nodes().into_iter();
-let others = others.filter(|node| *node != shared.id);
-let known = others.map(|node| shared.addresses.all_of(node));
-let named = introducers(shared).await.into_iter();
+        let others = shared.addresses.nodes().into_iter();
+        let others = others.filter(|node| *node != shared.id);
+        let known = others.map(|node| shared.addresses.all_of(node));
+        let named = introducers(shared).await.into_iter();
         let addresses = known.chain(named.map(|address| vec![address]));
         let asked = addresses
             .take(MAX_DISCOVERED)

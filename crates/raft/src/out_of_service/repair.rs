@@ -13,7 +13,6 @@ use wire::raft::{self as pb};
 
 use crate::convert;
 use crate::limits::{CONNECT_DEADLINE, REPAIR_DEADLINE, REPAIR_PAUSE, REPAIR_QUESTIONS};
-use crate::logging::LevelHandle;
 use crate::net;
 use crate::node::directory::{self, WITNESS_FOLDER};
 use crate::node::links::connect;
@@ -61,7 +60,8 @@ pub async fn repair(
     let last = damaged_log.lost().anchor.index;
     shared.core.send_modify(|core| core.last = last);
     shared.metrics.log_damages.inc();
-    let refusal = "the log of this node is damaged and being repaired: ask another one, see its status";
+    let refusal =
+        "the log of this node is damaged and being repaired: ask another one, see its status";
     let damage = Damage {
         damaged_log,
         location,
@@ -69,14 +69,17 @@ pub async fn repair(
         folder,
     };
     damage.say("nobody was asked yet");
-    damage.service.serve_during(listeners, damage.ask_all()).await
+    damage
+        .service
+        .serve_during(listeners, damage.ask_all())
+        .await
 }
 
 impl Damage {
     fn sentence(&self) -> String {
         let lost = self.damaged_log.lost();
         // The first missing entry is the one behind the intact part. At least one entry is missing.
-let first = lost.known.last.min(lost.last - 1) + 1;
+        let first = lost.known.last.min(lost.last - 1) + 1;
         let what = match first == lost.last {
             true => format!("entry {first} is missing, and is"),
             false => format!("entries {first} to {} are missing, and are", lost.last),
@@ -143,9 +146,9 @@ let first = lost.known.last.min(lost.last - 1) + 1;
                 anchor: convert::position(question.anchor),
             };
             let asked = client.read_log(request);
-let reply = net::reply_within(REPAIR_DEADLINE, asked, "no answer in time").await?;
-let answer = convert::repair_answer_from_wire(reply).map_err(|bad| bad.to_string())?;
-match repair.take(answer) {
+            let reply = net::reply_within(REPAIR_DEADLINE, asked, "no answer in time").await?;
+            let answer = convert::repair_answer_from_wire(reply).map_err(|bad| bad.to_string())?;
+            match repair.take(answer) {
                 Step::Ask => {}
                 done => return Ok(done),
             }

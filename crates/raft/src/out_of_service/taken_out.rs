@@ -7,10 +7,8 @@ use std::sync::Arc;
 use config::Config;
 use raft_core::NodeId;
 use raft_disk::taken_out::{self, Standing};
-use tokio::sync::watch;
 
-use crate::cluster::membership::MemberView;
-use crate::limits::{FAREWELL, WANTED_INTERVAL};
+use crate::limits::WANTED_INTERVAL;
 use crate::logging;
 use crate::node::directory::{self, FOLDER};
 use crate::out_of_service::OutOfService;
@@ -51,7 +49,7 @@ pub async fn wait(
 ) -> anyhow::Result<Ending> {
     logging::set_pid(node);
     let (no_boot, addresses) = (0, directory::addresses(config));
-let shared = DaemonState::new(node, no_boot, config.clone(), addresses)?;
+    let shared = DaemonState::new(node, no_boot, config.clone(), addresses)?;
     let sentence = format!(
         "a person took this node out of its cluster, and it stays out. To bring it back, as a new node, remove the \
          file {}",

@@ -52,7 +52,7 @@ where
         }
     };
     let ready_page = move || async move { readyz(not_ready().await) };
-Router::new()
+    Router::new()
         .route("/livez", get(async || "the daemon runs\n"))
         .route("/readyz", get(ready_page))
         .route("/metrics", get(metrics_page))
@@ -107,7 +107,7 @@ fn metrics(shared: &DaemonState, status: &StatusReply) -> String {
     let (leads, has_leader) = (core.role == RoleName::Leader, core.leader.is_some());
     let (voters, learners) = (core.latest.voters.len(), core.latest.learners.len());
     let machine_answers = machine.queries.is_some();
-let alarms = Survey::of_one(status.clone()).alarms.len();
+    let alarms = Survey::of_one(status.clone()).alarms.len();
     gauge("term", "Current term", core.term);
     gauge("is_leader", "1 while this node leads", leads.into());
     gauge("has_leader", "1 while a leader is known", has_leader.into());
@@ -129,7 +129,7 @@ let alarms = Survey::of_one(status.clone()).alarms.len();
     gauge("max_log_bytes", help, status.max_log_bytes);
     if let Some((free, _)) = RealDisk::read_only(&shared.config.data_dir).room() {
         let help = "What is free on the disk of DataDir";
-gauge("disk_free_bytes", help, free);
+        gauge("disk_free_bytes", help, free);
     }
     gauge("boot", "Starts of raft on this data directory", shared.boot);
     text += &config::build_info("leeky_raft");

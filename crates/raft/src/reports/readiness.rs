@@ -50,8 +50,9 @@ impl Facts {
         let patience = shared.config.elect_timeout_max;
         let voters = inspection.filter(|_| leads).map(|inspection| {
             let is_recent = |peer: &PeerView| inspection.now.since(peer.last_contact) < patience;
-let answers = |node| node == shared.id || inspection.peers.get(&node).is_some_and(is_recent);
-count(&core.latest, answers)
+            let answers =
+                |node| node == shared.id || inspection.peers.get(&node).is_some_and(is_recent);
+            count(&core.latest, answers)
         });
         Facts {
             stopping: *shared.stopping.borrow(),
@@ -74,7 +75,7 @@ count(&core.latest, answers)
         let sentence = match self {
             _ if self.stopping => "the daemon is stopping".to_owned(),
             // `founding` has the form "stage: reason".
-_ if !self.in_cluster => match self.founding.split_once(": ") {
+            _ if !self.in_cluster => match self.founding.split_once(": ") {
                 Some((_, why)) => format!("this node belongs to no cluster yet: {why}"),
                 None => "this node belongs to no cluster yet".to_owned(),
             },
@@ -84,7 +85,8 @@ _ if !self.in_cluster => match self.founding.split_once(": ") {
                     .to_owned()
             }
             // `false`: those that answer are no majority.
-Facts { voters: Some((answering, voters, false)),
+            Facts {
+                voters: Some((answering, voters, false)),
                 ..
             } => format!(
                 "there is no majority: {answering} of {voters} voters answer the leader, itself included"

@@ -9,9 +9,9 @@ use raft_core::{Configuration, FIRST_VERSION, NodeId, RoleName, Version};
 use serde_json::Value;
 use wire::raft as pb;
 
-use crate::convert::{millis, millis_u32};
 use crate::cluster::membership::MemberView;
 use crate::cluster::recovery;
+use crate::convert::{millis, millis_u32};
 use crate::locked;
 use crate::reports::readiness::Facts;
 use crate::shared::DaemonState;
@@ -47,7 +47,8 @@ pub async fn status(shared: &DaemonState, view: &MemberView) -> pb::StatusReply 
         alarms.extend(shared.securing_progress());
     }
     let plain_callers = shared.plain_callers();
-pb::StatusReply { node: Some(shared.reference(shared.id)),
+    pb::StatusReply {
+        node: Some(shared.reference(shared.id)),
         cluster_id: shared.cluster_bytes(),
         role: role(core.role).to_owned(),
         term: core.term,
@@ -163,7 +164,7 @@ fn newer_version(shared: &DaemonState, inspection: &Inspection) -> Option<String
     let newest = highest.iter().map(|(_, version)| *version).max()?;
     let in_force = shared.machine.borrow().version.max(FIRST_VERSION);
     // Version 0 means that a node has reported none. After a while that is taken for an old program.
-let may_be_old = shared.core().led_since.elapsed() >= REPORTS_PATIENCE;
+    let may_be_old = shared.core().led_since.elapsed() >= REPORTS_PATIENCE;
     let holds_up = |version: Version| version < newest && (version > 0 || may_be_old);
     let nodes = highest.iter().filter(|(_, version)| holds_up(*version));
     let names: Vec<_> = nodes.map(|(it, _)| shared.reference(*it).name).collect();
@@ -206,7 +207,6 @@ fn wrong_dates(shared: &DaemonState, inspection: &Inspection) -> Vec<String> {
     }
     sentences
 }
-
 
 fn role(role: RoleName) -> &'static str {
     match role {

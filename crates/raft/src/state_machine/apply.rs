@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use raft_core::apply_state::Sent;
+use raft_core::apply_state::{ApplyState, Sent};
 use raft_core::sessions::{Outcome, OutcomeKind};
 use raft_core::waiters::Answer;
 use raft_core::{
@@ -22,7 +22,7 @@ use crate::limits::{MAX_TITLE_CHARS, SMALL_QUEUE, SNAPSHOT_BEGIN_DEADLINE};
 use crate::locked;
 use crate::node::disk::Disk;
 use crate::say;
-use crate::shared::inbox::{Ask, look};
+use crate::shared::inbox::Ask;
 use crate::shared::stages::Stage;
 use crate::shared::waiters::Answers;
 use crate::shared::{DaemonState, LookAtSessions, MachineView};
@@ -50,45 +50,47 @@ pub struct Apply {
     /// The connection of the present epoch.
     connection: Option<Connection>,
     /// Ends unused sessions.
-    ending: Option<JoinHandle<()>>,
+    session_expiry: Option<JoinHandle<()>>,
     /// Questions about the sessions.
-    looks: mpsc::Receiver<LookAtSessions>,
+    session_reads: mpsc::Receiver<LookAtSessions>,
     /// The disk of the state machine was full at the last batch.
     lacks_room: bool,
-    /// [`MachineView::astray`], as far as this task has acted on it.
-    astray: u64,
+    /// [`MachineView::deviations`], as far as this task has acted on it.
+    deviations: u64,
     /// The state machine gets entries, and no queries before a comparison has shown that its state is right (rule:
     /// deviating state).
     on_trial: bool,
 }
 
 impl Apply {
-    /// Makes the task from the parts of the daemon that it uses. `digest_commits` begins with [`Apply::run`].
+    /// Makes the task that gives committed entries to the state machine. Other tasks can then read its session table through
+    /// `shared.sessions`. It begins to work with [`Apply::run`].
     pub fn new(shared: Arc<DaemonState>, disk: Disk, snapshots: Snapshots) -> Apply {
         let config = &shared.config;
-        let most = (config.max_batch_entries, config.max_batch_bytes);
-        let (looks, looked) = mpsc::channel(SMALL_QUEUE);
-        let _ = shared.sessions.set(looks);
+        let batch_limits = (config.max_batch_entries, config.max_batch_bytes);
+        let (session_reads, receiver) = mpsc::channel(SMALL_QUEUE);
+        let _ = shared.sessions.set(session_reads);
         Apply {
-            commits: Commits::new(shared.boot, most),
+            commits: Commits::new(shared.boot, batch_limits),
             shared,
             disk,
             snapshots,
             connection: None,
-            ending: None,
-            looks: looked,
+            session_expiry: None,
+            session_reads: receiver,
             lacks_room: false,
-            astray: 0,
+            deviations: 0,
             on_trial: false,
         }
     }
 
-    /// Gives committed entries to the state machine, for as long as the daemon runs. Also takes snapshots when they are
-    /// due, and ends sessions that nobody uses.
+    /// Gives committed entries to the state machine, for as long as the daemon runs. [`Commits`] decides each step, and this carries it
+    /// out. When there is nothing to do, it waits until the next `entry` is committed, or for something else that needs a decision.
     pub async fn run(mut self) {
         let Some(cluster) = self.shared.wait_for_cluster().await else {
             return;
         };
+        // Before the last stop, this state machine may have been found to differ from the others.
         if let Some(index) = quarantine::continue_at_start(&self.shared, cluster).await {
             self.commits.was_astray(index);
         }
@@ -104,19 +106,21 @@ impl Apply {
                 }
             };
             if let Some(applied) = self.commits.acknowledged() {
-                self.tell_state(applied).await;
+                self.write_wanted_state(applied).await;
             }
-            let (astray, on_trial) = (self.astray, self.on_trial);
+            let (deviations, on_trial) = (self.deviations, self.on_trial);
             tokio::select! {
                 biased;
                 () = ended(&mut self.connection) => {
                     self.connection = None;
                     self.commits.over(Over::Ended("the connection ended".to_owned()));
                 }
+                // A comparison with the other nodes has found the state wrong, or right again.
                 () = async {
-                    let is_news = |it: &MachineView| it.astray != astray || (on_trial && it.quarantine.is_none());
+                    let is_news = |it: &MachineView| it.deviations != deviations || (on_trial && it.quarantine.is_none());
                     drop(machine.wait_for(is_news).await);
-                } => self.judged(cluster).await,
+                } => self.act_on_comparison(cluster).await,
+                // It is time to look for idle sessions.
                 _ = sweep.tick() => {
                     if self.connection.is_some() {
                         self.end_sessions().await;
@@ -124,7 +128,7 @@ impl Apply {
                     self.commits.look();
                 }
                 () = self.snapshots.may_be_due() => self.commits.look(),
-                Some(look) = self.looks.recv() => look(&self.commits.apply_state.table),
+                Some(read) = self.session_reads.recv() => read(&self.commits.apply_state.table),
                 committed = async { index.wait_for(|index| *index >= entry).await.map(|index| *index) } => match committed {
                     Ok(committed) => self.commits.committed(committed),
                     Err(_) => return, // The daemon stops.
@@ -137,9 +141,9 @@ impl Apply {
     /// The state machine was compared with the others (rule: deviating state). If its state is wrong, the epoch ends. If
     /// this node leads, it then hands over, as with any state machine that does not answer. If the state is right again,
     /// clients are answered.
-    async fn judged(&mut self, cluster: ClusterId) {
-        let astray = self.shared.machine.borrow().astray;
-        if std::mem::replace(&mut self.astray, astray) != astray {
+    async fn act_on_comparison(&mut self, cluster: ClusterId) {
+        let deviations = self.shared.machine.borrow().deviations;
+        if std::mem::replace(&mut self.deviations, deviations) != deviations {
             locked(&self.shared.history).forget();
             let index = self.commits.went_astray(self.snapshots.now());
             return quarantine::write(&self.shared, cluster, index).await;
@@ -148,13 +152,14 @@ impl Apply {
         let queries = self.connection.as_ref().map(Connection::queries);
         let machine = &self.shared.machine;
         machine.send_modify(|machine| machine.queries = queries);
-        self.look_at_machine().await;
+        self.notify_driver().await;
     }
 
-    /// Carries out one step that [`raft_node::commits`] has decided.
+    /// Carries out one step that [`Commits`] has decided for the state machine, and reports the result back to it.
     async fn carry_out(&mut self, next: Next, cluster: ClusterId) {
         match next {
             Next::Wait { .. } => {}
+            // Go on behind a snapshot: read the session table from it.
             Next::TakeUp(position) => match self.snapshots.apply_state_behind(position).await {
                 Ok(apply_state) => {
                     locked(&self.shared.history).forget();
@@ -167,6 +172,7 @@ impl Apply {
                     self.commits.over(Over::Unusable(sentence));
                 }
             },
+            // Connect to the state machine. Each connection is an epoch.
             Next::Open(epoch) => match connection::open(&self.shared, cluster, epoch).await {
                 Ok(connection) => {
                     self.commits.opened(hello_of(&connection.hello));
@@ -174,16 +180,19 @@ impl Apply {
                 }
                 Err(over) => self.commits.over(over),
             },
+            // Look up the term of an entry, to check that the state machine has followed this log.
             Next::Compare(index) => {
                 let read = self.disk.read(index, index, 1).await.unwrap_or_default();
                 self.commits.compared(read.first().map(|entry| entry.term));
             }
             Next::Restore(position) => self.restore(position).await,
+            // Get a snapshot from another node, preferably from one whose state was found to be right.
             Next::Fetch(at_least) => {
-                let right = self.shared.machine.borrow().right;
-                self.snapshots.pull_another(at_least, right);
+                let correct_node = self.shared.machine.borrow().correct_node;
+                self.snapshots.pull_another(at_least, correct_node);
             }
             Next::Begin(applied) => self.begin(applied).await,
+            // State and sessions are as of the same entry, so a snapshot is possible.
             Next::Settled(applied) => {
                 if self.snapshots.begin_if_due(applied) {
                     match self.begin_snapshot(applied).await {
@@ -224,8 +233,9 @@ impl Apply {
         }
     }
 
-    /// The state machine is ready, and has applied everything up to `applied`. From now on it answers queries
-    /// and gets entries. Clears the alarm that it does not answer.
+    /// A new connection to the state machine (an epoch) is ready, and it has applied everything up to `applied`. Publishes what it said in
+    /// its handshake, so that it gets queries, and clears the alarm that it does not answer. If its state was found to be wrong earlier
+    /// (quarantine), it is "on trial": it gets entries, but no queries until a comparison with the other nodes has passed.
     async fn begin(&mut self, applied: Index) {
         quarantine::forget(&self.shared).await;
         let Some(connection) = &self.connection else {
@@ -235,6 +245,7 @@ impl Apply {
         self.shared.metrics.epochs.inc();
         let title = title_of(hello);
         {
+            // The history of outcomes is what the nodes compare.
             let (mut history, apply_state) =
                 (locked(&self.shared.history), &self.commits.apply_state);
             history.run_by(&title);
@@ -262,12 +273,12 @@ impl Apply {
         );
         if !self.lacks_room {
             self.shared.alarm(ALARM, None);
-            self.look_at_machine().await;
+            self.notify_driver().await;
         }
     }
 
-    /// The connection to the state machine has ended or cannot be used. Raises an alarm that says why. If
-    /// only its disk is full, it still answers queries.
+    /// The state machine gets no more entries for now, for the reason in `over`, which an alarm shows. If only its disk is full, it still
+    /// answers queries. Otherwise the connection is closed.
     async fn close(&mut self, over: Over) {
         let sentence = match over {
             Over::NoRoom(reason) => {
@@ -275,7 +286,7 @@ impl Apply {
                 let sentence =
                     format!("the state machine applies nothing, and answers reads: {reason}");
                 self.shared.alarm(ALARM, Some(sentence));
-                return self.look_at_machine().await;
+                return self.notify_driver().await;
             }
             Over::Ended(reason) => format!("the state machine's epoch ended: {reason}"),
             Over::Unreachable(reason) => {
@@ -284,11 +295,11 @@ impl Apply {
             }
             Over::Unusable(reason) => format!("the state machine is not used: {reason}"),
         };
-        self.closed(sentence).await;
+        self.disconnect(sentence).await;
     }
 
-    /// The state machine can no longer be used: no more queries go to it, and an alarm says why.
-    async fn closed(&mut self, sentence: String) {
+    /// Closes the connection to the state machine: no more queries go to it, an alarm shows `sentence`, and the driver is told.
+    async fn disconnect(&mut self, sentence: String) {
         self.set_lacks_room(false);
         self.on_trial = false;
         let beyond_log = self.commits.beyond_log();
@@ -299,13 +310,13 @@ impl Apply {
         // The state machine holds entries that this log has lost. If a recovery waits for its state, it gets
         // them.
         if beyond_log != Position::ZERO && self.connection.is_some() {
-            self.tell_state(beyond_log.index).await;
+            self.write_wanted_state(beyond_log.index).await;
         }
         self.connection = None;
         if !*self.shared.stopping.borrow() {
             self.shared.alarm(ALARM, Some(sentence));
         }
-        self.look_at_machine().await;
+        self.notify_driver().await;
     }
 
     fn set_lacks_room(&mut self, lacks_room: bool) {
@@ -315,14 +326,14 @@ impl Apply {
     }
 
     /// The core is told at once that the state machine has connected or disconnected, or has another timer.
-    async fn look_at_machine(&self) {
+    async fn notify_driver(&self) {
         let _ = self.shared.inbox.send(Ask::MachineChanged).await;
     }
 
     // ---- batches ----
 
-    /// Sends a batch of entries to the state machine, and handles its answer. If it fails at an entry, an
-    /// alarm names that entry, and says how to skip it.
+    /// Reads a batch of committed entries, sends them to the state machine, and handles its answer. If it keeps failing at one entry (the
+    /// "poison"), an alarm names that entry, and says how to skip it.
     async fn execute(&mut self, batch: &Batch) {
         let Some(entries) = self.entries(batch).await else {
             return self.commits.unread(self.snapshots.now(), &self.snapshots);
@@ -339,8 +350,8 @@ impl Apply {
             );
         }
         // An entry that depends on the outcome of one before it, and all after it, must wait for the next batch.
-        let (sent, left) = self.commits.admit(entries);
-        self.shared.committed.put_back(left);
+        let (sent, later) = self.commits.admit(entries);
+        self.shared.committed.put_back(later);
         let sent: Vec<pb::Entry> = sent.into_iter().map(to_wire).collect();
         let count = sent.len();
         let metrics = &self.shared.metrics;
@@ -366,7 +377,8 @@ impl Apply {
         }
     }
 
-    /// Reads the entries of a batch from memory, or from the disk. `None` if they cannot be read now.
+    /// Reads the entries `from..=to` of a batch, or a first part of them: from memory, or else from the disk, up to where those in memory
+    /// begin. `None` if they cannot be read now.
     async fn entries(&self, batch: &Batch) -> Option<Vec<Entry>> {
         let &Batch {
             from,
@@ -391,18 +403,19 @@ impl Apply {
         if self.lacks_room {
             self.set_lacks_room(false);
             self.shared.alarm(ALARM, None);
-            self.look_at_machine().await;
+            self.notify_driver().await;
         }
         let outcomes = reply.outcomes.into_iter().map(from_wire);
         let timer_ms = reply.wake_at_log_time_ms;
-        self.record(reply.applied_index, outcomes, (reply.state_hash, timer_ms));
-        let is_new = self.shared.machine.borrow().timer_ms != timer_ms;
+        self.record(reply.applied_index, outcomes, reply.state_hash, timer_ms);
+        let is_new_timer = self.shared.machine.borrow().timer_ms != timer_ms;
         self.publish(|machine| {
             machine.applied = reply.applied_index;
             machine.timer_ms = timer_ms;
         });
-        if is_new {
-            self.look_at_machine().await;
+        // The state machine wants to be woken at another time, and the leader appends an entry for that.
+        if is_new_timer {
+            self.notify_driver().await;
         }
         // The entry at which it failed was applied, or left out.
         if self.shared.machine.borrow().poison != 0 && self.commits.poison().is_none() {
@@ -410,54 +423,45 @@ impl Apply {
             self.shared.alarm(POISON_ALARM, None);
         }
         self.warn_of_contradictions();
+        // Too many sessions are open.
         if self.commits.lacks_places() {
             self.end_sessions().await;
         }
     }
 
     async fn end_sessions(&mut self) {
-        sessions::end_unused(&self.shared, &self.commits, &mut self.ending).await;
+        sessions::end_unused(&self.shared, &self.commits, &mut self.session_expiry).await;
     }
 
-    /// Records the outcomes of a batch, for clients and for comparisons with other nodes. `state` has the hash of the state, if
-    /// there is one, and the timer.
+    /// Records the outcomes of a batch that ends at `applied`: in the session table, and in the history that nodes compare with each
+    /// other. The history also gets the state machine's hash of its state, and its timer. Then the waiting clients are answered.
     fn record(
         &mut self,
         applied: Index,
         outcomes: impl Iterator<Item = Outcome>,
-        state: (Option<u64>, u64),
+        state_hash: Option<u64>,
+        timer_ms: u64,
     ) {
-        let is_doubted = self.shared.machine.borrow().quarantine.is_some();
-        let waiters = &self.shared.waiters;
-        self.shared.metrics.stages.passed(Stage::Execute, applied);
+        let shared = &self.shared;
+        let may_be_wrong = shared.machine.borrow().quarantine.is_some();
+        shared.metrics.stages.passed(Stage::Execute, applied);
         let (now, mut answers) = (Instant::now(), Answers::default());
-        let mut history = locked(&self.shared.history);
-        self.commits
-            .applied(applied, outcomes, |apply_state, position, answer| {
-                let outcome = match &answer {
-                    Answer::Outcome(_, outcome) => Some(outcome),
-                    _ => None,
-                };
-                history.note(
-                    position.index,
-                    apply_state.latest,
-                    outcome,
-                    apply_state.table.chain(),
-                );
-                say!(
-                    trace,
-                    "APPLY",
-                    "{} [TERM={}]: {}",
-                    position.index,
-                    position.term,
-                    shown(&answer)
-                );
-                // Clients hear nothing from a state that may be wrong (rule: deviating state).
-                let is_told = outcome.is_none() || !is_doubted;
-                let answer = || if is_told { answer } else { Answer::Unknown };
-                waiters.wake(position, answer, &mut answers);
-            });
-        history.note_state(applied, state.0, state.1);
+        let mut history = locked(&shared.history);
+        let each_entry = |state: &ApplyState, position: Position, answer: Answer| {
+            let Position { index, term } = position;
+            let outcome = match &answer {
+                Answer::Outcome(_, outcome) => Some(outcome),
+                _ => None,
+            };
+            history.note(index, state.latest, outcome, state.table.chain());
+            say!(trace, "APPLY", "{index} [TERM={term}]: {}", shown(&answer));
+            // Clients get no outcome from a state that may be wrong (rule: deviating state).
+            let is_hidden = outcome.is_some() && may_be_wrong;
+            let answer = || if is_hidden { Answer::Unknown } else { answer };
+            shared.waiters.wake(position, answer, &mut answers);
+        };
+        self.commits.applied(applied, outcomes, each_entry);
+        history.note_state(applied, state_hash, timer_ms);
         answers.tell(now);
     }
 
@@ -502,7 +506,7 @@ impl Apply {
             .await
             .ok_or("the daemon stops")?;
         let meta = meta.ok_or_else(|| format!("entry {applied} is not in the log"))?;
-        let (format, first, rest) = begin_telling(self.connection.as_mut()).await?;
+        let (format, first, rest) = request_snapshot(self.connection.as_mut()).await?;
         Ok(Taken {
             meta,
             format,
@@ -514,7 +518,7 @@ impl Apply {
 
     /// If a client or a recovery waits for the present state, committed or not, the state machine writes it
     /// down for them.
-    async fn tell_state(&mut self, applied: Index) {
+    async fn write_wanted_state(&mut self, applied: Index) {
         let Some(wanted) = self.snapshots.wants_state(applied) else {
             return;
         };
@@ -524,10 +528,10 @@ impl Apply {
         }
     }
 
-    /// Asks the state machine for its present state. Unlike a snapshot of the node, this contains no
-    /// sessions.
+    /// Asks the state machine for its present state, for a recovery or for a client that cannot wait for a majority. Returns when the first
+    /// chunk has named the position. Unlike a snapshot of the node, this has an empty session table.
     async fn begin_state(&mut self) -> Result<Taken, String> {
-        let (format, first, rest) = begin_telling(self.connection.as_mut()).await?;
+        let (format, first, rest) = request_snapshot(self.connection.as_mut()).await?;
         let position = Position {
             index: first.index,
             term: first.term,
@@ -554,8 +558,9 @@ async fn ended(connection: &mut Option<Connection>) {
     }
 }
 
-/// The state machine begins to write down its state. The first chunk names the index.
-async fn begin_telling(
+/// Asks the state machine to send its state, in the first format that it offers. Returns that format, the first chunk, which names the
+/// index, and the stream of the other chunks.
+async fn request_snapshot(
     connection: Option<&mut Connection>,
 ) -> Result<(String, pb::SnapshotChunk, Streaming<pb::SnapshotChunk>), String> {
     let connection = connection.ok_or("the connection ended")?;
@@ -571,10 +576,9 @@ async fn begin_telling(
         let first = rest.message().await?;
         Ok::<_, tonic::Status>((first, rest))
     };
-    let (first, rest) = tokio::time::timeout(SNAPSHOT_BEGIN_DEADLINE, begun)
-        .await
-        .map_err(|_| "the state machine did not begin in time".to_owned())?
-        .map_err(|status| crate::net::status_line(&status))?;
+    let begun = tokio::time::timeout(SNAPSHOT_BEGIN_DEADLINE, begun).await;
+    let begun = begun.map_err(|_| "the state machine did not begin in time")?;
+    let (first, rest) = begun.map_err(|status| crate::net::status_line(&status))?;
     let first = first.ok_or("the state machine sent nothing")?;
     Ok((format, first, rest))
 }
@@ -621,17 +625,17 @@ fn title_of(hello: &pb::HandshakeReply) -> String {
 /// Translates the state machine's answer to the handshake for [`raft_node::commits`].
 fn hello_of(hello: &pb::HandshakeReply) -> Hello {
     // 0 means that the state machine has no limit.
-    let most = |said: u64| match said {
+    let limit = |value: u64| match value {
         0 => usize::MAX,
-        said => usize::try_from(said).unwrap_or(usize::MAX),
+        value => usize::try_from(value).unwrap_or(usize::MAX),
     };
     Hello {
         applied: Position {
             index: hello.applied_index,
             term: hello.applied_term,
         },
-        batch_entries: most(hello.max_batch_entries.into()),
-        batch_bytes: most(hello.max_batch_bytes),
+        batch_entries: limit(hello.max_batch_entries.into()),
+        batch_bytes: limit(hello.max_batch_bytes),
         formats: hello.snapshot_formats.clone(),
         versions: versions_of(hello),
     }

@@ -17,7 +17,7 @@ use std::sync::Arc;
 
 use raft_core::outcome_history::Answered;
 use raft_core::sessions::OutcomeKind;
-use raft_core::{Index, Mark, NodeId, OutcomeHistory, Payload, Verdict};
+use raft_core::{Configuration, Index, Mark, NodeId, OutcomeHistory, Payload, Verdict};
 use tokio::time::timeout;
 use tonic::transport::Channel;
 use wire::raft as pb;
@@ -28,7 +28,7 @@ use crate::limits::{
     MAX_TITLE_CHARS,
 };
 use crate::locked;
-use crate::net::status_line;
+use crate::net;
 use crate::node::disk::Disk;
 use crate::node::links::connect;
 use crate::say;
@@ -45,8 +45,9 @@ const DETAILS: &str = "deviation.txt";
 const DETAILS_BYTES: usize = 64 << 10;
 const COMMAND_BYTES: usize = 1024;
 
-/// What this node says to another one that compares. A state that is in doubt decides about no other one, so that a majority
-/// of the nodes always answers clients.
+/// Answers another node that compares its state machine with this one (rule: deviating state): hashes of the outcomes and of the state
+/// as of the entry `request.index`, and the beginning of that entry's own outcome. A node whose state is in doubt (quarantine) gives an
+/// empty answer, so that it decides about no other one.
 pub fn answer(
     shared: &DaemonState,
     request: &pb::CompareOutcomesRequest,
@@ -87,12 +88,13 @@ fn mark_of(reply: &pb::CompareOutcomesReply) -> Mark {
 pub struct Comparison {
     shared: Arc<DaemonState>,
     disk: Disk,
-    /// The history as it was when everything up to an entry was compared: how often it had begun, and the entry.
+    /// Everything up to this entry was compared, in this generation of the history. A new generation begins whenever the history
+    /// begins anew, as after a snapshot.
     compared: (u64, Index),
-    /// The history as it was when the state was found to be wrong. Nothing is compared before it begins anew.
-    astray: Option<u64>,
+    /// The generation in which the state was found to be wrong. Nothing is compared before the next one.
+    found_wrong_in: Option<u64>,
     /// So often in a row, this node has differed from another one and there was no majority.
-    torn: u32,
+    undecided: u32,
     /// At the last comparison without a majority, entries differed that had not been compared before.
     differed: bool,
 }
@@ -104,8 +106,8 @@ impl Comparison {
             shared,
             disk,
             compared: (0, 0),
-            astray: None,
-            torn: 0,
+            found_wrong_in: None,
+            undecided: 0,
             differed: false,
         }
     }
@@ -117,70 +119,117 @@ impl Comparison {
             if !self.shared.leads() {
                 self.shared.alarm(TORN_ALARM, None); // The node that leads now raises the alarm, if one is needed.
             }
-            if let Some((begun, index)) = self.next_to_compare().await {
-                self.compare(begun, index).await;
+            if let Some((generation, index)) = self.next_to_compare().await {
+                self.compare(generation, index).await;
             }
         }
     }
 
-    /// The last entry that was compared since the history began for the time `begun`; 0: there is none.
-    fn compared_since(&self, begun: u64) -> Index {
+    /// The last entry that was compared in this generation of the history; 0: there is none.
+    fn compared_since(&self, generation: u64) -> Index {
         let (then, compared) = self.compared;
-        if then == begun { compared } else { 0 }
+        if then == generation { compared } else { 0 }
     }
 
     /// Whether the nodes are to be compared as of the entry at `index`. While they differ without a majority, this is so again
     /// and again, because a node that comes back may decide.
-    fn is_due(&self, begun: u64, index: Index) -> bool {
-        let compared = self.compared_since(begun);
-        index > compared || (self.torn > 0 && index == compared)
+    fn is_due(&self, generation: u64, index: Index) -> bool {
+        let compared = self.compared_since(generation);
+        index > compared || (self.undecided > 0 && index == compared)
     }
 
-    /// The entry as of which all nodes can be compared now: the last one if nobody writes, else the last milestone. `None`:
-    /// there is nothing to compare.
+    /// Chooses the entry as of which this node's state machine is compared with the others next. If nobody writes, that is the newest one.
+    /// Otherwise it is the last milestone: an entry at which every node ends a batch. Returns it with the generation of the history, which
+    /// changes when the history begins anew. `None`: there is nothing new to compare.
     async fn next_to_compare(&self) -> Option<(u64, Index)> {
         let look = || {
             let history = locked(&self.shared.history);
             Some((history.beginnings(), history.newest()?, history.milestone()))
         };
-        let (begun, newest, _) = look()?;
-        if !self.is_due(begun, newest) || self.astray == Some(begun) {
+        let (generation, newest, _) = look()?;
+        if !self.is_due(generation, newest) || self.found_wrong_in == Some(generation) {
             return None;
         }
-        // The others are a little behind.
+        // The others may be a little behind, and get time to catch up.
         tokio::time::sleep(COMPARE_DELAY).await;
-        let (still_begun, still_newest, milestone) = look()?;
+        let (later_generation, still_newest, milestone) = look()?;
         let index = match still_newest == newest {
             true => newest,
             false => milestone?,
         };
-        let is_due = still_begun == begun && self.is_due(begun, index);
-        is_due.then_some((begun, index))
+        let is_due = later_generation == generation && self.is_due(generation, index);
+        is_due.then_some((generation, index))
     }
 
-    /// Compares this node with the voters as of the entry at `index`, and acts on the verdict.
-    async fn compare(&mut self, begun: u64, index: Index) {
+    /// Compares this node's state machine with those of the voters, as of the entry at `index`, and acts on the result. If a majority
+    /// says something else, the state machine goes into quarantine. If it agrees, a quarantine ends. A `Mark` is a node's hashes of
+    /// its outcomes and its state. `generation` changes when the history of outcomes begins anew.
+    async fn compare(&mut self, generation: u64, index: Index) {
         let (after, own) = {
             let history = locked(&self.shared.history);
             // An entry that is forgotten must not pass for one at which there is nothing to compare: that ends a quarantine.
-            if !history.has(index, begun) {
+            if !history.has(index, generation) {
                 return;
             }
-            let after = self.compared_since(begun).max(history.first());
+            let after = self.compared_since(generation).max(history.first());
             (after, history.mark(after, index))
         };
         if own.is_empty() {
             // There is nothing to compare before the next entry. If the state was wrong, it is that of another node by now.
-            self.compared = (begun, index);
+            self.compared = (generation, index);
             return quarantine::end(&self.shared, index);
         }
         let configuration = self.shared.core().latest;
+        let mut marks = self.ask_voters(&configuration, after, index).await;
+        marks.insert(self.shared.id, own.clone());
+        let undecided = std::mem::take(&mut self.undecided);
+        match Verdict::of(&configuration, self.shared.id, &marks) {
+            Verdict::Alike => {
+                self.compared = (generation, index);
+                self.differed = false;
+                self.shared.alarm(TORN_ALARM, None);
+                quarantine::end(&self.shared, index);
+            }
+            // `other` belongs to a majority that says something else.
+            Verdict::Astray(other) => {
+                self.found_wrong_in = Some(generation);
+                let history = locked(&self.shared.history).clone();
+                let difference = self.describe(&history, other, after, index);
+                quarantine::begin(&self.shared, other, difference).await;
+            }
+            // `Torn`: nodes differ, and there is no majority. Those that have not answered yet get one more round to decide it.
+            Verdict::Torn { is_final, .. } if !is_final && undecided == 0 => self.undecided = 1,
+            Verdict::Torn { other, is_final } => {
+                self.undecided = undecided + 1;
+                // The next difference is looked for behind this one.
+                self.compared = (generation, index);
+                if is_final {
+                    // No majority says that this state is wrong, and the others answer clients, too.
+                    quarantine::end(&self.shared, index);
+                }
+                let theirs = marks.get(&other);
+                let differs = theirs.is_some_and(|it| it.entries != own.entries);
+                self.warn_of_tie(other, after, index, differs).await;
+            }
+            // Too few have answered.
+            Verdict::Open => self.undecided = undecided,
+        }
+    }
+
+    /// Asks all other voters at the same time for their hashes as of the entry at `index`, and of the entries behind `after`. Those
+    /// that do not answer in time are left out.
+    async fn ask_voters(
+        &self,
+        configuration: &Configuration,
+        after: Index,
+        index: Index,
+    ) -> BTreeMap<NodeId, Mark> {
         let mut asked = Vec::new();
         for node in configuration.all_voters() {
             if node != self.shared.id {
                 let shared = self.shared.clone();
                 let question =
-                    async move { Other::reach(&shared, node).await?.ask(after, index).await };
+                    async move { Peer::reach(&shared, node).await?.ask(after, index).await };
                 asked.push((node, tokio::spawn(timeout(COMPARE_DEADLINE, question))));
             }
         }
@@ -192,49 +241,24 @@ impl Comparison {
                 _ => {}
             }
         }
-        let torn = std::mem::take(&mut self.torn);
-        marks.insert(self.shared.id, own.clone());
-        match Verdict::of(&configuration, self.shared.id, &marks) {
-            Verdict::Alike => {
-                self.compared = (begun, index);
-                self.differed = false;
-                self.shared.alarm(TORN_ALARM, None);
-                quarantine::end(&self.shared, index);
-            }
-            Verdict::Astray(other) => {
-                self.astray = Some(begun);
-                let history = locked(&self.shared.history).clone();
-                let difference = self.describe(&history, other, after, index);
-                quarantine::begin(&self.shared, other, difference).await;
-            }
-            // The others may be behind for a moment.
-            Verdict::Torn { is_final, .. } if !is_final && torn == 0 => self.torn = 1,
-            Verdict::Torn { other, is_final } => {
-                self.torn = torn + 1;
-                // The next difference is looked for behind this one.
-                self.compared = (begun, index);
-                if is_final {
-                    // No majority says that this state is wrong, and the others answer clients, too.
-                    quarantine::end(&self.shared, index);
-                }
-                let differs = marks
-                    .get(&other)
-                    .is_some_and(|it| it.entries != own.entries);
-                let is_news = differs && !self.differed;
-                self.differed = differs;
-                if self.shared.leads() && (is_news || !self.shared.has_alarm(TORN_ALARM)) {
-                    let history = locked(&self.shared.history).clone();
-                    let difference = self.describe(&history, other, after, index).await;
-                    let sentence = format!(
-                        "the state machines of this node and of {} differ {difference}. No majority of the voters \
-                         agrees, so nobody can say which state is right. If that stays so while all voters run, correct \
-                         the program, and then give the nodes, one after the other, an empty data directory",
-                        self.shared.name_of(other)
-                    );
-                    self.shared.alarm(TORN_ALARM, Some(sentence));
-                }
-            }
-            Verdict::Open => self.torn = torn,
+        marks
+    }
+
+    /// This node and `other` differ as of the entry at `index`, and no majority decides. The leader raises an alarm that says where
+    /// they part. It renews the alarm if the entries behind `after` differ (`differs`), and those of the last comparison did not.
+    async fn warn_of_tie(&mut self, other: NodeId, after: Index, index: Index, differs: bool) {
+        let is_news = differs && !self.differed;
+        self.differed = differs;
+        if self.shared.leads() && (is_news || !self.shared.has_alarm(TORN_ALARM)) {
+            let history = locked(&self.shared.history).clone();
+            let difference = self.describe(&history, other, after, index).await;
+            let sentence = format!(
+                "the state machines of this node and of {} differ {difference}. No majority of the voters \
+                 agrees, so nobody can say which state is right. If that stays so while all voters run, correct \
+                 the program, and then give the nodes, one after the other, an empty data directory",
+                self.shared.name_of(other)
+            );
+            self.shared.alarm(TORN_ALARM, Some(sentence));
         }
     }
 
@@ -248,24 +272,29 @@ impl Comparison {
         index: Index,
     ) -> String {
         in_time(index, async {
-            let mut other = Other::reach(&self.shared, other).await?;
-            let difference = other.find(history, after, index).await?;
-            Ok(self.tell(history, difference).await)
+            let mut other = Peer::reach(&self.shared, other).await?;
+            let (first, program) = other.find(history, after, index).await?;
+            Ok(self.explain(history, first, &program).await)
         })
         .await
     }
 
-    /// The same as a sentence. The commands are in a file.
-    async fn tell(&self, history: &OutcomeHistory, difference: Difference) -> String {
-        let Difference { place, program } = difference;
-        let text = match place {
+    /// Describes for an alarm where this node's state machine and another one `first` differ, and the probable cause. `program` is the name
+    /// and version of the other one. The commands and answers themselves may be private, so they go to a file, which the text names.
+    async fn explain(
+        &self,
+        history: &OutcomeHistory,
+        first: FirstDifference,
+        program: &str,
+    ) -> String {
+        let text = match first {
             FirstDifference::Entry { index, own, theirs } => {
                 let answers = format!(
                     "answer here: {}\nanswer of the others: {}",
                     in_full(&own),
                     in_full(&theirs)
                 );
-                let details = self.write_down(index, index, &answers).await;
+                let details = self.write_details(index, index, &answers).await;
                 let what = match own.entry == theirs.entry {
                     true => format!(
                         "the answers were {} here and {} there",
@@ -289,7 +318,7 @@ impl Comparison {
                         timer(theirs)
                     ),
                 };
-                let details = self.write_down(equal + 1, differs, &answers).await;
+                let details = self.write_details(equal + 1, differs, &answers).await;
                 match equal + 1 == differs {
                     true => format!("from entry {differs} on: {answers}{details}"),
                     false => format!(
@@ -311,16 +340,16 @@ impl Comparison {
 
     /// Writes the commands from the entry `first` to `last`, and what is known of the answers, to a file in the data
     /// directory. Returns where they are, as the continuation of a sentence.
-    async fn write_down(&self, first: Index, last: Index, answers: &str) -> String {
-        let kept = first.max(self.disk.first());
-        let read = match kept <= last {
-            true => self.disk.read(kept, last, DETAILS_BYTES).await,
+    async fn write_details(&self, first: Index, last: Index, answers: &str) -> String {
+        let first_in_log = first.max(self.disk.reader.first());
+        let read = match first_in_log <= last {
+            true => self.disk.read(first_in_log, last, DETAILS_BYTES).await,
             false => Ok(Vec::new()),
         };
         let mut content = String::new();
         for entry in read.unwrap_or_default() {
             if let Payload::Command(command) = &entry.payload {
-                let command = shown(&command.bytes, COMMAND_BYTES);
+                let command = excerpt(&command.bytes, COMMAND_BYTES);
                 let _ = writeln!(content, "entry {}: {command}", entry.index);
             }
         }
@@ -368,23 +397,17 @@ enum FirstDifference {
     Before(Index),
 }
 
-struct Difference {
-    place: FirstDifference,
-    /// The name and version of the other node's program.
-    program: String,
-}
-
 /// Another node that is asked.
-struct Other<'a> {
+struct Peer<'a> {
     shared: &'a DaemonState,
     id: NodeId,
     client: PeerClient<Channel>,
 }
 
-impl Other<'_> {
-    async fn reach(shared: &DaemonState, id: NodeId) -> Result<Other<'_>, String> {
+impl Peer<'_> {
+    async fn reach(shared: &DaemonState, id: NodeId) -> Result<Peer<'_>, String> {
         let client = connect(shared, id, COMPARE_DEADLINE).await?;
-        Ok(Other { shared, id, client })
+        Ok(Peer { shared, id, client })
     }
 
     async fn ask(
@@ -398,78 +421,90 @@ impl Other<'_> {
             index,
             after,
         };
-        let asked = timeout(COMPARE_DEADLINE, self.client.compare_outcomes(request));
-        let reply = asked.await.map_err(|_| "no answer".to_owned())?;
-        Ok(reply.map_err(|status| status_line(&status))?.into_inner())
+        let asked = self.client.compare_outcomes(request);
+        net::reply_within(COMPARE_DEADLINE, asked, "no answer").await
     }
 
-    /// Finds the first difference up to the entry at `index`, at which both nodes differ. Everything up to `after` was
-    /// the same when it was compared.
+    /// Finds the first difference between this node's `history` of outcomes and the peer's. They were the same up to the entry at
+    /// `after`, and differ as of `index`. It first searches for an entry whose outcome differs, and then for one after which the
+    /// states do. Also returns the name and version of the peer's program.
     async fn find(
         &mut self,
         history: &OutcomeHistory,
         after: Index,
         index: Index,
-    ) -> Result<Difference, String> {
+    ) -> Result<(FirstDifference, String), String> {
         let theirs = self.ask(after, index).await?;
         if theirs.answered.is_none() {
             return Err("it does not know what was answered".to_owned());
         }
         let program = mark_of(&theirs).program;
+        // Both nodes still remember the entries behind this one.
         let first = after.max(theirs.first).max(history.first()).min(index);
-        let difference = |place| Ok(Difference { place, program });
-        let entries = |mark: &Mark| mark.entries;
+        let outcomes = |mark: &Mark| mark.entries;
         let all = (first + 1..=index).collect();
-        if let Some((_, index)) = self.search(history, first, all, entries).await? {
-            let theirs = self.ask(index - 1, index).await?.answered;
-            let (own, theirs) = history
-                .answered(index)
-                .zip(theirs)
-                .ok_or("the entry is forgotten")?;
-            let theirs = Answered {
-                entry: theirs.entry,
-                kind: u8::try_from(theirs.kind)
-                    .ok()
-                    .and_then(OutcomeKind::from_code),
-                length: theirs.length,
-                text: theirs.text.into(),
+        let Some((_, index)) = self.search(history, first, all, outcomes).await? else {
+            return Ok((self.find_in_states(history, first, index).await?, program));
+        };
+        // This asks about that one entry alone.
+        let theirs = self.ask(index - 1, index).await?.answered;
+        let both = history.answered(index).zip(theirs);
+        let (own, theirs) = both.ok_or("the entry is forgotten")?;
+        let kind = u8::try_from(theirs.kind).ok();
+        let theirs = Answered {
+            entry: theirs.entry,
+            kind: kind.and_then(OutcomeKind::from_code),
+            length: theirs.length,
+            text: theirs.text.into(),
+        };
+        Ok((FirstDifference::Entry { index, own, theirs }, program))
+    }
+
+    /// This node and the peer have the same outcomes for the entries behind `first`, up to `index`. Finds out between which entries
+    /// the hashes of their states begin to differ, or else their timers. A state machine reports these only at the end of a batch.
+    async fn find_in_states(
+        &mut self,
+        history: &OutcomeHistory,
+        first: Index,
+        index: Index,
+    ) -> Result<FirstDifference, String> {
+        for is_timer in [false, true] {
+            let value = |mark: &Mark| {
+                let [state_hash, timer] = mark.said_as(history.program());
+                if is_timer { timer } else { state_hash }
             };
-            return difference(FirstDifference::Entry { index, own, theirs });
-        }
-        for part in 0..2 {
-            let said = |mark: &Mark| mark.said_as(history.program())[part];
-            if said(&history.mark(first, index)).is_none() {
-                continue; // The program gives no hash of its state.
+            if value(&history.mark(first, index)).is_none() {
+                continue; // The program does not report this.
             }
-            // Under load the two nodes know what was said of their states after different entries, except at milestones.
+            // Under load the two nodes end their batches at different entries, except at milestones. So those are searched first.
             let [milestones, _] = history.states(first, index);
-            let Some((equal, differs)) = self.search(history, first, milestones, said).await?
+            let Some((equal, differs)) = self.search(history, first, milestones, value).await?
             else {
                 continue;
             };
             let [_, all] = history.states(equal, differs);
-            let closer = self.search(history, equal, all, said).await?;
+            let closer = self.search(history, equal, all, value).await?;
             let (equal, differs) = closer.unwrap_or((equal, differs));
             let theirs = mark_of(&self.ask(equal, differs).await?);
-            let own = history.mark(equal, differs);
-            let timers = own.timer_ms.zip(theirs.timer_ms);
-            return difference(FirstDifference::State {
+            let timers = history.mark(equal, differs).timer_ms.zip(theirs.timer_ms);
+            return Ok(FirstDifference::State {
                 equal,
                 differs,
-                timers: timers.filter(|_| part == 1).map(Into::into),
+                timers: timers.filter(|_| is_timer).map(Into::into),
             });
         }
-        difference(FirstDifference::Before(first + 1))
+        Ok(FirstDifference::Before(first + 1))
     }
 
-    /// Finds out between which of these entries both nodes part, in that `part` of what they say. Returns the last entry
-    /// that is the same, or `after`, and the first that differs. `None`: they do not differ at the last entry.
+    /// A binary search among `entries` for the first one as of which this node and the peer differ. `value` picks the hash to compare from
+    /// what each node says. Entries for which one of them has none are dropped. Returns the last entry that is the same, or `after`, and the
+    /// first that differs. `None`: they do not differ at the last entry.
     async fn search(
         &mut self,
         history: &OutcomeHistory,
         after: Index,
         mut entries: Vec<Index>,
-        part: impl Fn(&Mark) -> Option<u64>,
+        value: impl Fn(&Mark) -> Option<u64>,
     ) -> Result<Option<(Index, Index)>, String> {
         let mut equal = after;
         // Those before `low` are the same, and the one at `high` differs.
@@ -485,7 +520,7 @@ impl Other<'_> {
             };
             let index = entries[middle];
             let theirs = mark_of(&self.ask(after, index).await?);
-            match part(&history.mark(after, index)).zip(part(&theirs)) {
+            match value(&history.mark(after, index)).zip(value(&theirs)) {
                 Some((own, theirs)) if own == theirs => (low, equal) = (middle + 1, index),
                 Some(_) => high = middle,
                 None => {
@@ -525,15 +560,15 @@ fn in_full(answered: &Answered) -> String {
         true => format!("... ({} bytes)", answered.length),
         false => String::new(),
     };
-    let text = shown(&answered.text, COMMAND_BYTES);
+    let text = excerpt(&answered.text, COMMAND_BYTES);
     format!("{} {text}{more}", name(answered.kind))
 }
 
 /// The beginning of a text, in one line and without control characters.
-fn shown(bytes: &[u8], most: usize) -> String {
-    let shown = String::from_utf8_lossy(&bytes[..bytes.len().min(most)]);
+fn excerpt(bytes: &[u8], most: usize) -> String {
+    let excerpt = String::from_utf8_lossy(&bytes[..bytes.len().min(most)]);
     let more = if bytes.len() > most { "..." } else { "" };
-    format!("{shown:?}{more}")
+    format!("{excerpt:?}{more}")
 }
 
 #[cfg(test)]

@@ -75,29 +75,25 @@ fn reason_of(status: &Status) -> Option<&str> {
 pub fn address(shared: &DaemonState) -> String {
     match &shared.config.state_machine_socket {
         Some(path) => path.display().to_string(),
-        None => {
-            let addresses = tcp_places(shared).into_iter();
-            let addresses = addresses.map(|address| address.to_string());
-            addresses.collect::<Vec<_>>().join(" or ")
-        }
+        None => net::listed(&tcp_addresses(shared)),
     }
 }
 
-fn tcp_places(shared: &DaemonState) -> Vec<SocketAddr> {
+fn tcp_addresses(shared: &DaemonState) -> Vec<SocketAddr> {
     let config = &shared.config;
     wire::own_places(config.bind_ip, config.state_machine_port)
 }
 
-/// Connects to the state machine, and agrees with it on a new epoch.
+/// Connects to the state machine, and begins the `epoch` with a handshake. An epoch is one connection; its number lets the state machine
+/// refuse calls of earlier ones. A task then watches whether the state machine hangs. The error says whether it could not be reached, or
+/// answers and cannot be used.
 pub async fn open(
     shared: &DaemonState,
     cluster: ClusterId,
     epoch: u64,
 ) -> Result<Connection, Over> {
-    let (channel, ended) = tokio::time::timeout(CONNECT_DEADLINE, connect(shared, WINDOW_BYTES))
-        .await
-        .map_err(|_| Over::Unreachable("no answer".to_owned()))?
-        .map_err(Over::Unreachable)?;
+    let connected = connect(shared, WINDOW_BYTES).await;
+    let (channel, ended) = connected.map_err(Over::Unreachable)?;
     let mut client = StateMachineClient::new(channel.clone())
         .max_decoding_message_size(usize::MAX)
         .max_encoding_message_size(MAX_MESSAGE_BYTES);
@@ -117,9 +113,9 @@ pub async fn open(
         })?
         .into_inner();
     check(&hello, cluster)?;
-    let (over, ended_or_hangs) = oneshot::channel();
+    let (alive, ended_or_hangs) = oneshot::channel();
     let patience = (MACHINE_CHECK_INTERVAL, MACHINE_SILENCE);
-    tokio::spawn(end_if_it_hangs(channel, ended, over, patience));
+    tokio::spawn(end_if_it_hangs(channel, ended, alive, patience));
     Ok(Connection {
         client,
         ended: ended_or_hangs,
@@ -129,21 +125,21 @@ pub async fn open(
     })
 }
 
-/// Drops `over` when the connection has `ended`, or when the state machine hangs: it is asked every so often, and answers nothing
-/// for so long.
+/// Watches a connection to the state machine. Returns, and so drops `alive`, when the connection has `ended` or the state machine hangs:
+/// it is asked once in each `interval`, and does not answer within `silence`.
 ///
-/// The question is the standard one for the health of a server, and any answer will do: the libraries for gRPC refuse by
-/// themselves what a program does not know. A ping is no question for a state machine: see [`net::watched_channel`].
+/// The question is the standard health check of gRPC, and any answer will do, also the error that the call is not known. Pings would
+/// not do, because many servers end the connection of a client that sends them.
 async fn end_if_it_hangs(
     channel: Channel,
     ended: oneshot::Receiver<()>,
-    mut over: oneshot::Sender<()>,
-    (look, silence): (Duration, Duration),
+    mut alive: oneshot::Sender<()>,
+    (interval, silence): (Duration, Duration),
 ) {
     let mut health = HealthClient::new(channel);
     let hangs = async {
         loop {
-            tokio::time::sleep(look).await;
+            tokio::time::sleep(interval).await;
             let asked = health.check(HealthCheckRequest::default());
             if tokio::time::timeout(silence, asked).await.is_err() {
                 break;
@@ -152,8 +148,8 @@ async fn end_if_it_hangs(
     };
     tokio::select! {
         _ = ended => {}
-        // The epoch is over.
-        () = over.closed() => {}
+        // The owner has dropped the connection.
+        () = alive.closed() => {}
         () = hangs => {
             let seconds = silence.as_secs();
             say!(warn, "CONNERROR", "the state machine has answered nothing for {seconds} s: it hangs");
@@ -181,32 +177,34 @@ fn check(hello: &pb::HandshakeReply, cluster: ClusterId) -> Result<(), Over> {
     }
 }
 
-/// Opens a connection to the state machine, through its socket file or over TCP. The receiver resolves when
-/// the connection has ended.
+/// Opens a connection to the state machine, through its socket file or over TCP, within [`CONNECT_DEADLINE`]. `windows` are the HTTP/2
+/// windows of a call and of the connection. The receiver resolves when the connection has ended.
 async fn connect(
     shared: &DaemonState,
     windows: (u32, u32),
 ) -> Result<(Channel, oneshot::Receiver<()>), String> {
-    let stream = match &shared.config.state_machine_socket {
-        Some(path) => UnixStream::connect(path).await.map(Either::Left),
-        None => {
-            let (addresses, bind_ip) = (tcp_places(shared), shared.config.bind_ip);
-            let dialled = net::dial_any(&addresses, bind_ip, CONNECT_DEADLINE).await;
-            dialled.map(Either::Right)
-        }
+    let connecting = async {
+        let stream = match &shared.config.state_machine_socket {
+            Some(path) => UnixStream::connect(path).await.map(Either::Left),
+            None => {
+                let (addresses, bind_ip) = (tcp_addresses(shared), shared.config.bind_ip);
+                let dialled = net::dial_any(&addresses, bind_ip, CONNECT_DEADLINE).await;
+                dialled.map(Either::Right)
+            }
+        };
+        let stream = stream.map_err(|error| error.to_string())?;
+        let connected = net::watched_channel(stream, windows).await;
+        connected.map_err(|error| net::root_cause(&error))
     };
-    let stream = stream.map_err(|error| error.to_string())?;
-    let connected = net::watched_channel(stream, windows).await;
-    connected.map_err(|error| net::root_cause(&error))
+    let connected = tokio::time::timeout(CONNECT_DEADLINE, connecting).await;
+    connected.map_err(|_| "no answer")?
 }
 
 /// Opens another connection to the state machine, beside the one that carries the entries, so that a slow
 /// client of a watch does not delay them. There is no handshake, so each call must name the epoch.
 pub async fn connect_beside(shared: &DaemonState) -> Result<StateMachineClient<Channel>, String> {
-    let connected = connect(shared, WATCH_WINDOW_BYTES);
-    let connected = tokio::time::timeout(CONNECT_DEADLINE, connected).await;
     // The end of this connection need not be watched: reading from it shows that.
-    let (channel, _ended) = connected.map_err(|_| "no answer".to_owned())??;
+    let (channel, _ended) = connect(shared, WATCH_WINDOW_BYTES).await?;
     Ok(StateMachineClient::new(channel)
         .max_decoding_message_size(MAX_MESSAGE_BYTES)
         .max_encoding_message_size(MAX_MESSAGE_BYTES))
@@ -216,7 +214,8 @@ pub async fn connect_beside(shared: &DaemonState) -> Result<StateMachineClient<C
 /// another node. A restart of the state machine takes less, unless it has much data: it reads all of it first.
 pub const MACHINE_PATIENCE: Duration = Duration::from_millis(1000);
 
-/// Waits until the state machine answers, for example while it restarts.
+/// Waits until the state machine takes queries, for example while it restarts, but no longer than [`MACHINE_PATIENCE`] or `deadline`.
+/// Returns a receiver of what is known about it.
 pub async fn machine_in_use(
     shared: &DaemonState,
     deadline: Instant,
@@ -227,10 +226,10 @@ pub async fn machine_in_use(
     let in_use = tokio::time::timeout_at(patience, in_use).await;
     match in_use.map(|in_use| in_use.is_ok()) {
         Ok(true) => Ok(machine),
-        _ => Err((
-            ErrorKind::StateMachineDown,
-            "the state machine beside this node does not answer".to_owned(),
-        )),
+        _ => {
+            let sentence = "the state machine beside this node does not answer";
+            Err((ErrorKind::StateMachineDown, sentence.to_owned()))
+        }
     }
 }
 
@@ -240,7 +239,9 @@ impl Connection {
         Queries::new(self.client.clone(), self.epoch, &self.hello)
     }
 
-    /// Sends one batch, and checks the answer. After a failure the epoch must end.
+    /// Sends one batch of entries to the state machine, and checks that the same process answers, with one outcome for each entry. After a
+    /// failure the connection must be closed. The failure says whether the entries may be its cause (`over_the_entries`), as with a timeout.
+    /// `results_floor` tells the state machine which earlier results it may forget.
     pub async fn execute(
         &mut self,
         entries: Vec<pb::Entry>,
@@ -254,17 +255,15 @@ impl Connection {
             entries,
         };
         let call = tokio::time::timeout(EXECUTE_DEADLINE, self.call_execute(request));
-        let reply = call
-            .await
-            .map_err(|_| {
-                let reason = format!("Execute took longer than {} s", EXECUTE_DEADLINE.as_secs());
-                Failure::new(reason, true)
-            })?
-            .map_err(|status| Failure {
-                over_the_entries: blames_entries(&status),
-                no_room: reason_of(&status) == Some("NO_ROOM"),
-                reason: net::status_line(&status),
-            })?;
+        let Ok(answer) = call.await else {
+            let reason = format!("Execute took longer than {} s", EXECUTE_DEADLINE.as_secs());
+            return Err(Failure::new(reason, true));
+        };
+        let reply = answer.map_err(|status| Failure {
+            over_the_entries: blames_entries(&status),
+            no_room: reason_of(&status) == Some("NO_ROOM"),
+            reason: net::status_line(&status),
+        })?;
         if reply.epoch != self.epoch || reply.nonce != self.hello.nonce {
             let reason = "another instance of the state machine answered";
             return Err(Failure::new(reason, false));
@@ -277,8 +276,8 @@ impl Connection {
         Ok(reply)
     }
 
-    /// Sends a batch on the open stream, if there is one. A call of its own would cost three times as many
-    /// writes and wake-ups.
+    /// Sends a batch to the state machine, and waits for its reply. If it offers a stream for batches, that is opened with the first batch
+    /// and used for all later ones, because a call for each would cost three times as many writes and wake-ups.
     async fn call_execute(
         &mut self,
         request: pb::ExecuteRequest,
@@ -319,11 +318,11 @@ mod tests {
 
     #[tokio::test]
     async fn a_state_machine_that_hangs_is_noticed_when_all_is_quiet() {
-        let (look, silence) = (Duration::from_millis(10), Duration::from_millis(500));
+        let (interval, silence) = (Duration::from_millis(10), Duration::from_millis(500));
         for hangs in [true, false] {
             let (ours, theirs) = tokio::io::duplex(1 << 20);
             let (channel, ended) = net::watched_channel(ours, WINDOW_BYTES).await.unwrap();
-            let (sender, over) = oneshot::channel();
+            let (sender, alive) = oneshot::channel();
             // It knows no call at all, and says so.
             let service = TowerToHyperService::new(Router::new());
             let served = tokio::spawn(async move {
@@ -335,8 +334,8 @@ mod tests {
                     .serve_connection(TokioIo::new(theirs), service)
                     .await;
             });
-            tokio::spawn(end_if_it_hangs(channel, ended, sender, (look, silence)));
-            let noticed = timeout(silence * 4, over).await.is_ok();
+            tokio::spawn(end_if_it_hangs(channel, ended, sender, (interval, silence)));
+            let noticed = timeout(silence * 4, alive).await.is_ok();
             assert_eq!(noticed, hangs);
             served.abort();
         }

@@ -7,7 +7,6 @@ use raft_core::{ClusterId, Index, NodeId};
 use raft_disk::RealDisk;
 use tokio::task::spawn_blocking;
 
-use crate::locked;
 use crate::node::directory::FOLDER;
 use crate::say;
 use crate::shared::DaemonState;
@@ -21,15 +20,19 @@ const ASTRAY: &str = "the state machine beside this node does not go the way of 
 /// It names the cluster, and the last entry whose outcome may be wrong.
 const FILE: &str = "astray";
 
-/// The state of this node is wrong, and that of `right` is not. From now on clients get no answers, also while `difference`
-/// finds out where the two part.
-pub async fn begin(shared: &DaemonState, right: NodeId, difference: impl Future<Output = String>) {
+/// Puts the state machine into quarantine: its state differs from that of a majority, which `correct_node` belongs to. Clients get no
+/// answers from now on. Then this waits for `difference`, a description of where the states part, and raises an alarm with it.
+pub async fn begin(
+    shared: &DaemonState,
+    correct_node: NodeId,
+    difference: impl Future<Output = String>,
+) {
     let mut way_back = "";
     shared.machine.send_modify(|machine| {
         machine.queries = None;
         machine.quarantine = Some(ASTRAY.to_owned());
-        machine.astray += 1;
-        machine.right = Some(right);
+        machine.deviations += 1;
+        machine.correct_node = Some(correct_node);
         way_back = match machine.takes_snapshots {
             true => "it has the state of another node, which it gets by itself",
             false => "its program is started again with an empty state",
@@ -39,6 +42,11 @@ pub async fn begin(shared: &DaemonState, right: NodeId, difference: impl Future<
     let sentence = format!(
         "{ASTRAY}: it differs from a majority {difference}. It answers no clients until {way_back}"
     );
+    show(shared, sentence);
+}
+
+/// Says why the state machine is in quarantine, in an alarm and to clients.
+fn show(shared: &DaemonState, sentence: String) {
     shared.alarm(ALARM, Some(sentence.clone()));
     let machine = &shared.machine;
     machine.send_modify(|machine| machine.quarantine = Some(sentence));
@@ -83,23 +91,23 @@ pub async fn forget(shared: &DaemonState) {
     let _ = tokio::fs::remove_file(path(shared)).await;
 }
 
-/// If the state was wrong when this node last ended, it is wrong now. Returns the last entry whose outcome may be wrong.
+/// At the start of the daemon: if the state machine was in quarantine when the daemon last ended, because its state differed from the
+/// others', it stays there. A file says so, with the cluster and the last entry whose outcome may be wrong. Returns that entry.
 pub async fn continue_at_start(shared: &DaemonState, cluster: ClusterId) -> Option<Index> {
     let content = tokio::fs::read_to_string(path(shared)).await.ok()?;
-    let (of, index) = content.split_once(' ')?;
-    let index = index.parse().ok().filter(|_| of == cluster.to_string())?;
-    let recovery = locked(&shared.others.recovery).clone();
-    let recovers = recovery.is_some_and(|it| it.binds(shared.id, Some(cluster)));
-    if recovers || shared.core().latest.all_voters().len() < 2 {
-        return None; // No other node has a better state.
+    let (its_cluster, index) = content.split_once(' ')?;
+    let index = index
+        .parse()
+        .ok()
+        .filter(|_| its_cluster == cluster.to_string())?;
+    if shared.recovery_promise().is_some() || shared.core().latest.all_voters().len() < 2 {
+        return None; // In a recovery, or alone, it can get no better state from another node.
     }
     let sentence = format!(
         "{ASTRAY}: it was found out before this node started again. It answers no clients until it has the state of \
          another node"
     );
-    shared.alarm(ALARM, Some(sentence.clone()));
-    let machine = &shared.machine;
-    machine.send_modify(|machine| machine.quarantine = Some(sentence));
+    show(shared, sentence);
     Some(index)
 }
 

@@ -26,7 +26,8 @@ pub fn sweeps(shared: &DaemonState) -> Interval {
     sweeps
 }
 
-/// If this node leads, and the last `round` is over, proposes to end the sessions that nobody uses.
+/// On the leader, proposes entries that end the sessions that nobody uses. `round` is the task that waits for the last such proposals:
+/// while it runs, no new ones are made.
 pub async fn end_unused(
     shared: &Arc<DaemonState>,
     commits: &Commits,
@@ -47,15 +48,18 @@ pub async fn end_unused(
     if unused.is_empty() {
         return;
     }
-    // While too many are open, there are more rounds than anybody wants to read of.
+    // While too many sessions are open, this happens too often to be logged.
     if !commits.lacks_places() {
         say!(info, "SESSION", "{} idle sessions are to end", unused.len());
     }
     *round = Some(end(unused, shared, END_PATIENCE));
 }
 
-/// Whether an entry with this sequence may be appended: no other one that was never applied falls out of its session for it
-/// (rule: window of a session). `open` is the lowest sequence whose outcome the client does not know, as it says.
+/// Whether a session can take an entry with this `sequence` without forgetting an older sequence that was never applied (rule: window
+/// of a session). `open` is the lowest sequence whose outcome the client still waits for.
+///
+/// The session table is asked. If it does not say yes, it may just be behind, so it is asked again when everything committed is applied.
+/// It answers `None` for a session that it does not know.
 ///
 /// # Errors
 /// This node cannot find it out now. Nothing was appended.
@@ -64,20 +68,20 @@ pub async fn has_room(
     (session, sequence, open): (Index, u64, u64),
     deadline: Instant,
 ) -> Result<bool, Refusal> {
-    let look = async || {
+    let ask_table = async || {
         let (reply, answer) = oneshot::channel();
         let question = move |table: &SessionTable| {
             let _ = reply.send(table.has_room(session, sequence, open));
         };
-        let looks = shared.sessions.get().ok_or(Refusal::Overloaded)?;
+        let table_reads = shared.sessions.get().ok_or(Refusal::Overloaded)?;
         let asked = async {
-            looks.send(Box::new(question)).await.ok()?;
+            table_reads.send(Box::new(question)).await.ok()?;
             answer.await.ok()
         };
         let answered = timeout_at(deadline, asked).await;
         answered.ok().flatten().ok_or(Refusal::Overloaded)
     };
-    if look().await? == Some(true) {
+    if ask_table().await? == Some(true) {
         return Ok(true);
     }
     // The client may have heard of entries that this node has not applied yet.
@@ -92,11 +96,11 @@ pub async fn has_room(
         return Err(Refusal::Overloaded);
     }
     // If the session has ended, the entry is appended, and the client hears that.
-    Ok(look().await? != Some(false))
+    Ok(ask_table().await? != Some(false))
 }
 
-/// Proposes entries that end these sessions. The task ends when all proposals were answered, or after
-/// `patience`.
+/// Proposes an entry for each of these sessions that ends it. Each comes with the index of its last activity: if it was used since, the
+/// entry has no effect. The returned task ends when all proposals were answered, or after `patience`.
 pub fn end(
     sessions: Vec<(Index, Index)>,
     shared: &DaemonState,

@@ -16,7 +16,6 @@ mod save;
 mod serve;
 mod state;
 
-use std::fmt::Display;
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
@@ -25,7 +24,7 @@ use raft_core::{Index, Input, Position, SnapshotMeta, Time};
 use raft_disk::{SnapshotError, SnapshotInfo, SnapshotStore};
 use raft_node::commits::{self, Log, Newest, SNAPSHOT_BACKOFF, Taking};
 use tokio::sync::{Notify, Semaphore, mpsc, watch};
-use tokio::task::{JoinHandle, spawn_blocking};
+use tokio::task::spawn_blocking;
 use tokio::time::Instant;
 use tonic::Streaming;
 use wire::state_machine as machine;
@@ -44,7 +43,7 @@ use save::Unread;
 use serve::Served;
 
 pub use save::{SavedParts, Saver};
-pub use state::Wanted;
+pub use state::StateRequest;
 
 /// Names of alarms.
 const TAKE_ALARM: &str = "snapshot";
@@ -65,7 +64,7 @@ struct Coordination {
     began: Instant,
     taking: Mutex<Taking>,
     /// Tells digest_commits to check whether a snapshot is due.
-    look: Notify,
+    wake_applier: Notify,
     /// One snapshot is fetched at a time.
     pulling: Arc<Semaphore>,
     served: Mutex<Served>,
@@ -77,8 +76,8 @@ struct Coordination {
     /// Changes after each attempt to take a snapshot. If the attempt failed, this holds the reason.
     attempts: watch::Sender<Option<String>>,
     /// The request of a client or a recovery that waits for the present state.
-    state_wanted: Mutex<Option<Wanted>>,
-    telling_state: Arc<Semaphore>,
+    state_wanted: Mutex<Option<StateRequest>>,
+    writing_state: Arc<Semaphore>,
 }
 
 /// What becomes one snapshot.
@@ -96,10 +95,9 @@ pub struct Taken {
 }
 
 impl Snapshots {
-    /// Raises an alarm if a snapshot in `store` is damaged.
+    /// Makes the handle by which all tasks take, fetch and send the snapshots in `store`. Raises an alarm if one of them is damaged.
     ///
-    /// `store` must be in the folder of the log: the log removes entries only if it finds a snapshot there that covers
-    /// them.
+    /// `store` must be in the folder of the log: the log removes entries only if it finds a snapshot there that covers them.
     pub fn new(store: SnapshotStore, shared: Arc<DaemonState>, disk: Disk) -> Snapshots {
         for damaged in store.damaged() {
             shared.alarm(DAMAGE_ALARM, Some(damaged.to_string()));
@@ -108,7 +106,7 @@ impl Snapshots {
         let state = Coordination {
             began: Instant::now(),
             taking: Mutex::new(Taking::new(config.snapshot_bytes, config.snapshot_entries)),
-            look: Notify::new(),
+            wake_applier: Notify::new(),
             pulling: Arc::new(Semaphore::new(1)),
             served: Mutex::default(),
             sending: Arc::new(Semaphore::new(MAX_SNAPSHOT_STREAMS)),
@@ -116,7 +114,7 @@ impl Snapshots {
             unread: Arc::default(),
             attempts: watch::Sender::new(None),
             state_wanted: Mutex::default(),
-            telling_state: Arc::new(Semaphore::new(1)),
+            writing_state: Arc::new(Semaphore::new(1)),
         };
         Snapshots {
             store,
@@ -146,15 +144,15 @@ impl Snapshots {
         let snapshots = self.clone();
         let read = spawn_blocking(move || {
             let reader = snapshots.store.reader(position);
-            let reader = reader.map_err(|error| snapshots.unreadable(position, &error))?;
+            let reader = reader.map_err(|error| snapshots.note_unreadable(position, &error))?;
             commits::apply_state_behind(reader.meta(), reader.sessions())
         });
         joined(read).await
     }
 
-    /// A snapshot of this node could not be read. If it is damaged, it no longer counts, and another one is fetched or
-    /// taken. Returns the sentence.
-    fn unreadable(&self, position: Position, error: &SnapshotError) -> String {
+    /// The snapshot at `position` could not be read. If it is damaged, it no longer counts, there is an alarm, and another one is fetched or
+    /// taken. Returns the error as a sentence.
+    fn note_unreadable(&self, position: Position, error: &SnapshotError) -> String {
         let sentence = error.to_string();
         // A disk that fails to read it counts as damage. Too many open files do not.
         let damaged = match error {
@@ -164,7 +162,7 @@ impl Snapshots {
         };
         if damaged {
             self.store.give_up(position, sentence.clone());
-            self.state.look.notify_one();
+            self.state.wake_applier.notify_one();
             say!(warn, "SNAPSHOT-X", "{sentence}");
             self.shared.alarm(DAMAGE_ALARM, Some(sentence.clone()));
         }
@@ -175,7 +173,7 @@ impl Snapshots {
 
     /// Resolves when a snapshot may be due although nothing was applied: after a failure, or because one is damaged.
     pub async fn may_be_due(&self) {
-        self.state.look.notified().await;
+        self.state.wake_applier.notified().await;
     }
 
     /// Whether a snapshot is to be taken now. If so, [`Snapshots::write`] or [`Snapshots::not_taken`] must follow.
@@ -188,27 +186,22 @@ impl Snapshots {
     pub fn write(&self, taken: Taken) {
         let snapshots = self.clone();
         tokio::spawn(async move {
-            let position = taken.meta.position;
-            let began = Instant::now();
-            let written = snapshots.write_all(taken, &snapshots.store).await;
-            match written {
+            let (Position { index, term }, began) = (taken.meta.position, Instant::now());
+            match snapshots.write_all(taken, &snapshots.store).await {
                 Ok(info) => {
+                    let (bytes, ms) = (info.file_bytes, began.elapsed().as_millis());
                     say!(
                         info,
                         "SNAPSHOT",
-                        "taken as of {} [TERM={}]: {} bytes in {} ms",
-                        position.index,
-                        position.term,
-                        info.file_bytes,
-                        began.elapsed().as_millis()
+                        "taken as of {index} [TERM={term}]: {bytes} bytes in {ms} ms"
                     );
                     snapshots.shared.alarm(TAKE_ALARM, None);
-                    snapshots.forget_damage();
+                    snapshots.shared.alarm(DAMAGE_ALARM, None);
                     snapshots.complete(info.meta).await;
                     // Clients that wait for this attempt are answered next, and may ask for another snapshot. So
                     // this attempt must be over before.
                     locked(&snapshots.state.taking).taken();
-                    snapshots.state.look.notify_one();
+                    snapshots.state.wake_applier.notify_one();
                     snapshots.state.attempts.send_replace(None);
                 }
                 Err(reason) => snapshots.not_taken(&reason),
@@ -222,7 +215,7 @@ impl Snapshots {
         let state = self.state.clone();
         tokio::spawn(async move {
             tokio::time::sleep(SNAPSHOT_BACKOFF).await;
-            state.look.notify_one();
+            state.wake_applier.notify_one();
         });
         let sentence = format!("no snapshot could be taken, so the log grows on: {reason}");
         self.shared.alarm(TAKE_ALARM, Some(sentence));
@@ -242,7 +235,7 @@ impl Snapshots {
     async fn complete(&self, snapshot: Arc<SnapshotMeta>) {
         self.retain().await;
         let space = self.shared.config.snapshot_bytes * KEPT_FOR_OTHERS;
-        let keep_from = self.disk.index_within(space);
+        let keep_from = self.disk.reader.index_within(space);
         let taken = Input::SnapshotTaken {
             snapshot,
             keep_from,
@@ -250,29 +243,16 @@ impl Snapshots {
         self.shared.send_to_core(taken).await;
     }
 
-    /// There is a good snapshot in the place of a damaged one.
-    fn forget_damage(&self) {
-        self.shared.alarm(DAMAGE_ALARM, None);
-    }
-
     /// Writes a snapshot to `store`: checks each chunk of the state machine, and hands it to a thread that
     /// writes it. After an error the file is removed.
     async fn write_all(&self, taken: Taken, store: &SnapshotStore) -> Result<SnapshotInfo, String> {
-        let Taken {
-            meta,
-            format,
-            sessions,
-            first,
-            rest,
-        } = taken;
-        let position = meta.position;
-        let store = store.clone();
-        let space = self.disk.space.clone();
+        let position = taken.meta.position;
+        let (store, space) = (store.clone(), self.disk.space.clone());
         // The new snapshot may be larger than the last one. Each chunk is checked again.
         space.check_disk(self.newest().map_or(0, |newest| newest.file_bytes))?;
         let (sender, mut chunks) = mpsc::channel::<Bytes>(SNAPSHOT_PARTS);
         let writing = spawn_blocking(move || {
-            let begun = store.begin(Arc::new(meta), format, sessions);
+            let begun = store.begin(Arc::new(taken.meta), taken.format, taken.sessions);
             let mut writer = begun.map_err(|error| error.to_string())?;
             while let Some(chunk) = chunks.blocking_recv() {
                 space.admit_to_disk(chunk.len() as u64)?;
@@ -280,10 +260,10 @@ impl Snapshots {
             }
             Ok::<_, String>(writer)
         });
-        let told = pass_on(position, first, rest, sender).await;
+        let received = pass_on(position, taken.first, taken.rest, sender).await;
         let writer = joined(writing).await;
         // After an error, dropping the writer removes the file.
-        told?;
+        received?;
         let writer = writer?;
         joined(spawn_blocking(move || writer.finish())).await
     }
@@ -291,11 +271,11 @@ impl Snapshots {
 
 impl Log for Snapshots {
     fn range(&self) -> (Index, Index) {
-        (self.disk.first(), self.disk.last())
+        (self.disk.reader.first(), self.disk.reader.last())
     }
 
     fn bytes_from(&self, index: Index) -> u64 {
-        self.disk.bytes_from(index)
+        self.disk.reader.bytes_from(index)
     }
 
     fn newest(&self) -> Option<Newest> {
@@ -312,8 +292,8 @@ impl Log for Snapshots {
     }
 }
 
-
-/// Checks the chunks of the state machine, and hands them to the thread that writes them.
+/// Receives the chunks of the state machine's snapshot as of `position`: first `chunk`, then the `rest`. Checks each, and sends its data
+/// to the thread that writes the file.
 async fn pass_on(
     position: Position,
     mut chunk: machine::SnapshotChunk,

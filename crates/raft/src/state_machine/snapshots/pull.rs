@@ -10,14 +10,14 @@ use tonic::transport::Channel;
 use wire::raft as pb;
 use wire::raft::peer_client::PeerClient;
 
-use super::{Snapshots};
-use crate::joined;
+use super::{DAMAGE_ALARM, Snapshots};
 use crate::convert;
+use crate::joined;
 use crate::limits::{
     CONNECT_DEADLINE, DISCOVER_DEADLINE, MAX_SNAPSHOT_BYTES, SNAPSHOT_PART_DEADLINE,
     SNAPSHOT_PARTS, SNAPSHOT_REFUSED_PAUSE,
 };
-use crate::net::status_line;
+use crate::net::{self, status_line};
 use crate::node::driver::FETCH_ALARM;
 use crate::node::links::connect;
 use crate::say;
@@ -69,8 +69,9 @@ impl Snapshots {
             "received from {from} as of {index} [TERM={term}]: {bytes} bytes"
         );
         self.shared.alarm(FETCH_ALARM, None);
-        self.forget_damage();
+        self.shared.alarm(DAMAGE_ALARM, None);
         self.retain().await;
+        // This wakes clients that wait to save a snapshot.
         self.state.attempts.send_replace(None);
         let snapshot = info.meta;
         // This waits until the disk has the order to replace the log. Otherwise the next offer could fetch a newer
@@ -86,39 +87,37 @@ impl Snapshots {
         self.shared.alarm(FETCH_ALARM, Some(sentence));
     }
 
-    /// Fetches a snapshot from one peer: asks which one it has, checks that it is useful, and receives the file. A file
-    /// that is here in part is continued.
+    /// Fetches a snapshot from one peer: asks which one it offers, checks that it is useful, receives the file, and checks that. `fetch` says
+    /// which snapshots are useful. A file that is here in part is continued.
     async fn pull_from(&self, from: NodeId, fetch: &Fetch) -> Result<SnapshotInfo, String> {
         // The snapshot may be complete already. Then only the core has yet to be told.
         let newest = self.newest();
         if let Some(newest) = newest.filter(|newest| fetch.is_there(newest.meta.position)) {
             return Ok(newest);
         }
-        let cluster = self
-            .shared
-            .cluster_id()
-            .or_else(|| self.shared.inbound.cluster_heard())
-            .ok_or("this node has heard no cluster")?;
+        // A new node knows the cluster only from the stream of its leader.
+        let heard = || self.shared.inbound.cluster_heard();
+        let cluster = self.shared.cluster_id().or_else(heard);
+        let cluster = cluster.ok_or("this node has heard no cluster")?;
         let store = self.store.clone();
-        let begun = joined(spawn_blocking(move || store.begun())).await?;
+        let partial = joined(spawn_blocking(move || store.begun())).await?;
         let committed = self.shared.core().commit;
-        // If another snapshot is fetched, the partial one is deleted.
-        let partial_bytes = begun.map_or(0, |(_, bytes)| bytes);
-        let begun = begun.map(|(offer, _)| offer.position);
+        // An earlier transfer may have left part of a file. Its bytes need no new space: it is continued, or else deleted.
+        let partial_bytes = partial.map_or(0, |(_, bytes)| bytes);
+        let partial = partial.map(|(offer, _)| offer.position);
         let mut client = connect(&self.shared, from, CONNECT_DEADLINE).await?;
         let mut request = pb::SnapshotRequest {
             cluster_id: wire::id_bytes(cluster.0),
             node_id: wire::id_bytes(from.0),
-            position: convert::position(fetch.request(begun, committed)),
+            position: convert::position(fetch.request(partial, committed)),
             checksum: 0,
             offset: 0,
             at_least: fetch.at_least(),
         };
         let offer = ask_for_offer(&mut client, request.clone()).await?;
         fetch.check_offer(offer.position, committed, self.shared.core().term)?;
-        self.disk
-            .space
-            .check_disk(offer.file_bytes.saturating_sub(partial_bytes))?;
+        let missing_bytes = offer.file_bytes.saturating_sub(partial_bytes);
+        self.disk.space.check_disk(missing_bytes)?;
         let store = self.store.clone();
         let receive = move || store.receive(offer, cluster, MAX_SNAPSHOT_BYTES);
         let receiver = joined(spawn_blocking(receive)).await?;
@@ -183,11 +182,7 @@ async fn ask_for_offer(
     request: pb::SnapshotRequest,
 ) -> Result<SnapshotOffer, String> {
     let asked = client.offer_snapshot(request);
-    let offer = tokio::time::timeout(DISCOVER_DEADLINE, asked)
-        .await
-        .map_err(|_| "no answer".to_owned())?
-        .map_err(|status| status_line(&status))?
-        .into_inner();
+    let offer = net::reply_within(DISCOVER_DEADLINE, asked, "no answer").await?;
     let position = offer.position.ok_or("an offer without a position")?;
     Ok(SnapshotOffer {
         position: convert::from_position(position),
@@ -203,12 +198,8 @@ async fn receive_parts(
     sender: mpsc::Sender<Bytes>,
 ) -> Result<(), String> {
     let mut offset = request.offset;
-    let call = tokio::time::timeout(SNAPSHOT_PART_DEADLINE, client.pull_snapshot(request));
-    let mut stream = call
-        .await
-        .map_err(|_| "no answer".to_owned())?
-        .map_err(|status| status_line(&status))?
-        .into_inner();
+    let call = client.pull_snapshot(request);
+    let mut stream = net::reply_within(SNAPSHOT_PART_DEADLINE, call, "no answer").await?;
     loop {
         let part = tokio::time::timeout(SNAPSHOT_PART_DEADLINE, stream.message());
         match part.await {

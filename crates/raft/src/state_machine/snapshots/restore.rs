@@ -9,7 +9,7 @@ use wire::state_machine as machine;
 
 use super::Snapshots;
 use crate::limits::{RESTORE_DEADLINE, SNAPSHOT_PART_DEADLINE, SNAPSHOT_PARTS};
-use crate::net::status_line;
+use crate::net;
 use crate::state_machine::connection::Connection;
 
 impl Snapshots {
@@ -25,7 +25,7 @@ impl Snapshots {
         let newest = newest.ok_or("this snapshot is not there any more")?;
         let (sender, chunks) = mpsc::channel(SNAPSHOT_PARTS);
         let (progress, mut given) = watch::channel(0);
-        let first = machine::RestoreChunk {
+        let template = machine::RestoreChunk {
             epoch: connection.epoch,
             format: newest.format.clone(),
             index: position.index,
@@ -34,29 +34,28 @@ impl Snapshots {
         };
         let store = self.store.clone();
         let reading =
-            spawn_blocking(move || give_chunks(&store, position, &first, &sender, &progress));
+            spawn_blocking(move || give_chunks(&store, position, &template, &sender, &progress));
         let call = connection.client.restore(ReceiverStream::new(chunks));
         tokio::pin!(call);
         let mut all_given = false;
         let called = loop {
             // With the whole snapshot in hand, the state machine may take much longer to answer.
-            let patience = if all_given {
-                RESTORE_DEADLINE
-            } else {
-                SNAPSHOT_PART_DEADLINE
+            let (what, patience) = match all_given {
+                true => ("all of it", RESTORE_DEADLINE),
+                false => ("a chunk of it", SNAPSHOT_PART_DEADLINE),
             };
             tokio::select! {
                 called = &mut call => break called,
+                // Each chunk starts the wait anew. The thread drops its end of this channel after the last one.
                 moved = given.changed(), if !all_given => all_given = moved.is_err(),
                 () = tokio::time::sleep(patience) => {
-                    let what = if all_given { "all of it" } else { "a chunk of it" };
                     return Err(format!("{what} took longer than {} s", patience.as_secs()));
                 }
             }
         };
         let read = reading.await.map_err(|error| error.to_string())?;
-        read.map_err(|error| self.unreadable(position, &error))?;
-        let reply = called.map_err(|status| status_line(&status))?.into_inner();
+        read.map_err(|error| self.note_unreadable(position, &error))?;
+        let reply = net::reply(called)?;
         if reply.applied_index != position.index {
             return Err(format!(
                 "the state machine says that it is at entry {} after a snapshot as of {}",
@@ -68,11 +67,12 @@ impl Snapshots {
     }
 }
 
-/// Reads all chunks and hands them over. Dropping `progress` means that this was the last one.
+/// Reads the snapshot at `position` chunk by chunk, and sends each for the state machine, with the other fields copied from `template`.
+/// `progress` gets the number of each chunk that was taken. Blocks the thread.
 fn give_chunks(
     store: &SnapshotStore,
     position: Position,
-    form: &machine::RestoreChunk,
+    template: &machine::RestoreChunk,
     sender: &mpsc::Sender<machine::RestoreChunk>,
     progress: &watch::Sender<u64>,
 ) -> Result<(), SnapshotError> {
@@ -86,7 +86,7 @@ fn give_chunks(
             crc32c: crc32c::crc32c(&data),
             data,
             last: number + 1 >= count,
-            ..form.clone()
+            ..template.clone()
         };
         if sender.blocking_send(chunk).is_err() {
             break; // The call has ended, and says why.

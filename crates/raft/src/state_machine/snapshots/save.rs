@@ -85,8 +85,8 @@ impl Unread {
 /// What a client is sent, part by part.
 pub type SavedParts = ReceiverStream<Result<pb::SnapshotPart, Status>>;
 
-/// A place among the snapshots that clients save, and one among all that are sent.
-type Places = (OwnedSemaphorePermit, OwnedSemaphorePermit);
+/// A permit for one of the snapshots that clients save, and for one of all that are sent.
+type Permits = (OwnedSemaphorePermit, OwnedSemaphorePermit);
 
 impl Snapshots {
     /// Sends a snapshot as of `index` or later: the newest one, or one that is taken now. The whole file is checked
@@ -102,32 +102,32 @@ impl Snapshots {
         index: Index,
         deadline: Instant,
     ) -> Result<SavedParts, ClientError> {
-        let places = self.places()?;
+        let permits = self.permits()?;
         let mut reader = loop {
-            let position = self.reaching(index, deadline).await?;
-            if let Some(reader) = self.intact(position).await? {
+            let position = self.wait_for_snapshot(index, deadline).await?;
+            if let Some(reader) = self.open_verified(position).await? {
                 break reader;
             }
         };
         let unread = self.state.unread.clone();
+        // An older client that asks again at once could not read the last file. It gets a copy in an older format.
         if locked(&unread).take(client)
-            && let Some(meta) = for_released(reader.meta())
+            && let Some(meta) = for_older_clients(reader.meta())
         {
             let copied = self.copy_beside(reader, meta).await;
             reader = copied.map_err(|reason| (ErrorKind::NoSnapshot, reason))?;
         }
-        Ok(send(reader, places, move || locked(&unread).sent(client)))
+        Ok(send(reader, permits, move || locked(&unread).sent(client)))
     }
 
     /// Sends the present state of this node's state machine, without a confirmation by a leader. If the other nodes are
     /// lost, this is the best that is left.
     pub async fn save_stale(&self, deadline: Instant) -> Result<SavedParts, ClientError> {
-        let places = self.places()?;
-        if let Some(sentence) = &self.shared.machine.borrow().quarantine {
-            return Err((ErrorKind::StateMachineDown, sentence.clone()));
-        }
+        let permits = self.permits()?;
+        self.check_quarantine()?;
+        // Any state with at least one entry will do, and the file needs no name.
         match timeout_at(deadline, self.take_state(1, None)).await {
-            Ok(Ok(reader)) => Ok(send(reader, places, || ())),
+            Ok(Ok(reader)) => Ok(send(reader, permits, || ())),
             Ok(Err(reason)) => Err((ErrorKind::NoSnapshot, reason)),
             Err(_) => {
                 self.check_machine(Instant::now()).await?;
@@ -138,8 +138,8 @@ impl Snapshots {
         }
     }
 
-    /// Takes a place for one more client.
-    fn places(&self) -> Result<Places, ClientError> {
+    /// Takes the permits for one more client.
+    fn permits(&self) -> Result<Permits, ClientError> {
         let overloaded = |most: usize, what: &str| {
             let sentence = format!("{most} snapshots are being {what} here: ask another node");
             move |_| (ErrorKind::Overloaded, sentence)
@@ -151,21 +151,30 @@ impl Snapshots {
         Ok((saving, sending))
     }
 
-    /// Waits for a snapshot as of `index` or later, and has one taken if necessary.
-    async fn reaching(&self, index: Index, deadline: Instant) -> Result<Position, ClientError> {
+    /// A state that differs from that of the other nodes is not given to clients.
+    fn check_quarantine(&self) -> Result<(), ClientError> {
+        let reason = self.shared.machine.borrow().quarantine.clone();
+        reason.map_or(Ok(()), |it| Err((ErrorKind::StateMachineDown, it)))
+    }
+
+    /// Waits for a snapshot as of `index` or later, and has one taken if necessary. `attempts` changes after each attempt to take one, and
+    /// holds the reason if that failed.
+    async fn wait_for_snapshot(
+        &self,
+        index: Index,
+        deadline: Instant,
+    ) -> Result<Position, ClientError> {
         let mut attempts = self.state.attempts.subscribe();
         loop {
-            if let Some(sentence) = &self.shared.machine.borrow().quarantine {
-                return Err((ErrorKind::StateMachineDown, sentence.clone()));
-            }
+            self.check_quarantine()?;
             let newest = self.newest().map(|newest| newest.meta.position);
             if let Some(position) = newest.filter(|position| position.index >= index) {
                 return Ok(position);
             }
             self.check_machine(deadline).await?;
             self.want(index);
-            let told = timeout_at(deadline, attempts.changed()).await;
-            if !matches!(told, Ok(Ok(()))) {
+            let attempted = timeout_at(deadline, attempts.changed()).await;
+            if !matches!(attempted, Ok(Ok(()))) {
                 let sentence = format!("no snapshot as of entry {index} was there in time");
                 return Err((ErrorKind::NoSnapshot, sentence));
             }
@@ -182,16 +191,17 @@ impl Snapshots {
         if machine.borrow().takes_snapshots {
             return Ok(());
         }
-        Err((
-            ErrorKind::Unsupported,
-            "the state machine beside this node has no snapshots: its state cannot be saved"
-                .to_owned(),
-        ))
+        let sentence =
+            "the state machine beside this node has no snapshots: its state cannot be saved";
+        Err((ErrorKind::Unsupported, sentence.to_owned()))
     }
 
     /// Reads the whole snapshot once, to check it. None: it was removed, or is damaged and no longer counts. There will
     /// be another one.
-    async fn intact(&self, position: Position) -> Result<Option<SnapshotReader>, ClientError> {
+    async fn open_verified(
+        &self,
+        position: Position,
+    ) -> Result<Option<SnapshotReader>, ClientError> {
         let store = self.store.clone();
         let read = spawn_blocking(move || {
             let reader = store.reader(position)?;
@@ -203,7 +213,7 @@ impl Snapshots {
             Ok(reader) => Ok(Some(reader)),
             Err(SnapshotError::Missing(_)) => Ok(None),
             Err(error @ SnapshotError::Damaged { .. }) => {
-                self.unreadable(position, &error);
+                self.note_unreadable(position, &error);
                 Ok(None)
             }
             Err(error) => Err((ErrorKind::NoSnapshot, error.to_string())),
@@ -213,26 +223,28 @@ impl Snapshots {
     /// Somebody waits for a snapshot as of `index` or later. That index is committed.
     pub(super) fn want(&self, index: Index) {
         locked(&self.state.taking).want(index);
-        self.state.look.notify_one();
+        self.state.wake_applier.notify_one();
     }
 }
 
-/// The same description for released programs, in the oldest format if that is possible. Then it lacks the date and the version of
-/// the state machine: a cluster that begins with such a snapshot finds both anew. Other things must not be lost, such as revoked
-/// credentials. The programs that know them read the date, too. `None`: they read all of it.
-fn for_released(meta: &SnapshotMeta) -> Option<SnapshotMeta> {
-    let known = Configuration {
+/// The description of a snapshot, changed so that older clients can read it. `None`: they can read it as it is.
+///
+/// The field `read_by_all` is always cleared. The date and the version of the state machine are cleared, too, if that leads to the oldest
+/// format: a cluster that begins with such a snapshot finds both anew. If the configuration needs a newer format anyway, for instance for
+/// revoked credentials, they stay, because clients that read that format also read them.
+fn for_older_clients(meta: &SnapshotMeta) -> Option<SnapshotMeta> {
+    let newer = Configuration {
         read_by_all: 0,
         ..(*meta.configuration).clone()
     };
     let oldest = Configuration {
         newer_version: 0,
         calendar: Calendar::default(),
-        ..known.clone()
+        ..newer.clone()
     };
     let configuration = match oldest.format() {
         OLDEST_FORMAT => oldest,
-        _ => known,
+        _ => newer,
     };
     (configuration != *meta.configuration).then(|| SnapshotMeta {
         configuration: Arc::new(configuration),
@@ -243,7 +255,7 @@ fn for_released(meta: &SnapshotMeta) -> Option<SnapshotMeta> {
 /// Sends the whole file, and then calls `sent`.
 fn send(
     reader: SnapshotReader,
-    (saving, sending): Places,
+    (saving, sending): Permits,
     sent: impl FnOnce() + Send + 'static,
 ) -> SavedParts {
     let (sender, parts) = mpsc::channel(SNAPSHOT_PARTS);
@@ -303,7 +315,7 @@ mod tests {
             configuration_index: 1,
             configuration: Arc::new(configuration),
         };
-        let older = for_released(&meta).map(|older| older.configuration);
+        let older = for_older_clients(&meta).map(|older| older.configuration);
         assert!(older.is_some_and(|older| older.format() <= RELEASED
             && older.agreement == meta.configuration.agreement
             && older.calendar == meta.configuration.calendar));

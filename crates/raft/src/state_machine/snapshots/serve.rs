@@ -19,36 +19,33 @@ use crate::locked;
 use crate::state_machine::sessions;
 
 impl Snapshots {
-    /// Offers the snapshot at `position`, or the newest one. If all are older than `at_least`, a new one is taken: when
-    /// nobody writes, no snapshot would ever be due. A state that went astray needs one that covers more than any log (rule:
-    /// deviating state): if this node leads, it appends an entry. `None` if this node has no snapshot, or its state machine
-    /// is in quarantine.
+    /// Describes the snapshot that a peer can fetch: the one at `position` if it can be read, or else the newest. `None` if this node has none,
+    /// or if its own state is in doubt (quarantine).
+    ///
+    /// If the peer needs one as of `at_least`, and all are older, a new one is taken for its next attempt: when nobody writes, none would
+    /// ever be due. A peer whose state is wrong needs one that goes beyond all that is committed (rule: deviating state). For that, a leader
+    /// appends an entry without any effect.
     pub fn offer(&self, position: Option<Position>, at_least: Index) -> Option<SnapshotOffer> {
         if self.shared.machine.borrow().quarantine.is_some() {
             return None; // Its state differs from that of the other nodes.
         }
         let newest = self.newest();
-        let covered = newest
-            .as_ref()
-            .map_or(0, |newest| newest.meta.position.index);
+        let covered = newest.as_ref().map_or(0, |it| it.meta.position.index);
         let committed = self.shared.core().commit;
         if covered < at_least && at_least <= committed {
             self.want(at_least);
         } else if at_least == committed + 1 && self.shared.leads() {
-            // This order changes nothing, because no session has the number 0.
+            // The entry ends session 0, which does not exist.
             sessions::end(vec![(0, 0)], &self.shared, END_PATIENCE);
         }
         let newest = newest?;
-        let asked = position
-            .filter(|position| *position != newest.meta.position)
-            .and_then(|position| match self.store.reader(position) {
-                Ok(reader) => Some(reader.info().offer()),
-                Err(error) => {
-                    self.unreadable(position, &error);
-                    None
-                }
-            });
-        Some(asked.unwrap_or_else(|| newest.offer()))
+        if let Some(position) = position.filter(|position| *position != newest.meta.position) {
+            match self.store.reader(position) {
+                Ok(reader) => return Some(reader.info().offer()),
+                Err(error) => drop(self.note_unreadable(position, &error)),
+            }
+        }
+        Some(newest.offer())
     }
 
     /// Sends the file of the snapshot at `position`, from `offset` on, if its checksum is the one that was offered. May
@@ -63,14 +60,10 @@ impl Snapshots {
         checksum: u32,
         offset: u64,
     ) -> Result<ReceiverStream<Result<pb::SnapshotPart, Status>>, Status> {
-        let permit = self
-            .state
-            .sending
-            .clone()
-            .try_acquire_owned()
-            .map_err(|_| {
-                Status::resource_exhausted("too many snapshots are being sent: come back shortly")
-            })?;
+        let Ok(permit) = self.state.sending.clone().try_acquire_owned() else {
+            let sentence = "too many snapshots are being sent: come back shortly";
+            return Err(Status::resource_exhausted(sentence));
+        };
         let gone = || {
             Status::not_found(format!(
                 "there is no snapshot as of entry {} of term {} here any more: ask for the newest",
@@ -79,13 +72,15 @@ impl Snapshots {
         };
         let (sender, receiver) = mpsc::channel(SNAPSHOT_PARTS);
         let reader = self.store.reader(position).map_err(|error| {
-            self.unreadable(position, &error);
+            self.note_unreadable(position, &error);
             gone()
         })?;
         if reader.info().checksum != checksum {
             return Err(gone());
         }
-        if locked(&self.state.served).begin(position, offset) {
+        // A peer that has had the whole file and begins anew may have found it damaged.
+        let must_verify = locked(&self.state.served).begin(position, offset);
+        if must_verify {
             self.verify(position);
         }
         let state = self.state.clone();
@@ -94,9 +89,9 @@ impl Snapshots {
                 offset,
                 ..pb::SnapshotPart::default()
             };
-            let whole = send_parts(&reader, first, &sender);
+            let sent_whole = send_parts(&reader, first, &sender);
             drop(permit);
-            locked(&state.served).end(position, whole);
+            locked(&state.served).end(position, sent_whole);
         });
         Ok(ReceiverStream::new(receiver))
     }
@@ -108,7 +103,7 @@ impl Snapshots {
         spawn_blocking(move || {
             let read = snapshots.store.reader(position);
             if let Err(error) = read.and_then(|reader| reader.verify()) {
-                snapshots.unreadable(position, &error);
+                snapshots.note_unreadable(position, &error);
             }
         });
     }
@@ -124,7 +119,7 @@ struct Serving {
     /// The number of streams that send it.
     active: usize,
     /// All of it was sent to a peer, and no peer has begun it anew since.
-    whole: bool,
+    sent_whole: bool,
 }
 
 impl Serving {
@@ -145,7 +140,7 @@ impl Served {
         if let Some(served) = known {
             served.at = Instant::now();
             served.active += 1;
-            return offset == 0 && std::mem::take(&mut served.whole);
+            return offset == 0 && std::mem::take(&mut served.sent_whole);
         }
         let idle = self.0.iter().position(|served| served.active == 0);
         if self.0.len() >= MAX_SNAPSHOT_STREAMS
@@ -157,18 +152,18 @@ impl Served {
             position,
             at: Instant::now(),
             active: 1,
-            whole: false,
+            sent_whole: false,
         });
         false
     }
 
     /// A stream has ended.
-    fn end(&mut self, position: Position, whole: bool) {
+    fn end(&mut self, position: Position, sent_whole: bool) {
         let known = self.0.iter_mut().find(|known| known.position == position);
         if let Some(served) = known {
             served.at = Instant::now();
             served.active -= 1;
-            served.whole |= whole;
+            served.sent_whole |= sent_whole;
         }
     }
 
@@ -179,8 +174,8 @@ impl Served {
     }
 }
 
-/// Sends the file from the offset of `first` on. The other fields of `first` are sent with the first part
-/// only. Returns whether everything was sent.
+/// Sends the file of a snapshot part by part, from `first.offset` on. The other fields of `first` are sent with the first part only. If
+/// the file cannot be read, the receiver gets that error. Returns whether everything was sent. Blocks the thread.
 pub(super) fn send_parts(
     reader: &SnapshotReader,
     mut first: pb::SnapshotPart,

@@ -22,24 +22,25 @@ use crate::locked;
 const STATE_FOLDER: &str = "state-on-its-way";
 
 /// A client or a recovery that waits for the state.
-pub struct Wanted {
+pub struct StateRequest {
     /// The state must contain everything up to here.
     at_least: Index,
     /// The name of the file in the data directory. None: the file has no name, and disappears with its reader.
     name: Option<&'static str>,
-    told: oneshot::Sender<Result<SnapshotReader, String>>,
+    reply: oneshot::Sender<Result<SnapshotReader, String>>,
 }
 
-impl Wanted {
+impl StateRequest {
     /// Tells the waiting task that the state could not be written.
     pub fn refuse(self, reason: String) {
-        let _ = self.told.send(Err(reason));
+        let _ = self.reply.send(Err(reason));
     }
 }
 
 impl Snapshots {
-    /// Waits until everything up to `at_least` is applied, and writes the state to the data directory under `name`.
-    /// Without a name, the file disappears when the reader is dropped.
+    /// Has the state machine write its present state, committed or not, to a file in the data directory, once it has applied everything up to
+    /// `at_least`. This only leaves the request for the task that applies entries, and waits; there is one request at a time. The file gets
+    /// this `name`. Without one, it disappears when the returned reader is dropped.
     ///
     /// # Errors
     ///
@@ -49,37 +50,38 @@ impl Snapshots {
         at_least: Index,
         name: Option<&'static str>,
     ) -> Result<SnapshotReader, String> {
-        let one = self.state.telling_state.acquire().await;
+        let one = self.state.writing_state.acquire().await;
         let _one = one.map_err(|error| error.to_string())?;
-        let (told, answer) = oneshot::channel();
-        *locked(&self.state.state_wanted) = Some(Wanted {
+        let (reply, answer) = oneshot::channel();
+        *locked(&self.state.state_wanted) = Some(StateRequest {
             at_least,
             name,
-            told,
+            reply,
         });
-        self.state.look.notify_one();
+        self.state.wake_applier.notify_one();
         let stopping = |_| "this daemon is stopping".to_owned();
         answer.await.map_err(stopping)?
     }
 
     /// Returns the waiting request for the state, if everything that it needs was applied.
-    pub fn wants_state(&self, applied: Index) -> Option<Wanted> {
+    pub fn wants_state(&self, applied: Index) -> Option<StateRequest> {
         let mut wanted = locked(&self.state.state_wanted);
         wanted
-            .take_if(|wanted| wanted.told.is_closed() || wanted.at_least <= applied)
-            .filter(|wanted| !wanted.told.is_closed())
+            .take_if(|wanted| wanted.reply.is_closed() || wanted.at_least <= applied)
+            .filter(|wanted| !wanted.reply.is_closed())
     }
 
     /// Writes the state that the state machine has begun to send, in a task of its own.
-    pub fn write_state(&self, taken: Taken, wanted: Wanted) {
+    pub fn write_state(&self, taken: Taken, wanted: StateRequest) {
         let snapshots = self.clone();
         tokio::spawn(async move {
             let written = snapshots.write_beside(taken, wanted.name).await;
-            let _ = wanted.told.send(written);
+            let _ = wanted.reply.send(written);
         });
     }
 
-    /// Writes the state into a folder of its own, and then moves it to its final name.
+    /// Writes the state that the state machine sends to a temporary folder, beside the node's own snapshots, and opens it for reading. With a
+    /// `name`, the file is then moved into the data directory under that name, durably. Without one it disappears with its reader.
     async fn write_beside(
         &self,
         taken: Taken,
@@ -108,7 +110,8 @@ impl Snapshots {
         joined(spawn_blocking(take_out)).await
     }
 
-    /// Copies a snapshot with another description. The copy has no name, and disappears with its reader.
+    /// Copies the snapshot of `reader` with another description (`meta`) and without sessions, for an older client. The copy is made in a
+    /// temporary folder, has no name, and disappears with the returned reader.
     ///
     /// # Errors
     ///
@@ -118,7 +121,7 @@ impl Snapshots {
         reader: SnapshotReader,
         meta: SnapshotMeta,
     ) -> Result<SnapshotReader, String> {
-        let one = self.state.telling_state.acquire().await;
+        let one = self.state.writing_state.acquire().await;
         let _one = one.map_err(|error| error.to_string())?;
         let folder = self.shared.config.data_dir.join(STATE_FOLDER);
         let space = self.disk.space.clone();
