@@ -17,14 +17,15 @@
 //! 6. [`peers`]: what other nodes ask of this one, and what this one asks of them.
 //! 7. [`state_machine`]: hands it what is committed, takes its snapshots and gives them back.
 //! 8. [`node`]: the driver, which owns the core, with the disk and the streams to the other nodes.
-//! 9. [`shared`]: what all of these see of each other.
+//! 9. [`shared`]: what all of these see of each other, with the driver's inbox and the queues between the tasks.
 //!
 //! Below them lie [`convert`] (between the wire's types and the core's), [`net`], [`limits`] and [`logging`].
 //!
 //! ## The path of one entry
 //!
 //! 1. [`clients::service`]: `put_entry` takes the request on any node, from a call, from a stream of many requests
-//!    ([`clients::call_stream`]) or over HTTP ([`clients::web`]); a follower forwards it to the leader ([`clients::forward`]). The request waits for an answer with the outcome of its entry.
+//!    ([`clients::call_stream`]) or over HTTP ([`clients::web`]); a follower forwards it to the leader ([`clients::forward`]).
+//!    The request waits for an answer with the outcome of its entry.
 //! 2. [`node::driver`]: the one loop. All entries that wait become one batch (**digest_entries**), one step of the
 //!    core. The core's effects leave at once: AppendEntries to every peer ([`node::links`]), one write to the disk's
 //!    thread ([`node::disk`]). Neither waits for the other.
@@ -68,8 +69,10 @@ mod clients {
     pub mod credentials;
     pub mod forward;
     pub mod gossip_key;
+    pub mod listeners;
     pub mod reads;
     pub mod securing;
+    pub mod securing_steps;
     pub mod service;
     pub mod tokens;
     pub mod watch;

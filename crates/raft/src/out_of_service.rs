@@ -18,54 +18,19 @@ use tokio_util::sync::CancellationToken;
 use tonic::server::NamedService as _;
 use tonic::service::Routes;
 use tonic::{Request, Response, Status, Streaming};
-use tonic_health::server::HealthReporter;
-use wire::listen::Routers;
 use wire::raft::raft_server::{Raft, RaftServer};
 use wire::raft::{self as pb, ErrorKind};
 
-use crate::clients::access;
-use crate::clients::web;
+use crate::clients::listeners::{Listeners, serve_rpc};
+
 use crate::cluster::certificates;
 use crate::cluster::membership::{self, MemberView};
 use crate::limits::FAREWELL;
 use crate::locked;
-use crate::logging::LevelHandle;
 use crate::reports::http;
 use crate::reports::status;
 use crate::shared::securing::bare_status;
 use crate::shared::{DaemonState, Ending};
-
-/// The two ports of the daemon, which it has taken at its start.
-pub struct Listeners {
-    /// For clients and peers.
-    pub rpc: std::net::TcpListener,
-    /// For health checks and metrics.
-    pub web: std::net::TcpListener,
-    /// The page `/log-level` on that port changes this.
-    pub level: LevelHandle,
-}
-
-/// Starts a task that serves the port for clients and peers until `closing` resolves: the gRPC `routes`, and the HTTP API of `raft`.
-/// In a secure cluster, each caller is first checked for what it may ask.
-pub fn serve_rpc(
-    shared: &Arc<DaemonState>,
-    listener: TcpListener,
-    routes: Routes,
-    raft: Arc<impl Raft>,
-    health: HealthReporter,
-    closing: impl Future<Output = ()> + Send + 'static,
-) -> JoinHandle<()> {
-    let routers = Routers {
-        grpc: routes.prepare().into_axum_router(),
-        web: web::router(raft, &shared.config),
-    };
-    let (port, routers) = (shared.ports.rpc.clone(), access::guard(shared, routers));
-    tokio::spawn(async move {
-        // Dropping the reporter would end the streams of those who watch the health.
-        let _health = health;
-        port.serve(listener, routers, closing).await;
-    })
-}
 
 /// The service of a node whose core does not run. It refuses every request except `status`.
 pub struct OutOfService {

@@ -28,10 +28,10 @@ use wire::tls::newcomers::Secrets;
 
 use crate::clients::certify::CertificateService;
 use crate::clients::gossip_key;
-use crate::clients::securing;
+use crate::clients::listeners::{Listeners, serve_rpc};
+use crate::clients::securing_steps::{self, make_first_token};
 use crate::clients::service::ClientService;
-use crate::clients::tokens;
-use crate::clients::web;
+
 use crate::cluster::certificates;
 use crate::cluster::founding;
 use crate::cluster::membership::{self, MemberView};
@@ -44,7 +44,7 @@ use crate::logging::{self, LevelHandle};
 use crate::node::directory::{self, Directory, Opened};
 use crate::node::disk::Disk;
 use crate::node::driver::{Driver, Parts};
-use crate::out_of_service::{Listeners, joining, lost_log, repair, serve_rpc, taken_out};
+use crate::out_of_service::{joining, lost_log, repair, taken_out};
 use crate::peers::service::PeerService;
 use crate::peers::stopping;
 use crate::reports::http;
@@ -343,8 +343,8 @@ impl Daemon {
         let server = self.serve(rpc).await;
         tokio::spawn(certificates::keep(shared.clone()));
         tokio::spawn(gossip_key::run(shared.clone()));
-        tokio::spawn(tokens::make_first(shared.clone(), clients.clone()));
-        tokio::spawn(securing::run(shared.clone(), clients.clone()));
+        tokio::spawn(make_first_token(shared.clone(), clients.clone()));
+        tokio::spawn(securing_steps::run(shared.clone(), clients.clone()));
         let checker = clients.clone();
         let not_ready = move || {
             let checker = checker.clone();
@@ -399,8 +399,8 @@ impl Daemon {
         serve_rpc(shared, listener, routes, raft, health, pending())
     }
 
-    /// Stops the daemon after a signal. If `LeaveOnTerminate` is set, the node leaves the cluster for good. Otherwise it tells the leader that
-    /// it stops, or hands over if it leads. Then it stops the driver, and answers the clients that wait. Returns how the daemon ends.
+    /// Stops the daemon after a signal. If `LeaveOnTerminate` is set, the node leaves the cluster for good. Otherwise it tells the leader
+    /// that it stops, or hands over if it leads. Then it stops the driver, and answers the clients that wait. Returns how the daemon ends.
     async fn stop(&self) -> Ending {
         say!(info, "SELF", "stopping");
         // From now on no leader hands over to this node (rule: graceful leave).
@@ -428,7 +428,8 @@ impl Daemon {
         Ending::Stopped
     }
 
-    /// Leaves the cluster for good, if the leader allows it (rule: graceful leave). True: this node was removed.
+    /// Asks the leader to remove this node from the cluster for good, and logs its decision (rule: graceful leave). Returns whether the
+    /// node was removed.
     async fn leave(&self) -> bool {
         if self.shared.cluster_id().is_none() {
             return false;

@@ -12,192 +12,19 @@
 //! it must.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 
-use anyhow::Context as _;
-use futures_util::future::join_all;
 use raft_core::{NodeId, PeerView};
-use tokio::time::{Instant, sleep, timeout};
-use wire::listen::LAST_CALLS;
-use wire::raft::{self as pb, DiscoverRequest, ErrorKind, Role};
-use wire::tls::newcomers::{Applicant, NODE_FILE, Secrets, fingerprint_of, hash};
-use wire::tls::{AUTHORITY_FILE, Authority, NEW_AUTHORITY_FILE, Speaker};
+use tokio::time::{Instant, timeout};
+use wire::raft::{self as pb, DiscoverRequest, ErrorKind};
+use wire::tls::newcomers::{fingerprint_of, hash};
 
-use crate::clients::service::ClientService;
-use crate::cluster::certificates;
 use crate::convert;
-use crate::limits::{CERTIFY_DEADLINE, CERTIFY_PAUSE, CONNECT_DEADLINE, HELLO_DEADLINE};
+use crate::limits::HELLO_DEADLINE;
 use crate::locked;
-use crate::net::{self, status_line};
+use crate::net;
 use crate::node::agreement;
 use crate::node::links::connect;
-use crate::say;
-use crate::shared::securing::{note_plain_text, without_certificate};
-use crate::shared::{ClientError, DaemonState, Ending, invalid};
-
-/// Takes the steps that are this node's, for as long as the daemon runs.
-pub async fn run(shared: Arc<DaemonState>, clients: Arc<ClientService>) {
-    let began = Instant::now();
-    let mut changes = shared.agreement.subscribe();
-    loop {
-        changes.mark_unchanged();
-        let taken = step(&shared, &clients, began).await;
-        let sentence = taken.err().map(|reason| {
-            format!("the cluster is to become secure, and this node has to wait: {reason:#}")
-        });
-        shared.alarm("securing", sentence);
-        if let Ok(Err(_)) = timeout(CERTIFY_PAUSE, changes.changed()).await {
-            return;
-        }
-    }
-}
-
-/// Takes this node's next step in making an open cluster secure, if there is one. It depends on whether the node has a certificate
-/// (`identity`), and on the agreement (settings that all nodes share through the log). `began` is when this daemon started. The error
-/// says what the node waits for.
-async fn step(
-    shared: &Arc<DaemonState>,
-    clients: &ClientService,
-    began: Instant,
-) -> anyhow::Result<()> {
-    let agreement = shared.agreement.borrow().clone();
-    let becomes_secure = !agreement.authority_key.is_empty();
-    match shared.identity() {
-        None if becomes_secure => get_certificate(shared).await,
-        // The others have ended plain text, so this node can no longer get a certificate.
-        None if is_closed(shared) => {
-            let sentence = without_certificate(&shared.config.data_dir);
-            shared.end(Ending::Failed(sentence));
-            Ok(())
-        }
-        None => begin_if_ordered(shared, clients).await,
-        Some(_) if becomes_secure && shared.leads() => note_tls_nodes(shared).await,
-        Some(_) if agreement.closed && *shared.hears_plain_text.borrow() => {
-            end_plain_text(shared, began).await;
-            Ok(())
-        }
-        Some(_) => Ok(()),
-    }
-}
-
-/// Whether plain text has ended for good.
-fn is_closed(shared: &DaemonState) -> bool {
-    shared.settled_agreement().is_some_and(|it| it.closed)
-}
-
-/// If a person has put the key of an authority here, asks the leader to begin.
-async fn begin_if_ordered(shared: &DaemonState, clients: &ClientService) -> anyhow::Result<()> {
-    if let Some(authority) = Authority::read_new(&shared.config.data_dir)? {
-        let authority_key = authority.public_key();
-        *locked(&shared.key_hash) = hash(&holder_proof(&authority_key));
-        let request = pb::SecureRequest {
-            authority_key,
-            key_holder: wire::id_bytes(shared.id.0),
-            ..pb::SecureRequest::default()
-        };
-        let ordered = clients.secure_for(Role::Admin, request).await;
-        ordered.map_err(|status| anyhow::Error::msg(status_line(&status)))?;
-    }
-    Ok(())
-}
-
-/// Gets this node its first certificate while an open cluster becomes secure, and switches TLS on. If a person has put the key of the
-/// agreed certificate authority on this node, it signs for itself. Otherwise it asks the other nodes. Does nothing before the choice of
-/// the authority is committed.
-async fn get_certificate(shared: &Arc<DaemonState>) -> anyhow::Result<()> {
-    let agreement = shared.settled_agreement().unwrap_or_default();
-    let key = agreement.authority_key;
-    if key.is_empty() {
-        return Ok(());
-    }
-    let data = &shared.config.data_dir;
-    let secrets = match Authority::read_new(data)? {
-        Some(authority) if authority.public_key() == key => {
-            certificates::write(data, AUTHORITY_FILE, authority.text()).await?;
-            Secrets::Authority(Box::new(authority))
-        }
-        // Perhaps two people have ordered it at two nodes. Then that authority counts which the agreement names.
-        _ => {
-            let applicant = Applicant::of_member(&key)?;
-            // The signer calls this node back, and asks whether this key is really its own.
-            *locked(&shared.key_hash) = hash(&applicant.request.public_key);
-            let asked = certificates::apply_for(shared, &applicant).await;
-            let file = asked.with_context(|| {
-                let holder = shared.key_holder().map(|node| shared.name_of(node));
-                let holder = holder.unwrap_or_default();
-                format!(
-                    "it asks for a certificate. The key is on {holder}, which must run. If that node is gone for good, stop all \
-                     nodes, make a new key in an empty directory (raft-client secure init --data DIR), copy \
-                     DIR/secure/authority.pem to the same place in each data directory, and start them"
-                )
-            })?;
-            certificates::write(data, NODE_FILE, file.text.clone()).await?;
-            Secrets::Node(file)
-        }
-    };
-    shared.become_secure(secrets)?;
-    // The key that a person has put here is not needed any more. If it cannot be removed, it does no harm.
-    let _ = std::fs::remove_file(data.join(NEW_AUTHORITY_FILE));
-    say!(
-        info,
-        "SELF",
-        "this node has a certificate, and speaks TLS to all nodes that can"
-    );
-    tokio::spawn(certificates::keep(shared.clone()));
-    Ok(())
-}
-
-/// While an open cluster becomes secure, tries a TLS connection to each member that is not known to speak TLS yet. Those that do are
-/// added to the list `ready` in the agreement (settings that all nodes share through the log). This node leads.
-async fn note_tls_nodes(shared: &DaemonState) -> anyhow::Result<()> {
-    let Some(identity) = shared.identity() else {
-        return Ok(());
-    };
-    let asked = shared
-        .members_without_tls()
-        .into_iter()
-        .map(|node| async move {
-            let (credential, addresses) =
-                (Some(&identity.credential), shared.addresses.all_of(node));
-            let speaks_tls = node == shared.id || {
-                let opened =
-                    shared.connect_as(credential, Some(node), &addresses, CONNECT_DEADLINE);
-                opened.await.is_ok()
-            };
-            speaks_tls.then(|| wire::id_bytes(node.0))
-        });
-    let ready: Vec<_> = join_all(asked).await.into_iter().flatten().collect();
-    if ready.is_empty() {
-        return Ok(());
-    }
-    let deadline = Instant::now() + CERTIFY_DEADLINE;
-    let noted = agreement::change(shared, deadline, |agreement| {
-        if !agreement.authority_key.is_empty() {
-            agreement.ready.extend(ready.iter().cloned());
-            agreement.ready.sort();
-            agreement.ready.dedup();
-        }
-        Ok(())
-    });
-    noted.await.map_err(|(_, why)| anyhow::Error::msg(why))
-}
-
-/// The agreement says that plain text has ended. Calls that have begun may still end. This node has run since `began`: if it was
-/// away when that was agreed, there are no such calls.
-async fn end_plain_text(shared: &DaemonState, began: Instant) {
-    sleep(LAST_CALLS.min(began.elapsed())).await;
-    if is_closed(shared) {
-        shared.hears_plain_text.send_replace(false);
-        note_plain_text(&shared.config.data_dir, false);
-        let is_stranger = |speaker: &Speaker| *speaker == Speaker::Stranger;
-        shared.ports.rpc.turn_out(is_stranger);
-        say!(
-            info,
-            "SELF",
-            "the cluster is secure: from now on nobody is heard who speaks plain text"
-        );
-    }
-}
+use crate::shared::{ClientError, DaemonState, invalid};
 
 /// Carries out a request that a person or a node has made. This node leads.
 pub async fn answer(
@@ -214,8 +41,13 @@ pub async fn answer(
 
 /// In the place of the authority's public key, its holder confirms this. Everybody knows that public key. If the holder confirmed the
 /// key itself, a stranger could ask for a certificate for it, in the name of the holder.
-fn holder_proof(authority_key: &[u8]) -> Vec<u8> {
+pub fn holder_proof(authority_key: &[u8]) -> Vec<u8> {
     hash(authority_key)
+}
+
+/// Whether plain text has ended for good.
+pub fn is_closed(shared: &DaemonState) -> bool {
+    shared.settled_agreement().is_some_and(|it| it.closed)
 }
 
 /// Begins to make an open cluster secure: writes into the agreement (settings that all nodes share through the log) which certificate

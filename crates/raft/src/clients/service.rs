@@ -193,8 +193,8 @@ impl ClientService {
         self.refuse(ErrorKind::Invalid, &sentence)
     }
 
-    /// Appends an entry to the log of this node, which leads, and waits until the state machine has applied it. Returns its position and its
-    /// outcome. It is refused at once if too many entries wait. At the `deadline` the outcome is unknown: the entry may yet be applied.
+    /// Appends an entry to the log of this node, which leads, and waits until the state machine has applied it. Returns its position and
+    /// its outcome. It is refused at once if too many entries wait. At the `deadline` the outcome is unknown: the entry may yet be applied.
     async fn append(
         &self,
         payload: Payload,
@@ -320,8 +320,8 @@ impl ClientService {
         }
     }
 
-    /// Turns what became of an appended entry into the state machine's outcome, or into an error for the client. An entry that only opens or
-    /// renews a session has an empty outcome. Each error says whether the entry was, or may have been, applied.
+    /// Turns what became of an appended entry into the state machine's outcome, or into an error for the client. An entry that only opens
+    /// or renews a session has an empty outcome. Each error says whether the entry was, or may have been, applied.
     fn outcome_of(&self, answer: Answer) -> Result<(Position, Outcome), Status> {
         match answer {
             Answer::Outcome(position, outcome) => Ok((position, outcome)),
@@ -622,8 +622,8 @@ impl ClientService {
         .await
     }
 
-    /// Hands the leadership over to the named voter, or to any other one, and answers when another node
-    /// leads.
+    /// Has the leader hand its leadership over to the voter `request.to`, or to any other one if that is empty. `there` forwards the
+    /// request if another node leads. Answers when another node has taken over, or at once if `to` leads already.
     async fn transfer(
         &self,
         role: Role,

@@ -3,16 +3,12 @@
 //!
 //! A token ends by log time. So it may end late, and never early, whatever the clocks show.
 
-use std::sync::Arc;
-
-use prost::Message as _;
 use raft_core::NodeId;
-use tokio::time::{Instant, sleep};
-use wire::raft::{self as pb, ErrorKind, JoinToken, Role};
+use tokio::time::Instant;
+use wire::raft::{self as pb, ErrorKind, JoinToken};
 use wire::tls::newcomers::{FIRST_FILE, hash, token_name};
 
-use crate::clients::service::ClientService;
-use crate::limits::{CERTIFY_DEADLINE, CERTIFY_PAUSE, MAX_TOKENS};
+use crate::limits::{CERTIFY_DEADLINE, MAX_TOKENS};
 use crate::node::agreement;
 use crate::shared::{ClientError, DaemonState, invalid};
 
@@ -98,25 +94,6 @@ pub fn check_new(shared: &DaemonState, node: NodeId) -> Result<(), ClientError> 
         shared.name_of(node)
     );
     Err((ErrorKind::Denied, sentence))
-}
-
-/// Adds the first join token of a new secure cluster. `raft-client secure init` has left it in a file in the data directory. This tries
-/// until the cluster exists and has the token, and then removes the file. Without such a file it does nothing.
-pub async fn make_first(shared: Arc<DaemonState>, clients: Arc<ClientService>) {
-    let file = shared.config.data_dir.join(FIRST_FILE);
-    let Ok(encoded) = std::fs::read(&file) else {
-        return;
-    };
-    let request = pb::TokensRequest {
-        made: JoinToken::decode(&*encoded).ok(),
-        ..pb::TokensRequest::default()
-    };
-    while let Err(status) = clients.tokens_for(Role::Admin, request.clone()).await {
-        tracing::debug!("no first join token yet: {}", status.message());
-        sleep(CERTIFY_PAUSE).await;
-    }
-    // If this fails, the next start makes the same token again, and that changes nothing.
-    let _ = std::fs::remove_file(file);
 }
 
 async fn log_time_ms(shared: &DaemonState) -> Result<u64, ClientError> {

@@ -306,7 +306,7 @@ impl<R: Raft> Web<R> {
         Ok(outcome(reply.kind(), reply.data, headers, Written::Yes))
     }
 
-    /// The body of a request. A body that is too large is refused before it is sent, if its length is known.
+    /// Reads the body of a request, up to `MaxEntryBytes`. If its announced length is larger, it is refused before the client sends it.
     async fn body(&self, request: Request) -> Result<Bytes, Refusal> {
         let too_large = || {
             let limit = self.max_entry_bytes;
@@ -462,8 +462,8 @@ fn refusal_of(kind: ErrorKind, message: String, effect: Effect) -> Refusal {
     }
 }
 
-/// The code for an error. Common tools repeat a request by themselves after 408, 429 and 5xx. So these say either that
-/// nothing was appended, or that a repetition does no harm (rule: tools that repeat).
+/// The HTTP status for an error of this `kind`. Common tools repeat a request by themselves after 408, 429 and 5xx. So these codes are
+/// used only if nothing was appended, or if a repetition does no harm, which `effect` says (rule: tools that repeat).
 fn code_of(kind: ErrorKind, effect: Effect) -> StatusCode {
     match kind {
         ErrorKind::Invalid | ErrorKind::SessionWindow | ErrorKind::NoRecovery => {
@@ -484,6 +484,7 @@ fn code_of(kind: ErrorKind, effect: Effect) -> StatusCode {
         | ErrorKind::Founding
         | ErrorKind::WatchEnded
         | ErrorKind::NoSnapshot => StatusCode::SERVICE_UNAVAILABLE,
+        // After these, the entry may have been appended.
         ErrorKind::NoQuorum
         | ErrorKind::StateMachineDown
         | ErrorKind::OutcomeUnknown

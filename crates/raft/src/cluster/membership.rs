@@ -224,8 +224,8 @@ impl Subscriber {
         within(client.announce(request)).await.map(|_| ())
     }
 
-    /// Takes a new member map from the daemon `member`: publishes it as the view, and saves addresses that have changed. If `member` has the
-    /// id of another node, the folders of two nodes were mixed up, and this daemon ends.
+    /// Takes a new member map from the daemon `member`: publishes it as the view, and saves addresses that have changed. If `member` has
+    /// the id of another node, the folders of two nodes were mixed up, and this daemon ends.
     async fn update(&self, reply: pb::SelfReply) -> Result<(), String> {
         let us = convert::node_id("node_id", &reply.node_id).map_err(|error| error.to_string())?;
         if us != self.shared.id {

@@ -442,7 +442,8 @@ fn stopping() -> ClientError {
     (ErrorKind::NoRecovery, "this daemon is stopping".to_owned())
 }
 
-/// Describes this node to `raft-client recover`: how far its log goes, who votes, and what it has promised.
+/// Describes this node to `raft-client recover`, which chooses the survivor with the best log to begin a new cluster: where its log
+/// `ends`, its members, and the recovery that it has promised itself to (the new cluster, `successor`, and the chosen node, `source`).
 async fn describe(
     shared: &DaemonState,
     cluster_id: ClusterId,

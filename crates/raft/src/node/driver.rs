@@ -284,7 +284,8 @@ impl Driver {
     }
 
     /// Passes one request of another task to the core, and carries out what the core decides. Entries and reads of clients are only
-    /// collected here: [`Driver::round`] hands them over together at its end. The order to stop is not carried out: its channel is returned.
+    /// collected here: [`Driver::round`] hands them over together at its end. The order to stop is not carried out: its channel is
+    /// returned.
     fn handle(&mut self, ask: Ask) -> Option<oneshot::Sender<()>> {
         let now = self.now();
         match ask {
@@ -435,8 +436,8 @@ impl Driver {
         }
     }
 
-    /// Carries out one effect of the core. None of them is waited for: disk, peers and snapshots have their
-    /// own tasks, and their results come back as inputs.
+    /// Carries out one effect of the Raft core: a write, a message, a read from the disk, a question to a peer, or the end of the daemon.
+    /// None of them is waited for: disk, peers and snapshots have their own tasks, and their results come back as inputs.
     fn carry_out_effect(&mut self, effect: Effect) {
         match effect {
             Effect::Persist(write) => self.parts.disk.submit(write),
@@ -469,9 +470,11 @@ impl Driver {
                 "the log goes on behind the snapshot as of {}",
                 snapshot.position.index
             ),
+            // Does that peer still lead?
             Effect::Probe { peer, boot, term } => {
                 probes::probe(self.parts.shared.clone(), peer, boot, term)
             }
+            // The peer's disk may have lost data. The next two effects are the core's findings.
             Effect::Challenge { peer, number } => {
                 probes::challenge(self.parts.shared.clone(), peer, number)
             }

@@ -73,10 +73,10 @@ fn vote(pre_vote: bool) -> &'static str {
     if pre_vote { "pre-vote" } else { "vote" }
 }
 
-/// What an event says to people.
+/// The text of the log line for an event of the core. `shared` knows the names of the nodes.
 fn sentence(shared: &DaemonState, event: &Event) -> String {
     let name = |node: &NodeId| shared.name_of(*node);
-    let marked = |joint: &bool| if *joint { " (joint)" } else { "" };
+    let if_joint = |joint: &bool| if *joint { " (joint)" } else { "" };
     match event {
         Event::ElectTimeout { term } => format!("no leader was heard in time [TERM={term}]"),
         Event::Election {
@@ -164,13 +164,13 @@ fn sentence(shared: &DaemonState, event: &Event) -> String {
             voters,
             learners,
         } => {
-            let joint = marked(joint);
+            let joint = if_joint(joint);
             format!(
                 "configuration at {index}{joint}: {voters} voters, {learners} learners: {reason}"
             )
         }
         Event::ConfigurationCommitted { index, joint } => {
-            format!("configuration at {index}{} is committed", marked(joint))
+            format!("configuration at {index}{} is committed", if_joint(joint))
         }
         Event::Nonsense { peer, what } => {
             let who = name(peer);

@@ -8,11 +8,12 @@ use raft_core::NodeId;
 use tokio::time::sleep;
 use wire::tls::newcomers::{Applicant, NODE_FILE, Secrets};
 
+use crate::clients::listeners::Listeners;
 use crate::cluster::certificates;
 use crate::limits::CERTIFY_PAUSE;
 use crate::logging;
 use crate::node::directory;
-use crate::out_of_service::{Listeners, OutOfService};
+use crate::out_of_service::OutOfService;
 use crate::shared::DaemonState;
 
 /// Gets the node `id` a certificate of its secure cluster, if it needs one. That is so if it has a join token and no certificate, or the

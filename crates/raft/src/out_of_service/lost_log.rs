@@ -32,10 +32,11 @@ use raft_disk::witness::{self, Answer, MemoryLost};
 use raft_disk::{LOCK_FILE, OpenError, RealDisk, retired};
 use tokio::time::Instant;
 
+use crate::clients::listeners::Listeners;
 use crate::limits::{MAX_DISCOVERED, MEMORY_PAUSE};
 use crate::logging;
 use crate::node::directory::{self, FOLDER};
-use crate::out_of_service::{Listeners, OutOfService, taken_out};
+use crate::out_of_service::{OutOfService, taken_out};
 use crate::peers::discover::{introducers, is_led};
 use crate::shared::{DaemonState, Ending};
 
@@ -174,21 +175,22 @@ impl Waiting<'_> {
     }
 }
 
-/// Name, length and time of each file, which show whether somebody changes them.
+/// Lists the files in `folder` with name, length and time of the last change, sorted, and without the lock file. Two such lists show
+/// whether somebody has changed the folder.
 async fn files(folder: &Path) -> anyhow::Result<Vec<(OsString, u64, Option<SystemTime>)>> {
     let folder = folder.to_owned();
-    let looked = tokio::task::spawn_blocking(move || {
+    let listed = tokio::task::spawn_blocking(move || {
         // A missing folder counts as empty.
         let entries = std::fs::read_dir(folder).into_iter().flatten().flatten();
         let mut files: Vec<_> = entries
             .filter(|entry| entry.file_name() != LOCK_FILE)
             .filter_map(|entry| {
-                let about = entry.metadata().ok()?;
-                Some((entry.file_name(), about.len(), about.modified().ok()))
+                let metadata = entry.metadata().ok()?;
+                Some((entry.file_name(), metadata.len(), metadata.modified().ok()))
             })
             .collect();
         files.sort();
         files
     });
-    Ok(looked.await?)
+    Ok(listed.await?)
 }

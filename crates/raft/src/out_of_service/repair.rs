@@ -11,12 +11,13 @@ use raft_core::repair::{Repair, Step};
 use raft_disk::{DamagedLog, Identity, OpenError, RealDisk, RepairError};
 use wire::raft::{self as pb};
 
+use crate::clients::listeners::Listeners;
 use crate::convert;
 use crate::limits::{CONNECT_DEADLINE, REPAIR_DEADLINE, REPAIR_PAUSE, REPAIR_QUESTIONS};
 use crate::net;
 use crate::node::directory::{self, WITNESS_FOLDER};
 use crate::node::links::connect;
-use crate::out_of_service::{Listeners, OutOfService};
+use crate::out_of_service::OutOfService;
 use crate::say;
 use crate::shared::DaemonState;
 

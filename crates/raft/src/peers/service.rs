@@ -262,9 +262,9 @@ impl PeerService {
         }
     }
 
-    /// Reads the Hello, the first message of each stream, and returns it with its sender and the sender's cluster. Refuses it
-    /// if it is for another node or of another cluster, if the peer has the id of this node, or if the peer does not confirm
-    /// it.
+    /// Reads and checks the Hello, the first message of each stream of a peer. Returns the peer, its cluster, and the Hello. It is refused
+    /// if it is for another node or of another cluster, if the peer has the id of this node, or if it is not really from that peer.
+    /// `remote` is where it came from, and `call` has the peer's certificate.
     async fn greet(
         &self,
         lane: Lane,
@@ -308,9 +308,11 @@ impl PeerService {
             .await?;
         // This node may have joined another cluster during the question.
         self.check_cluster(peer, lane, cluster)?;
+        // Receipts say what the peer has on its disk. They are kept, to prove it later if that disk loses data.
         self.shared.keep_receipts(peer, hello.receipts.as_ref());
         let name = hello.name.chars().take(MAX_NAME_CHARACTERS).collect();
         self.note_address(peer, name, remote);
+        // Older programs send 0 as the format of the log that they can read.
         self.check_format(peer, hello.format.max(OLDEST_FORMAT));
         Ok((peer, cluster, hello))
     }

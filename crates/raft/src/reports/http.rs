@@ -69,7 +69,8 @@ fn readyz(not_ready: Option<String>) -> (StatusCode, String) {
     }
 }
 
-/// Sets the log level. Only callers on this machine may do that, and no web page in a browser on it.
+/// `PUT /log-level`: sets the level of the log to the text in the body. Only callers on this machine may do that. Requests that a web page
+/// in a browser has sent are refused, too.
 async fn log_level(
     State(pages): State<Pages>,
     ConnectInfo(caller): ConnectInfo<SocketAddr>,

@@ -41,8 +41,8 @@ pub struct Facts {
 }
 
 impl Facts {
-    /// Gathers all facts that decide whether this node serves requests. `inspection` is what the core says of
-    /// the peers, if it was asked.
+    /// Gathers the facts that decide whether this node serves requests. `inspection` is what the core says of the peers, if it was asked.
+    /// With it, a leader also counts the voters that have answered within an election timeout.
     pub fn gather(shared: &DaemonState, inspection: Option<&Inspection>) -> Facts {
         let core = shared.core();
         let machine = shared.machine.borrow().clone();

@@ -30,8 +30,8 @@ const OPEN_WARNING: &str = "whoever reaches this node over the network may do ev
                          LEEKY_INSECURE=true in the environment of all nodes. Without that, a node with an empty data \
                          directory starts only while one of its Introducers answers";
 
-/// Collects what `raft-client status` shows: this node, all nodes that it knows, and everything that a person
-/// should look at.
+/// The answer to `raft-client status`: this node, all nodes that it knows, and the alarms that a person should look at. `view` is what
+/// gossip knows. It needs no leader, and also works while the core does not run.
 pub async fn status(shared: &DaemonState, view: &MemberView) -> pb::StatusReply {
     let core = shared.core();
     let inspection = shared.inspect_core().await;

@@ -113,7 +113,8 @@ pub enum LinkNews {
     },
 }
 
-/// The kind of error that clients hear when the core refuses something.
+/// The kind of error that a client gets when the core refuses its request. The kind decides what the client does next: wait and try again
+/// (`Overloaded`), try another node (`NotLeader`), or give up.
 pub fn kind_of(refusal: &Refusal) -> ErrorKind {
     match refusal {
         Refusal::Overloaded | Refusal::NoSessionFree | Refusal::NotNow | Refusal::Overtaken => {

@@ -208,8 +208,8 @@ impl Apply {
 
     // ---- epochs: connections to the state machine ----
 
-    /// Gives the snapshot at `position` to the state machine, which needs entries that are no longer in the
-    /// log.
+    /// Gives the snapshot at `position` to the state machine, which needs entries that are no longer in the log, and tells [`Commits`] how
+    /// that went.
     async fn restore(&mut self, position: Position) {
         let Some(connection) = &mut self.connection else {
             return;
@@ -224,6 +224,7 @@ impl Apply {
                     position.index
                 );
                 self.commits.restored(position);
+                // Its old state is gone, and with it any entry that only this node had applied.
                 self.shared.alarm(CONTRADICTION_ALARM, None);
             }
             Err(reason) => {
@@ -417,7 +418,7 @@ impl Apply {
         if is_new_timer {
             self.notify_driver().await;
         }
-        // The entry at which it failed was applied, or left out.
+        // `poison` is the entry at which it kept failing, or 0. That entry was applied now, or left out.
         if self.shared.machine.borrow().poison != 0 && self.commits.poison().is_none() {
             self.set_poison(0);
             self.shared.alarm(POISON_ALARM, None);
@@ -496,7 +497,8 @@ impl Apply {
 
     // ---- snapshots ----
 
-    /// Asks the state machine for a snapshot as of now. This waits only for the first chunk, which names the index.
+    /// Begins a snapshot as of the entry `applied`, the last one that the state machine has run. Collects the configuration from the core,
+    /// and the session table, and asks the state machine for its state. Waits only for the first chunk of that.
     async fn begin_snapshot(&mut self, applied: Index) -> Result<Taken, String> {
         let log_time_ms = self.commits.apply_state.log_time_ms;
         let meta = move |raft: &Raft, _| raft.snapshot_meta(applied, log_time_ms);

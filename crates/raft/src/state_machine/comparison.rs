@@ -338,8 +338,9 @@ impl Comparison {
         format!("{text}. The cause is probably that {own:?} runs here and {program:?} there")
     }
 
-    /// Writes the commands from the entry `first` to `last`, and what is known of the answers, to a file in the data
-    /// directory. Returns where they are, as the continuation of a sentence.
+    /// Writes a file for a person who looks into a difference between nodes: the commands of the entries `first` to `last`, as far as the
+    /// log still has them, and the text `answers`. Returns a sentence that names the file, to be appended to an alarm, or nothing if that
+    /// failed.
     async fn write_details(&self, first: Index, last: Index, answers: &str) -> String {
         let first_in_log = first.max(self.disk.reader.first());
         let read = match first_in_log <= last {
@@ -497,8 +498,8 @@ impl Peer<'_> {
     }
 
     /// A binary search among `entries` for the first one as of which this node and the peer differ. `value` picks the hash to compare from
-    /// what each node says. Entries for which one of them has none are dropped. Returns the last entry that is the same, or `after`, and the
-    /// first that differs. `None`: they do not differ at the last entry.
+    /// what each node says. Entries for which one of them has none are dropped. Returns the last entry that is the same, or `after`, and
+    /// the first that differs. `None`: they do not differ at the last entry.
     async fn search(
         &mut self,
         history: &OutcomeHistory,

@@ -240,8 +240,8 @@ impl Connection {
     }
 
     /// Sends one batch of entries to the state machine, and checks that the same process answers, with one outcome for each entry. After a
-    /// failure the connection must be closed. The failure says whether the entries may be its cause (`over_the_entries`), as with a timeout.
-    /// `results_floor` tells the state machine which earlier results it may forget.
+    /// failure the connection must be closed. The failure says whether the entries may be its cause (`over_the_entries`), as with a
+    /// timeout. `results_floor` tells the state machine which earlier results it may forget.
     pub async fn execute(
         &mut self,
         entries: Vec<pb::Entry>,
@@ -257,23 +257,24 @@ impl Connection {
         let call = tokio::time::timeout(EXECUTE_DEADLINE, self.call_execute(request));
         let Ok(answer) = call.await else {
             let reason = format!("Execute took longer than {} s", EXECUTE_DEADLINE.as_secs());
-            return Err(Failure::new(reason, true));
+            let over_the_entries = true;
+            return Err(Failure::new(reason, over_the_entries));
         };
         let reply = answer.map_err(|status| Failure {
             over_the_entries: blames_entries(&status),
             no_room: reason_of(&status) == Some("NO_ROOM"),
             reason: net::status_line(&status),
         })?;
-        if reply.epoch != self.epoch || reply.nonce != self.hello.nonce {
-            let reason = "another instance of the state machine answered";
-            return Err(Failure::new(reason, false));
-        }
         let given = reply.outcomes.iter().map(|outcome| outcome.index);
-        if !given.eq(wanted) || reply.applied_index < last {
-            let reason = "the answer to Execute does not fit the entries";
-            return Err(Failure::new(reason, false));
-        }
-        Ok(reply)
+        let reason = if reply.epoch != self.epoch || reply.nonce != self.hello.nonce {
+            "another instance of the state machine answered"
+        } else if !given.eq(wanted) || reply.applied_index < last {
+            "the answer to Execute does not fit the entries"
+        } else {
+            return Ok(reply);
+        };
+        let over_the_entries = false;
+        Err(Failure::new(reason, over_the_entries))
     }
 
     /// Sends a batch to the state machine, and waits for its reply. If it offers a stream for batches, that is opened with the first batch

@@ -150,8 +150,8 @@ impl Snapshots {
         joined(read).await
     }
 
-    /// The snapshot at `position` could not be read. If it is damaged, it no longer counts, there is an alarm, and another one is fetched or
-    /// taken. Returns the error as a sentence.
+    /// The snapshot at `position` could not be read. If it is damaged, it no longer counts, there is an alarm, and another one is fetched
+    /// or taken. Returns the error as a sentence.
     fn note_unreadable(&self, position: Position, error: &SnapshotError) -> String {
         let sentence = error.to_string();
         // A disk that fails to read it counts as damage. Too many open files do not.
@@ -197,7 +197,7 @@ impl Snapshots {
                     );
                     snapshots.shared.alarm(TAKE_ALARM, None);
                     snapshots.shared.alarm(DAMAGE_ALARM, None);
-                    snapshots.complete(info.meta).await;
+                    snapshots.tell_core_of(info.meta).await;
                     // Clients that wait for this attempt are answered next, and may ask for another snapshot. So
                     // this attempt must be over before.
                     locked(&snapshots.state.taking).taken();
@@ -223,7 +223,7 @@ impl Snapshots {
     }
 
     /// Removes all snapshots but the newest, except those that a peer is still fetching.
-    async fn retain(&self) {
+    async fn remove_older(&self) {
         let keep = locked(&self.state.served).wanted();
         let store = self.store.clone();
         let removed = spawn_blocking(move || store.retain(&keep)).await;
@@ -232,10 +232,11 @@ impl Snapshots {
         }
     }
 
-    async fn complete(&self, snapshot: Arc<SnapshotMeta>) {
-        self.retain().await;
-        let space = self.shared.config.snapshot_bytes * KEPT_FOR_OTHERS;
-        let keep_from = self.disk.reader.index_within(space);
+    /// Removes older snapshots, and tells the core that it may shorten the log.
+    async fn tell_core_of(&self, snapshot: Arc<SnapshotMeta>) {
+        self.remove_older().await;
+        let kept_bytes = self.shared.config.snapshot_bytes * KEPT_FOR_OTHERS;
+        let keep_from = self.disk.reader.index_within(kept_bytes);
         let taken = Input::SnapshotTaken {
             snapshot,
             keep_from,
@@ -316,7 +317,8 @@ async fn pass_on(
     }
 }
 
-/// Checks that a chunk is the next one, and intact.
+/// Checks a chunk of the state machine's snapshot: it must be as of `position`, have this `number`, not be too large, and match its
+/// checksum.
 fn check_chunk(
     chunk: &machine::SnapshotChunk,
     position: Position,

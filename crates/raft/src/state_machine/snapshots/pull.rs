@@ -70,7 +70,7 @@ impl Snapshots {
         );
         self.shared.alarm(FETCH_ALARM, None);
         self.shared.alarm(DAMAGE_ALARM, None);
-        self.retain().await;
+        self.remove_older().await;
         // This wakes clients that wait to save a snapshot.
         self.state.attempts.send_replace(None);
         let snapshot = info.meta;
@@ -87,8 +87,8 @@ impl Snapshots {
         self.shared.alarm(FETCH_ALARM, Some(sentence));
     }
 
-    /// Fetches a snapshot from one peer: asks which one it offers, checks that it is useful, receives the file, and checks that. `fetch` says
-    /// which snapshots are useful. A file that is here in part is continued.
+    /// Fetches a snapshot from one peer: asks which one it offers, checks that it is useful, receives the file, and checks that. `fetch`
+    /// says which snapshots are useful. A file that is here in part is continued.
     async fn pull_from(&self, from: NodeId, fetch: &Fetch) -> Result<SnapshotInfo, String> {
         // The snapshot may be complete already. Then only the core has yet to be told.
         let newest = self.newest();

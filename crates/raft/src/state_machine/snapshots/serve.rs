@@ -19,12 +19,12 @@ use crate::locked;
 use crate::state_machine::sessions;
 
 impl Snapshots {
-    /// Describes the snapshot that a peer can fetch: the one at `position` if it can be read, or else the newest. `None` if this node has none,
-    /// or if its own state is in doubt (quarantine).
+    /// Describes the snapshot that a peer can fetch: the one at `position` if it can be read, or else the newest. `None` if this node has
+    /// none, or if its own state is in doubt (quarantine).
     ///
     /// If the peer needs one as of `at_least`, and all are older, a new one is taken for its next attempt: when nobody writes, none would
-    /// ever be due. A peer whose state is wrong needs one that goes beyond all that is committed (rule: deviating state). For that, a leader
-    /// appends an entry without any effect.
+    /// ever be due. A peer whose state is wrong needs one that goes beyond all that is committed (rule: deviating state). For that, a
+    /// leader appends an entry without any effect.
     pub fn offer(&self, position: Option<Position>, at_least: Index) -> Option<SnapshotOffer> {
         if self.shared.machine.borrow().quarantine.is_some() {
             return None; // Its state differs from that of the other nodes.
@@ -48,8 +48,8 @@ impl Snapshots {
         Some(newest.offer())
     }
 
-    /// Sends the file of the snapshot at `position`, from `offset` on, if its checksum is the one that was offered. May
-    /// also begin to check the file for damage.
+    /// Starts a thread that sends a peer the file of the snapshot at `position`, from the byte `offset` on, and returns the stream of its
+    /// parts. `checksum` must be that of the file, so that a transfer that is resumed cannot mix two files. The file is kept meanwhile.
     ///
     /// # Errors
     ///

@@ -38,9 +38,9 @@ impl StateRequest {
 }
 
 impl Snapshots {
-    /// Has the state machine write its present state, committed or not, to a file in the data directory, once it has applied everything up to
-    /// `at_least`. This only leaves the request for the task that applies entries, and waits; there is one request at a time. The file gets
-    /// this `name`. Without one, it disappears when the returned reader is dropped.
+    /// Has the state machine write its present state, committed or not, to a file in the data directory, once it has applied everything up
+    /// to `at_least`. This only leaves the request for the task that applies entries, and waits; there is one request at a time. The file
+    /// gets this `name`. Without one, it disappears when the returned reader is dropped.
     ///
     /// # Errors
     ///
@@ -80,8 +80,8 @@ impl Snapshots {
         });
     }
 
-    /// Writes the state that the state machine sends to a temporary folder, beside the node's own snapshots, and opens it for reading. With a
-    /// `name`, the file is then moved into the data directory under that name, durably. Without one it disappears with its reader.
+    /// Writes the state that the state machine sends to a temporary folder, beside the node's own snapshots, and opens it for reading. With
+    /// a `name`, the file is then moved into the data directory under that name, durably. Without one it disappears with its reader.
     async fn write_beside(
         &self,
         taken: Taken,
