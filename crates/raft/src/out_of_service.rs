@@ -22,7 +22,6 @@ use wire::raft::raft_server::{Raft, RaftServer};
 use wire::raft::{self as pb, ErrorKind};
 
 use crate::clients::listeners::{Listeners, serve_rpc};
-
 use crate::cluster::certificates;
 use crate::cluster::membership::{self, MemberView};
 use crate::limits::FAREWELL;

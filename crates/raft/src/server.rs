@@ -31,7 +31,6 @@ use crate::clients::gossip_key;
 use crate::clients::listeners::{Listeners, serve_rpc};
 use crate::clients::securing_steps::{self, make_first_token};
 use crate::clients::service::ClientService;
-
 use crate::cluster::certificates;
 use crate::cluster::founding;
 use crate::cluster::membership::{self, MemberView};

@@ -11,7 +11,6 @@ use wire::raft::raft_server::Raft;
 
 use crate::clients::access;
 use crate::clients::web;
-
 use crate::logging::LevelHandle;
 use crate::shared::DaemonState;
 

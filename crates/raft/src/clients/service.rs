@@ -45,7 +45,6 @@ pub struct ClientService {
     forwarder: Forwarder,
     reads: Arc<Reads>,
     waiting: Waiting,
-
     watches: Watches,
     snapshots: Snapshots,
     view: tokio::sync::watch::Receiver<Arc<MemberView>>,
@@ -68,7 +67,6 @@ impl ClientService {
     /// reference to itself, to hand it to the tasks of streams.
     pub fn new(
         shared: Arc<DaemonState>,
-
         snapshots: Snapshots,
         view: tokio::sync::watch::Receiver<Arc<MemberView>>,
     ) -> Arc<ClientService> {
@@ -453,12 +451,10 @@ impl ClientService {
         F: Future<Output = Reply<T>>,
         G: Future<Output = Reply<T>>,
     {
+        let (forwarder, deadline) = (&self.forwarder, admitted.deadline);
         let mut maybe_sent = false;
         let last = loop {
-            let route = self
-                .forwarder
-                .route(admitted.is_forwarded, admitted.deadline);
-            let leader = match route.await {
+            let leader = match forwarder.route(admitted.is_forwarded, deadline).await {
                 Ok(Route::Here) => break here().await,
                 Ok(Route::There(leader)) => leader,
                 Err(status) => break Err(status),
@@ -475,9 +471,7 @@ impl ClientService {
                 }
                 there(raft, request)
             };
-            let called = self
-                .forwarder
-                .call(leader, admitted.deadline, if_broken, call);
+            let called = forwarder.call(leader, deadline, if_broken, call);
             // In a box, so that the future of a request that is answered here stays small.
             match Box::pin(called).await {
                 Ok(Ok(reply)) => break Ok(reply),
@@ -486,11 +480,11 @@ impl ClientService {
                 }
                 Err(status) => break Err(status),
             }
-            if Instant::now() >= admitted.deadline {
+            if Instant::now() >= deadline {
                 break self.no_answer(maybe_sent);
             }
         };
-        self.forwarder.final_answer(last, maybe_sent)
+        forwarder.final_answer(last, maybe_sent)
     }
 }
 

@@ -119,14 +119,12 @@ impl FoundingFacts {
         if !self.is_first_introducer {
             return FoundingStep::Wait("only the first introducer of the list may found a cluster");
         }
-        let Some(since) = self
-            .empty_node_seen_at
-            .map(|first| now.saturating_sub(first))
-        else {
+        let Some(seen_at) = self.empty_node_seen_at else {
             return FoundingStep::Wait(
                 "waiting for a second empty node before a cluster is founded",
             );
         };
+        let since = now.saturating_sub(seen_at);
         if since < self.window {
             return FoundingStep::Wait("listening for a cluster before one is founded");
         }

@@ -42,7 +42,6 @@ pub struct Parts {
     pub disk: Disk,
     /// The disk's reports. Each of them covers all earlier ones.
     pub durable: watch::Receiver<Persisted>,
-
     /// Begins to fetch a snapshot from the leader, and does not wait for it.
     pub fetch_snapshot: Box<dyn Fn(NodeId, Position) + Send>,
 }

@@ -41,11 +41,9 @@ use crate::state_machine::snapshots::Snapshots;
 #[derive(Clone)]
 pub struct PeerService {
     shared: Arc<DaemonState>,
-
     snapshots: Snapshots,
     disk: Disk,
     inbound_bytes: Arc<Semaphore>,
-
     asked_back: Arc<AskedBack>,
     /// When a refusal of each address was last logged.
     refusals: Arc<Mutex<HashMap<IpAddr, Instant>>>,

@@ -42,9 +42,7 @@ const CONTRADICTION_ALARM: &str = "contradiction";
 
 pub struct Apply {
     shared: Arc<DaemonState>,
-
     disk: Disk,
-
     snapshots: Snapshots,
     commits: Commits,
     /// The connection of the present epoch.

@@ -55,7 +55,6 @@ pub struct Snapshots {
     store: SnapshotStore,
     shared: Arc<DaemonState>,
     disk: Disk,
-
     state: Arc<Coordination>,
 }
 
@@ -120,7 +119,6 @@ impl Snapshots {
             store,
             shared,
             disk,
-
             state: Arc::new(state),
         }
     }
