@@ -419,6 +419,14 @@ impl DaemonState {
         }
     }
 
+    /// The agreement in the newest configuration that is committed.
+    ///
+    /// # Errors
+    /// It cannot be read.
+    pub fn committed_agreement(&self) -> Result<pb::Agreement, ClientError> {
+        self.decode_agreement(&self.core().committed.agreement)
+    }
+
     /// Puts an agreement into force on this node. An agreement holds the security settings of the cluster, and comes with each
     /// configuration in the log. Clients whose credentials it revokes lose their connections.
     pub fn adopt_agreement(&self, encoded: &Agreement) {

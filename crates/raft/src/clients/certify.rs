@@ -127,11 +127,9 @@ impl CertificateService {
         secret: &[u8],
     ) -> Result<CertifyReply, ClientError> {
         let (shared, keys) = (&self.shared, authority.gossip_keys());
-        let agreed = shared
-            .decode_agreement(&shared.core().latest.agreement)?
-            .gossip_keys;
+        let agreement = shared.decode_agreement(&shared.core().latest.agreement)?;
         // If this node's keys are newer than its log, the log may not say yet who was taken out before the keys were made.
-        if is_newer(&numbers(keys), &agreed) && !self.is_up_to_date().await {
+        if is_newer(&numbers(keys), &agreement.gossip_keys) && !self.is_up_to_date().await {
             return Err(behind());
         }
         let core = shared.core();
@@ -150,10 +148,8 @@ impl CertificateService {
 
     /// Whether this node has all entries that are committed by now.
     async fn is_up_to_date(&self) -> bool {
-        let confirmed = self
-            .shared
-            .read_index(Instant::now() + HELLO_DEADLINE)
-            .await;
+        let deadline = Instant::now() + HELLO_DEADLINE;
+        let confirmed = self.shared.read_index(deadline).await;
         matches!(confirmed, Some(Ok(index)) if self.shared.core().commit >= index)
     }
 

@@ -26,11 +26,7 @@ pub async fn answer(
 ) -> Result<pb::CredentialsReply, ClientError> {
     let credentials = match changed {
         // What is not committed may be taken back.
-        None => {
-            shared
-                .decode_agreement(&shared.core().committed.agreement)?
-                .credentials
-        }
+        None => shared.committed_agreement()?.credentials,
         Some(credential) if !may_be_client(&credential.name) => {
             let sentence = format!(
                 "no client has the name {:?}: nothing was changed. Whoever can read the data directory of a node is \
@@ -42,8 +38,7 @@ pub async fn answer(
         Some(credential) => {
             // Expired credentials leave the list for good. So this uses the date of the log, if it has one: the clock of one
             // machine may be wrong.
-            let date_ms = shared.read_core(|raft, _| raft.date_ms()).await.flatten();
-            let now_ms = date_ms.map_or_else(wire::unix_ms, |(date_ms, _)| date_ms);
+            let now_ms = shared.date_ms().await.unwrap_or_else(wire::unix_ms);
             let changed = agreement::change(shared, deadline, |agreement| {
                 update_list(agreement, credential.clone(), now_ms);
                 Ok(agreement.credentials.clone())

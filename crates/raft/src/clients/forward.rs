@@ -317,10 +317,8 @@ impl Forwarder {
     }
 
     async fn open(&self, node: NodeId) -> Result<Calls, String> {
-        let addresses = self.shared.addresses.all_of(node);
-        let connecting = self
-            .shared
-            .connect(Some(node), &addresses, CONNECT_DEADLINE);
+        let (shared, addresses) = (&self.shared, self.shared.addresses.all_of(node));
+        let connecting = shared.connect(Some(node), &addresses, CONNECT_DEADLINE);
         let channel = connecting.await?;
         let client = RaftClient::new(channel)
             .max_decoding_message_size(MAX_MESSAGE_BYTES)

@@ -136,19 +136,15 @@ async fn note_tls_nodes(shared: &DaemonState) -> anyhow::Result<()> {
     let Some(identity) = shared.identity() else {
         return Ok(());
     };
-    let asked = shared
-        .members_without_tls()
-        .into_iter()
-        .map(|node| async move {
-            let (credential, addresses) =
-                (Some(&identity.credential), shared.addresses.all_of(node));
-            let speaks_tls = node == shared.id || {
-                let opened =
-                    shared.connect_as(credential, Some(node), &addresses, CONNECT_DEADLINE);
-                opened.await.is_ok()
-            };
-            speaks_tls.then(|| wire::id_bytes(node.0))
-        });
+    let unknown = shared.members_without_tls().into_iter();
+    let asked = unknown.map(|node| async move {
+        let (credential, addresses) = (Some(&identity.credential), shared.addresses.all_of(node));
+        let speaks_tls = node == shared.id || {
+            let opened = shared.connect_as(credential, Some(node), &addresses, CONNECT_DEADLINE);
+            opened.await.is_ok()
+        };
+        speaks_tls.then(|| wire::id_bytes(node.0))
+    });
     let ready: Vec<_> = join_all(asked).await.into_iter().flatten().collect();
     if ready.is_empty() {
         return Ok(());

@@ -254,15 +254,7 @@ impl ClientService {
     /// Entries carry a date, which the leader keeps in the log. This sets it anew by the clocks of most voters, and answers with the date
     /// before and after (0: the log has none). This node leads.
     async fn set_date_here(&self, deadline: Instant) -> Reply<pb::SetDateReply> {
-        let date_ms = async || {
-            let date_ms = self
-                .shared
-                .read_core(|raft, _| raft.date_ms())
-                .await
-                .flatten();
-            date_ms.map_or(0, |(date_ms, _)| date_ms)
-        };
-        let before_ms = date_ms().await;
+        let before_ms = self.shared.date_ms().await.unwrap_or(0);
         let asked = self.shared.ask_driver(|reply| Ask::SetDate { reply });
         let Ok(answer) = timeout_at(deadline, asked).await else {
             return self.refuse(
@@ -274,7 +266,7 @@ impl ClientService {
         Ok(Response::new(pb::SetDateReply {
             index: position.index,
             before_ms,
-            now_ms: date_ms().await,
+            now_ms: self.shared.date_ms().await.unwrap_or(0),
         }))
     }
 

@@ -34,7 +34,7 @@ pub async fn answer(
     let now_ms = log_time_ms(shared).await?;
     let present = match (&request.made, request.revoked.as_str()) {
         // Only a list is wanted. It is the committed one, because a newer one may be taken back.
-        (None, "") => shared.decode_agreement(&shared.core().committed.agreement)?,
+        (None, "") => shared.committed_agreement()?,
         (made, revoked) => {
             agreement::change(shared, deadline, |agreement| {
                 let changed = match made {
@@ -97,10 +97,8 @@ pub fn check_new(shared: &DaemonState, node: NodeId) -> Result<(), ClientError> 
 }
 
 async fn log_time_ms(shared: &DaemonState) -> Result<u64, ClientError> {
-    let now_ms = shared
-        .read_core(|raft, _| raft.log_time_ms())
-        .await
-        .flatten();
+    let now_ms = shared.read_core(|raft, _| raft.log_time_ms()).await;
+    let now_ms = now_ms.flatten();
     now_ms.ok_or((ErrorKind::NotLeader, "this node does not lead".to_owned()))
 }
 

@@ -9,7 +9,7 @@ use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex};
 
-use raft_core::{ClusterId, Configuration, Format, Input, NodeId, OLDEST_FORMAT};
+use raft_core::{ClusterId, Configuration, Format, Input, NodeId, OLDEST_FORMAT, Raft};
 use raft_node::streams::Lane;
 use tokio::sync::Semaphore;
 use tokio::task::JoinError;
@@ -133,11 +133,8 @@ impl PeerService {
             call.connection().keep();
         }
         let is_voter = self.shared.core().latest.is_voter(peer);
-        let registered = self
-            .shared
-            .inbound
-            .register(peer, lane, boot, cluster, is_voter);
-        let (serial, mut replaced) = registered?;
+        let inbound = &self.shared.inbound;
+        let (serial, mut replaced) = inbound.register(peer, lane, boot, cluster, is_voter)?;
         self.shared.send_to_core(input).await;
         let mut stopping = self.shared.stopping.subscribe();
         let mut plain_text = self.shared.hears_plain_text.subscribe();
@@ -150,7 +147,7 @@ impl PeerService {
             Ok(replaced) = &mut replaced => StreamEnd::Replaced(replaced),
             _ = stopping.wait_for(|stopping| *stopping) => StreamEnd::Goodbye,
         };
-        self.shared.inbound.remove(peer, lane, serial);
+        inbound.remove(peer, lane, serial);
         self.finish_stream(peer, lane, end).await
     }
 
@@ -567,11 +564,9 @@ impl Peer for PeerService {
         let max_bytes = self.shared.config.max_batch_bytes;
         let entries = self.disk.read(from, question.anchor.index, max_bytes).await;
         let entries = entries.unwrap_or_default();
-        let answer = self
-            .shared
-            .read_core(move |raft, _| raft.answer(&question, entries));
+        let complete = move |raft: &Raft, _| raft.answer(&question, entries);
         let stopping = || Status::unavailable("this daemon is stopping");
-        let answer = answer.await.ok_or_else(stopping)?;
+        let answer = self.shared.read_core(complete).await.ok_or_else(stopping)?;
         Ok(Response::new(convert::repair_answer(&answer)))
     }
 

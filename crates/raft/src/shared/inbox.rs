@@ -212,6 +212,13 @@ impl DaemonState {
         let deadline = Instant::now() + patience;
         self.leader().is_some() && matches!(self.read_index(deadline).await, Some(Ok(_)))
     }
+
+    /// The date of an entry that this leader would append now, in milliseconds since 1970. `None`: this node does not lead, or the
+    /// log has no dates yet.
+    pub async fn date_ms(&self) -> Option<u64> {
+        let (date_ms, _by_clocks_ms) = self.read_core(|raft, _| raft.date_ms()).await??;
+        Some(date_ms)
+    }
 }
 
 fn clocks_ms(raft: &Raft) -> BTreeMap<NodeId, u64> {

@@ -500,11 +500,8 @@ impl Apply {
     async fn begin_snapshot(&mut self, applied: Index) -> Result<Taken, String> {
         let log_time_ms = self.commits.apply_state.log_time_ms;
         let meta = move |raft: &Raft, _| raft.snapshot_meta(applied, log_time_ms);
-        let meta = self
-            .shared
-            .read_core(meta)
-            .await
-            .ok_or("the daemon stops")?;
+        let meta = self.shared.read_core(meta).await;
+        let meta = meta.ok_or("the daemon stops")?;
         let meta = meta.ok_or_else(|| format!("entry {applied} is not in the log"))?;
         let (format, first, rest) = request_snapshot(self.connection.as_mut()).await?;
         Ok(Taken {
@@ -536,10 +533,9 @@ impl Apply {
             index: first.index,
             term: first.term,
         };
-        let meta = self
-            .shared
-            .read_core(move |raft, _| raft.meta_of_state(position));
-        let meta = meta.await.ok_or("the daemon stops")?;
+        let meta = move |raft: &Raft, _| raft.meta_of_state(position);
+        let meta = self.shared.read_core(meta).await;
+        let meta = meta.ok_or("the daemon stops")?;
         Ok(Taken {
             meta: meta.ok_or("this node has no log")?,
             format,
