@@ -17,7 +17,6 @@ use wire::tls::gossip::{is_newer, new_number, numbers};
 use crate::clients::securing::running_nodes;
 use crate::limits::{CERTIFY_DEADLINE, GOSSIP_KEY_PATIENCE, GOSSIP_KEY_PAUSE, MAX_GOSSIP_KEYS};
 use crate::node::agreement;
-use crate::shared::inbox::Ask;
 use crate::shared::{ClientError, DaemonState};
 
 /// Finishes the replacement of the key that encrypts gossip, while this node leads. Runs as long as the daemon.

@@ -47,7 +47,6 @@ use crate::node::directory;
 use crate::node::driver::Driver;
 use crate::peers::discover::{DiskReport, discover_at, introducers, known_at};
 use crate::say;
-use crate::shared::inbox::look;
 use crate::shared::{ClientError, DaemonState, Ending, invalid};
 use crate::state_machine::snapshots::Snapshots;
 
