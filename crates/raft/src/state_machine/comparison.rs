@@ -194,7 +194,7 @@ impl Comparison {
             Verdict::Astray(other) => {
                 self.found_wrong_in = Some(generation);
                 let history = locked(&self.shared.history).clone();
-                let difference = self.describe(&history, other, after, index);
+                let difference = Box::pin(self.describe(&history, other, after, index));
                 quarantine::begin(&self.shared, other, difference).await;
             }
             // `Torn`: nodes differ, and there is no majority. Those that have not answered yet get one more round to decide it.
