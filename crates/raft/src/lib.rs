@@ -4,7 +4,7 @@
 //! commits, and hands what is committed to the state machine beside it. Consensus itself is
 //! [`raft_core`], a value; this crate gives it a clock, a disk, peers, clients and a state machine.
 //!
-//! ## The modules
+//! ## The layers
 //!
 //! Imports go one way: each of these uses those below it, and none above it. A test holds them to that.
 //!

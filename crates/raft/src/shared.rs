@@ -642,10 +642,16 @@ pub fn invalid(reason: impl ToString) -> ClientError {
 
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
-mod tests {
+pub mod tests {
     use std::path::Path;
 
     use super::*;
+
+    /// Node 1 of an open cluster, which knows nobody yet.
+    pub fn new_node() -> DaemonState {
+        let addresses = AddressBook::open(Path::new("none")).never_saved();
+        DaemonState::new(NodeId(1), 1, Arc::default(), addresses).unwrap()
+    }
 
     /// The volumes of this node are not mounted yet, and its configuration still has the token with which it has joined.
     #[test]
@@ -669,8 +675,7 @@ mod tests {
 
     #[test]
     fn who_is_in_no_configuration_is_outside() {
-        let addresses = AddressBook::open(Path::new("none")).never_saved();
-        let shared = DaemonState::new(NodeId(1), 1, Arc::default(), addresses).unwrap();
+        let shared = new_node();
         assert!(!shared.is_outside(NodeId(2)), "nobody is known yet");
         let latest = Configuration::founding(NodeId(1), true);
         shared.core.send_modify(|core| core.latest = latest.into());

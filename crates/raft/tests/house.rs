@@ -166,42 +166,35 @@ fn the_dependency_rule_holds() {
     }
 }
 
-/// The modules of the daemon `raft`, from the top down: its `lib.rs` says what is in them.
-const MODULES: &str = "server out_of_service clients reports cluster peers state_machine node shared convert net limits logging";
+/// The layers of the daemon `raft`, from the top down: its `lib.rs` says what is in them.
+const LAYERS: &str = "server out_of_service clients reports cluster peers state_machine node shared convert net limits logging";
 
 #[test]
-fn the_modules_of_the_daemon_import_downwards() {
+fn the_layers_of_the_daemon_import_downwards() {
     let folder = root().join("crates/raft/src");
-    let modules: Vec<&str> = MODULES.split(' ').collect();
-    for (position, module) in modules.iter().enumerate() {
-        let file = folder.join(module).with_extension("rs");
+    let layers: Vec<&str> = LAYERS.split(' ').collect();
+    for (position, layer) in layers.iter().enumerate() {
+        let file = folder.join(layer).with_extension("rs");
         let mut text = fs::read_to_string(file).unwrap_or_default();
-        if folder.join(module).is_dir() {
-            sources(&folder.join(module), &mut text);
+        if folder.join(layer).is_dir() {
+            sources(&folder.join(layer), &mut text);
         }
         let code = text
             .lines()
             .filter(|line| !line.trim_start().starts_with("//"));
         for line in code {
-            let above = modules[..position]
+            let above = layers[..position]
                 .iter()
                 .find(|above| line.contains(&format!("crate::{above}")));
-            assert_eq!(above, None, "{module} must not import from above: {line}");
+            assert_eq!(above, None, "{layer} must not import from above: {line}");
         }
     }
     let entries = fs::read_dir(folder)
         .unwrap()
         .map(|entry| entry.unwrap().path());
     let found = entries.map(|path| path.file_stem().unwrap().to_str().unwrap().to_owned());
-    let known = modules
-        .into_iter()
-        .chain(["lib", "main"])
-        .map(str::to_owned);
-    assert_eq!(
-        found.collect::<BTreeSet<_>>(),
-        known.collect(),
-        "the modules"
-    );
+    let known = layers.into_iter().chain(["lib", "main"]).map(str::to_owned);
+    assert_eq!(found.collect::<BTreeSet<_>>(), known.collect(), "layers");
 }
 
 /// Architecture invariant: the cores know nothing of I/O, time or async. They may use small pure

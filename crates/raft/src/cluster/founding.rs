@@ -305,6 +305,7 @@ async fn ask_everyone(
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
+    use super::FoundingStep::{Found, Joining, Wait};
     use super::*;
 
     const WINDOW: Duration = Duration::from_secs(2);
@@ -322,7 +323,7 @@ mod tests {
     #[test]
     fn an_introducer_alone_never_founds() {
         let facts = introducer();
-        assert!(matches!(facts.decide(at(1_000_000)), FoundingStep::Wait(_)));
+        assert!(matches!(facts.decide(at(1_000_000)), Wait(_)));
     }
 
     #[test]
@@ -330,8 +331,8 @@ mod tests {
         let mut facts = introducer();
         facts.see_empty(at(1000));
         facts.see_empty(at(2500));
-        assert!(matches!(facts.decide(at(2999)), FoundingStep::Wait(_)));
-        assert_eq!(facts.decide(at(3000)), FoundingStep::Found { alone: false });
+        assert!(matches!(facts.decide(at(2999)), Wait(_)));
+        assert_eq!(facts.decide(at(3000)), Found { alone: false });
     }
 
     #[test]
@@ -339,7 +340,7 @@ mod tests {
         let mut facts = introducer();
         facts.see_empty(at(0));
         facts.see_cluster(ClusterId(7));
-        assert_eq!(facts.decide(at(1_000_000)), FoundingStep::Joining);
+        assert_eq!(facts.decide(at(1_000_000)), Joining);
         assert!(!facts.asks());
     }
 
@@ -359,7 +360,7 @@ mod tests {
             let mut facts = introducer();
             facts.see_empty(at(0));
             note_gossip(&mut facts, NodeId(1), &view, is_ordered);
-            let founds = facts.decide(WINDOW) == FoundingStep::Found { alone: false };
+            let founds = facts.decide(WINDOW) == Found { alone: false };
             assert_eq!(founds, is_ordered);
         }
     }
@@ -369,14 +370,11 @@ mod tests {
         let mut worker = FoundingFacts::new(false, false, WINDOW);
         worker.see_members(true, false);
         worker.see_empty(at(0));
-        assert_eq!(worker.decide(at(1_000_000)), FoundingStep::Joining);
+        assert_eq!(worker.decide(at(1_000_000)), Joining);
         let mut second = FoundingFacts::new(true, false, WINDOW);
         second.see_members(false, false);
         second.see_empty(at(0));
-        assert!(matches!(
-            second.decide(at(1_000_000)),
-            FoundingStep::Wait(_)
-        ));
+        assert!(matches!(second.decide(at(1_000_000)), Wait(_)));
     }
 
     #[test]
@@ -384,11 +382,8 @@ mod tests {
         let mut facts = introducer();
         facts.see_empty(at(0));
         facts.see_members(true, true);
-        assert!(matches!(facts.decide(at(9999)), FoundingStep::Wait(_)));
-        assert_eq!(
-            facts.decide(at(10_000)),
-            FoundingStep::Found { alone: false }
-        );
+        assert!(matches!(facts.decide(at(9999)), Wait(_)));
+        assert_eq!(facts.decide(at(10_000)), Found { alone: false });
     }
 
     #[test]
@@ -398,16 +393,16 @@ mod tests {
             facts.see_members(true, false);
             facts.see_empty(at(0));
             facts.gave_way();
-            assert!(matches!(facts.decide(at(9999)), FoundingStep::Wait(_)));
-            assert_eq!(facts.decide(at(10_000)), FoundingStep::Found { alone });
+            assert!(matches!(facts.decide(at(9999)), Wait(_)));
+            assert_eq!(facts.decide(at(10_000)), Found { alone });
         }
     }
 
     #[test]
     fn found_alone_founds_at_once_unless_a_cluster_was_heard() {
         let mut facts = FoundingFacts::new(false, true, WINDOW);
-        assert_eq!(facts.decide(at(0)), FoundingStep::Found { alone: true });
+        assert_eq!(facts.decide(at(0)), Found { alone: true });
         facts.see_cluster(ClusterId(7));
-        assert_eq!(facts.decide(at(0)), FoundingStep::Joining);
+        assert_eq!(facts.decide(at(0)), Joining);
     }
 }

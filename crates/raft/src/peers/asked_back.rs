@@ -116,21 +116,20 @@ async fn ask(
 #[allow(clippy::unwrap_used)]
 mod tests {
     use std::net::{Ipv4Addr, TcpListener};
-    use std::path::Path;
 
     use futures_util::future::join_all;
     use raft_core::Configuration;
 
     use super::*;
-    use crate::shared::addresses::{Address, AddressBook};
+    use crate::shared::addresses::Address;
+    use crate::shared::tests::new_node;
 
     /// Rule: asked back. Many streams are opened in the names of strangers and of one voter, and none of these nodes
     /// answers. The question to another voter does not wait for that. Here it fails at once: its address is not known.
     #[tokio::test]
     async fn no_voter_waits_behind_a_crowd_that_does_not_answer() {
         let silent = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
-        let addresses = AddressBook::open(Path::new("none")).never_saved();
-        let shared = DaemonState::new(NodeId(1), 1, Arc::default(), addresses).unwrap();
+        let shared = new_node();
         let voters = Configuration {
             voters: [NodeId(2), NodeId(3)].into(),
             ..Configuration::default()

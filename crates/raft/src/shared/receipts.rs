@@ -119,9 +119,7 @@ pub async fn write(shared: Arc<DaemonState>, folder: Arc<RealDisk>) {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
-    use std::path::Path;
 
     use raft_core::ClusterId;
     use raft_disk::recovery::{Recovery, Stage};
@@ -129,15 +127,14 @@ mod tests {
     use super::*;
     use crate::convert;
     use crate::shared::Ending;
-    use crate::shared::addresses::AddressBook;
+    use crate::shared::tests::new_node;
 
     /// Rule: receipts. The disk of a node has forgotten its second start. Another node shows that, and the node must look at its
     /// disk again. But if a person has chosen its log for a recovery, it goes on.
     #[test]
     fn who_takes_part_in_a_recovery_goes_on_with_its_log() {
         for takes_part in [false, true] {
-            let addresses = AddressBook::open(Path::new("none")).never_saved();
-            let shared = DaemonState::new(NodeId(1), 1, Arc::default(), addresses).unwrap();
+            let shared = new_node();
             let cluster_id = ClusterId(7);
             shared.cluster.send_replace(Some(cluster_id));
             *locked(&shared.others.recovery) = takes_part.then(|| Recovery {

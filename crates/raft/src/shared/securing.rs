@@ -152,21 +152,18 @@ impl DaemonState {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
-    use std::path::Path;
     use std::sync::Arc;
 
     use prost::Message as _;
     use raft_core::Configuration;
 
     use super::*;
-    use crate::shared::addresses::AddressBook;
+    use crate::shared::tests::new_node;
 
     #[test]
     fn who_speaks_tls_gets_no_second_certificate_without_a_token() {
-        let addresses = AddressBook::open(Path::new("none")).never_saved();
-        let shared = DaemonState::new(NodeId(1), 1, Arc::default(), addresses).unwrap();
+        let shared = new_node();
         let members = Configuration {
             voters: [NodeId(1), NodeId(2)].into(),
             learners: [NodeId(3)].into(),
@@ -192,8 +189,7 @@ mod tests {
 
     #[test]
     fn an_agreement_counts_for_good_when_it_is_committed_and_on_the_disk() {
-        let addresses = AddressBook::open(Path::new("none")).never_saved();
-        let shared = DaemonState::new(NodeId(1), 1, Arc::default(), addresses).unwrap();
+        let shared = new_node();
         let agreement = Agreement {
             gossip_keys: vec![1, 5],
             ..Agreement::default()

@@ -112,19 +112,15 @@ pub async fn continue_at_start(shared: &DaemonState, cluster: ClusterId) -> Opti
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
-    use std::path::Path;
-    use std::sync::Arc;
 
     use super::*;
-    use crate::shared::addresses::AddressBook;
+    use crate::shared::tests::new_node;
 
     /// Rule: deviating state.
     #[tokio::test]
     async fn clients_get_no_answers_while_the_difference_is_looked_for() {
-        let addresses = AddressBook::open(Path::new("none")).never_saved();
-        let shared = DaemonState::new(NodeId(1), 1, Arc::default(), addresses).unwrap();
+        let shared = new_node();
         let search = std::future::pending();
         tokio::select! {
             biased;
