@@ -313,8 +313,7 @@ mod tests {
     #[test]
     fn what_clients_may_not_even_ask_as_administrators() {
         let boss = Speaker::Client("boss".to_owned(), Role::Admin);
-        let code =
-            |path| check_client_call(Some(&boss), Role::Admin, path).map_err(|error| error.code());
+        let code = |path| check_client_call(Some(&boss), Role::Admin, path).map_err(|it| it.code());
         assert_eq!(code("/leeky.raft.v1.Raft/Leave"), Ok(()));
         assert_eq!(code("/grpc.health.v1.Health/Check"), Ok(()));
         let only_nodes = Err(tonic::Code::Unauthenticated);
