@@ -285,8 +285,10 @@ async fn last_sync(service: &Service) -> Result<(), ServeError> {
     if let Some(error) = service.failed() {
         return Err(error.into());
     }
-    let (applied_index, _) = service.indices().await;
-    info!("[STATEMACHINE] [OFFLINE] at index {applied_index}");
+    info!(
+        "[STATEMACHINE] [OFFLINE] at index {}",
+        service.indices().await.0
+    );
     Ok(())
 }
 

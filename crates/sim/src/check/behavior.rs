@@ -795,9 +795,9 @@ mod tests {
 
     #[test]
     fn a_leader_is_lost_when_it_says_so_and_has_led_for_long() {
-        let lost = |faults, of| {
+        let lost = |led_for, of| {
             let mut behavior = follower();
-            asks(&mut behavior, faults, of);
+            asks(&mut behavior, led_for, of);
             loses(&mut behavior, 0)
         };
         assert!(lost(ELECT_TIMEOUT_MAX, QUESTION).is_ok());
