@@ -174,8 +174,6 @@ impl Client {
         let processes = ProcessMeter::begin(&findings.nodes);
         let phase = Arc::new(Phase::new(plan, patience));
         let elapsed = self.run_phase(&phase, &mut callers).await;
-        // Closes their connections.
-        drop(callers);
         findings.used = processes.end();
         if let Some(stages) = stages {
             match stages.end().await {

@@ -174,7 +174,7 @@ pub(crate) struct Run<'a> {
     /// Ids whose disks are damaged or were put back to an older state. Their nodes may lose their data at any
     /// moment.
     pub at_risk: BTreeSet<NodeId>,
-    /// Those of the doomed ids that may be repaired, because only their log is damaged.
+    /// Those of the ids in `at_risk` that may be repaired, because only their log is damaged.
     pub damaged_logs: BTreeSet<NodeId>,
     /// A second cluster that will give way, or that a recovery has replaced: its nodes, and its own checkers.
     pub other_cluster: Option<(BTreeSet<NodeId>, Checker)>,

@@ -13,8 +13,8 @@ const MAY_STILL_LEAD: Micros = 900_000;
 /// Time between two reads that the cut-off leader is asked for.
 const BETWEEN_READS: Micros = 100_000;
 
-/// How many entries the cut-off leader and the new leader append. The first number is the larger one, and smaller
-/// than any limit on uncommitted entries allows.
+/// How many entries the cut-off leader and the new leader append. The first number is the larger one, and no larger
+/// than any limit on uncommitted entries.
 const FEW: (u64, u64) = (8, 2);
 
 /// The same two numbers for runs in which the other nodes shall take a snapshot and compact their logs.

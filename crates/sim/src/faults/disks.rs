@@ -14,8 +14,8 @@ use crate::world::{Address, Micros};
 
 impl Run<'_> {
     /// Injects one fault of this kind into the simulated disk of a node. Lengths of time and sizes are drawn by
-    /// chance. Returns false if `kind` is no fault of a disk, or if the fault would cost the node its data and
-    /// the cluster cannot afford that now.
+    /// chance. Returns false if `kind` is no fault of a disk, if the fault is not possible now, or if it would cost
+    /// the node its data and the cluster cannot afford that.
     pub(super) fn inject_on_disk(&mut self, kind: FaultKind, address: Address) -> bool {
         match kind {
             FaultKind::DiskStall => {

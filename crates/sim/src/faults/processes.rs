@@ -110,7 +110,7 @@ impl Run<'_> {
                 self.upgrade(address);
                 self.schedule(300_000, Chore::Start(address));
             }
-            // In these two cases the process runs all the same, and asks the other nodes for help.
+            // `Server::start` handles these two itself: the process runs, and asks the other nodes for help.
             Err(StartError::DamagedLog(_) | StartError::Lost(_)) => {}
             Err(StartError::Damaged(reason)) => {
                 let error = format!("node {address} does not start: {reason}");
