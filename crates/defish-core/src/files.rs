@@ -1,138 +1,159 @@
-//! Commands about files and uploads.
+//! Commands about buckets, files and uploads.
 
-use std::collections::BTreeSet;
-use std::ops::Bound;
 use std::time::Duration;
 
-use state_machine_sdk::StorageError;
-
-use crate::execute::{Run, Verdict, done};
 use crate::limits::{
-    CHECKED_BYTES, COMPLETE_TIME, FILE_BYTES, INLINE_BYTES, LEAST_PART_BYTES, PART_BYTES, PARTS,
-    READING_TIME, RECORDS, UPLOAD_TIME, check_key, check_most, check_words,
+    BLOCK_BYTES, BUCKETS, COMPLETE_TIME, FILE_BYTES, INLINE_BYTES, LEAST_PART_BYTES, PART_BYTES,
+    PARTS, READING_TIME, RECORDS, UPLOAD_TIME, check_bucket_name, check_headers, check_key,
+    check_most,
 };
 use crate::model::{
-    BeginUpload, Complete, Condition, Delete, Describe, File, Given, Holder, Ids, Manifest, Named,
-    Part, Path, PutFile, PutPart, Upload, UploadOf, UploadPart,
+    BeginUpload, Bucket, Complete, Condition, DONE, Delete, File, Given, Ids, IndexResult,
+    Manifest, Named, Part, Path, Put, Upload, UploadPart,
 };
-use crate::records::{self, numbered};
+use crate::records::{self, BUCKET, FILE, Transaction, numbered};
 
-impl Run<'_> {
-    pub fn put_file(&mut self, ticket: u64, put: PutFile) -> Verdict {
-        let (path, mut file) = (put.path, put.file);
-        self.check_new(&path, &file)?;
-        let place = records::at(records::FILE, path.created, &path.key);
-        let before = records::get(self.state, &place)?;
-        judge(&put.condition, before.as_ref())?;
-        let size = file.size;
-        if let Some(bytes) = &file.inline {
-            let bytes = bytes.len();
-            if bytes > INLINE_BYTES || bytes as u64 != size {
-                return refuse!(
-                    TooLarge,
-                    "{bytes} bytes are in the entry of a file of {size}; at most {INLINE_BYTES} may be"
-                );
-            }
-        } else {
-            let part = Part {
-                size,
-                checksums: put.checksums,
-                ..Part::default()
-            };
-            self.add_part(ticket, part, &put.holders)?;
+impl Transaction<'_> {
+    pub fn make_bucket(&mut self, ticket: u64, name: &str) -> IndexResult {
+        check_bucket_name(name)?;
+        let key = records::named(BUCKET, name);
+        if self.state.get(&key)?.is_some() {
+            return refuse!(BucketExists, "there is a bucket {name} already");
         }
-        (file.id, file.date, file.parts) = (ticket, self.date, 0);
-        self.set_file(&place, before, &file)
+        let buckets = records::under(self.state, &[BUCKET], &[BUCKET]).count();
+        check_most("buckets", buckets as u64 + 1, BUCKETS as u64)?;
+        let (created, date) = (ticket, self.date);
+        self.put(&key, &Bucket { created, date })?;
+        Ok(Given::Made(created))
     }
 
-    /// Describes only the file that the client's request has found.
-    pub fn describe(&mut self, describe: Describe) -> Verdict {
-        let path = &describe.path;
+    /// Uploads to the bucket end by themselves: they know its creation, so they cannot come into one that is made anew.
+    pub fn remove_bucket(&mut self, path: &Path) -> IndexResult {
         self.check_bucket(path)?;
-        let place = records::at(records::FILE, path.created, &path.key);
-        let file: Option<File> = records::get(self.state, &place)?;
-        judge(&describe.condition, file.as_ref())?;
-        let Some(mut file) = file.filter(|file| file.id == describe.id) else {
-            return refuse!(
-                Precondition,
-                "another file is there now, and nothing was changed"
-            );
-        };
-        (file.headers, file.date) = (describe.headers, self.date);
-        check_words(&file)?;
-        self.put(&place, &file)?;
-        Ok(named(&file))
+        let (name, files) = (&path.bucket, numbered(FILE, path.created));
+        if records::under(self.state, &files, &files).next().is_some() {
+            return refuse!(BucketNotEmpty, "there are files in the bucket {name}");
+        }
+        self.state.delete(&records::named(BUCKET, name))?;
+        Ok(DONE)
     }
 
-    /// Removes only the file that the client's request has found: it must not hit what somebody else has written since.
-    pub fn delete(&mut self, delete: Delete) -> Verdict {
+    /// Checks that the bucket is still the one that the client's request has found.
+    fn check_bucket(&self, path: &Path) -> IndexResult<()> {
+        let name = &path.bucket;
+        let created = records::get_bucket(self.state, name)?.created;
+        if created == path.created || out!(BucketsByCreation) {
+            return Ok(());
+        }
+        refuse!(
+            Outdated,
+            "the bucket {name} was removed and made anew meanwhile, and nothing was changed: try again"
+        )
+    }
+
+    /// Executes a PUT: if the writer's condition holds, the file takes the place of the one at its path. Its bytes are either in the
+    /// entry (`inline`), or one part on the disks of stores. File and part get the number of the ticket as their id.
+    pub fn put_file(&mut self, ticket: u64, mut put: Put) -> IndexResult {
+        self.check_new_file(&put.path, &put.file)?;
+        let (key, replaced) = self.find_under_condition(&put.path, &put.condition)?;
+        let size = put.file.size;
+        match put.file.inline.as_ref().map(|bytes| bytes.len()) {
+            None => self.record_part(ticket, &mut put)?,
+            Some(bytes) if bytes <= INLINE_BYTES && bytes as u64 == size => {}
+            Some(bytes) => refuse!(
+                TooLarge,
+                "{bytes} bytes are in the entry of a file of {size}; at most {INLINE_BYTES} may be"
+            )?,
+        }
+        // Only a file that came by an upload counts its parts.
+        (put.file.id, put.file.date, put.file.parts) = (ticket, self.date, 0);
+        self.replace_file(&key, replaced, &put.file)?;
+        Ok(Given::Named(named(&put.file)))
+    }
+
+    /// Gives a file the headers of `put.file`, and keeps its bytes. `put.file.id` is the file that the client's request has found: if
+    /// somebody has written another one since, that stays as it is.
+    pub fn replace_headers(&mut self, put: Put) -> IndexResult {
+        self.check_bucket(&put.path)?;
+        let (key, file) = self.find_under_condition(&put.path, &put.condition)?;
+        let Some(mut file) = file.filter(|file| file.id == put.file.id) else {
+            let sentence = "another file is there now, and nothing was changed";
+            return refuse!(Precondition, "{sentence}");
+        };
+        (file.headers, file.date) = (put.file.headers, self.date);
+        check_headers(&file)?;
+        self.put(&key, &file)?;
+        Ok(Given::Named(named(&file)))
+    }
+
+    /// Removes files, but each only if it still has the id that the client's request has found: a late DELETE must not hit what somebody
+    /// else has written since. The answer has the positions, in the request, of the files that were not removed.
+    pub fn delete(&mut self, delete: Delete) -> IndexResult {
         self.check_bucket(&delete.bucket)?;
         check_most("files to delete", delete.files.len() as u64, RECORDS as u64)?;
-        let mut left = Vec::new();
+        let mut not_removed = Ids::default();
         for (position, deletion) in (0..).zip(delete.files) {
-            let place = records::at(records::FILE, delete.bucket.created, &deletion.key);
-            match records::get::<File>(self.state, &place)? {
+            let key = records::in_bucket(FILE, delete.bucket.created, &deletion.key);
+            match records::get::<File>(self.state, &key)? {
+                // `out!` is true only in a test that takes this rule out.
                 Some(file) if file.id == deletion.id || out!(DeleteById) => {
-                    self.state.delete(&place)?;
-                    self.end_file(&file)?;
+                    self.state.delete(&key)?;
+                    self.retire_file(&file)?;
                 }
-                _ => left.push(position),
+                _ => not_removed.ids.push(position),
             }
         }
-        Ok(Given::Deleted(Ids { ids: left }))
+        Ok(Given::Deleted(not_removed))
     }
 
-    pub fn begin_upload(&mut self, ticket: u64, begin: BeginUpload) -> Verdict {
-        let (path, mut file) = (begin.path, begin.file);
-        self.check_new(&path, &file)?;
-        (file.id, file.date) = (ticket, self.date);
-        let given = named(&file);
-        let upload = ticket;
-        let place = records::upload(&UploadOf { path, upload });
-        self.put(&place, &Upload { file, done: None })?;
-        self.state.set_timer(&place, Some(self.now + UPLOAD_TIME));
-        Ok(given)
+    pub fn begin_upload(&mut self, ticket: u64, begin: BeginUpload) -> IndexResult {
+        let (mut path, mut file) = (begin.path, begin.file);
+        self.check_new_file(&path, &file)?;
+        (path.upload, file.id, file.date) = (ticket, ticket, self.date);
+        let (key, named) = (records::upload(&path), named(&file));
+        self.put(&key, &Upload { file, done: None })?;
+        self.expire_in(&key, UPLOAD_TIME);
+        Ok(Given::Named(named))
     }
 
-    /// From now on the part belongs to the upload, and needs no gateway to stay.
-    pub fn put_part(&mut self, ticket: u64, put: PutPart) -> Verdict {
-        let (of, mut part) = (put.of, put.part);
-        self.open_upload(&of)?;
-        if part.number == 0 || part.number > PARTS {
+    /// Adds a part, whose bytes are on the disks of stores, to an upload. It replaces an earlier part with the same number, and gives
+    /// the upload more time. From now on it belongs to the upload, and stays also if the gateway that received it ends.
+    pub fn put_part(&mut self, ticket: u64, mut put: Put) -> IndexResult {
+        self.check_upload_is_open(&put.path)?;
+        if !(1..=PARTS).contains(&put.number) {
             return refuse!(InvalidPart, "parts have numbers from 1 to {PARTS}");
         }
-        let stored = Part {
-            size: part.size,
-            checksums: put.checksums,
-            upload: of.upload,
-            checksum: part.checksum.clone(),
-            ..Part::default()
-        };
-        self.add_part(ticket, stored, &put.holders)?;
-        (part.id, part.date) = (ticket, self.date);
-        let row = records::upload_part(of.upload, part.number);
+        self.record_part(ticket, &mut put)?;
+        let row = records::upload_part(put.path.upload, put.number);
         if let Some(replaced) = records::get::<UploadPart>(self.state, &row)? {
-            self.end_part(replaced.id, self.now)?;
+            self.retire_part(replaced.id, Duration::ZERO)?;
         }
+        let part = UploadPart {
+            number: put.number,
+            id: ticket,
+            size: put.file.size,
+            etag: put.file.etag,
+            date: self.date,
+            checksum: put.checksum,
+        };
         self.put(&row, &part)?;
-        let end = self.now + UPLOAD_TIME;
-        self.state.set_timer(&records::upload(&of), Some(end));
+        self.expire_in(&records::upload(&put.path), UPLOAD_TIME);
         let UploadPart { id, etag, date, .. } = part;
         Ok(Given::Named(Named { id, etag, date }))
     }
 
-    pub fn complete(&mut self, complete: &Complete) -> Verdict {
-        let Complete { of, condition, .. } = complete;
-        let mut upload = self.upload(of)?;
-        if let Some(named) = upload.done {
-            return Ok(Given::Named(named));
+    /// Makes a file of the parts of an upload that the client has chosen, if the client's condition holds. The upload keeps the answer
+    /// for [`COMPLETE_TIME`], for a client that did not hear it and asks again.
+    pub fn complete(&mut self, complete: &Complete) -> IndexResult {
+        let path = &complete.path;
+        let mut upload = self.get_upload(path)?;
+        if let Some(earlier_answer) = upload.done {
+            return Ok(Given::Named(earlier_answer));
         }
-        let manifest = self.manifest(complete)?;
+        let manifest = self.manifest(path.upload, &complete.parts)?;
         let size = manifest.sizes.iter().sum();
         check_most("bytes of the file", size, FILE_BYTES)?;
-        let place = records::at(records::FILE, of.path.created, &of.path.key);
-        let before = records::get(self.state, &place)?;
-        judge(condition, before.as_ref())?;
+        let (file_key, replaced) = self.find_under_condition(path, &complete.condition)?;
         let mut file = File {
             size,
             etag: complete.etag.clone(),
@@ -142,199 +163,161 @@ impl Run<'_> {
             ..upload.file.clone()
         };
         file.headers.extend(complete.headers.clone());
-        check_words(&file)?;
-        self.put(&numbered(records::MANIFEST, of.upload), &manifest)?;
-        let given = self.set_file(&place, before, &file)?;
-        upload.done = given.clone().try_into().ok();
-        let place = records::upload(of);
-        self.put(&place, &upload)?;
-        self.state.set_timer(&place, Some(self.now + COMPLETE_TIME));
-        self.end_rows(of.upload);
-        Ok(given)
+        check_headers(&file)?;
+
+        self.put(&numbered(records::MANIFEST, path.upload), &manifest)?;
+        self.replace_file(&file_key, replaced, &file)?;
+        upload.done = Some(named(&file));
+        let upload_key = records::upload(path);
+        self.put(&upload_key, &upload)?;
+        self.expire_in(&upload_key, COMPLETE_TIME);
+        // The parts in the manifest stay, and those that the client did not choose go.
+        self.retire_upload_parts(path.upload);
+        Ok(Given::Named(named(&file)))
     }
 
-    pub fn abort(&mut self, of: &UploadOf) -> Verdict {
-        self.open_upload(of)?;
-        self.state.delete(&records::upload(of))?;
-        self.end_rows(of.upload);
-        done()
+    pub fn abort(&mut self, path: &Path) -> IndexResult {
+        self.check_upload_is_open(path)?;
+        self.state.delete(&records::upload(path))?;
+        self.retire_upload_parts(path.upload);
+        Ok(DONE)
     }
 
-    /// Checks what will be a file.
-    fn check_new(&self, path: &Path, file: &File) -> Verdict<()> {
+    fn check_new_file(&self, path: &Path, file: &File) -> IndexResult<()> {
         self.check_bucket(path)?;
         check_key(&path.key)?;
-        check_words(file)
+        check_headers(file)
     }
 
-    fn upload(&self, of: &UploadOf) -> Verdict<Upload> {
-        self.check_bucket(&of.path)?;
-        match records::get(self.state, &records::upload(of))? {
+    fn get_upload(&self, path: &Path) -> IndexResult<Upload> {
+        self.check_bucket(path)?;
+        match records::get(self.state, &records::upload(path))? {
             Some(upload) => Ok(upload),
             None => refuse!(NoSuchUpload, "there is no such upload, or it has ended"),
         }
     }
 
-    fn open_upload(&self, of: &UploadOf) -> Verdict<()> {
-        match self.upload(of)?.done {
+    fn check_upload_is_open(&self, path: &Path) -> IndexResult<()> {
+        match self.get_upload(path)?.done {
             Some(_) => refuse!(NoSuchUpload, "the upload is complete"),
             None => Ok(()),
         }
     }
 
-    /// The parts that a client wants, compared with those that have come.
-    fn manifest(&self, complete: &Complete) -> Verdict<Manifest> {
-        let mut manifest = Manifest::default();
-        let mut last = 0;
-        for (left, wanted) in (0..complete.parts.len()).rev().zip(&complete.parts) {
+    /// Lists the ids and sizes of the parts from which a client wants to make a file. It refuses unless their numbers rise, each has
+    /// come with the ETag that the client names, and each but the last is large enough.
+    fn manifest(&self, upload: u64, wanted_parts: &[UploadPart]) -> IndexResult<Manifest> {
+        if wanted_parts.is_empty() {
+            return refuse!(InvalidPart, "a file needs at least one part");
+        }
+        let (mut manifest, mut previous) = (Manifest::default(), 0);
+        for wanted in wanted_parts {
             let number = wanted.number;
-            if number <= last {
-                return refuse!(InvalidPartOrder, "part {number} comes after part {last}");
+            if number <= previous {
+                return refuse!(
+                    InvalidPartOrder,
+                    "part {number} comes after part {previous}"
+                );
             }
-            last = number;
-            let row = records::upload_part(complete.of.upload, number);
-            let part: Option<UploadPart> = records::get(self.state, &row)?;
-            let Some(part) = part.filter(|part| part.etag == wanted.etag || out!(PartsByETag))
-            else {
+            previous = number;
+            let found = records::get(self.state, &records::upload_part(upload, number))?;
+            // `out!` is true only in a test that takes this rule out.
+            let is_wanted = |part: &UploadPart| part.etag == wanted.etag || out!(PartsByETag);
+            let Some(UploadPart { id, size, .. }) = found.filter(is_wanted) else {
                 return refuse!(
                     InvalidPart,
                     "part {number} has not come, or has another ETag"
                 );
             };
-            let size = part.size;
-            if size < LEAST_PART_BYTES && left > 0 {
+            manifest.ids.push(id);
+            manifest.sizes.push(size);
+            let is_last = manifest.ids.len() == wanted_parts.len();
+            if size < LEAST_PART_BYTES && !is_last {
                 return refuse!(
                     PartTooSmall,
                     "part {number} has {size} bytes; all but the last need {LEAST_PART_BYTES}"
                 );
             }
-            manifest.ids.push(part.id);
-            manifest.sizes.push(size);
-        }
-        if manifest.ids.is_empty() {
-            return refuse!(InvalidPart, "a file needs at least one part");
         }
         Ok(manifest)
     }
 
-    /// Records a part, with those of its claimed holders that count.
-    fn add_part(&mut self, id: u64, mut part: Part, claimed: &[Holder]) -> Verdict<()> {
-        let (sums, size) = (part.checksums.len() as u64, part.size);
+    /// Records the bytes of a PUT as a part with this id: their size, one checksum for each block, and the stores that hold them. The
+    /// checksums are moved out of `put`.
+    fn record_part(&mut self, id: u64, put: &mut Put) -> IndexResult<()> {
+        let (sums, size) = (put.checksums.len() as u64, put.file.size);
         check_most("bytes in one part", size, PART_BYTES)?;
-        let needed = size.div_ceil(CHECKED_BYTES);
-        if sums != needed {
+        let blocks = size.div_ceil(BLOCK_BYTES);
+        if sums != blocks {
             return refuse!(
                 Other,
-                "{sums} checksums came for {size} bytes, which need {needed}"
+                "{sums} checksums came for {size} bytes, which need {blocks}"
             );
         }
-        part.holders = self.holders(claimed)?;
+        let part = Part {
+            size,
+            checksums: std::mem::take(&mut put.checksums),
+            holders: self.valid_holders(&put.holders)?,
+            upload: put.path.upload,
+            checksum: put.checksum.clone(),
+        };
         self.count_copies(&part.holders, 1);
         Ok(self.put(&numbered(records::PART, id), &part)?)
     }
 
-    fn set_file(&mut self, place: &[u8], before: Option<File>, file: &File) -> Verdict {
-        if let Some(before) = before {
-            self.end_file(&before)?;
+    /// Finds the key of a path, and the file that is there now, if there is one. It refuses if that file does not meet the condition of
+    /// a writer: `is` must fit it (If-Match), and `is_not` must not (If-None-Match). Each is an ETag, or `*` for any file.
+    fn find_under_condition(
+        &self,
+        path: &Path,
+        condition: &Condition,
+    ) -> IndexResult<(Vec<u8>, Option<File>)> {
+        let key = records::in_bucket(FILE, path.created, &path.key);
+        let file: Option<File> = records::get(self.state, &key)?;
+        let fits = |etag: &str| {
+            file.as_ref()
+                .is_some_and(|it| etag == "*" || etag == it.etag)
+        };
+        if !condition.is.is_empty() && !fits(&condition.is) {
+            let sentence =
+                "the file that the condition names is not there, and nothing was changed";
+            return match file {
+                Some(_) => refuse!(Precondition, "{sentence}"),
+                None => refuse!(NoSuchFile, "{sentence}"),
+            };
         }
-        self.index.files += 1;
-        self.index.bytes += file.size;
-        self.put(place, file)?;
-        Ok(named(file))
+        if !condition.is_not.is_empty() && fits(&condition.is_not) {
+            let sentence = "there is a file, against the condition, and nothing was changed";
+            return refuse!(Precondition, "{sentence}");
+        }
+        Ok((key, file))
     }
 
-    /// Somebody may still be reading the file, so its parts stay for a while. If they are many, `wake` ends them.
-    fn end_file(&mut self, file: &File) -> Result<(), StorageError> {
+    fn replace_file(&mut self, key: &[u8], old: Option<File>, new: &File) -> IndexResult<()> {
+        if let Some(old) = old {
+            self.retire_file(&old)?;
+        }
+        self.index.files += 1;
+        self.index.bytes += new.size;
+        Ok(self.put(key, new)?)
+    }
+
+    /// A file was deleted or replaced. Somebody may still be reading it, so its parts stay for a while.
+    fn retire_file(&mut self, file: &File) -> IndexResult<()> {
         self.index.files = self.index.files.saturating_sub(1);
         self.index.bytes = self.index.bytes.saturating_sub(file.size);
         if file.parts > 0 {
-            let manifest = numbered(records::MANIFEST, file.id);
-            self.state.set_timer(&manifest, Some(self.now));
+            // They may be too many for one entry.
+            self.expire_in(&numbered(records::MANIFEST, file.id), Duration::ZERO);
         } else if file.inline.is_none() {
-            self.end_part(file.id, self.now + READING_TIME)?;
+            self.retire_part(file.id, READING_TIME)?;
         }
         Ok(())
     }
-
-    /// Forgets a part at this time. Its holders find that out, and delete it.
-    fn end_part(&mut self, id: u64, at: Duration) -> Result<(), StorageError> {
-        let place = numbered(records::PART, id);
-        let part: Option<Part> = records::get(self.state, &place)?;
-        if let Some(part) = part
-            && self.state.timer(&place).is_none()
-        {
-            self.count_copies(&part.holders, -1);
-            self.state.set_timer(&place, Some(at));
-        }
-        Ok(())
-    }
-
-    /// `wake` goes through the list of the upload's parts, and drops those that are not in a file.
-    pub fn end_rows(&mut self, upload: u64) {
-        self.state
-            .set_timer(&numbered(records::UPLOAD_PART, upload), Some(self.now));
-    }
-
-    /// Takes up to `most` parts out of that list. Returns how many there were.
-    pub fn drop_rows(&mut self, upload: u64, most: usize) -> Result<usize, StorageError> {
-        let list = numbered(records::UPLOAD_PART, upload);
-        let manifest = numbered(records::MANIFEST, upload);
-        let manifest: Manifest = records::get(self.state, &manifest)?.unwrap_or_default();
-        let kept: BTreeSet<u64> = manifest.ids.into_iter().collect();
-        let rows = records::under(self.state, &list, Bound::Excluded(&list));
-        let rows: Vec<Vec<u8>> = rows.take(most).map(<[u8]>::to_vec).collect();
-        for row in &rows {
-            let part: UploadPart = records::get(self.state, row)?.unwrap_or_default();
-            if !kept.contains(&part.id) {
-                self.end_part(part.id, self.now)?;
-            }
-            self.state.delete(row)?;
-        }
-        if rows.len() < most {
-            self.state.set_timer(&list, None);
-        }
-        Ok(rows.len())
-    }
-
-    /// Ends up to `most` parts of a file that was deleted. Returns how many there were.
-    pub fn drop_manifest(&mut self, id: u64, most: usize) -> Result<usize, StorageError> {
-        let place = numbered(records::MANIFEST, id);
-        let mut manifest: Manifest = records::get(self.state, &place)?.unwrap_or_default();
-        let ended = manifest
-            .ids
-            .split_off(manifest.ids.len().saturating_sub(most));
-        for part in &ended {
-            self.end_part(*part, self.now + READING_TIME)?;
-        }
-        if manifest.ids.is_empty() {
-            self.state.delete(&place)?;
-        } else {
-            self.put(&place, &manifest)?;
-        }
-        Ok(ended.len())
-    }
 }
 
-fn named(file: &File) -> Given {
-    let File { id, date, .. } = *file;
-    let etag = file.etag.clone();
-    Given::Named(Named { id, etag, date })
-}
-
-/// Judges the condition of a writer against the file that is there now.
-fn judge(Condition { is, is_not }: &Condition, file: Option<&File>) -> Verdict<()> {
-    let fits = |etag: &str| file.is_some_and(|file| etag == "*" || etag == file.etag);
-    let sentence = "the file that the condition names is not there, and nothing was changed";
-    match file {
-        _ if is.is_empty() || fits(is) => {}
-        Some(_) => return refuse!(Precondition, "{sentence}"),
-        None => return refuse!(NoSuchFile, "{sentence}"),
-    }
-    if !is_not.is_empty() && fits(is_not) {
-        return refuse!(
-            Precondition,
-            "there is a file, against the condition, and nothing was changed"
-        );
-    }
-    Ok(())
+/// What the writer of a file is told.
+fn named(file: &File) -> Named {
+    let (id, etag, date) = (file.id, file.etag.clone(), file.date);
+    Named { id, etag, date }
 }

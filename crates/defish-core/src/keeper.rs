@@ -26,8 +26,8 @@ use std::mem;
 use std::time::Duration;
 
 use crate::limits::{COPIES, FULL_FOR_REPAIR, RECORDS, has_room};
-use crate::model::{Ask, Fate, Given, Holder, MayDelete, Part, Report, Started, Store, Take};
-use crate::placing::places;
+use crate::model::{Ask, Fate, Given, MayDelete, Part, Report, Started, Store, Take};
+use crate::placing::preferred_stores;
 
 /// One task ends when so many bytes were copied or checked, so that reports and deletions need not wait for long.
 const BYTES_AT_ONCE: u64 = 256 << 20;
@@ -127,8 +127,7 @@ pub struct Around {
 pub struct OnDisk {
     /// Its id.
     pub id: u64,
-    /// How long ago it was written, or last read whole and found good. If a client has met a wrong checksum, say that it was very long
-    /// ago: then it is read again.
+    /// How long ago it was written, or last read whole and found good.
     pub unread: Duration,
 }
 
@@ -151,109 +150,104 @@ pub enum Job {
 /// The decisions of one store, from one start to the next.
 #[derive(Debug, Default)]
 pub struct Keeper {
-    me: Holder,
+    /// The id of this store.
+    store: u64,
     pace: Pace,
     around: Around,
-    /// Since when each store that cannot be reached was gone.
+    /// The stores that cannot be reached, and since when.
     missing: BTreeMap<u64, Duration>,
-    /// Those of them that are replaced.
-    gone: BTreeSet<u64>,
+    /// Those of them that were missing for so long that their copies are made anew.
+    given_up: BTreeSet<u64>,
     /// The stores of the log, and whether they leave.
     listed: BTreeMap<u64, bool>,
     /// The disk comes from another cluster, or from before the state was restored. What it had when this store started is moved aside
     /// where the log does not want it, and not deleted. False after the first walk.
-    aside: bool,
+    is_foreign_disk: bool,
     /// Parts that have arrived, and of which the log may not say yet that they are here.
     arrived: BTreeSet<u64>,
 
-    /// The walk has come to this id. `None`: it has ended, at the time behind.
-    from: Option<u64>,
-    walked: Duration,
-    /// This walk copies parts that so many stores hold which can be reached; from [`COPIES`] on all.
-    scarce: usize,
-
-    /// The page: what the log says, up to which id, and what this store has of it.
+    /// A *walk* goes through all ids, page by page. The first id of its present page; `None` between two walks.
+    page_from: Option<u64>,
+    /// The last id of that page.
+    page_to: u64,
+    walk_ended: Duration,
+    /// This walk copies only parts that at most so many reachable stores hold. With [`COPIES`] it is a full walk, which does everything.
+    most_holders: usize,
+    /// What the log says about the parts of the page.
     page: BTreeMap<u64, Part>,
-    to: u64,
-    /// What is on the disk, and not held by the log.
-    strange: BTreeSet<u64>,
+    /// Parts on the disk of which the page does not say that this store holds them.
+    unrecorded: BTreeSet<u64>,
     /// What is to be done on this page, each with what the log is to hear when it is done.
     jobs: Vec<(Job, Option<Take>)>,
 
     /// The next report. It is sent until it is answered.
     report: Report,
-    reported: Option<Duration>,
-    unsettled: bool,
+    next_report: Duration,
+    /// A report was sent, and no answer has come since.
+    is_report_in_doubt: bool,
     /// The last task was to send it.
-    is_sent: bool,
+    was_report_sent: bool,
 }
 
 impl Keeper {
     /// A store has started. `cluster` is in the mark of its folder; it is empty if the store is new.
     pub fn new(store: u64, started: &Started, cluster: &[u8], pace: Pace) -> Self {
-        let start = started.start;
-        let by = Holder { store, start };
+        let mut report = Report::default();
+        (report.by.store, report.by.start) = (store, started.start);
         Self {
-            me: by,
+            store,
             pace,
-            aside: !cluster.is_empty() && *cluster != *started.index.cluster,
-            from: Some(0),
-            report: Report {
-                by,
-                ..Report::default()
-            },
+            is_foreign_disk: !cluster.is_empty() && *cluster != *started.index.cluster,
+            page_from: Some(0),
+            report,
             ..Self::default()
         }
     }
 
-    /// Takes what came of the last task, and says what to do next. `now` is any clock that only goes forward.
+    /// Takes the result of the last task, and says what to do next. `now` is any clock that only goes forward.
+    ///
+    /// One round handles one page of part ids, and its steps are in the order of the arms below: look around, report to the log if
+    /// there is a reason, ask the log for the page, list the same ids on the disk, ask what may be deleted, and do the jobs.
     pub fn next(&mut self, now: Duration, done: Done) -> Task {
-        let was_sent = mem::take(&mut self.is_sent);
-        // Each task has a result of its own kind.
+        let was_report_sent = mem::take(&mut self.was_report_sent);
+        // Each task has a result of its own kind, which tells how far the round is.
         match done {
             Done::Nothing => Task::LookAround,
-            Done::Around(around) => self.look(now, around),
-            Done::Answer(Given::Done(_)) => {
-                self.unsettled = false;
-                self.reported = Some(now);
+            Done::Around(around) => {
+                self.around = around;
+                self.arrived.extend(mem::take(&mut self.around.arrived));
+                self.note_missing_stores(now);
+                self.begin_walk_if_due(now);
+                self.report_if_due(now)
+            }
+            // The log has taken the report.
+            Done::Answer(Given::Done(())) => {
+                (self.is_report_in_doubt, self.next_report) = (false, now + self.pace.report);
                 self.report.takes.clear();
                 self.report.lacks.clear();
-                self.ask_page(now)
+                self.ask_for_page(now)
             }
-            Done::Answer(Given::Refused(_)) if was_sent => Task::StartAgain,
+            // The log knows a later start of this store.
+            Done::Answer(Given::Refused(_)) if was_report_sent => Task::StartAgain,
             Done::Answer(Given::Parts(page)) => {
-                self.to = page.to;
-                let parts = page.parts.into_iter();
-                self.page = parts.map(|of| (of.id, of.part)).collect();
-                Task::List(self.from.unwrap_or(0), self.to, RECORDS)
+                (self.page, self.page_to) = (page.parts, page.to);
+                Task::List(self.page_from.unwrap_or(0), self.page_to, RECORDS)
             }
-            Done::Disk(disk) => self.compare(now, &disk),
+            Done::Disk(disk) => self.compare_with_page(now, &disk),
             Done::Answer(Given::Fates(fates)) => {
-                for (id, fate) in mem::take(&mut self.strange).into_iter().zip(fates.fates) {
-                    self.decide(id, fate);
+                for (id, fate) in mem::take(&mut self.unrecorded).into_iter().zip(fates.fates) {
+                    let job = self.job_for_unrecorded(id, fate);
+                    self.jobs.extend(job);
                 }
-                self.work(now)
+                self.begin_jobs(now)
             }
-            Done::Worked(results) => self.worked(now, &results),
-            Done::Answer(_) | Done::Failed => self.rest(),
-        }
-    }
-
-    fn rest(&self) -> Task {
-        Task::Rest(self.pace.rest)
-    }
-
-    /// When the copies of a store that vanished at this time are replaced.
-    fn end_of_patience(&self, since: Duration) -> Duration {
-        let is_near = |other: &&Duration| other.abs_diff(since) < self.pace.gone;
-        match self.missing.values().filter(is_near).count() {
-            0 | 1 => since + self.pace.gone,
-            _ => since + self.pace.gone_together,
+            Done::Worked(results) => self.finish_jobs(now, &results),
+            Done::Answer(_) | Done::Failed => Task::Rest(self.pace.rest),
         }
     }
 
     fn can_reach(&self, store: u64) -> bool {
-        self.around.reachable.contains(&store) || store == self.me.store
+        self.around.reachable.contains(&store) || store == self.store
     }
 
     /// Whether this disk has room for copies of others, and so many bytes.
@@ -262,253 +256,274 @@ impl Keeper {
         has_room(bytes, free.saturating_sub(more), FULL_FOR_REPAIR)
     }
 
-    fn look(&mut self, now: Duration, around: Around) -> Task {
-        self.around = around;
-        self.arrived.extend(mem::take(&mut self.around.arrived));
+    fn note_missing_stores(&mut self, now: Duration) {
+        let ids = self.around.stores.iter().map(|store| store.id);
+        let since = |id: u64| (id, *self.missing.get(&id).unwrap_or(&now));
+        self.missing = ids.filter(|id| !self.can_reach(*id)).map(since).collect();
+    }
+
+    /// When the copies of a store that has been missing since this time are made anew: later, if others vanished with it.
+    fn repair_begins(&self, since: Duration) -> Duration {
+        let is_near = |other: &&Duration| other.abs_diff(since) < self.pace.gone;
+        match self.missing.values().filter(is_near).count() {
+            0 | 1 => since + self.pace.gone,
+            _ => since + self.pace.gone_together,
+        }
+    }
+
+    /// Begins a walk through all parts, or begins the present one again, if a missing store was given up, if the list of stores has
+    /// changed, or if the last walk was long ago.
+    fn begin_walk_if_due(&mut self, now: Duration) {
+        let is_given_up = |id: &u64| self.repair_begins(self.missing[id]) <= now;
+        let given_up: BTreeSet<u64> = self.missing.keys().copied().filter(is_given_up).collect();
         let stores = &self.around.stores;
-        let listed = stores.iter().map(|it| (it.id, it.leaving));
-        let listed: BTreeMap<u64, bool> = listed.collect();
-        let missing = listed.keys().filter(|id| !self.can_reach(**id));
-        let since = |id: &u64| (*id, *self.missing.get(id).unwrap_or(&now));
-        self.missing = missing.map(since).collect();
-        let due = |(id, since): (&u64, &Duration)| (self.end_of_patience(*since), *id);
-        let due: BTreeSet<(Duration, u64)> = self.missing.iter().map(due).collect();
-        let gone = due.iter().take_while(|(at, _)| *at <= now);
-        let gone: BTreeSet<u64> = gone.map(|(_, id)| *id).collect();
-        // Somebody waits until a store that leaves is empty, and an upload may have brought it more. And on a full disk what was deleted
-        // makes room.
-        let is_awaited = |(id, leaves): (&u64, &bool)| *leaves && self.can_reach(*id);
-        let pause = match listed.iter().any(is_awaited) || !self.has_room(0) {
+        let listed = BTreeMap::from_iter(stores.iter().map(|it| (it.id, it.leaving)));
+        // The pause is short while somebody waits until a store that leaves is empty: an upload may have brought it more. It is also
+        // short on a full disk, where deleted files make room.
+        let is_emptying = stores.iter().any(|it| it.leaving && self.can_reach(it.id));
+        let pause = match is_emptying || !self.has_room(0) {
             true => self.pace.report,
             false => self.pace.walk,
         };
-        let has_rested = self.from.is_none() && now >= self.walked + pause;
-        if !gone.is_subset(&self.gone) {
-            // What has the fewest copies comes first, in the whole index.
+        let is_walking = self.page_from.is_some();
+        if !given_up.is_subset(&self.given_up) {
+            // Parts with a single copy come first, in the whole index.
             self.begin_walk(1);
-        } else if listed != self.listed && self.from.is_some() {
-            // Parts have other places now.
-            self.begin_walk(self.scarce);
-        } else if listed != self.listed || has_rested {
+        } else if is_walking && listed != self.listed {
+            // The parts that this walk has passed may belong to other stores now.
+            self.begin_walk(self.most_holders);
+        } else if !is_walking && (listed != self.listed || now >= self.walk_ended + pause) {
             self.begin_walk(COPIES);
         }
-        (self.gone, self.listed) = (gone, listed);
+        (self.given_up, self.listed) = (given_up, listed);
+    }
+
+    fn begin_walk(&mut self, most_holders: usize) {
+        (self.page_from, self.most_holders) = (Some(0), most_holders);
+    }
+
+    /// Sends a report to the log if there is news, if it is time, or if the last one had no answer. Otherwise the round goes on.
+    ///
+    /// A report without an answer may still get into the log at any time, and make this store the holder of a part that it has deleted
+    /// since. So nothing goes on before a report with a higher number (`turn`) has an answer: from then on the log refuses earlier ones.
+    fn report_if_due(&mut self, now: Duration) -> Task {
         let missing: Vec<u64> = self.missing.keys().copied().collect();
+        let repairs = self.missing.values().map(|it| self.repair_begins(*it));
+        let repair_in = repairs.min().unwrap_or(now).saturating_sub(now);
         let report = &mut self.report;
         let has_news =
             !report.takes.is_empty() || !report.lacks.is_empty() || report.missing != missing;
+        if !self.is_report_in_doubt && !has_news && now < self.next_report {
+            return self.ask_for_page(now);
+        }
         report.missing = missing;
-        let repair_in = due.first().map_or(now, |(at, _)| *at).saturating_sub(now);
         report.repair_in = repair_in.as_millis().try_into().unwrap_or(u64::MAX);
-        let next = self.reported.map(|reported| reported + self.pace.report);
-        match self.unsettled || has_news || next.is_none_or(|next| now >= next) {
-            true => self.send(),
-            false => self.ask_page(now),
+        (report.bytes, report.free) = self.around.disk;
+        report.turn += 1;
+        // `out!` is true only in a test that takes this rule out.
+        (self.is_report_in_doubt, self.was_report_sent) = (!out!(ReportsInOrder), true);
+        Task::Send(report.clone())
+    }
+
+    /// Between two walks there is no page, and only the parts that have arrived are looked at.
+    fn ask_for_page(&mut self, now: Duration) -> Task {
+        self.unrecorded.clear();
+        self.jobs.clear();
+        match self.page_from {
+            Some(from) => Task::Ask(Ask::PartsFrom(from)),
+            None => self.ask_for_fates(now),
         }
     }
 
-    /// As long as nobody knows whether a report got into the log, it may come at any time, and make this store the holder of a part that
-    /// it has deleted since. So nothing goes on before a later report has an answer: from then on the log refuses the earlier ones.
-    fn send(&mut self) -> Task {
-        (self.report.bytes, self.report.free) = self.around.disk;
-        self.report.turn += 1;
-        self.unsettled = !out!(ReportsInOrder);
-        self.is_sent = true;
-        Task::Send(self.report.clone())
-    }
-
-    fn begin_walk(&mut self, scarce: usize) {
-        (self.from, self.scarce) = (Some(0), scarce);
-    }
-
-    fn ask_page(&mut self, now: Duration) -> Task {
-        self.strange.clear();
-        self.jobs.clear();
-        let Some(from) = self.from else {
-            return self.ask_fates(now);
-        };
-        Task::Ask(Ask::PartsFrom(from))
-    }
-
-    /// Compares a page of the index with the same ids on the disk.
-    fn compare(&mut self, now: Duration, disk: &[OnDisk]) -> Task {
-        if disk.len() >= RECORDS {
-            self.to = disk[disk.len() - 1].id;
+    /// Compares what the log says about a page of parts with the same ids on the disk. It notes the parts that this store has lost, that
+    /// it should copy, and that it should read again; then the log is asked about those that are on the disk without being recorded.
+    fn compare_with_page(&mut self, now: Duration, disk: &[OnDisk]) -> Task {
+        // If the list of the disk was cut off, the page ends there, too.
+        if let Some(last) = disk.last().filter(|_| disk.len() >= RECORDS) {
+            self.page_to = last.id;
         }
         let mut page = mem::take(&mut self.page);
-        page.retain(|id, _| *id <= self.to);
-        let disk = disk.iter().map(|part| (part.id, part.unread));
-        let disk: BTreeMap<u64, Duration> = disk.collect();
-        self.strange.extend(disk.keys());
+        page.retain(|id, _| *id <= self.page_to);
+        let unread_for = BTreeMap::from_iter(disk.iter().map(|part| (part.id, part.unread)));
+        self.unrecorded.extend(unread_for.keys());
+        let is_full_walk = self.most_holders >= COPIES;
         for (id, part) in page {
-            let is_held = part.is_on(self.me.store);
-            if is_held {
-                self.strange.remove(&id);
+            let is_holder = part.is_on(self.store);
+            if is_holder {
+                self.unrecorded.remove(&id);
             }
-            match disk.get(&id) {
-                None if is_held => self.report.lacks.push(id),
-                None => self.copy(id, part),
-                Some(unread) if is_held && *unread >= self.pace.read && self.scarce >= COPIES => {
+            match unread_for.get(&id) {
+                // It is not on the disk.
+                None if is_holder => self.report.lacks.push(id),
+                None => self.plan_copy(id, part),
+                Some(unread) if is_holder && is_full_walk && *unread >= self.pace.read => {
                     self.jobs.push((Job::Check(id, part), None));
                 }
                 Some(_) => {}
             }
         }
-        self.ask_fates(now)
+        self.ask_for_fates(now)
     }
 
-    /// Copies a part, if this store should hold it, and it is the turn of parts that are so scarce.
-    fn copy(&mut self, id: u64, part: Part) {
+    /// Plans to copy a part, if this store should hold it, and it is the turn of parts with so many holders.
+    fn plan_copy(&mut self, id: u64, part: Part) {
         let mut from = part.holders.clone();
         from.retain(|holder| self.around.reachable.contains(holder));
-        let later = self.scarce < COPIES && from.len() > self.scarce;
+        let is_its_turn = self.most_holders >= COPIES || from.len() <= self.most_holders;
         if !from.is_empty()
-            && !later
+            && is_its_turn
             && self.has_room(part.size)
-            && let Some(take) = self.wish(id, &part)
+            && let Some(take) = self.wish_to_hold(id, &part)
         {
             self.jobs.push((Job::Copy(id, part, from), Some(take)));
         }
     }
 
     /// Whether this store should hold a part, and whose place it takes.
-    fn wish(&self, id: u64, part: &Part) -> Option<Take> {
+    fn wish_to_hold(&self, id: u64, part: &Part) -> Option<Take> {
         let holds = |store: &Store| part.holders.contains(&store.id);
-        let due = places(id, &self.around.stores)
+        let due = preferred_stores(id, &self.around.stores)
             .into_iter()
-            .filter(|store| !self.gone.contains(&store.id))
+            .filter(|store| !self.given_up.contains(&store.id))
             .filter(|store| holds(store) || has_room(store.bytes, store.free, FULL_FOR_REPAIR));
         let due: Vec<u64> = due.map(|store| store.id).take(COPIES).collect();
         let others = part.holders.iter().filter(|holder| !due.contains(holder));
         let instead_of = others.max_by_key(|holder| !self.around.reachable.contains(holder));
         let is_wanted = part.holders.len() < COPIES || instead_of.is_some();
-        (due.contains(&self.me.store) && is_wanted)
-            .then(|| take(id, part, instead_of.copied().unwrap_or(0)))
+        (due.contains(&self.store) && is_wanted).then(|| take(id, part, instead_of.copied()))
     }
 
     /// Asks what may be deleted. The disk was read before, so a part that gets its name meanwhile is not taken for garbage.
-    fn ask_fates(&mut self, now: Duration) -> Task {
-        let room = RECORDS.saturating_sub(self.strange.len());
-        self.strange.extend(self.arrived.iter().rev().take(room));
-        if self.strange.is_empty() {
-            return self.work(now);
+    fn ask_for_fates(&mut self, now: Duration) -> Task {
+        let room = RECORDS.saturating_sub(self.unrecorded.len());
+        self.unrecorded.extend(self.arrived.iter().rev().take(room));
+        if self.unrecorded.is_empty() {
+            return self.begin_jobs(now);
         }
-        let (store, parts) = (self.me.store, self.strange.iter().copied().collect());
+        let (store, parts) = (self.store, self.unrecorded.iter().copied().collect());
         Task::Ask(Ask::MayDelete(MayDelete { store, parts }))
     }
 
-    /// Decides about a part that is on the disk, and was not among those that this store holds.
-    fn decide(&mut self, id: u64, fate: Fate) {
-        let (may_delete, ended) = (fate.may_delete, fate.ended);
+    /// Decides about a part that is on the disk, and of which this store did not know that it holds it. `fate` is what the log says:
+    /// whether the store may delete it, whether its file was deleted (`ended`), and its record. Returns a job, with what to ask of the log
+    /// when the job has succeeded. `None`: the part stays for now.
+    fn job_for_unrecorded(&mut self, id: u64, fate: Fate) -> Option<(Job, Option<Take>)> {
         let is_new = self.arrived.contains(&id);
-        if may_delete || fate.part.is_some() {
+        // Otherwise its writer has not finished, and the log is asked again soon.
+        if fate.may_delete || fate.part.is_some() {
             self.arrived.remove(&id);
         }
-        if !may_delete {
-            if ended && !self.has_room(0) {
-                self.jobs.push((Job::Delete(id), None));
-            }
-            return;
+        let delete = (Job::Delete(id), None);
+        if !fate.may_delete {
+            // A deleted file stays for running downloads only while there is room.
+            return (fate.ended && !self.has_room(0)).then_some(delete);
         }
-        let job = match fate.part {
-            // The log may know the id, but from another file.
-            _ if self.aside && !is_new && !out!(StrangersAside) => Job::Aside(id),
-            None => Job::Delete(id),
-            Some(part) => {
-                let wish = match part.holders.len() < COPIES {
-                    true => Some(take(id, &part, 0)),
-                    false => self.wish(id, &part),
-                };
-                if wish.is_some() && !ended {
-                    return self.jobs.push((Job::CheckOrDelete(id, part), wish));
-                }
-                if !ended && !self.are_there(&part.holders) {
-                    return;
-                }
-                Job::Delete(id)
-            }
+        // It is from another cluster, even if the log knows its id. `out!` is true only in a test that takes this rule out.
+        if self.is_foreign_disk && !is_new && !out!(StrangersAside) {
+            return Some((Job::Aside(id), None));
+        }
+        let Some(part) = fate.part.filter(|_| !fate.ended) else {
+            return Some(delete);
         };
-        self.jobs.push((job, None));
+        // Others hold it. This copy is offered if it is needed, and is deleted only when they surely have theirs.
+        let offer = match part.holders.len() < COPIES {
+            true => Some(take(id, &part, None)),
+            false => self.wish_to_hold(id, &part),
+        };
+        match offer {
+            Some(_) => Some((Job::CheckOrDelete(id, part), offer)),
+            None => self.are_reliable(&part.holders).then_some(delete),
+        }
     }
 
     /// Whether all these stores can be reached, and are sure of what they have: one that came back with an old disk may lack it.
-    fn are_there(&self, holders: &[u64]) -> bool {
+    fn are_reliable(&self, holders: &[u64]) -> bool {
         let is_sure = |store: &&Store| store.compared || out!(HoldersCompared);
         let there = self.around.stores.iter().filter(is_sure);
         let there = there.filter(|store| self.around.reachable.contains(&store.id));
         there.filter(|store| holders.contains(&store.id)).count() == holders.len()
     }
 
-    /// Begins what there is to do, as far as it need not take long.
-    fn work(&mut self, now: Duration) -> Task {
+    /// Hands the most urgent jobs of this page to the host: as many as have about [`BYTES_AT_ONCE`]. Deletions make room, and come
+    /// first. Then come copies, those with the fewest sources first, and then checks. Without jobs, the walk goes on.
+    fn begin_jobs(&mut self, now: Duration) -> Task {
+        if self.jobs.is_empty() {
+            return self.turn_page(now);
+        }
         self.jobs.sort_by_key(|(job, _)| match job {
             Job::Delete(_) | Job::Aside(_) => 0,
-            Job::Copy(_, _, from) => from.len(),
+            Job::Copy(_, _, sources) => sources.len(),
             Job::Check(..) | Job::CheckOrDelete(..) => COPIES,
         });
-        let mut bytes = 0;
-        let begun = self.jobs.iter().map(|(job, _)| job).take_while(|job| {
-            let begins = bytes < BYTES_AT_ONCE;
+        let (mut begun, mut bytes) = (Vec::new(), 0);
+        while bytes < BYTES_AT_ONCE
+            && let Some((job, _)) = self.jobs.get(begun.len())
+        {
             if let Job::Copy(_, part, _) | Job::Check(_, part) | Job::CheckOrDelete(_, part) = job {
                 bytes += part.size;
             }
-            begins
-        });
-        let begun: Vec<Job> = begun.cloned().collect();
-        if begun.is_empty() {
-            return self.turn_page(now);
+            begun.push(job.clone());
         }
         Task::Work(begun)
     }
 
-    fn worked(&mut self, now: Duration, results: &[bool]) -> Task {
+    /// Notes for the next report what came of the jobs. `results` says for the first of them whether each has succeeded; the others were
+    /// not begun. If there are such others, the same page is done again, unless nothing has succeeded: that might go on for ever.
+    fn finish_jobs(&mut self, now: Duration, results: &[bool]) -> Task {
         let jobs = mem::take(&mut self.jobs);
-        let is_unfinished = results.len() < jobs.len();
-        for ((job, take), done) in jobs.into_iter().zip(results) {
+        let has_more_jobs = results.len() < jobs.len();
+        for ((job, take), has_succeeded) in jobs.into_iter().zip(results) {
             match job {
-                Job::Copy(id, ..) | Job::CheckOrDelete(id, _) if *done => {
+                // This store has a good copy, and asks to become a holder.
+                Job::Copy(id, ..) | Job::CheckOrDelete(id, _) if *has_succeeded => {
                     self.report.takes.extend(take);
                     // If another store was quicker, the log refuses: so look soon what has become of it.
                     self.arrived.insert(id);
                 }
-                Job::Check(id, _) if !done => self.report.lacks.push(id),
+                Job::Check(id, _) if !has_succeeded => self.report.lacks.push(id),
                 _ => {}
             }
         }
-        match is_unfinished && results.contains(&true) {
+        match has_more_jobs && results.contains(&true) {
             true => Task::LookAround,
             false => self.turn_page(now),
         }
     }
 
+    /// Goes to the next page of the walk through all part ids. After the last page, a walk for parts with few holders is followed by one
+    /// for parts with more. The last is the full walk, and after that the keeper rests.
     fn turn_page(&mut self, now: Duration) -> Task {
-        if self.from.is_none() {
-            return self.rest();
+        if self.page_from.is_none() {
+            // No walk goes on.
+            return Task::Rest(self.pace.rest);
         }
-        if self.to < u64::MAX {
-            self.from = Some(self.to + 1);
+        if self.page_to < u64::MAX {
+            self.page_from = Some(self.page_to + 1);
             return Task::LookAround;
         }
+        // The whole disk has been compared with the log, so others may rely on this store.
         self.report.compared = true;
-        if self.scarce >= COPIES {
-            (self.from, self.walked) = (None, now);
-        } else if self.gone.is_empty() {
+        if self.most_holders >= COPIES {
+            (self.page_from, self.walk_ended) = (None, now);
+        } else if self.given_up.is_empty() {
+            // No store is lost, so no part is more urgent than others.
             self.begin_walk(COPIES);
         } else {
-            self.begin_walk(self.scarce + 1);
+            self.begin_walk(self.most_holders + 1);
         }
-        if mem::take(&mut self.aside) {
-            return Task::EnterCluster;
+        // What came from another cluster lies aside now.
+        match mem::take(&mut self.is_foreign_disk) {
+            true => Task::EnterCluster,
+            false => Task::LookAround,
         }
-        Task::LookAround
     }
 }
 
-fn take(part: u64, of: &Part, instead_of: u64) -> Take {
-    let holders = of.holders.clone();
+/// Asks that this store become a holder of a part: instead of another one, or in addition.
+fn take(id: u64, part: &Part, instead_of: Option<u64>) -> Take {
     Take {
-        part,
-        holders,
-        instead_of,
+        part: id,
+        holders: part.holders.clone(),
+        instead_of: instead_of.unwrap_or(0),
     }
 }

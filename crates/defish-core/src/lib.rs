@@ -21,14 +21,14 @@ macro_rules! out {
 /// Refuses a command or a query: the reason for programs, and the sentence for people.
 macro_rules! refuse {
     ($why:ident, $($sentence:tt)+) => {
-        Err(crate::execute::Stop::Refused(crate::model::Refusal {
-            why: crate::model::Why::$why.into(),
-            sentence: format_args!($($sentence)+).to_string(),
-        }))
+        Err(crate::model::NotDone::Refused(
+            crate::model::Refusal::new(crate::model::Why::$why, format_args!($($sentence)+))
+        ))
     };
 }
 
 mod execute;
+mod expiry;
 mod files;
 pub mod keeper;
 pub mod limits;
@@ -39,7 +39,6 @@ mod records;
 mod stores;
 #[cfg(test)]
 mod tests;
-mod wake;
 
 use std::ops::{Bound, RangeInclusive};
 
@@ -47,8 +46,9 @@ use prost::Message as _;
 use state_machine_sdk::stored::{Changes, Keys, Program};
 use state_machine_sdk::{Entry, Outcome, StorageError};
 
-use execute::{Run, answer};
+use execute::encode_answer;
 use model::{Command, Query};
+use records::Transaction;
 
 /// The version of what commands do. Other programs have much lower ones. So if a person starts one by mistake on the state of a file
 /// store, `raft` does not use it, and says so.
@@ -87,22 +87,20 @@ impl Program for Defish {
         "defish-1"
     }
 
+    /// Executes one entry of the log, which is a [`Command`], and returns the encoded answer.
     fn execute(
         &self,
         state: &mut dyn Changes,
         entry: &Entry,
         command: &[u8],
     ) -> Result<Outcome, StorageError> {
-        let Ok(Command {
-            ticket,
-            order: Some(order),
-        }) = Command::decode(command)
-        else {
+        let command = Command::decode(command).unwrap_or_default();
+        let Some(order) = command.order else {
             return Ok(Outcome::rejected(UNKNOWN));
         };
-        let mut run = Run::begin(state, entry)?;
-        let answer = run.answer(ticket, order)?;
-        run.end()?;
+        let mut transaction = Transaction::begin(state, entry)?;
+        let answer = transaction.execute(command.ticket, order)?;
+        transaction.finish()?;
         Ok(Outcome::Ok(answer))
     }
 
@@ -111,12 +109,12 @@ impl Program for Defish {
             let sentence = "this is no question that the file store knows";
             return Ok(Outcome::rejected(sentence));
         };
-        answer(query::given(state, ask)).map(Outcome::Ok)
+        encode_answer(query::answer(state, ask)).map(Outcome::Ok)
     }
 
     fn wake(&self, state: &mut dyn Changes, entry: &Entry) -> Result<(), StorageError> {
-        let mut run = Run::begin(state, entry)?;
-        run.end_due()?;
-        run.end()
+        let mut transaction = Transaction::begin(state, entry)?;
+        transaction.expire_due()?;
+        transaction.finish()
     }
 }

@@ -2,8 +2,7 @@
 
 use std::time::Duration;
 
-use crate::execute::Verdict;
-use crate::model::File;
+use crate::model::{File, IndexResult};
 
 /// The largest file, as S3 has it.
 pub const FILE_BYTES: u64 = 5 << 40;
@@ -29,8 +28,8 @@ pub const METADATA_BYTES: u64 = 2 << 10;
 /// Names and values of the other headers that a file keeps.
 pub const HEADERS_BYTES: u64 = 8 << 10;
 
-/// Each so many bytes of a part have a checksum, so that a reader can go on at another holder within a part.
-pub const CHECKED_BYTES: u64 = 1 << 20;
+/// Each block of a part has a checksum, so that a reader can go on at another holder within a part.
+pub const BLOCK_BYTES: u64 = 1 << 20;
 
 /// The copies of each part.
 pub const COPIES: usize = 3;
@@ -80,7 +79,7 @@ pub fn has_room(bytes: u64, free: u64, percent: u64) -> bool {
 }
 
 /// Checks the name of a bucket.
-pub(crate) fn check_bucket_name(name: &str) -> Verdict<()> {
+pub(crate) fn check_bucket_name(name: &str) -> IndexResult<()> {
     let plain = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit();
     let has_ends = |word: &str| word.starts_with(plain) && word.ends_with(plain);
     let fits =
@@ -95,7 +94,7 @@ pub(crate) fn check_bucket_name(name: &str) -> Verdict<()> {
 }
 
 /// Checks the name of a file. One with a zero byte could be on no disk.
-pub(crate) fn check_key(key: &str) -> Verdict<()> {
+pub(crate) fn check_key(key: &str) -> IndexResult<()> {
     if (1..=KEY_BYTES).contains(&key.len()) && !key.contains('\0') {
         return Ok(());
     }
@@ -105,8 +104,8 @@ pub(crate) fn check_key(key: &str) -> Verdict<()> {
     )
 }
 
-/// Checks what a client says about a file.
-pub(crate) fn check_words(file: &File) -> Verdict<()> {
+/// Checks the size of the metadata of a file, and that of its other headers.
+pub(crate) fn check_headers(file: &File) -> IndexResult<()> {
     let (mut metadata, mut others) = (0, 0);
     for (name, value) in &file.headers {
         match name.strip_prefix("x-amz-meta-") {
@@ -119,7 +118,7 @@ pub(crate) fn check_words(file: &File) -> Verdict<()> {
 }
 
 /// Checks a number against a limit.
-pub(crate) fn check_most(what: &str, count: u64, most: u64) -> Verdict<()> {
+pub(crate) fn check_most(what: &str, count: u64, most: u64) -> IndexResult<()> {
     if count <= most {
         return Ok(());
     }

@@ -10,25 +10,22 @@ use std::collections::BTreeMap;
 
 use crate::model::Store;
 
-/// The stores in the order in which they should hold a part. Those that leave are not among them. Different zones come first, if there
-/// are any: that is a wish, and no condition.
-pub fn places(part: u64, stores: &[Store]) -> Vec<&Store> {
+/// Orders the stores by how much they should hold a part: the nearest on the ring comes first. But the nearest store of every zone
+/// comes before the second of any zone, so that copies go to different zones if possible. Stores that leave are left out.
+pub fn preferred_stores(part: u64, stores: &[Store]) -> Vec<&Store> {
     let staying = stores.iter().filter(|store| !store.leaving);
-    let mut near: Vec<_> = staying
-        .map(|store| (distance(part, store), store))
-        .collect();
-    near.sort_by(|one, other| one.0.total_cmp(&other.0));
-    let mut in_zone = BTreeMap::<&str, u32>::new();
-    let mut order: Vec<_> = near
-        .into_iter()
-        .map(|(_, store)| {
-            let nearer = in_zone.entry(&store.zone).or_default();
-            *nearer += 1;
-            (*nearer, store)
-        })
-        .collect();
-    order.sort_by_key(|(nearer, _)| *nearer);
-    order.into_iter().map(|(_, store)| store).collect()
+    let mut by_distance = Vec::from_iter(staying.map(|store| (distance(part, store), store)));
+    by_distance.sort_by(|(one, _), (other, _)| one.total_cmp(other));
+    let mut counted_in_zone = BTreeMap::<&str, u32>::new();
+    let mut ranked = Vec::with_capacity(stores.len());
+    for (_, store) in by_distance {
+        let rank_in_zone = counted_in_zone.entry(&store.zone).or_default();
+        *rank_in_zone += 1;
+        ranked.push((*rank_in_zone, store));
+    }
+    // This sort is stable, so stores of the same rank stay in the order of their distances.
+    ranked.sort_by_key(|(rank_in_zone, _)| *rank_in_zone);
+    ranked.into_iter().map(|(_, store)| store).collect()
 }
 
 /// From the part to the store's next point on the ring.

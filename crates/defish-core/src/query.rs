@@ -5,55 +5,52 @@ use std::ops::Bound;
 use prost::Message;
 use state_machine_sdk::stored::Keys;
 
-use crate::execute::{Verdict, bucket};
 use crate::limits::{PAGE_BYTES, PARTS, RECORDS, check_most};
 use crate::model::{
-    self, Ask, BucketOf, Buckets, Fate, Fates, File, Found, Given, Ids, Index, List, ListParts,
-    Listed, Listing, MayDelete, Part, PartOf, Parts, Path, Stores, Upload, UploadPart, UploadParts,
+    self, Ask, Buckets, Fate, Fates, File, Found, Given, Ids, Index, IndexResult, List, ListParts,
+    Listed, Listing, MayDelete, Part, Parts, Path, Stores, Upload, UploadParts,
 };
-use crate::records::{self, numbered};
+use crate::records::{self, PART, numbered};
 
-/// Answers a question.
-pub(crate) fn given(keys: &dyn Keys, ask: Ask) -> Verdict {
+/// What follows the name in the key of an upload: a zero byte, and the upload's id.
+const UPLOAD_SUFFIX_BYTES: usize = 1 + size_of::<u64>();
+
+/// Answers a query from the records in `keys`.
+pub fn answer(keys: &dyn Keys, ask: Ask) -> IndexResult {
     Ok(match ask {
-        Ask::Find(path) => Given::Found(find(keys, &path)?),
-        Ask::List(list) => Given::Listing(self::list(keys, &list)?),
+        Ask::Find(path) => Given::Found(find(keys, path)?),
+        Ask::List(list) => Given::Listing(list_names(keys, &list)?),
         Ask::Parts(Ids { ids }) => {
-            check_parts(&ids)?;
-            Given::Parts(parts(keys, ids.into_iter(), true)?)
+            check_most("parts in a question", ids.len() as u64, RECORDS as u64)?;
+            // A running download still needs the parts of a file that was deleted.
+            Given::Parts(page_of_parts(keys, ids.into_iter(), |_| true)?)
         }
-        Ask::PartsFrom(id) => {
-            let from = numbered(records::PART, id);
-            let ids = records::under(keys, &[records::PART], Bound::Included(&from));
-            Given::Parts(parts(keys, ids.map(records::number), false)?)
+        Ask::PartsFrom(first) => {
+            let ids = records::under(keys, &[PART], &numbered(PART, first)).map(records::number);
+            Given::Parts(page_of_parts(keys, ids, |id| !is_deleted(keys, id))?)
         }
         Ask::MayDelete(asked) => Given::Fates(fates(keys, &asked)?),
-        Ask::Buckets(_) => {
+        Ask::Buckets(()) => {
             let found = records::all(keys, records::BUCKET)?.into_iter();
-            let named = found.map(|(key, bucket)| BucketOf {
-                name: text(&key[1..]),
-                bucket,
-            });
-            Given::Buckets(Buckets {
-                buckets: named.collect(),
-            })
+            // The first byte of a key is its kind, and the rest is the name.
+            let buckets = found.map(|(key, it)| (text(&key[1..]), it)).collect();
+            Given::Buckets(Buckets { buckets })
         }
         Ask::UploadParts(asked) => Given::UploadParts(upload_parts(keys, &asked)?),
-        Ask::Stores(_) => {
+        Ask::Stores(()) => {
             let stores = values(records::all(keys, records::STORE)?);
-            Given::Stores(Stores { stores })
-        }
-        Ask::Keys(id) => {
-            let keys = match id.is_empty() {
-                true => values(records::all(keys, records::KEY)?),
-                false => Vec::from_iter(records::get(keys, &records::named(records::KEY, &id))?),
-            };
-            Given::Keys(model::Keys { keys })
-        }
-        Ask::Status(_) => {
             let mut index: Index = records::get(keys, records::INDEX)?.unwrap_or_default();
             index.secret.clear();
-            Given::Status(index)
+            Given::Stores(Stores { stores, index })
+        }
+        // These are the keys with which clients sign their requests.
+        Ask::Key(id) => {
+            let keys = Vec::from_iter(records::get(keys, &records::named(records::KEY, &id))?);
+            Given::Keys(model::Keys { keys })
+        }
+        Ask::Keys(()) => {
+            let keys = values(records::all(keys, records::KEY)?);
+            Given::Keys(model::Keys { keys })
         }
     })
 }
@@ -66,93 +63,91 @@ fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
 
-fn find(keys: &dyn Keys, path: &Path) -> Verdict<Found> {
-    let created = bucket(keys, &path.bucket)?.created;
-    if path.created != 0 && path.created != created {
-        return refuse!(NoSuchBucket, "the bucket {} was made anew", path.bucket);
-    }
-    let place = records::at(records::FILE, created, &path.key);
-    let file: Option<File> = records::get(keys, &place)?;
+/// Finds the file at a path, and the list of its parts if it came by an upload. A missing bucket is refused; a missing file is not.
+fn find(keys: &dyn Keys, mut path: Path) -> IndexResult<Found> {
+    // `created` tells a bucket from an earlier one of the same name. Later commands of the request name it.
+    path.created = records::get_bucket(keys, &path.bucket)?.created;
+    let key = records::in_bucket(records::FILE, path.created, &path.key);
+    let file: Option<File> = records::get(keys, &key)?;
     let manifest = match &file {
         Some(file) if file.parts > 0 => records::get(keys, &numbered(records::MANIFEST, file.id))?,
         _ => None,
     };
     Ok(Found {
-        created,
+        path,
         file,
         manifest,
     })
 }
 
-/// Goes from name to name in the order of their bytes, and from one common prefix to what follows all its names. So the cost is that
-/// of the answer, however many names a prefix has.
-fn list(keys: &dyn Keys, list: &List) -> Verdict<Listing> {
-    let created = bucket(keys, &list.bucket)?.created;
-    let kind = match list.uploads {
-        true => records::UPLOAD,
-        false => records::FILE,
+/// Lists one page of the files, or of the open uploads, in a bucket, in the order of their bytes. As in S3, names that are the same up
+/// to the delimiter are listed once, as a *common prefix* (like a folder). The search then jumps behind all of them, so the cost is that
+/// of the answer, however many names there are.
+fn list_names(keys: &dyn Keys, list: &List) -> IndexResult<Listing> {
+    let created = records::get_bucket(keys, &list.bucket)?.created;
+    let (kind, suffix_bytes) = match list.uploads {
+        true => (records::UPLOAD, UPLOAD_SUFFIX_BYTES),
+        false => (records::FILE, 0),
     };
-    let place = |name: &str| records::at(kind, created, name);
-    let mut listing = Listing::default();
-    let mut from = beginning(list, place);
+    let key_of = |name: &str| records::in_bucket(kind, created, name);
+    let (prefix, name_begins) = (key_of(&list.prefix), key_of("").len());
     let most = RECORDS.min(list.most as usize);
-    if most == 0 {
-        return Ok(listing);
-    }
-    loop {
-        let next = keys.next(from.as_ref().map(|key| &key[..]));
-        let Some(key) = next.filter(|key| key.starts_with(&place(&list.prefix))) else {
-            break;
-        };
-        if listing.files.len() + listing.prefixes.len() == most {
-            listing.more = true;
+    let (mut page, mut from) = (Listing::default(), page_start(list, key_of));
+    while most > 0
+        && let Some(key) = keys.next(from.as_ref().map(Vec::as_slice))
+        && key.starts_with(&prefix)
+    {
+        if page.files.len() + page.prefixes.len() == most {
+            page.more = true;
             break;
         }
-        // Behind the name of an upload are a zero and its id.
-        let end = key.len() - if list.uploads { 9 } else { 0 };
-        let name = text(&key[place("").len()..end]);
+        let name = text(&key[name_begins..key.len() - suffix_bytes]);
         if let Some(common) = common_prefix(list, &name) {
-            from = Bound::Included(behind(place(common)));
-            listing.prefixes.push(common.to_owned());
-            listing.last = common.to_owned();
+            from = behind_all_with_prefix(key_of(common));
+            page.prefixes.push(common.to_owned());
+            page.last = common.to_owned();
             continue;
         }
         from = Bound::Excluded(key.to_vec());
-        let file = if list.uploads {
-            let upload: Option<Upload> = records::get(keys, key)?;
-            let open = upload.filter(|upload| upload.done.is_none());
-            open.map(|upload| upload.file)
-        } else {
-            records::get::<File>(keys, key)?
-        };
-        if let Some(mut file) = file {
+        if let Some(mut file) = listed_file(keys, key)? {
+            // A list needs neither headers nor bytes.
             file.headers.clear();
             file.inline = None;
-            listing.last.clone_from(&name);
-            listing.files.push(Listed { key: name, file });
+            page.last.clone_from(&name);
+            page.files.push(Listed { key: name, file });
         }
     }
-    Ok(listing)
+    Ok(page)
 }
 
-/// Where a page begins.
-fn beginning(list: &List, place: impl Fn(&str) -> Vec<u8>) -> Bound<Vec<u8>> {
+/// The file under this key, or the one that an upload will become. A complete upload is not listed.
+fn listed_file(keys: &dyn Keys, key: &[u8]) -> IndexResult<Option<File>> {
+    if key[0] == records::FILE {
+        return Ok(records::get(keys, key)?);
+    }
+    let upload: Option<Upload> = records::get(keys, key)?;
+    Ok(upload.filter(|it| it.done.is_none()).map(|it| it.file))
+}
+
+/// The key at which a page of a listing begins. `list.after` is the last name of the page before, and `key_of` gives the key of a name.
+fn page_start(list: &List, key_of: impl Fn(&str) -> Vec<u8>) -> Bound<Vec<u8>> {
     let after = &list.after;
     if after.is_empty() || *after < list.prefix {
-        return Bound::Included(place(&list.prefix));
+        return Bound::Included(key_of(&list.prefix));
     }
     if let Some(common) = common_prefix(list, after) {
-        // It was in an earlier page.
-        return Bound::Included(behind(place(common)));
+        // The page before has listed this common prefix, which stands for all names in it.
+        return behind_all_with_prefix(key_of(common));
     }
     if !list.uploads {
-        return Bound::Excluded(place(after));
+        return Bound::Excluded(key_of(after));
     }
-    let id = match list.after_upload {
+    // One name can have several uploads, whose keys end with a zero byte and their id. Without an id, all of them are passed over.
+    let last_id = match list.after_upload {
         0 => u64::MAX,
         id => id,
     };
-    Bound::Excluded([&place(after)[..], &[0], &id.to_be_bytes()].concat())
+    Bound::Excluded([&key_of(after)[..], &[0], &last_id.to_be_bytes()].concat())
 }
 
 /// The part of a name up to the first delimiter behind the prefix.
@@ -160,79 +155,77 @@ fn common_prefix<'n>(list: &List, name: &'n str) -> Option<&'n str> {
     if list.delimiter.is_empty() {
         return None;
     }
-    let rest = name.strip_prefix(&list.prefix)?;
-    let at = rest.find(&list.delimiter)?;
-    Some(&name[..list.prefix.len() + at + list.delimiter.len()])
+    let delimiter_begins = name.strip_prefix(&list.prefix)?.find(&list.delimiter)?;
+    Some(&name[..list.prefix.len() + delimiter_begins + list.delimiter.len()])
 }
 
-/// The first key behind all that begin so. Text has no byte 255, so the last one can grow.
-fn behind(mut beginning: Vec<u8>) -> Vec<u8> {
-    if let Some(last) = beginning.last_mut() {
+/// The first key behind all that have this prefix. Text has no byte 255, so the last one can grow.
+fn behind_all_with_prefix(mut prefix: Vec<u8>) -> Bound<Vec<u8>> {
+    if let Some(last) = prefix.last_mut() {
         *last += 1;
     }
-    beginning
+    Bound::Included(prefix)
 }
 
-fn check_parts(asked: &[u64]) -> Verdict<()> {
-    check_most("parts in a question", asked.len() as u64, RECORDS as u64)
-}
-
-/// A page of parts. Those of deleted files are in it only if `with_ended`.
-fn parts(keys: &dyn Keys, ids: impl Iterator<Item = u64>, with_ended: bool) -> Verdict<Parts> {
-    let mut page = Parts {
-        parts: Vec::new(),
-        to: u64::MAX,
-    };
-    let mut bytes = 0;
+/// Reads the records of those parts that `is_wanted`, until the page is full. `Parts::to` is the last id that was looked at then, and
+/// `u64::MAX` if all were.
+fn page_of_parts(
+    keys: &dyn Keys,
+    ids: impl Iterator<Item = u64>,
+    is_wanted: impl Fn(u64) -> bool,
+) -> IndexResult<Parts> {
+    let (mut parts, mut bytes) = (std::collections::BTreeMap::new(), 0);
     for (looked_at, id) in (1..).zip(ids) {
-        let part: Option<Part> = records::get(keys, &numbered(records::PART, id))?;
-        if let Some(part) = part.filter(|_| with_ended || !has_ended(keys, id)) {
+        let part: Option<Part> = records::get(keys, &numbered(PART, id))?;
+        if let Some(part) = part.filter(|_| is_wanted(id)) {
             bytes += part.encoded_len();
-            page.parts.push(PartOf { id, part });
+            parts.insert(id, part);
         }
         if looked_at == RECORDS || bytes > PAGE_BYTES {
-            page.to = id;
-            break;
+            return Ok(Parts { parts, to: id });
         }
     }
-    Ok(page)
+    let to = u64::MAX;
+    Ok(Parts { parts, to })
 }
 
 /// Whether the file of this part was deleted.
-fn has_ended(keys: &dyn Keys, id: u64) -> bool {
-    keys.timer(&numbered(records::PART, id)).is_some()
+fn is_deleted(keys: &dyn Keys, id: u64) -> bool {
+    keys.timer(&numbered(PART, id)).is_some()
 }
 
-/// Only a part whose ticket is not open, and which the store does not hold by the log, may be deleted. Both are answered from the same
-/// state, so the part cannot get its name in between; and a ticket that is not open never opens again.
-fn fates(keys: &dyn Keys, asked: &MayDelete) -> Verdict<Fates> {
-    check_parts(&asked.parts)?;
+/// Tells a store, for each part that it has found on its disk, whether it may delete it. It may not if the log records it as a holder,
+/// or if the part's ticket is still open: then a writer may yet make a file of it. Both are read from the same state, so that cannot
+/// happen in between; and a ticket that is not open never opens again.
+fn fates(keys: &dyn Keys, MayDelete { store, parts }: &MayDelete) -> IndexResult<Fates> {
+    check_most("parts in a question", parts.len() as u64, RECORDS as u64)?;
     let index: Index = records::get(keys, records::INDEX)?.unwrap_or_default();
     let mut fates = Vec::new();
-    for id in &asked.parts {
-        let part: Option<Part> = records::get(keys, &numbered(records::PART, *id))?;
-        let is_recorded = part.as_ref().is_some_and(|part| part.is_on(asked.store));
+    for id in parts {
+        let part: Option<Part> = records::get(keys, &numbered(PART, *id))?;
+        let is_holder = part.as_ref().is_some_and(|part| part.is_on(*store));
+        // The id of a part is its ticket. `out!` is true only in a test that takes this rule out.
         let is_open = records::is_open(keys, &index, *id)? && !out!(OpenTicketsKeep);
         fates.push(Fate {
-            may_delete: !is_recorded && !is_open,
-            ended: has_ended(keys, *id),
+            may_delete: !is_holder && !is_open,
+            ended: is_deleted(keys, *id),
             part,
         });
     }
     Ok(Fates { fates })
 }
 
-fn upload_parts(keys: &dyn Keys, asked: &ListParts) -> Verdict<UploadParts> {
-    let upload: Option<Upload> = records::get(keys, &records::upload(&asked.of))?;
+/// One page of the parts that an open upload has by now.
+fn upload_parts(keys: &dyn Keys, asked: &ListParts) -> IndexResult<UploadParts> {
+    let upload: Option<Upload> = records::get(keys, &records::upload(&asked.path))?;
     let Some(Upload { file, done: None }) = upload else {
         return refuse!(NoSuchUpload, "there is no such upload, or it has ended");
     };
-    let list = numbered(records::UPLOAD_PART, asked.of.upload);
-    let after = records::upload_part(asked.of.upload, asked.after);
-    let mut rows = records::under(keys, &list, Bound::Excluded(&after));
-    let mut parts = Vec::new();
+    let list = numbered(records::UPLOAD_PART, asked.path.upload);
+    let first = records::upload_part(asked.path.upload, asked.after.saturating_add(1));
+    let (mut rows, mut parts) = (records::under(keys, &list, &first), Vec::new());
     for row in rows.by_ref().take(asked.most.min(PARTS) as usize) {
-        parts.extend(records::get::<UploadPart>(keys, row)?);
+        parts.push(records::get(keys, row)?.unwrap_or_default());
     }
     let more = rows.next().is_some();
     Ok(UploadParts { file, parts, more })

@@ -1,14 +1,15 @@
-//! Where each record is in the state. The first byte of a key says what it is; numbers have their highest byte first, so that the
-//! order of the keys is that of the numbers.
+//! Where each record is in the state, and how records are read and written. The first byte of a key says what it is; numbers have their
+//! highest byte first, so that the order of the keys is that of the numbers.
 
 use std::ops::Bound;
+use std::time::{Duration, UNIX_EPOCH};
 
 use prost::Message;
-use state_machine_sdk::StorageError;
-use state_machine_sdk::stored::Keys;
+use state_machine_sdk::stored::{Changes, Keys};
+use state_machine_sdk::{Entry, StorageError};
 
 use crate::limits::TICKETS;
-use crate::model::{Index, UploadOf};
+use crate::model::{Bucket, Index, IndexResult, Path};
 
 /// The [`Index`].
 pub const INDEX: &[u8] = b"i";
@@ -43,15 +44,15 @@ pub fn named(kind: u8, name: &str) -> Vec<u8> {
     [&[kind], name.as_bytes()].concat()
 }
 
-/// The key of a file, or the beginning of the keys of the uploads to this name.
-pub fn at(kind: u8, created: u64, key: &str) -> Vec<u8> {
-    [&numbered(kind, created), key.as_bytes()].concat()
+/// The key of a file, or the beginning of the keys of the uploads to this name. `created` is the creation of the bucket.
+pub fn in_bucket(kind: u8, created: u64, name: &str) -> Vec<u8> {
+    [&numbered(kind, created), name.as_bytes()].concat()
 }
 
 /// The key of an upload. Names have no zero byte, so uploads are in the order of their names.
-pub fn upload(UploadOf { path, upload }: &UploadOf) -> Vec<u8> {
-    let name = at(UPLOAD, path.created, &path.key);
-    [&name[..], &[0], &upload.to_be_bytes()].concat()
+pub fn upload(path: &Path) -> Vec<u8> {
+    let name = in_bucket(UPLOAD, path.created, &path.key);
+    [&name[..], &[0], &path.upload.to_be_bytes()].concat()
 }
 
 /// The key of a part of an upload.
@@ -72,29 +73,26 @@ pub fn number(key: &[u8]) -> u64 {
 
 /// Reads a record.
 pub fn get<M: Message + Default>(keys: &dyn Keys, key: &[u8]) -> Result<Option<M>, StorageError> {
-    let bytes = keys.get(key)?;
-    bytes
-        .map(|bytes| M::decode(bytes).map_err(StorageError::new))
-        .transpose()
+    let record = keys.get(key)?.map(M::decode).transpose();
+    record.map_err(StorageError::new)
 }
 
-/// All keys that begin so, from this one on.
+/// Reads the bucket with this name.
+pub fn get_bucket(keys: &dyn Keys, name: &str) -> IndexResult<Bucket> {
+    match get(keys, &named(BUCKET, name))? {
+        Some(bucket) => Ok(bucket),
+        None => refuse!(NoSuchBucket, "there is no bucket {name}"),
+    }
+}
+
+/// All keys with this prefix, from the key `from` on.
 pub fn under<'k>(
     keys: &'k dyn Keys,
-    beginning: &[u8],
-    from: Bound<&[u8]>,
+    prefix: &'k [u8],
+    from: &[u8],
 ) -> impl Iterator<Item = &'k [u8]> + use<'k> {
-    let beginning = beginning.to_vec();
-    keys.walk(from)
-        .take_while(move |key| key.starts_with(&beginning))
-}
-
-/// All keys that begin so.
-pub fn all_under<'k>(
-    keys: &'k dyn Keys,
-    beginning: &[u8],
-) -> impl Iterator<Item = &'k [u8]> + use<'k> {
-    under(keys, beginning, Bound::Included(beginning))
+    let walk = keys.walk(Bound::Included(from));
+    walk.take_while(move |key| key.starts_with(prefix))
 }
 
 /// All records of a kind, with their keys.
@@ -102,13 +100,61 @@ pub fn all<M: Message + Default>(
     keys: &dyn Keys,
     kind: u8,
 ) -> Result<Vec<(Vec<u8>, M)>, StorageError> {
-    let found = all_under(keys, &[kind]);
-    let read = found.map(|key| Ok((key.to_vec(), get(keys, key)?.unwrap_or_default())));
-    read.collect()
+    let read = |key: &[u8]| Ok((key.to_vec(), get(keys, key)?.unwrap_or_default()));
+    under(keys, &[kind], &[kind]).map(read).collect()
 }
 
 /// Whether this ticket can still be used. Those from before the state was restored cannot.
 pub fn is_open(keys: &dyn Keys, index: &Index, ticket: u64) -> Result<bool, StorageError> {
     let open = keys.timer(&tickets(ticket)).is_some() && (ticket >= index.first || out!(IdsLeap));
     Ok(open && keys.get(&numbered(USED, ticket))?.is_none())
+}
+
+/// The state while one entry of the log changes it.
+pub struct Transaction<'a> {
+    pub state: &'a mut dyn Changes,
+    /// The time of the log, which timers use.
+    pub now: Duration,
+    /// The date of the entry, in milliseconds since 1970.
+    pub date: u64,
+    /// [`Transaction::finish`] writes it, if it differs from `index_before`.
+    pub index: Index,
+    index_before: Index,
+}
+
+impl<'a> Transaction<'a> {
+    pub fn begin(state: &'a mut dyn Changes, entry: &Entry) -> Result<Self, StorageError> {
+        let index: Index = get(state, INDEX)?.unwrap_or_default();
+        let date = entry.date.duration_since(UNIX_EPOCH).unwrap_or_default();
+        Ok(Self {
+            state,
+            now: entry.log_time,
+            date: u64::try_from(date.as_millis()).unwrap_or(u64::MAX),
+            index_before: index.clone(),
+            index,
+        })
+    }
+
+    pub fn finish(self) -> Result<(), StorageError> {
+        if self.index == self.index_before {
+            return Ok(());
+        }
+        self.state.put(INDEX, &self.index.encode_to_vec())
+    }
+
+    /// Takes 64 new ids that follow each other, and returns the first. No id is 0.
+    pub fn take_ids(&mut self) -> u64 {
+        let first = self.index.next.max(TICKETS);
+        self.index.next = first + TICKETS;
+        first
+    }
+
+    pub fn put(&mut self, key: &[u8], record: &impl Message) -> Result<(), StorageError> {
+        self.state.put(key, &record.encode_to_vec())
+    }
+
+    /// Sets the timer of a record: it expires when so much more time of the log has passed.
+    pub fn expire_in(&mut self, key: &[u8], time: Duration) {
+        self.state.set_timer(key, Some(self.now + time));
+    }
 }

@@ -2,16 +2,16 @@
 
 use state_machine_sdk::StorageError;
 
-use crate::execute::{Run, Verdict, done};
 use crate::limits::{COPIES, LEAP, LEAST_COPIES, RECORDS, check_most};
 use crate::model::{
-    Given, Going, Holder, Part, Report, Started, Store, StoreGoes, StoreStarted, Take,
+    DONE, Given, Holder, IndexResult, Part, Report, Started, Store, StoreStarted, Take,
 };
-use crate::records::{self, numbered};
+use crate::records::{self, STORE, Transaction, numbered};
 
-impl Run<'_> {
-    /// Each start has a number. What a store answered before its latest start does not count: its disk may be an old one.
-    pub fn store_started(&mut self, started: StoreStarted) -> Verdict {
+impl Transaction<'_> {
+    /// Records that the process of a store has started, and gives this start a new number. What the store answered in earlier starts
+    /// counts no more, because it may have come back with an old disk. If the same entry comes twice, the number stays.
+    pub fn store_started(&mut self, started: StoreStarted) -> IndexResult {
         let mut store = started.store;
         if store.id == 0 {
             return refuse!(Other, "a store needs an id");
@@ -19,32 +19,34 @@ impl Run<'_> {
         if self.index.cluster != started.cluster {
             self.enter_cluster(started.cluster);
         }
+        // The first store brings the secret with which all stores know each other.
         if self.index.secret.is_empty() {
             self.index.secret = started.secret;
         }
         self.index.alone |= started.alone;
-        self.end_stores_before(&store)?;
-        let place = numbered(records::STORE, store.id);
-        let before: Store = records::get(self.state, &place)?.unwrap_or_default();
+        self.forget_replaced_stores(&store)?;
+        let key = numbered(STORE, store.id);
+        let before: Store = records::get(self.state, &key)?.unwrap_or_default();
         let is_repeated = before.start != 0 && before.process == store.process;
+        // `turn` numbers the reports of one start.
         (store.start, store.turn) = match is_repeated {
             true => (before.start, before.turn),
-            false => (self.ids(), 0),
+            false => (self.take_ids(), 0),
         };
         (store.leaving, store.heard) = (before.leaving, self.date);
-        self.put(&place, &store)?;
+        self.put(&key, &store)?;
         let (start, index) = (store.start, self.index.clone());
         Ok(Given::Started(Started { start, index }))
     }
 
     /// A node has one store, and so has an address. If another one starts there, the disk was emptied or replaced, and what the one
     /// before has answered does not count. If it still exists, it starts elsewhere, and is in the list again.
-    fn end_stores_before(&mut self, new: &Store) -> Result<(), StorageError> {
-        for (place, store) in records::all::<Store>(self.state, records::STORE)? {
+    fn forget_replaced_stores(&mut self, new: &Store) -> Result<(), StorageError> {
+        for (key, store) in records::all::<Store>(self.state, STORE)? {
             let is_same_node = store.node_id == new.node_id && !new.node_id.is_empty();
-            let is_there = store.address == new.address && !new.address.is_empty();
-            if (is_same_node || is_there) && store.id != new.id {
-                self.state.delete(&place)?;
+            let is_same_address = store.address == new.address && !new.address.is_empty();
+            if (is_same_node || is_same_address) && store.id != new.id {
+                self.state.delete(&key)?;
             }
         }
         Ok(())
@@ -60,37 +62,38 @@ impl Run<'_> {
         self.index.cluster = cluster;
     }
 
-    /// The store, if it has not started again since.
-    fn started(&self, by: Holder) -> Result<Option<Store>, StorageError> {
-        let store: Option<Store> = records::get(self.state, &numbered(records::STORE, by.store))?;
+    /// The record of a store, unless it has started again since the start that `by` names.
+    fn store_in_start(&self, by: Holder) -> Result<Option<Store>, StorageError> {
+        let store: Option<Store> = records::get(self.state, &numbered(STORE, by.store))?;
         Ok(store.filter(|store| store.start == by.start || out!(StartsCount)))
     }
 
-    /// Checks that the store has not started again since.
-    pub fn check_start(&self, by: Holder) -> Verdict<Store> {
-        match self.started(by)? {
+    /// The same, or a refusal.
+    pub fn check_start(&self, by: Holder) -> IndexResult<Store> {
+        let sentence = "the store has started again since, or is not in the list: start it anew";
+        match self.store_in_start(by)? {
             Some(store) => Ok(store),
-            None => refuse!(
-                Outdated,
-                "the store has started again since, or is not in the list: start it anew"
-            ),
+            None => refuse!(Outdated, "{sentence}"),
         }
     }
 
-    /// The stores that hold a part, of those that are said to.
-    pub fn holders(&self, claimed: &[Holder]) -> Verdict<Vec<u64>> {
+    /// A gateway claims that these stores have a new part. Returns the ids of up to [`COPIES`] of them which have not started again
+    /// since they answered, or refuses if those are too few. One is enough only in a cluster that is meant to have a single node.
+    pub fn valid_holders(&self, claimed: &[Holder]) -> IndexResult<Vec<u64>> {
         let mut holders = Vec::new();
+        // The limit keeps a long list from making the entry slow.
         for holder in claimed.iter().take(2 * COPIES) {
-            if !holders.contains(&holder.store) && self.started(*holder)?.is_some() {
+            if !holders.contains(&holder.store) && self.store_in_start(*holder)?.is_some() {
                 holders.push(holder.store);
             }
         }
         holders.truncate(COPIES);
-        let stores = records::all_under(self.state, &[records::STORE]);
-        let is_alone = self.index.alone || out!(TwoHolders);
+        let stores = records::under(self.state, &[STORE], &[STORE]);
+        // `out!` is true only in a test that takes this rule out.
+        let is_meant_alone = self.index.alone || out!(TwoHolders);
         match holders.len() {
             LEAST_COPIES.. => Ok(holders),
-            1 if is_alone && stores.count() == 1 => Ok(holders),
+            1 if is_meant_alone && stores.count() == 1 => Ok(holders),
             count => refuse!(
                 TooFewHolders,
                 "{count} of the stores that have the bytes count, and {LEAST_COPIES} must: the file was not written. Start more stores"
@@ -98,11 +101,15 @@ impl Run<'_> {
         }
     }
 
-    pub fn report(&mut self, report: Report) -> Verdict {
+    /// Records what a store reports from time to time: how it is, which parts it has copied and wants to hold (`takes`), and which of
+    /// its own it has lost (`lacks`). Reports have numbers (`turn`), and one that comes after a later one is refused.
+    pub fn report(&mut self, report: Report) -> IndexResult {
         let mut store = self.check_start(report.by)?;
+        // `out!` is true only in a test that takes this rule out.
         if report.turn <= store.turn && !out!(ReportsInOrder) {
             return refuse!(Outdated, "a later report of this store has come before");
         }
+        // Up to one page of each list.
         let parts = report.takes.len() + report.lacks.len();
         check_most("parts in a report", parts as u64, 2 * RECORDS as u64)?;
         store.turn = report.turn;
@@ -112,86 +119,85 @@ impl Run<'_> {
         store.compared = report.compared;
         store.missing = report.missing;
         store.repair = self.date.saturating_add(report.repair_in);
-        self.put(&numbered(records::STORE, store.id), &store)?;
+        self.put(&numbered(STORE, store.id), &store)?;
         for take in &report.takes {
-            self.take(store.id, take)?;
+            self.change_holders(take.part, |holders| add_holder(holders, store.id, take))?;
         }
         for part in report.lacks {
-            self.lack(store.id, part)?;
+            self.change_holders(part, |holders| remove_holder(holders, store.id))?;
         }
-        done()
+        Ok(DONE)
     }
 
-    /// The store has a good copy. It takes the place of another one only if there are enough, so copies never become fewer.
-    fn take(&mut self, store: u64, take: &Take) -> Result<(), StorageError> {
-        self.change_holders(take.part, |holders| {
-            if holders.contains(&store) || *holders != take.holders {
-                return;
-            }
-            match holders.iter().position(|it| *it == take.instead_of) {
-                _ if holders.len() < COPIES => holders.push(store),
-                Some(place) => holders[place] = store,
-                None => {}
-            }
-        })
-    }
-
-    /// The store has no good copy. The last holder stays in the record, which says that there was a file.
-    fn lack(&mut self, store: u64, part: u64) -> Result<(), StorageError> {
-        self.change_holders(part, |holders| {
-            if holders.len() > 1 || out!(LastHolderStays) {
-                holders.retain(|holder| *holder != store);
-            }
-        })
-    }
-
-    fn change_holders(
-        &mut self,
-        id: u64,
-        change: impl FnOnce(&mut Vec<u64>),
-    ) -> Result<(), StorageError> {
-        let place = numbered(records::PART, id);
-        let part: Option<Part> = records::get(self.state, &place)?;
-        let has_ended = self.state.timer(&place).is_some();
-        let Some(mut part) = part.filter(|_| !has_ended) else {
+    /// Lets `change` edit the list of the stores that hold a part, and keeps the counts of copies in step. Nothing happens if the part
+    /// is unknown, or if its file was deleted.
+    fn change_holders(&mut self, id: u64, change: impl FnOnce(&mut Vec<u64>)) -> IndexResult<()> {
+        let Some(mut part) = self.live_part(id)? else {
             return Ok(());
         };
         let before = part.holders.clone();
         change(&mut part.holders);
-        if part.holders == before {
-            return Ok(());
+        if part.holders != before {
+            self.count_copies(&before, -1);
+            self.count_copies(&part.holders, 1);
+            self.put(&numbered(records::PART, id), &part)?;
         }
-        self.count_copies(&before, -1);
-        self.count_copies(&part.holders, 1);
-        self.put(&place, &part)
+        Ok(())
     }
 
-    /// Counts a part with these holders, or does not count it any more.
+    /// The record of a part, unless it only waits to expire: then it has a timer.
+    pub fn live_part(&self, id: u64) -> Result<Option<Part>, StorageError> {
+        let key = numbered(records::PART, id);
+        Ok(records::get(self.state, &key)?.filter(|_| self.state.timer(&key).is_none()))
+    }
+
+    /// Adds a part with these holders to the counts of the index (`by` is 1), or takes it out of them (-1).
     pub fn count_copies(&mut self, holders: &[u64], by: i64) {
         for holder in holders {
             let held = self.index.held.entry(*holder).or_default();
             *held = held.saturating_add_signed(by);
         }
         self.index.held.retain(|_, held| *held > 0);
-        let parts = match holders.len() {
-            1 => &mut self.index.on_one,
-            2 => &mut self.index.on_two,
-            _ => return,
-        };
-        *parts = parts.saturating_add_signed(by);
+        match holders.len() {
+            1 => self.index.on_one = self.index.on_one.saturating_add_signed(by),
+            2 => self.index.on_two = self.index.on_two.saturating_add_signed(by),
+            _ => {}
+        }
     }
 
-    pub fn store_goes(&mut self, goes: StoreGoes) -> Verdict {
-        let place = numbered(records::STORE, goes.store);
-        let Some(mut store) = records::get::<Store>(self.state, &place)? else {
-            return refuse!(Other, "there is no such store");
-        };
-        if goes.going() == Going::Forgotten {
-            self.state.delete(&place)?;
-            return done();
-        }
-        store.leaving = goes.going() == Going::Leaves;
-        self.put(&place, &store)?;
-        done()
+    fn listed_store(&self, id: u64) -> IndexResult<Store> {
+        let store = records::get(self.state, &numbered(STORE, id))?;
+        store.map_or(refuse!(Other, "there is no such store"), Ok)
+    }
+
+    pub fn set_leaving(&mut self, id: u64, leaving: bool) -> IndexResult {
+        let store = self.listed_store(id)?;
+        self.put(&numbered(STORE, id), &Store { leaving, ..store })?;
+        Ok(DONE)
+    }
+
+    pub fn forget_store(&mut self, id: u64) -> IndexResult {
+        self.listed_store(id)?;
+        self.state.delete(&numbered(STORE, id))?;
+        Ok(DONE)
+    }
+}
+
+/// The store has a good copy. It takes the place of another one only if there are enough, so copies never become fewer.
+fn add_holder(holders: &mut Vec<u64>, store: u64, take: &Take) {
+    if holders.contains(&store) || *holders != take.holders {
+        return;
+    }
+    if holders.len() < COPIES {
+        holders.push(store);
+    } else if let Some(replaced) = holders.iter_mut().find(|it| **it == take.instead_of) {
+        *replaced = store;
+    }
+}
+
+/// The store has no good copy. The last holder stays in the record, which says that there was a file.
+fn remove_holder(holders: &mut Vec<u64>, store: u64) {
+    if holders.len() > 1 || out!(LastHolderStays) {
+        holders.retain(|holder| *holder != store);
     }
 }

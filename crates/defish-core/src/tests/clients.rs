@@ -109,7 +109,7 @@ impl Client {
                 return self.hear(world, given);
             }
             Stage::Close => {
-                let order = Order::CloseTicket(Nothing {});
+                let order = Order::CloseTicket(());
                 let given = world.send(&Command::entry(self.ticket, order));
                 return self.hear(world, given);
             }
@@ -121,9 +121,9 @@ impl Client {
         if self.is_lock { "*" } else { "" }
     }
 
-    fn of(&self) -> UploadOf {
+    fn of(&self) -> Path {
         let (path, upload) = (self.path.clone(), self.upload);
-        UploadOf { path, upload }
+        Path { upload, ..path }
     }
 
     /// Begins the upload, and names its part. The ticket after that is for its end.

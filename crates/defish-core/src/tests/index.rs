@@ -49,11 +49,11 @@ fn put(world: &mut World, name: &str, is: &str, file: File) -> Given {
         etag,
         ..file
     };
-    let put = PutFile {
+    let put = Put {
         path,
         condition,
         file,
-        ..PutFile::default()
+        ..Put::default()
     };
     world.order(ticket, Order::PutFile(put))
 }
@@ -173,7 +173,7 @@ fn uploads_are_listed_until_they_are_files() {
                 file,
             }),
         );
-        UploadOf { path, upload }
+        Path { upload, ..path }
     };
     let uploads = [begin("a"), begin("a"), begin("b/1"), begin("c")];
     world.order(0, Order::Abort(uploads[3].clone()));
@@ -218,7 +218,7 @@ fn an_address_has_one_store() {
         };
         world.order(0, Order::StoreStarted(started));
     }
-    let Given::Stores(stores) = world.ask(Ask::Stores(Nothing {})) else {
+    let Given::Stores(stores) = world.ask(Ask::Stores(())) else {
         panic!("no stores");
     };
     let ids: Vec<u64> = stores.stores.iter().map(|store| store.id).collect();
@@ -245,16 +245,10 @@ fn a_file_is_described_anew_while_it_is_there() {
     let describe = |world: &mut World, id: u64, text: &str| {
         let (ticket, path) = (world.ticket(), world.path("cat"));
         let headers = [("content-type".to_owned(), text.into())].into();
-        let describe = Describe {
-            path,
-            id,
-            headers,
-            ..Describe::default()
-        };
-        matches!(
-            world.order(ticket, Order::Describe(describe)),
-            Given::Named(_)
-        )
+        let mut put = Put::default();
+        (put.path, put.file.id, put.file.headers) = (path, id, headers);
+        let given = world.order(ticket, Order::ReplaceHeaders(put));
+        matches!(given, Given::Named(_))
     };
     let first = found(&world);
     assert!(describe(&mut world, first.id, "a"));
@@ -319,7 +313,7 @@ fn later_versions_are_understood_or_refused() {
     let mut known = Command::entry(0, Order::RevokeKey("k".to_owned()));
     known.extend([0xa2, 0x06, 0x00]);
     let done = Answer {
-        given: Some(Given::Done(Nothing {})),
+        given: Some(Given::Done(())),
     };
     assert_eq!(execute(&known), Outcome::ok(done.encode_to_vec()));
 }

@@ -139,13 +139,12 @@ impl Run {
             }
             10 if world.dice.per_mille(300) => {
                 let going = if world.dice.per_mille(500) {
-                    Going::Leaves
+                    Order::StoreLeaves
                 } else {
-                    Going::Stays
+                    Order::StoreStays
                 };
                 let store = world.nodes[0].disk.mark;
-                let going = going.into();
-                world.order(0, Order::StoreGoes(StoreGoes { store, going }));
+                world.order(0, going(store));
             }
             11 if !self.clients.is_empty() => {
                 let client = self.world.dice.below(self.clients.len());

@@ -10,9 +10,9 @@ use crate::Defish;
 use crate::model::*;
 use crate::records;
 
-type Verdict = Result<(), String>;
+type Checked = Result<(), String>;
 
-fn check(holds: bool, otherwise: &str) -> Verdict {
+fn check(holds: bool, otherwise: &str) -> Checked {
     if holds {
         Ok(())
     } else {
@@ -27,7 +27,7 @@ fn why(given: &Given) -> Option<Why> {
     }
 }
 
-fn all_read(world: &World, key: &str, tag: u32) -> Verdict {
+fn all_read(world: &World, key: &str, tag: u32) -> Checked {
     world.verdict()?;
     match world.read(key)? {
         Some(found) if found == tag => Ok(()),
@@ -84,7 +84,7 @@ fn open_tickets_keep_their_bytes() {
         let holders: Vec<_> = (0..3).filter_map(|at| world.write(at, ticket, 7)).collect();
         for _ in 0..60 {
             world.pass(HOUR / 2, 1);
-            world.order(0, Order::RenewTickets(Ids { ids: vec![ticket] }));
+            world.order(0, Order::RenewTicket(ticket));
         }
         let given = world.order(ticket, put_file(path, "", 7, holders));
         check(matches!(given, Given::Named(_)), "the upload has failed")?;
@@ -183,7 +183,7 @@ fn a_spare_copy_waits_for_those_who_start() {
     });
 }
 
-fn all_but_one_are_set_back(seed: u64) -> Verdict {
+fn all_but_one_are_set_back(seed: u64) -> Checked {
     let mut world = World::new(4, seed);
     let old: Vec<Disk> = world.nodes.iter().map(|node| node.disk.clone()).collect();
     world.put("cat", 7);
@@ -269,7 +269,7 @@ fn a_ticket_is_used_once() {
         // A ticket that was closed does nothing any more.
         let closed = world.ticket();
         let holders: Vec<_> = (0..3).filter_map(|at| world.write(at, closed, 8)).collect();
-        world.order(closed, Order::CloseTicket(Nothing {}));
+        world.order(closed, Order::CloseTicket(()));
         world.order(closed, put_file(path, "*", 8, holders));
         check(
             world.read("lock")?.is_none(),
@@ -304,10 +304,10 @@ fn a_copy_has_parts_of_its_own() {
         let (ticket, path) = (world.ticket(), world.path("copy"));
         if is_out(Rule::OwnParts) {
             // The index as it would be if the copy had the source's part.
-            let place = records::at(records::FILE, path.created, "copy");
+            let place = records::in_bucket(records::FILE, path.created, "copy");
             let bytes = world
                 .state
-                .get(&records::at(records::FILE, path.created, "cat"))
+                .get(&records::in_bucket(records::FILE, path.created, "cat"))
                 .unwrap();
             state_machine_sdk::stored::Changes::put(&mut world.state, &place, &bytes.unwrap())
                 .unwrap();
@@ -349,7 +349,7 @@ fn two_holders_are_needed() {
 }
 
 /// Begins an upload with one part, and returns what completes it.
-fn upload(world: &mut World, key: &str, tag: u32) -> (UploadOf, Complete) {
+fn upload(world: &mut World, key: &str, tag: u32) -> (Path, Complete) {
     let path = world.path(key);
     let upload = world.ticket();
     let file = File::default();
@@ -361,13 +361,13 @@ fn upload(world: &mut World, key: &str, tag: u32) -> (UploadOf, Complete) {
         }),
     );
     assert!(matches!(begun, Given::Named(_)), "{begun:?}");
-    let of = UploadOf { path, upload };
+    let of = Path { upload, ..path };
     put_part(world, &of, tag);
     let complete = complete(of.clone(), "", tag);
     (of, complete)
 }
 
-fn put_part(world: &mut World, of: &UploadOf, tag: u32) -> Given {
+fn put_part(world: &mut World, of: &Path, tag: u32) -> Given {
     let ticket = world.ticket();
     let holders: Vec<_> = (0..3)
         .filter_map(|at| world.write(at, ticket, tag))
@@ -451,7 +451,7 @@ fn an_entry_does_a_little() {
             check(ended < 1100, "one entry ends thousands of records")?;
             wakes += 1;
         }
-        let parts = records::all_under(&world.state, &[records::PART]).count();
+        let parts = records::under(&world.state, &[records::PART], &[records::PART]).count();
         check(parts == 0, "some records never end")
     });
 }
@@ -466,10 +466,7 @@ fn a_bucket_made_anew_is_another() {
             key: String::new(),
             ..path.clone()
         };
-        assert_eq!(
-            world.order(0, Order::RemoveBucket(old)),
-            Given::Done(Nothing {})
-        );
+        assert_eq!(world.order(0, Order::RemoveBucket(old)), Given::Done(()));
         world.make_bucket("photos");
         let given = world.order(ticket, put_file(path, "", 7, holders));
         check(
@@ -629,8 +626,7 @@ fn a_store_leaves_when_it_is_empty() {
         world.put(&tag.to_string(), tag);
     }
     let store = world.nodes[0].disk.mark;
-    let going = Going::Leaves.into();
-    world.order(0, Order::StoreGoes(StoreGoes { store, going }));
+    world.order(0, Order::StoreLeaves(store));
     world.pass(Duration::from_secs(600), 6);
     let index: Index = records::get(&world.state, records::INDEX).unwrap().unwrap();
     assert!(!index.held.contains_key(&store), "{index:?}");
@@ -708,8 +704,8 @@ fn parts_that_a_client_does_not_want_go() {
         let Order::PutPart(mut put) = part_of(of.clone(), number, holders) else {
             unreachable!()
         };
-        put.part.number = number;
-        put.part.size = 5 << 20;
+        put.number = number;
+        put.file.size = 5 << 20;
         put.checksums = vec![number; 5];
         assert!(matches!(
             world.order(ticket, Order::PutPart(put)),

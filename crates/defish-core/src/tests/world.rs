@@ -309,14 +309,14 @@ impl World {
     }
 
     pub fn find(&self, key: &str) -> Found {
-        match self.ask(Ask::Find(path("photos", 0, key))) {
+        match self.ask(Ask::Find(Path::new("photos", key))) {
             Given::Found(found) => found,
             other => panic!("{other:?}"),
         }
     }
 
     pub fn path(&self, key: &str) -> Path {
-        path("photos", self.find(key).created, key)
+        self.find(key).path
     }
 
     /// Sends bytes to a store, and waits for its answer.
@@ -418,7 +418,7 @@ impl World {
         let is_cut = self.nodes[at].cut;
         match task {
             Task::LookAround => {
-                let Given::Stores(Stores { stores }) = self.ask(Ask::Stores(Nothing {})) else {
+                let Given::Stores(Stores { stores, .. }) = self.ask(Ask::Stores(())) else {
                     panic!("no stores");
                 };
                 let mut up: BTreeSet<u64> = self.up().map(|node| node.disk.mark).collect();
@@ -514,10 +514,8 @@ impl World {
         let Given::Parts(page) = found else {
             panic!("no parts")
         };
-        let needed = page
-            .parts
-            .first()
-            .is_some_and(|part| part.id == id && part.part.holders.contains(&store));
+        let part = page.parts.get(&id);
+        let needed = part.is_some_and(|part| part.holders.contains(&store));
         if needed {
             self.breaks(format!(
                 "node {at} deletes part {id}, which it holds by the log"
@@ -542,15 +540,6 @@ fn touched(bytes: &[u8]) -> Vec<u64> {
     }
 }
 
-pub fn path(bucket: &str, created: u64, key: &str) -> Path {
-    let [bucket, key] = [bucket, key].map(str::to_owned);
-    Path {
-        bucket,
-        created,
-        key,
-    }
-}
-
 /// Names a file. `is_not` is its If-None-Match.
 pub fn put_file(path: Path, is_not: &str, tag: u32, holders: Vec<Holder>) -> Order {
     let (is, is_not) = (String::new(), is_not.to_owned());
@@ -559,12 +548,13 @@ pub fn put_file(path: Path, is_not: &str, tag: u32, holders: Vec<Holder>) -> Ord
         etag: tag.to_string(),
         ..File::default()
     };
-    Order::PutFile(PutFile {
+    Order::PutFile(Put {
         path,
         condition: Condition { is, is_not },
         file,
         checksums: vec![tag],
         holders,
+        ..Put::default()
     })
 }
 
@@ -581,22 +571,15 @@ pub fn delete(path: Path, id: u64) -> Order {
 }
 
 /// Names the first and only part of an upload.
-pub fn part_of(of: UploadOf, tag: u32, holders: Vec<Holder>) -> Order {
-    Order::PutPart(PutPart {
-        of,
-        part: UploadPart {
-            number: 1,
-            size: SIZE,
-            etag: tag.to_string(),
-            ..UploadPart::default()
-        },
-        checksums: vec![tag],
-        holders,
-    })
+pub fn part_of(path: Path, tag: u32, holders: Vec<Holder>) -> Order {
+    let Order::PutFile(put) = put_file(path, "", tag, holders) else {
+        unreachable!()
+    };
+    Order::PutPart(Put { number: 1, ..put })
 }
 
 /// Makes a file of that upload.
-pub fn complete(of: UploadOf, is_not: &str, tag: u32) -> Complete {
+pub fn complete(path: Path, is_not: &str, tag: u32) -> Complete {
     let (is, is_not) = (String::new(), is_not.to_owned());
     let part = UploadPart {
         number: 1,
@@ -604,7 +587,7 @@ pub fn complete(of: UploadOf, is_not: &str, tag: u32) -> Complete {
         ..UploadPart::default()
     };
     Complete {
-        of,
+        path,
         condition: Condition { is, is_not },
         parts: vec![part],
         etag: format!("{tag}-1"),

@@ -1,0 +1,111 @@
+//! What happens by itself when the timer of a record is due.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use state_machine_sdk::StorageError;
+
+use crate::limits::{READING_TIME, RECORDS, TICKETS};
+use crate::model::{Manifest, Upload, UploadPart};
+use crate::records::{self, Transaction, numbered};
+
+impl Transaction<'_> {
+    /// Ends tickets, uploads, and the parts of deleted files: about a thousand records, and the rest at the next entry.
+    pub fn expire_due(&mut self) -> Result<(), StorageError> {
+        let mut left = if out!(LittleAtOnce) {
+            usize::MAX
+        } else {
+            RECORDS
+        };
+        while left > 0
+            && let Some((due, key)) = self.state.first_timer()
+            && due <= self.now
+        {
+            let key = key.to_vec();
+            left = left.saturating_sub(self.expire(&key, left)?.max(1));
+        }
+        Ok(())
+    }
+
+    /// Removes what belongs to a key whose timer is due, and returns how many records that were. A long list is removed only up to `most`
+    /// records: its timer stays, so that the rest follows. The first byte of a key is its kind, and the last eight are its id.
+    fn expire(&mut self, key: &[u8], most: usize) -> Result<usize, StorageError> {
+        let id = records::number(key);
+        match key[0] {
+            records::MANIFEST => return self.expire_parts_of_file(id, most),
+            records::UPLOAD_PART => return self.expire_parts_of_upload(id, most),
+            // A batch of tickets, with the answers that were kept for them.
+            records::TICKETS_OPEN => {
+                for ticket in id..id + TICKETS {
+                    self.state.delete(&numbered(records::USED, ticket))?;
+                }
+                self.state.delete(key)?;
+                return Ok(TICKETS as usize);
+            }
+            records::UPLOAD => {
+                let upload: Option<Upload> = records::get(self.state, key)?;
+                // Nobody has completed it, so its parts go, too.
+                if upload.is_some_and(|upload| upload.done.is_none()) {
+                    self.retire_upload_parts(id);
+                }
+            }
+            _ => {}
+        }
+        self.state.delete(key)?;
+        Ok(1)
+    }
+
+    /// Lets a part expire after this time. From now on its copies are not counted, and nobody repairs them.
+    pub fn retire_part(&mut self, id: u64, after: Duration) -> Result<(), StorageError> {
+        if let Some(part) = self.live_part(id)? {
+            self.count_copies(&part.holders, -1);
+            self.expire_in(&numbered(records::PART, id), after);
+        }
+        Ok(())
+    }
+
+    /// Lets the list of the parts of an upload expire now.
+    pub fn retire_upload_parts(&mut self, upload: u64) {
+        self.expire_in(&numbered(records::UPLOAD_PART, upload), Duration::ZERO);
+    }
+
+    /// An upload has ended: removes up to `most` rows from the list of its parts, and returns how many. If it became a file, the parts
+    /// that the file's manifest names stay, and only the others expire.
+    fn expire_parts_of_upload(&mut self, upload: u64, most: usize) -> Result<usize, StorageError> {
+        let list = numbered(records::UPLOAD_PART, upload);
+        let manifest = numbered(records::MANIFEST, upload);
+        let manifest: Manifest = records::get(self.state, &manifest)?.unwrap_or_default();
+        let in_file: BTreeSet<u64> = manifest.ids.into_iter().collect();
+        let rows = records::under(self.state, &list, &records::upload_part(upload, 0));
+        let rows: Vec<Vec<u8>> = rows.take(most).map(<[u8]>::to_vec).collect();
+        for row in &rows {
+            let part: UploadPart = records::get(self.state, row)?.unwrap_or_default();
+            if !in_file.contains(&part.id) {
+                self.retire_part(part.id, Duration::ZERO)?;
+            }
+            self.state.delete(row)?;
+        }
+        if rows.len() < most {
+            // The list is empty. Otherwise its timer brings us here again.
+            self.state.set_timer(&list, None);
+        }
+        Ok(rows.len())
+    }
+
+    /// A file of many parts was deleted: takes up to `most` parts off the end of its manifest, and returns how many. They expire when
+    /// running downloads have had their time. The manifest stays, with its timer, until it is empty.
+    fn expire_parts_of_file(&mut self, file: u64, most: usize) -> Result<usize, StorageError> {
+        let key = numbered(records::MANIFEST, file);
+        let mut manifest: Manifest = records::get(self.state, &key)?.unwrap_or_default();
+        let left = manifest.ids.len().saturating_sub(most);
+        let taken = manifest.ids.split_off(left);
+        for part in &taken {
+            self.retire_part(*part, READING_TIME)?;
+        }
+        match left {
+            0 => drop(self.state.delete(&key)?),
+            _ => self.put(&key, &manifest)?,
+        }
+        Ok(taken.len())
+    }
+}
