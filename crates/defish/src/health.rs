@@ -1,13 +1,10 @@
 //! How the file store is, as its stores have told the log: what `defish status` and `/metrics` say.
 
-use std::fmt::Write as _;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use defish_core::limits::{COPIES, FULL_FOR_REPAIR, FULL_FOR_UPLOADS};
-use defish_core::model::{self, Ask, Nothing, Store, Stores};
+use defish_core::model::{self, Store, Stores};
 use serde::Serialize;
-
-use crate::index::{Index, IndexError};
 
 /// All of it.
 #[derive(Debug, Serialize)]
@@ -44,122 +41,117 @@ pub struct StoreHealth {
 }
 
 impl Health {
-    /// Asks the index for all that was done until now, or, with `glance`, for what this node knows.
-    ///
-    /// # Errors
-    /// There was no answer.
-    pub async fn ask(log: &Index, glance: bool) -> Result<Health, IndexError> {
-        let (status, stores) = (Ask::Status(Nothing {}), Ask::Stores(Nothing {}));
-        let (index, found): (model::Index, Stores) = match glance {
-            true => (log.glance(status).await?, log.glance(stores).await?),
-            false => (log.ask(status).await?, log.ask(stores).await?),
-        };
+    /// Judges what the index has answered just now.
+    pub fn of(found: Stores) -> Health {
         let now = SystemTime::now().duration_since(UNIX_EPOCH);
-        let now = now.unwrap_or_default().as_secs();
-        Ok(Self::at(now, &index, &found.stores))
+        Self::at(
+            now.unwrap_or_default().as_secs(),
+            &found.index,
+            &found.stores,
+        )
     }
 
+    /// Judges the file store at `now`, in seconds since 1970, by the counts of the index and by the last report of each store. A report
+    /// names the stores that its sender could not reach (`missing`).
     fn at(now: u64, index: &model::Index, stores: &[Store]) -> Health {
-        // What a store has said before others missed it counts no more: it may have been cut off from all of them.
-        let is_missed = |store: &Store| {
-            let mut later = stores.iter().filter(|it| it.heard > store.heard);
-            later.any(|it| it.missing.contains(&store.id))
-        };
-        let witnesses: Vec<&Store> = stores.iter().filter(|it| !is_missed(it)).collect();
-        // Two that cannot reach each other, and can be reached by the others, are not away.
-        let is_away = |store: &Store| {
-            let others = witnesses.iter().filter(|it| it.id != store.id);
-            let (miss, reach): (Vec<&Store>, Vec<&Store>) =
-                others.partition(|it| it.missing.contains(&store.id));
-            miss.len() > reach.len()
-        };
+        let witnesses = witnesses(stores);
         let rows = stores.iter().map(|store| StoreHealth {
             store: store.id,
             node: store.node.clone(),
-            is_away: is_away(store),
+            is_away: is_away(store.id, &witnesses),
             is_leaving: store.leaving,
             copies: index.held.get(&store.id).copied().unwrap_or(0),
             disk_percent: store.bytes.saturating_sub(store.free) * 100 / store.bytes.max(1),
         });
         let rows: Vec<StoreHealth> = rows.collect();
-        let is_there = |id: &u64| rows.iter().any(|it| it.store == *id && !it.is_away);
-        let unreachable = index.held.iter().filter(|(id, _)| !is_there(id));
-        let unreachable: u64 = unreachable.map(|(_, copies)| copies).sum();
-        let is_single = index.alone && stores.len() == 1;
-        let missing = match is_single {
-            true => 0,
-            false => 2 * index.on_one + index.on_two,
-        };
-        let repairs = witnesses.iter().filter(|it| !it.missing.is_empty());
-        let repair = repairs.map(|it| it.repair / 1000).min().unwrap_or(0);
-        let mut look = Vec::new();
-        for store in rows.iter().filter(|it| !it.has_left()) {
-            let node = &store.node;
-            if store.is_away {
+        // Copies on stores that are away, or are not in the list any more, are short.
+        let present = rows.iter().filter(|it| !it.is_away);
+        let reachable_copies: u64 = present.map(|it| it.copies).sum();
+        let mut copies_short = index.held.values().sum::<u64>() - reachable_copies;
+        // What a person should look at.
+        let mut look = Vec::from_iter(rows.iter().filter_map(StoreHealth::advice));
+        // In a cluster that is meant to have a single node, one copy is all there should be.
+        if !index.alone || stores.len() != 1 {
+            // Of its three copies, a part on one store lacks two, and a part on two stores lacks one.
+            copies_short += 2 * index.on_one + index.on_two;
+            let staying = rows.iter().filter(|it| !it.is_leaving).count();
+            if staying < COPIES {
                 look.push(format!(
-                    "{node} does not answer: start it. If it is gone for good: defish leave {node}"
-                ));
-            } else if store.disk_percent >= FULL_FOR_REPAIR {
-                look.push(format!(
-                    "the disk of {node} is nearly full: from {FULL_FOR_REPAIR} % on it takes no copies of other nodes, and from \
-                     {FULL_FOR_UPLOADS} % on no new files. Delete files, or add a node"
+                    "each file needs {COPIES} stores, and there are {staying}: add a node"
                 ));
             }
         }
-        let staying = rows.iter().filter(|it| !it.is_leaving).count();
-        if staying < COPIES && !is_single {
-            look.push(format!(
-                "each file needs {COPIES} stores, and there are {staying}: add a node"
-            ));
-        }
+        let repairing = witnesses.iter().filter(|it| !it.missing.is_empty());
+        let first_repair_ms = repairing.map(|it| it.repair).min().unwrap_or(0);
         Health {
             files: index.files,
             bytes: index.bytes,
-            copies_short: missing + unreachable,
-            repair_begins_s: repair.saturating_sub(now),
+            copies_short,
+            repair_begins_s: (first_repair_ms / 1000).saturating_sub(now),
             stores: rows,
             look,
         }
     }
 
-    /// The same in Prometheus' text format.
+    /// The health as gauges in Prometheus' text format.
     pub fn metrics(&self) -> String {
         let (short, begins) = (self.copies_short, self.repair_begins_s);
         let away = self.stores.iter().filter(|it| it.is_away && !it.has_left());
-        let percent = self.stores.iter().map(|it| it.disk_percent);
-        let mut text = String::new();
-        for (name, help, value) in [
+        let fullest = self.stores.iter().map(|it| it.disk_percent).max();
+        let advice = self.look.len() as u64;
+        let gauges = [
             ("files", "Files", self.files),
             ("bytes", "All files together", self.bytes),
             ("copies_short", "Copies missing or away", short),
             ("repair_begins_seconds", "Until they are replaced", begins),
             ("stores", "Nodes with files", self.stores.len() as u64),
             ("stores_away", "Those that are away", away.count() as u64),
-            (
-                "disk_percent",
-                "The fullest disk",
-                percent.max().unwrap_or(0),
-            ),
-            (
-                "look",
-                "What defish status tells a person to do",
-                self.look.len() as u64,
-            ),
-        ] {
-            // Writing into a String cannot fail.
-            let _ = write!(
-                text,
+            ("disk_percent", "The fullest disk", fullest.unwrap_or(0)),
+            ("look", "What defish status tells a person to do", advice),
+        ];
+        let lines = gauges.map(|(name, help, value)| {
+            format!(
                 "# HELP defish_{name} {help}.\n# TYPE defish_{name} gauge\ndefish_{name} {value}\n"
-            );
-        }
-        text
+            )
+        });
+        lines.concat()
     }
+}
+
+/// The stores whose reports count. What a store has reported before others missed it does not: it may have been cut off from all of them.
+fn witnesses(stores: &[Store]) -> Vec<&Store> {
+    let is_outdated = |store: &Store| {
+        let mut later = stores.iter().filter(|it| it.heard > store.heard);
+        later.any(|it| it.missing.contains(&store.id))
+    };
+    stores.iter().filter(|it| !is_outdated(it)).collect()
+}
+
+/// Whether most of the other witnesses miss a store. So two that cannot reach each other, and can be reached by the rest, are not away.
+fn is_away(store: u64, witnesses: &[&Store]) -> bool {
+    let others = || witnesses.iter().filter(|it| it.id != store);
+    2 * others().filter(|it| it.missing.contains(&store)).count() > others().count()
 }
 
 impl StoreHealth {
     /// Nobody needs it any more.
     pub fn has_left(&self) -> bool {
         self.is_leaving && self.copies == 0
+    }
+
+    /// What a person should do about this store.
+    fn advice(&self) -> Option<String> {
+        let node = &self.node;
+        let advice = if self.is_away {
+            format!("{node} does not answer: start it. If it is gone for good: defish leave {node}")
+        } else {
+            format!(
+                "the disk of {node} is nearly full: from {FULL_FOR_REPAIR} % on it takes no copies of other nodes, and from \
+                 {FULL_FOR_UPLOADS} % on no new files. Delete files, or add a node"
+            )
+        };
+        let is_unwell = self.is_away || self.disk_percent >= FULL_FOR_REPAIR;
+        (is_unwell && !self.has_left()).then_some(advice)
     }
 }
 

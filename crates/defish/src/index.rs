@@ -1,18 +1,17 @@
 //! Asks and changes the index of files, which is in the log: as any other client, through the `raft` of this node.
 
-use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::net::SocketAddr;
+use std::ops::Range;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use defish_core::Defish;
 use defish_core::limits::TICKETS;
 use defish_core::model::{
-    Ask, Command, Found, Given, Holder, Ids, Nothing, Order, Path, Query, Refusal, Store, Stores,
-    Why,
+    Ask, Command, Found, Given, Holder, Ids, Order, Parts, Path, Query, Refusal, Store, Stores, Why,
 };
-use raft_client::{Client, ClientError, Credentials, connect};
+use raft_client::{Client, ClientError, Credentials, Options, connect, parse_endpoints};
 use state_machine_sdk::Outcome;
 use state_machine_sdk::stored::{Program as _, Reader};
 use tokio::sync::{mpsc, oneshot};
@@ -21,6 +20,9 @@ use wire::raft::raft_client::RaftClient;
 use wire::raft::{QueryRequest, ResultKind};
 
 use crate::locked;
+
+/// How long one call to the index may take.
+const CALL_DEADLINE: Duration = Duration::from_secs(10);
 
 /// How long an entry is repeated whose outcome is not known.
 const DOUBT_DEADLINE: Duration = Duration::from_secs(30);
@@ -54,55 +56,40 @@ pub enum IndexError {
     Refused(Refusal),
     /// No answer, and nothing was changed.
     #[error(transparent)]
-    NoAnswer(ClientError),
+    NoAnswer(#[from] ClientError),
     /// Nobody knows whether it was done.
     #[error("whether it was done is not known: {0}. Look before you repeat it")]
     Unknown(String),
 }
 
 impl IndexError {
-    /// Why the index has refused, if it has.
-    pub fn why(&self) -> Option<Why> {
-        match self {
-            IndexError::Refused(refusal) => Some(refusal.why()),
-            _ => None,
-        }
+    /// Whether the index has refused for this reason.
+    pub fn is(&self, why: Why) -> bool {
+        matches!(self, IndexError::Refused(refusal) if refusal.why() == why)
     }
 }
 
-/// See the module.
-#[derive(Clone)]
-pub struct Index(Arc<Shared>);
-
-struct Shared {
-    /// Each call is made by a clone.
-    client: Mutex<Client>,
-    /// The store beside this gateway, which the log knows as the owner of the tickets.
-    owner: Holder,
-    near: Option<Near>,
-    tickets: Mutex<VecDeque<(u64, Instant)>>,
-    /// Held while one caller asks for more.
-    more_tickets: tokio::sync::Mutex<()>,
-    stores: Mutex<Option<(Instant, Arc<Vec<Store>>)>>,
-}
+/// An answer of the index, or why there is none.
+pub type IndexResult<T = Given> = Result<T, IndexError>;
 
 /// The state of this node, which is in this process.
-pub struct Near {
+pub struct LocalState {
     state: Reader,
     waiting: mpsc::Sender<oneshot::Sender<()>>,
 }
 
-impl Near {
+impl LocalState {
     /// `raft` is where that of this node listens.
-    pub fn new(state: Reader, credentials: Credentials, raft: SocketAddr) -> Near {
+    pub fn new(state: Reader, credentials: Credentials, raft: SocketAddr) -> LocalState {
         let (waiting, callers) = mpsc::channel(CONFIRMED_AT_ONCE);
-        tokio::spawn(confirm(credentials, raft, callers));
-        Near { state, waiting }
+        tokio::spawn(confirm_reads(credentials, raft, callers));
+        LocalState { state, waiting }
     }
 
-    fn read(&self, query: &[u8]) -> Result<Given, IndexError> {
-        match self.state.read(|keys| Defish.query(keys, query)) {
-            Ok(Outcome::Ok(answer)) => open(ResultKind::Ok, &answer),
+    fn query(&self, ask: Ask) -> IndexResult {
+        let query = Query::bytes(ask);
+        match self.state.read(|keys| Defish.query(keys, &query)) {
+            Ok(Outcome::Ok(answer)) => decode(ResultKind::Ok, &answer),
             Ok(_) => Err(refused("this node does not know its own question")),
             Err(error) => Err(IndexError::Unknown(error.to_string())),
         }
@@ -115,8 +102,10 @@ impl Near {
     }
 }
 
-/// Has the state brought up to date, once for all who wait. Whoever is dropped without an answer asks other nodes.
-async fn confirm(
+/// Makes reads of this node's own state linearizable. For all callers that wait, it sends one empty linearizable query to the `raft` of
+/// this node, which answers only when the state has all that was acknowledged before. Then it wakes them. If that fails, it drops them,
+/// and they ask other nodes.
+async fn confirm_reads(
     credentials: Credentials,
     raft: SocketAddr,
     mut waiting: mpsc::Receiver<oneshot::Sender<()>>,
@@ -127,198 +116,182 @@ async fn confirm(
             let opened = connect(&credentials, raft, CONFIRMATION_DEADLINE).await;
             connection = opened.ok().map(RaftClient::new);
         }
-        if let Some(raft) = &mut connection {
-            // A node answers any question when it has executed all that was acknowledged before.
-            let request = QueryRequest {
-                query: Query::bytes(Ask::Parts(Ids::default())).into(),
-                timeout_ms: u32::try_from(CONFIRMATION_DEADLINE.as_millis()).unwrap_or(0),
-                ..QueryRequest::default()
-            };
-            match timeout(CONFIRMATION_DEADLINE, raft.query(request)).await {
-                Ok(Ok(_)) => callers.drain(..).for_each(|caller| {
-                    // Who does not wait any more needs no answer.
-                    let _ = caller.send(());
-                }),
-                _ => connection = None,
-            }
+        let request = QueryRequest {
+            query: Query::bytes(Ask::Parts(Ids::default())).into(),
+            timeout_ms: CONFIRMATION_DEADLINE.as_millis() as u32,
+            ..QueryRequest::default()
+        };
+        if let Some(raft) = &mut connection
+            && let Ok(Ok(_)) = timeout(CONFIRMATION_DEADLINE, raft.query(request)).await
+        {
+            // Who does not wait any more needs no answer.
+            callers.drain(..).for_each(|it| _ = it.send(()));
+        } else {
+            connection = None;
+            callers.clear();
         }
-        callers.clear();
     }
 }
 
-impl Index {
-    /// For one gateway. `owner` is the store beside it, or nobody.
-    pub fn new(client: Client, owner: Holder, near: Option<Near>) -> Index {
-        Index(Arc::new(Shared {
+/// A client of the log at these nodes.
+///
+/// # Errors
+/// When `endpoints` are no addresses.
+pub fn raft_client(endpoints: &str, credentials: Credentials) -> Result<Client, ClientError> {
+    Ok(Client::new(Options {
+        endpoints: parse_endpoints(endpoints)?,
+        timeout: CALL_DEADLINE,
+        credentials,
+    }))
+}
+
+/// See the module. All its functions fail with an [`IndexError`].
+pub struct IndexClient {
+    /// Each call is made by a clone.
+    client: Mutex<Client>,
+    /// The store in whose name tickets are opened. It must be set before the first one is needed.
+    pub owner: Holder,
+    /// The command line has none.
+    local: Option<LocalState>,
+    /// Tickets that nobody has taken, and when they were opened.
+    tickets: Mutex<Option<(Range<u64>, Instant)>>,
+    /// Held while one caller asks for more.
+    more_tickets: tokio::sync::Mutex<()>,
+    stores: Mutex<Option<(Instant, Arc<Vec<Store>>)>>,
+}
+
+impl IndexClient {
+    pub fn new(client: Client, local: Option<LocalState>) -> IndexClient {
+        IndexClient {
             client: Mutex::new(client),
-            owner,
-            near,
+            owner: Holder::default(),
+            local,
             tickets: Mutex::default(),
             more_tickets: tokio::sync::Mutex::default(),
             stores: Mutex::default(),
-        }))
+        }
     }
 
-    fn client(&self) -> Client {
-        locked(&self.0.client).clone()
-    }
-
-    /// Asks for the state after everything that was acknowledged before.
-    ///
-    /// # Errors
-    /// See [`IndexError`].
-    pub async fn ask<T: TryFrom<Given>>(&self, ask: Ask) -> Result<T, IndexError> {
-        let near = self.0.near.as_ref();
-        let is_confirmed = match near {
-            Some(near) => near.is_confirmed().await,
-            None => false,
-        };
-        self.query(ask, near.filter(|_| is_confirmed), false).await
+    /// A linearizable query: it sees everything that was acknowledged before.
+    pub async fn query<T: TryFrom<Given>>(&self, ask: Ask) -> IndexResult<T> {
+        expect_kind(match &self.local {
+            Some(local) if local.is_confirmed().await => local.query(ask)?,
+            _ => self.query_raft(ask, false).await?,
+        })
     }
 
     /// Asks for the state of this node, which may be a moment old.
-    ///
-    /// # Errors
-    /// See [`IndexError`].
-    pub async fn glance<T: TryFrom<Given>>(&self, ask: Ask) -> Result<T, IndexError> {
-        self.query(ask, self.0.near.as_ref(), true).await
+    pub async fn query_stale<T: TryFrom<Given>>(&self, ask: Ask) -> IndexResult<T> {
+        expect_kind(match &self.local {
+            Some(local) => local.query(ask)?,
+            None => self.query_raft(ask, true).await?,
+        })
     }
 
-    async fn query<T: TryFrom<Given>>(
-        &self,
-        ask: Ask,
-        near: Option<&Near>,
-        stale: bool,
-    ) -> Result<T, IndexError> {
-        let query = Query::bytes(ask);
-        let given = if let Some(near) = near {
-            near.read(&query)?
-        } else {
-            let reply = self.client().query(query.into(), stale).await;
-            let reply = reply.map_err(IndexError::NoAnswer)?;
-            open(reply.kind(), &reply.data)?
-        };
-        of_kind(given)
+    async fn query_raft(&self, ask: Ask, is_stale: bool) -> IndexResult {
+        let mut client = locked(&self.client).clone();
+        let reply = client.query(Query::bytes(ask).into(), is_stale).await?;
+        decode(reply.kind(), &reply.data)
     }
 
-    /// Appends a command that may run twice.
-    ///
-    /// # Errors
-    /// See [`IndexError`].
-    pub async fn order(&self, order: Order) -> Result<Given, IndexError> {
-        self.append(0, order).await
+    /// Appends a command that does no harm if it runs twice.
+    pub async fn append(&self, order: Order) -> IndexResult {
+        self.put_entry(0, order).await
+    }
+
+    /// Appends a command that must run only once, with a new ticket.
+    pub async fn append_once(self: &Arc<Self>, order: Order) -> IndexResult {
+        self.use_ticket(self.ticket().await?, order).await
     }
 
     /// Appends a command that uses up a ticket. An entry whose outcome is unknown is sent again: the ticket makes sure that it runs
     /// once. If that does not help, the ticket is closed, so that the entry cannot change what others write later.
-    ///
-    /// # Errors
-    /// See [`IndexError`].
-    pub async fn use_ticket(&self, ticket: u64, order: Order) -> Result<Given, IndexError> {
-        let answer = until_known(DOUBT_DEADLINE, false, || self.append(ticket, order.clone()));
-        let answer = answer.await;
+    pub async fn use_ticket(self: &Arc<Self>, ticket: u64, order: Order) -> IndexResult {
+        let send = || self.put_entry(ticket, order.clone());
+        let answer = until_known(DOUBT_DEADLINE, false, send).await;
         if let Err(IndexError::Unknown(_)) = answer {
             let index = self.clone();
             tokio::spawn(async move {
-                let close = || index.append(ticket, Order::CloseTicket(Nothing {}));
+                let close = || index.put_entry(ticket, Order::CloseTicket(()));
                 until_known(CLOSING_DEADLINE, true, close).await
             });
         }
         answer
     }
 
-    /// Appends a command that must run once, and needs no ticket of its own before.
-    ///
-    /// # Errors
-    /// See [`IndexError`].
-    pub async fn change<T: TryFrom<Given>>(&self, order: Order) -> Result<T, IndexError> {
-        let ticket = self.ticket().await?;
-        of_kind(self.use_ticket(ticket, order).await?)
-    }
-
-    async fn append(&self, ticket: u64, order: Order) -> Result<Given, IndexError> {
-        let entry = Command::entry(ticket, order);
-        match self.client().put_entry(entry.into()).await {
-            Ok(reply) if reply.kind() == ResultKind::AlreadyApplied => Err(IndexError::Unknown(
-                "its answer is no longer kept".to_owned(),
-            )),
-            Ok(reply) => open(reply.kind(), &reply.data),
+    async fn put_entry(&self, ticket: u64, order: Order) -> IndexResult {
+        let mut client = locked(&self.client).clone();
+        match client.put_entry(Command::entry(ticket, order).into()).await {
+            Ok(reply) if reply.kind() == ResultKind::AlreadyApplied => {
+                Err(IndexError::Unknown("its answer is no longer kept".into()))
+            }
+            Ok(reply) => decode(reply.kind(), &reply.data),
             Err(ClientError::OutcomeUnknown(reason)) => Err(IndexError::Unknown(reason)),
-            Err(error) => Err(IndexError::NoAnswer(error)),
+            Err(error) => Err(error.into()),
         }
     }
 
     /// The right to make one file, part or upload, whose id it becomes. Nobody has used it.
-    ///
-    /// # Errors
-    /// See [`IndexError`].
-    pub async fn ticket(&self) -> Result<u64, IndexError> {
+    pub async fn ticket(&self) -> IndexResult<u64> {
         if let Some(ticket) = self.kept_ticket() {
             return Ok(ticket);
         }
-        let _asking = self.0.more_tickets.lock().await;
+        let _asking = self.more_tickets.lock().await;
         if let Some(ticket) = self.kept_ticket() {
             return Ok(ticket);
         }
         let opened = Instant::now();
-        let given = self.order(Order::OpenTickets(self.0.owner)).await?;
-        let first: u64 = of_kind(given)?;
-        let new = (first + 1..first + TICKETS).map(|id| (id, opened));
-        locked(&self.0.tickets).extend(new);
+        let first: u64 = expect_kind(self.append(Order::OpenTickets(self.owner)).await?)?;
+        *locked(&self.tickets) = Some((first + 1..first + TICKETS, opened));
         Ok(first)
     }
 
     fn kept_ticket(&self) -> Option<u64> {
-        let mut tickets = locked(&self.0.tickets);
-        tickets.retain(|(_, opened)| opened.elapsed() < TICKET_KEPT);
-        tickets.pop_front().map(|(ticket, _)| ticket)
+        let mut kept = locked(&self.tickets);
+        let (tickets, opened) = kept.as_mut()?;
+        tickets.next().filter(|_| opened.elapsed() < TICKET_KEPT)
     }
 
     /// Renews a ticket now and then, as long as somebody waits for this: beside a long upload.
     pub async fn renew(&self, ticket: u64) -> Infallible {
         loop {
             tokio::time::sleep(RENEWAL).await;
-            let ids = vec![ticket];
-            if let Err(error) = self.order(Order::RenewTickets(Ids { ids })).await {
+            if let Err(error) = self.append(Order::RenewTicket(ticket)).await {
                 tracing::warn!("the ticket of an upload was not renewed: {error}");
             }
         }
     }
 
-    /// What is at a path, with everything that was acknowledged before.
-    ///
-    /// # Errors
-    /// See [`IndexError`]: there may be no such bucket.
-    pub async fn find(&self, bucket: &str, key: &str) -> Result<Found, IndexError> {
-        self.ask(Ask::Find(Path::new(bucket, 0, key))).await
+    /// What is at a path, with everything that was acknowledged before. It is refused if there is no such bucket.
+    pub async fn find(&self, bucket: &str, key: &str) -> IndexResult<Found> {
+        self.query(Ask::Find(Path::new(bucket, key))).await
+    }
+
+    /// The records of parts, with everything that was acknowledged before.
+    pub async fn parts(&self, ids: Vec<u64>) -> IndexResult<Parts> {
+        self.query(Ask::Parts(Ids { ids })).await
     }
 
     /// All stores, as they were a moment ago.
-    ///
-    /// # Errors
-    /// See [`IndexError`].
-    pub async fn stores(&self) -> Result<Arc<Vec<Store>>, IndexError> {
-        if let Some((asked, stores)) = &*locked(&self.0.stores)
+    pub async fn stores(&self) -> IndexResult<Arc<Vec<Store>>> {
+        if let Some((asked, stores)) = &*locked(&self.stores)
             && asked.elapsed() < STORES_KEPT
         {
             return Ok(stores.clone());
         }
-        let found: Stores = self.glance(Ask::Stores(Nothing {})).await?;
-        let stores = Arc::new(found.stores);
-        *locked(&self.0.stores) = Some((Instant::now(), stores.clone()));
+        let stores = Arc::new(self.query_stale::<Stores>(Ask::Stores(())).await?.stores);
+        *locked(&self.stores) = Some((Instant::now(), stores.clone()));
         Ok(stores)
     }
 }
 
-/// Sends an entry until its outcome is known, or for so long. `in_doubt`: an earlier one may be on its way.
-async fn until_known<F>(
+/// Calls `send`, which appends an entry, again and again until it is known whether the entry was executed, or until `patience` has passed.
+/// `in_doubt`: an earlier attempt may still get into the log, so that a failure of a later one proves nothing.
+async fn until_known<F: Future<Output = IndexResult>>(
     patience: Duration,
     mut in_doubt: bool,
     send: impl Fn() -> F,
-) -> Result<Given, IndexError>
-where
-    F: Future<Output = Result<Given, IndexError>>,
-{
+) -> IndexResult {
     let begun = Instant::now();
     loop {
         let reason = match send().await {
@@ -335,7 +308,7 @@ where
     }
 }
 
-fn open(kind: ResultKind, data: &[u8]) -> Result<Given, IndexError> {
+fn decode(kind: ResultKind, data: &[u8]) -> IndexResult {
     match kind {
         ResultKind::Ok => Given::open(data).map_err(IndexError::Refused),
         _ => Err(refused(&String::from_utf8_lossy(data))),
@@ -346,16 +319,13 @@ fn open(kind: ResultKind, data: &[u8]) -> Result<Given, IndexError> {
 ///
 /// # Errors
 /// It is of another one. That would be a mistake in the index.
-pub fn of_kind<T: TryFrom<Given>>(given: Given) -> Result<T, IndexError> {
+pub fn expect_kind<T: TryFrom<Given>>(given: Given) -> IndexResult<T> {
     let sentence = "the index gave an answer of another kind: run the same version on all nodes";
     given.try_into().map_err(|_| refused(sentence))
 }
 
 fn refused(sentence: &str) -> IndexError {
-    IndexError::Refused(Refusal {
-        why: Why::Other.into(),
-        sentence: sentence.to_owned(),
-    })
+    IndexError::Refused(Refusal::new(Why::Other, sentence))
 }
 
 #[cfg(test)]

@@ -2,16 +2,15 @@
 //!
 //! One program is the state machine of its node, a store for the bytes of files, a gateway for S3, and the command line.
 //!
-//! - [`node`] starts the store and the gateway: [`disk`] has the parts of files, and [`peers`] brings them from node to node.
-//! - [`s3`] answers clients. It asks and changes the [`index`], sends bytes to several stores ([`spreading`]), and reads them from
-//!   any ([`reading`]).
+//! - [`serve`] starts the store and the gateway, which share a [`node`]: [`disk`] has the parts of files, and [`peers`] brings them from node to node.
+//! - [`s3`] answers clients. It asks and changes the [`index`], sends bytes to several stores, and reads them from any
+//!   ([`reading`]).
 //! - [`keeping`] repairs, and deletes what nobody needs. [`health`] says how everything is.
 //! - [`secure`] says who speaks TLS.
 //! - [`verbs`] is the command line.
 
 mod disk;
 mod health;
-mod hex;
 mod index;
 mod keeping;
 mod node;
@@ -20,7 +19,6 @@ mod reading;
 mod s3;
 mod secure;
 mod serve;
-mod spreading;
 mod verbs;
 
 use std::io::{self, Write as _};
@@ -28,6 +26,7 @@ use std::process::ExitCode;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use anyhow::anyhow;
 use clap::Parser;
 use defish_core::keeper::Pace;
 
@@ -53,30 +52,31 @@ fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
+/// Bytes as hexadecimal digits.
+fn hex(bytes: impl AsRef<[u8]>) -> String {
+    hex_simd::encode_to_string(bytes, hex_simd::AsciiCase::Lower)
+}
+
 /// Pieces of files are taken by one thread and given back by another one.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
-    output::run(|| {
-        let CommandLine {
-            arguments,
-            replace_after,
-            verb,
-        } = CommandLine::parse();
-        let pace = replace_after.map(|it| Pace::replacing_after(Duration::from_secs(it)));
-        if let Some(verb) = verb {
-            return verbs::run(verb);
-        }
-        let config = arguments
-            .load()
-            .map_err(|errors| (FAILED, errors.to_string()))?;
-        if arguments.check_config {
-            // A reader that closes the output, such as `head`, is not an error.
-            let _ = writeln!(io::stdout(), "{}", config.describe());
-            return Ok(());
-        }
-        serve::run(config, pace.unwrap_or_default())
-            .map_err(|error| (FAILED, format!("[DEFISH] {error:#}")))
-    })
+    output::run(|| run(CommandLine::parse()).map_err(|error| (FAILED, format!("{error:#}"))))
+}
+
+/// Runs a verb of the command line, or, without one, serves this node.
+fn run(line: CommandLine) -> anyhow::Result<()> {
+    if let Some(verb) = line.verb {
+        return verbs::run(verb);
+    }
+    let config = line.arguments.load().map_err(|it| anyhow!("{it}"))?;
+    if line.arguments.check_config {
+        // A reader that closes the output, such as `head`, is not an error.
+        let _ = writeln!(io::stdout(), "{}", config.describe());
+        return Ok(());
+    }
+    let replace_after = line.replace_after.map(Duration::from_secs);
+    let pace = replace_after.map_or_else(Pace::default, Pace::replacing_after);
+    serve::run(config, pace).map_err(|error| anyhow!("[DEFISH] {error:#}"))
 }

@@ -13,6 +13,7 @@ use std::net::IpAddr;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use anyhow::Result;
 use config::Config;
 use wire::listen::Door;
 use wire::raft::NodeReference;
@@ -25,12 +26,13 @@ const PAUSE: Duration = Duration::from_secs(2);
 /// Where the certificate of the authority is, in the data directory: with this, clients of S3 verify that of a node.
 const AUTHORITY: &str = "files/authority.crt";
 
-/// What this node shows, and whom it hears.
+/// The certificate of this node, and whether it still hears plain text.
+#[derive(Default)]
 pub struct Security {
     /// Empty: the cluster is open.
     identity: OnceLock<Arc<Identity>>,
     /// Nobody is heard in plain text.
-    pub is_closed: bool,
+    pub is_tls_only: bool,
 }
 
 impl Security {
@@ -38,13 +40,10 @@ impl Security {
     ///
     /// # Errors
     /// They are damaged or missing: the sentence says what to do.
-    pub fn read(config: &Config, node: &NodeReference, ip: IpAddr) -> anyhow::Result<Security> {
-        let mut security = Security {
-            identity: OnceLock::new(),
-            is_closed: false,
-        };
-        security.take(config, node, ip)?;
-        security.is_closed = security.has_closed(config);
+    pub fn read(config: &Config, node: &NodeReference, ip: IpAddr) -> Result<Security> {
+        let mut security = Security::default();
+        security.load_certificate(config, node, ip)?;
+        security.is_tls_only = security.has_plain_text_ended(config);
         Ok(security)
     }
 
@@ -64,15 +63,16 @@ impl Security {
 
     /// How clients and stores call this port.
     pub fn scheme(&self) -> &'static str {
-        if self.is_closed { "https" } else { "http" }
+        if self.is_tls_only { "https" } else { "http" }
     }
 
-    fn has_closed(&self, config: &Config) -> bool {
+    fn has_plain_text_ended(&self, config: &Config) -> bool {
         self.identity().is_some() && !heard_plain_text(&config.data_dir)
     }
 
-    /// Takes the certificate that `raft` has got, or renewed.
-    fn take(&self, config: &Config, node: &NodeReference, ip: IpAddr) -> anyhow::Result<()> {
+    /// Makes a certificate for S3 from the secrets that `raft` keeps in the data directory; in an open cluster there are none. The first
+    /// one is taken into use, and later ones renew it when it has less than half of their time left.
+    fn load_certificate(&self, config: &Config, node: &NodeReference, ip: IpAddr) -> Result<()> {
         let Some(secrets) = Secrets::read(&config.data_dir, "")? else {
             return Ok(());
         };
@@ -80,40 +80,40 @@ impl Security {
         let names = [config.called_hosts(), vec![ip.to_string()]].concat();
         let newer = Arc::new(secrets.web_identity(id, &names)?);
         let Some(present) = self.identity() else {
+            // With this file, clients verify the node.
             std::fs::write(config.data_dir.join(AUTHORITY), secrets.authority())?;
             let _ = self.identity.set(newer);
             return Ok(());
         };
         // Somebody may have put the files of another cluster there.
-        let is_ours = present.fingerprint == newer.fingerprint;
-        if is_ours && present.left() <= newer.left() / 2 {
+        let is_same_authority = present.fingerprint == newer.fingerprint;
+        if is_same_authority && present.left() <= newer.left() / 2 {
             present.renew(&newer);
         }
         Ok(())
     }
 
-    /// Keeps the certificate good. If the cluster becomes secure, `door` speaks TLS, too.
+    /// Reads the files again and again, and so renews the certificate. If the cluster becomes secure, the port (`door`) speaks TLS, too.
     ///
     /// # Errors
-    /// Plain text has ended: the store must begin again.
-    pub async fn keep(
+    /// Plain text has ended: the process must begin again, to call other stores by TLS. Or the first certificate cannot be made.
+    pub async fn watch(
         &self,
         config: &Config,
         node: &NodeReference,
         ip: IpAddr,
         door: &Door,
-    ) -> anyhow::Result<()> {
+    ) -> Result<()> {
         loop {
             tokio::time::sleep(PAUSE).await;
-            let taken = self.take(config, node, ip);
-            let Some(identity) = self.identity() else {
-                taken?;
-                continue;
-            };
-            // Without the files, the certificate is as good as before.
-            door.secure(identity.clone());
+            let loaded = self.load_certificate(config, node, ip);
+            match self.identity() {
+                // An error does not count: without the files, the certificate is as good as before.
+                Some(identity) => door.secure(identity.clone()),
+                None => loaded?,
+            }
             anyhow::ensure!(
-                self.is_closed || !self.has_closed(config),
+                self.is_tls_only || !self.has_plain_text_ended(config),
                 "the cluster is secure from now on: the file store begins again, and hears only clients that call https://"
             );
         }
