@@ -11,12 +11,12 @@
 //! ```
 
 use std::collections::BTreeSet;
+use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write as _};
 use std::ops::RangeInclusive;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use std::sync::mpsc::{self, Receiver, Sender};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
@@ -24,7 +24,7 @@ use std::time::{Duration, SystemTime};
 use anyhow::Context as _;
 use bytes::Bytes;
 use defish_core::keeper::OnDisk;
-use defish_core::limits::{FULL_FOR_UPLOADS, has_room};
+use defish_core::limits::{BLOCK_BYTES, FULL_FOR_UPLOADS, has_room};
 use futures_util::{Stream, StreamExt as _};
 use prost::Message as _;
 use rustix::buffer::spare_capacity;
@@ -33,14 +33,10 @@ use rustix::io::pread;
 use tokio::sync::oneshot;
 use tokio::task::spawn_blocking;
 
-use crate::hex::bytes;
-use crate::locked;
+use crate::{hex, locked};
 
-/// Each piece of a part of this size has a checksum of its own.
-pub const BLOCK_BYTES: u64 = 1 << 20;
-
-/// The largest label. A part of 5 GiB has 20 KiB of checksums, and a name has 1 KiB.
-const LABEL_BYTES_MAX: usize = 64 << 10;
+/// The largest label, with its length, its checksum and the [`ENDING`]. A part of 5 GiB has 20 KiB of checksums, and a name has 1 KiB.
+const LABEL_BYTES_MAX: usize = (64 << 10) + 4 + 4 + ENDING.len();
 
 /// So many parts can wait for the keeper's next look. It finds the others when it goes through the whole disk.
 const ARRIVED_MAX: usize = 100_000;
@@ -57,9 +53,6 @@ const SYNCED_ALONE: usize = 3;
 
 /// How every file of a part ends, after the length of the label and its checksum.
 const ENDING: &[u8; 8] = b"defish1\n";
-
-/// The length and the checksum of the label, and the ending.
-const FOOT_BYTES: usize = 4 + 4 + ENDING.len();
 
 /// What the end of a part's file says about it.
 #[derive(Clone, PartialEq, prost::Message)]
@@ -120,8 +113,7 @@ impl Label {
 
     /// Reads what [`Label::ending`] has written.
     pub fn read(ending: &[u8]) -> Option<Label> {
-        let (label, begin) = Label::at_end_of(ending)?;
-        (begin == 0).then_some(label)
+        Label::at_end_of(ending).and_then(|(label, begin)| (begin == 0).then_some(label))
     }
 
     /// Reads the label at the end of `bytes`, and says where it begins. `None`: there is no whole one.
@@ -154,82 +146,61 @@ pub enum NotStored {
 }
 
 /// The folder of a store. Its functions wait for the disk.
-#[derive(Debug)]
 pub struct Disk {
     folder: PathBuf,
     /// Who this store is.
     pub id: u64,
     /// The cluster to whose log the parts belong, as the mark names it; empty: none yet.
     pub cluster: Vec<u8>,
-    /// To the thread that stores parts.
-    whole: Sender<(Arriving, Vec<Bytes>, Caller)>,
+    /// To the thread that stores parts which have come whole, with their last pieces.
+    to_store: Sender<(Arriving, Vec<Bytes>, Caller)>,
     /// The ids of all parts whose names are synced.
     ids: Mutex<BTreeSet<u64>>,
     /// Those that have come since somebody asked.
     arrived: Mutex<Vec<u64>>,
-    arrivals: AtomicU64,
     /// Locked while this process has the folder.
     _locked: File,
 }
 
 impl Disk {
-    /// Opens the folder, or makes it with a new mark. Parts that were arriving when the process ended are removed.
+    /// Opens and locks the folder of a store, or makes a new one, and starts the thread that stores parts. The file `mark` in the folder
+    /// has the id of the store, and after a space that of its cluster. Parts that were arriving when the process ended are removed.
     ///
     /// # Errors
     /// When the disk fails, or another process has the folder.
     pub fn open(folder: &Path) -> anyhow::Result<Disk> {
-        let named = || folder.display().to_string();
-        Self::prepare(folder).with_context(|| format!("cannot use the folder {}", named()))?;
-        let marked = File::open(folder.join("mark")).with_context(named)?;
-        flock(&marked, FlockOperation::NonBlockingLockExclusive)
-            .with_context(|| format!("another process has the folder {}", named()))?;
-        let mark = fs::read_to_string(folder.join("mark")).with_context(named)?;
+        let name = || folder.display().to_string();
+        prepare(folder).with_context(|| format!("cannot use the folder {}", name()))?;
+        let mark_file = File::open(folder.join("mark")).with_context(name)?;
+        flock(&mark_file, FlockOperation::NonBlockingLockExclusive)
+            .with_context(|| format!("another process has the folder {}", name()))?;
+        let mark = io::read_to_string(&mark_file).with_context(name)?;
         let (id, cluster) = mark.trim().split_once(' ').unwrap_or((mark.trim(), ""));
         let id = u64::from_str_radix(id, 16);
-        let id = id.with_context(|| format!("{}/mark is no mark of a store", named()))?;
-        for arriving in fs::read_dir(folder.join("incoming")).with_context(named)? {
-            fs::remove_file(arriving?.path()).with_context(named)?;
+        let id = id.with_context(|| format!("{}/mark is no mark of a store", name()))?;
+        for unfinished in fs::read_dir(folder.join("incoming")).with_context(name)? {
+            fs::remove_file(unfinished?.path()).with_context(name)?;
         }
-        let (whole, arriving) = mpsc::channel();
-        let parts = File::open(folder.join("parts")).with_context(named)?;
-        std::thread::spawn(move || store_all(&parts, &arriving));
+        let (to_store, arriving) = mpsc::channel();
+        let parts_folder = File::open(folder.join("parts")).with_context(name)?;
+        std::thread::spawn(move || store_all(&parts_folder, &arriving));
         Ok(Disk {
             folder: folder.to_owned(),
             id,
-            cluster: bytes(cluster).unwrap_or_default(),
-            ids: Mutex::new(list(&folder.join("parts")).with_context(named)?),
+            cluster: hex_simd::decode_to_vec(cluster).unwrap_or_default(),
+            ids: Mutex::new(ids_in(&folder.join("parts")).with_context(name)?),
             arrived: Mutex::default(),
-            arrivals: AtomicU64::new(0),
-            whole,
-            _locked: marked,
+            to_store,
+            _locked: mark_file,
         })
-    }
-
-    /// Makes what is missing. Parts without a mark may be of any time: they go aside, and the store begins empty.
-    fn prepare(folder: &Path) -> io::Result<()> {
-        for name in ["incoming", "aside", "parts"] {
-            fs::create_dir_all(folder.join(name))?;
-        }
-        if !fs::exists(folder.join("mark"))? {
-            for part in fs::read_dir(folder.join("parts"))? {
-                let part = part?;
-                fs::rename(part.path(), folder.join("aside").join(part.file_name()))?;
-            }
-            write_mark(folder, rand::random_range(1..=u64::MAX), "")?;
-        }
-        File::open(folder)?.sync_all()?;
-        match folder.parent() {
-            Some(parent) => File::open(parent)?.sync_all(),
-            None => Ok(()),
-        }
     }
 
     /// From now on the parts belong to this cluster. That counts from the next start on.
     ///
     /// # Errors
     /// When the disk fails.
-    pub fn enter_cluster(&self, cluster: &str) -> io::Result<()> {
-        write_mark(&self.folder, self.id, cluster)?;
+    pub fn enter_cluster(&self, cluster: &[u8]) -> io::Result<()> {
+        write_mark(&self.folder, self.id, &hex(cluster))?;
         File::open(&self.folder)?.sync_all()
     }
 
@@ -249,55 +220,55 @@ impl Disk {
         spawn_blocking(move || work(&disk)).await?
     }
 
-    /// Stores a part whose pieces come over a connection or from this process, its label last.
+    /// Stores a part of `size` bytes, which come in pieces, followed by their [`Label`]. When this returns, the part is checked and synced.
+    ///
+    /// A large part is written while it comes. A small one is kept in memory, and the storing thread writes it together with others.
     ///
     /// # Errors
     /// See [`NotStored`]: then nothing of it stays.
-    pub async fn take<E>(
+    pub async fn store<E>(
         self: &Arc<Disk>,
         id: u64,
         size: u64,
         pieces: impl Stream<Item = Result<Bytes, E>>,
     ) -> Result<(), NotStored> {
-        let mut pieces = std::pin::pin!(pieces);
-        let mut part = self.receive(id, size);
-        loop {
-            let (mut waiting, mut bytes, mut is_over) = (Vec::new(), 0, false);
-            while bytes < WRITE_BYTES && !is_over {
-                match pieces.next().await {
-                    Some(Ok(piece)) => {
-                        bytes += piece.len();
-                        waiting.push(piece);
-                    }
-                    Some(Err(_)) => return Err(NotStored::NotWhole),
-                    None => is_over = true,
-                }
-            }
-            if is_over && part.file.is_none() {
-                return part.store(waiting).await;
-            }
-            let written = spawn_blocking(move || {
-                part.write(&waiting)?;
-                if is_over {
-                    // Small parts need not wait for that.
-                    part.sync();
-                }
-                Ok::<_, NotStored>(part)
-            });
-            part = written.await.map_err(io::Error::from)??;
-            if is_over {
-                return part.store(Vec::new()).await;
+        let (mut part, mut pieces) = (self.receive(id, size), std::pin::pin!(pieces));
+        let (mut unwritten, mut unwritten_bytes) = (Vec::new(), 0);
+        while let Some(piece) = pieces.next().await {
+            let piece = piece.map_err(|_| NotStored::NotWhole)?;
+            unwritten_bytes += piece.len();
+            unwritten.push(piece);
+            if unwritten_bytes >= WRITE_BYTES {
+                let written = spawn_blocking(move || part.write(&unwritten).map(|()| part));
+                part = written.await.map_err(io::Error::from)??;
+                (unwritten, unwritten_bytes) = (Vec::new(), 0);
             }
         }
+        if part.file.is_some() {
+            // A large part is synced here, so that small ones need not wait for that in the storing thread.
+            let last = std::mem::take(&mut unwritten);
+            let synced = spawn_blocking(move || {
+                part.write(&last)?;
+                part.sync();
+                Ok::<_, NotStored>(part)
+            });
+            part = synced.await.map_err(io::Error::from)??;
+        }
+        let (caller, answer) = oneshot::channel();
+        // If the thread has ended, there is no answer either.
+        let _ = self.to_store.send((part, unwritten, caller));
+        answer.await.map_err(io::Error::other)?
     }
 
+    /// Each attempt has a temporary file of its own.
     fn receive(self: &Arc<Disk>, id: u64, size: u64) -> Arriving {
-        let arrival = self.arrivals.fetch_add(1, SeqCst);
         Arriving {
             disk: self.clone(),
             id,
             size,
-            path: self.folder.join("incoming").join(arrival.to_string()),
+            path: self
+                .folder
+                .join(format!("incoming/{}", rand::random::<u128>())),
             file: None,
             counted: Label::default(),
             unsynced: 0,
@@ -305,7 +276,7 @@ impl Disk {
         }
     }
 
-    /// Reads some bytes of a part. The caller checks them: he has the checksums from the log.
+    /// Reads some bytes of a part. The caller checks them: it has the checksums from the log.
     ///
     /// # Errors
     /// [`ErrorKind::NotFound`] when there is no such part, [`ErrorKind::UnexpectedEof`] when it is too short.
@@ -353,7 +324,7 @@ impl Disk {
     /// # Errors
     /// See [`label_of`].
     pub fn label(&self, id: u64) -> io::Result<Label> {
-        label_of(&File::open(self.path(id))?)
+        label_of(&self.path(id))
     }
 
     /// Removes a part; that there is none is fine.
@@ -390,8 +361,26 @@ impl Disk {
     }
 }
 
-/// Whether this system tells if a sync of the whole disk has failed.
-fn tells(release: &str) -> bool {
+/// Makes what is missing of the folder of a store, and syncs it. The file `mark` says which store the folder is. Parts that are there
+/// without it may be of any time: they go to `aside`, and the store begins empty, with a new id.
+fn prepare(folder: &Path) -> io::Result<()> {
+    for name in ["incoming", "aside", "parts"] {
+        fs::create_dir_all(folder.join(name))?;
+    }
+    if !fs::exists(folder.join("mark"))? {
+        for part in fs::read_dir(folder.join("parts"))? {
+            let part = part?;
+            fs::rename(part.path(), folder.join("aside").join(part.file_name()))?;
+        }
+        write_mark(folder, rand::random_range(1..=u64::MAX), "")?;
+    }
+    // The folder itself may be new, so its parent is synced, too.
+    let mut folders = folder.ancestors().take(2);
+    folders.try_for_each(|folder| File::open(folder)?.sync_all())
+}
+
+/// Whether this release of Linux reports it when a sync of the whole disk has failed.
+fn reports_sync_errors(release: &str) -> bool {
     // Linux does since 5.8.
     let mut numbers = release.split('.').map(|it| it.parse().unwrap_or(0));
     (numbers.next(), numbers.next()) >= (Some(5), Some(8))
@@ -406,35 +395,34 @@ fn write_mark(folder: &Path, id: u64, cluster: &str) -> io::Result<()> {
     fs::rename(new, folder.join("mark"))
 }
 
+/// The id of the part that has a file with this name.
+pub fn id_of(name: &OsStr) -> Option<u64> {
+    u64::from_str_radix(name.to_str()?, 16).ok()
+}
+
 /// The ids of all parts in a folder. What a person has put there is left alone.
-fn list(folder: &Path) -> io::Result<BTreeSet<u64>> {
-    let names = fs::read_dir(folder)?.map(|part| Ok(part?.file_name()));
-    let names: Vec<_> = names.collect::<io::Result<_>>()?;
-    let ids = names
-        .iter()
-        .filter_map(|it| u64::from_str_radix(it.to_str()?, 16).ok());
-    Ok(ids.collect())
+fn ids_in(folder: &Path) -> io::Result<BTreeSet<u64>> {
+    let ids = fs::read_dir(folder)?.map(|file| Ok(id_of(&file?.file_name())));
+    ids.filter_map(Result::transpose).collect()
 }
 
 /// Reads the label of a part's file, and nothing else.
 ///
 /// # Errors
 /// When the file cannot be read, or has no whole label.
-pub fn label_of(file: &File) -> io::Result<Label> {
+pub fn label_of(path: &Path) -> io::Result<Label> {
+    let file = File::open(path)?;
     let length = file.metadata()?.len();
-    let most = (LABEL_BYTES_MAX + FOOT_BYTES) as u64;
-    let mut end = vec![0; usize::try_from(length.min(most)).unwrap_or(0)];
-    let from = length - end.len() as u64;
+    let from = length.saturating_sub(LABEL_BYTES_MAX as u64);
+    let mut end = vec![0; (length - from) as usize];
     file.read_exact_at(&mut end, from)?;
-    let (label, begin) = Label::at_end_of(&end).ok_or(ErrorKind::InvalidData)?;
-    match from + begin as u64 == label.size {
-        true => Ok(label),
-        false => Err(ErrorKind::InvalidData.into()),
+    match Label::at_end_of(&end) {
+        Some((label, begin)) if from + begin as u64 == label.size => Ok(label),
+        _ => Err(ErrorKind::InvalidData.into()),
     }
 }
 
 /// A part that is arriving. If it is dropped before it is stored, nothing of it stays.
-#[derive(Debug)]
 struct Arriving {
     disk: Arc<Disk>,
     id: u64,
@@ -451,29 +439,30 @@ struct Arriving {
 }
 
 impl Arriving {
-    /// Writes the next bytes: those of the part, and then its label. Uploads stop before the disk is full: what is left is for the log, so
-    /// that files can still be deleted.
+    /// Appends the next pieces to the temporary file, which the first of them makes. The first `size` bytes are the part's own: their
+    /// checksums are computed. What follows is its label, and is kept in `ending`, for the comparison with these.
     fn write(&mut self, pieces: &[Bytes]) -> Result<(), NotStored> {
         if self.file.is_none() {
+            // Uploads stop before the disk is full: what is left is for the log, so that files can still be deleted.
             let (bytes, free) = self.disk.room()?;
             if !has_room(bytes, free.saturating_sub(self.size), FULL_FOR_UPLOADS) {
                 return Err(io::Error::from(ErrorKind::StorageFull).into());
             }
         }
-        for bytes in pieces {
-            let left = (self.size - self.counted.size) as usize;
-            let (own, ending) = bytes.split_at(left.min(bytes.len()));
+        for piece in pieces {
+            let own_bytes_left = (self.size - self.counted.size) as usize;
+            let (own, of_label) = piece.split_at(own_bytes_left.min(piece.len()));
             self.counted.add(own);
-            self.ending.extend(ending);
-            if self.ending.len() > LABEL_BYTES_MAX + FOOT_BYTES {
+            self.ending.extend(of_label);
+            if self.ending.len() > LABEL_BYTES_MAX {
                 return Err(NotStored::NotWhole);
             }
             let file = match &mut self.file {
                 Some(file) => file,
                 none => none.insert(File::create_new(&self.path)?),
             };
-            file.write_all(bytes)?;
-            self.unsynced += bytes.len();
+            file.write_all(piece)?;
+            self.unsynced += piece.len();
             if self.unsynced >= UNSYNCED_BYTES {
                 self.sync();
             }
@@ -483,27 +472,19 @@ impl Arriving {
 
     fn sync(&mut self) {
         self.unsynced = 0;
-        synced(self.file.as_ref().map_or(Ok(()), File::sync_all));
+        exit_unless_synced(self.file.as_ref().map_or(Ok(()), File::sync_all));
     }
 
+    /// Checks that all bytes have come, and that the label has their checksums.
     fn check(&self) -> Result<(), NotStored> {
-        let label = Label::read(&self.ending).ok_or(NotStored::NotWhole)?;
-        let is_whole = self.counted.size == self.size && label.is_of(self.size, &self.counted.sums);
-        match is_whole {
-            true => Ok(()),
-            false => Err(NotStored::NotWhole),
+        let (size, counted) = (self.size, &self.counted);
+        match Label::read(&self.ending) {
+            Some(label) if counted.size == size && label.is_of(size, &counted.sums) => Ok(()),
+            _ => Err(NotStored::NotWhole),
         }
     }
 
-    /// Writes the last bytes, checks the part, and gives it its name. When this returns, a power cut cannot take it away.
-    async fn store(self, last: Vec<Bytes>) -> Result<(), NotStored> {
-        let (stored, answer) = oneshot::channel();
-        let disk = self.disk.clone();
-        // If the thread has ended, there is no answer either.
-        let _ = disk.whole.send((self, last, stored));
-        answer.await.map_err(io::Error::other)?
-    }
-
+    /// Gives the file its name in `parts`, which must not exist.
     fn link(&self) -> Result<(), NotStored> {
         match fs::hard_link(&self.path, self.disk.path(self.id)) {
             Err(error) if error.kind() == ErrorKind::AlreadyExists => Err(NotStored::Exists),
@@ -511,12 +492,19 @@ impl Arriving {
         }
     }
 
-    fn arrived(&self) {
-        locked(&self.disk.ids).insert(self.id);
-        let mut arrived = locked(&self.disk.arrived);
-        if arrived.len() < ARRIVED_MAX {
-            arrived.push(self.id);
+    /// Tells the caller what has become of the part, and the keeper if it is stored.
+    fn finish(self, caller: Caller, result: Result<(), NotStored>) {
+        if result.is_ok() {
+            locked(&self.disk.ids).insert(self.id);
+            let mut arrived = locked(&self.disk.arrived);
+            if arrived.len() < ARRIVED_MAX {
+                arrived.push(self.id);
+            }
         }
+        // The temporary file goes first.
+        drop(self);
+        // Who does not wait any more needs no answer.
+        let _ = caller.send(result);
     }
 }
 
@@ -529,7 +517,7 @@ impl Drop for Arriving {
 
 /// Looks at what came of a sync. After a failure the system may have forgotten what it could not write, and the next attempt would
 /// say that all is well. So the process ends, and reads the disk again when it starts.
-fn synced(result: io::Result<()>) {
+fn exit_unless_synced(result: io::Result<()>) {
     if let Err(error) = result {
         output::complain(format_args!(
             "[DEFISH] the disk could not keep what was written: {error}. The parts that were arriving are not stored. This \
@@ -542,47 +530,42 @@ fn synced(result: io::Result<()>) {
 /// Who waits until a part is stored.
 type Caller = oneshot::Sender<Result<(), NotStored>>;
 
-/// Stores parts that have come whole, until the disk is closed. Those that come at the same time share what takes long: each round syncs the
-/// bytes of new parts, and the names of those of the round before.
-fn store_all(folder: &File, whole: &Receiver<(Arriving, Vec<Bytes>, Caller)>) {
+/// The thread that stores parts, until the disk is closed. `queue` brings each with its last pieces, and with who waits for it.
+///
+/// A part is safe after two syncs: its file is synced, then linked into `folder`, and then that folder is synced. Parts that come at the
+/// same time share these: each round syncs the files of the new parts, and the links of those of the round before.
+fn store_all(folder: &File, queue: &Receiver<(Arriving, Vec<Bytes>, Caller)>) {
     let release = fs::read_to_string("/proc/sys/kernel/osrelease");
-    let tells_of_errors = release.is_ok_and(|it| tells(&it));
-    let answer = |part: Arriving, caller: Caller, answer| {
-        // First, nothing else of it stays.
-        drop(part);
-        // Who does not wait any more needs no answer.
-        let _ = caller.send(answer);
-    };
-    let mut named: Vec<(Arriving, Caller)> = Vec::new();
+    let may_sync_whole_disk = release.is_ok_and(|it| reports_sync_errors(&it));
+    let mut linked: Vec<(Arriving, Caller)> = Vec::new();
     loop {
-        // With nothing to do, it waits.
-        let first = named.is_empty().then(|| whole.recv());
-        if matches!(first, Some(Err(_))) {
+        // It waits for a new part only if no link waits for its sync.
+        let awaited = linked.is_empty().then(|| queue.recv());
+        let Ok(awaited) = awaited.transpose() else {
             return;
-        }
+        };
         let mut written = Vec::new();
-        for (mut part, last, caller) in first.into_iter().flatten().chain(whole.try_iter()) {
-            match part.write(&last).and_then(|()| part.check()) {
+        for (mut part, last_pieces, caller) in awaited.into_iter().chain(queue.try_iter()) {
+            match part.write(&last_pieces).and_then(|()| part.check()) {
                 Ok(()) => written.push((part, caller)),
-                Err(error) => answer(part, caller, Err(error)),
+                failed => part.finish(caller, failed),
             }
         }
-        if written.len() + named.len() > SYNCED_ALONE && tells_of_errors {
-            synced(syncfs(folder).map_err(Into::into));
+        if written.len() + linked.len() > SYNCED_ALONE && may_sync_whole_disk {
+            exit_unless_synced(syncfs(folder).map_err(Into::into));
         } else {
             written.iter_mut().for_each(|(part, _)| part.sync());
-            if !named.is_empty() {
-                synced(folder.sync_all());
+            if !linked.is_empty() {
+                exit_unless_synced(folder.sync_all());
             }
         }
-        for (part, caller) in named.drain(..) {
-            part.arrived();
-            answer(part, caller, Ok(()));
+        for (part, caller) in linked.drain(..) {
+            part.finish(caller, Ok(()));
         }
         for (part, caller) in written {
             match part.link() {
-                Ok(()) => named.push((part, caller)),
-                Err(error) => answer(part, caller, Err(error)),
+                Ok(()) => linked.push((part, caller)),
+                failed => part.finish(caller, failed),
             }
         }
     }
@@ -613,7 +596,7 @@ mod tests {
     async fn take(disk: &Arc<Disk>, id: u64, size: u64, all: &[u8]) -> Result<(), NotStored> {
         let pieces = all.chunks(700_001).map(Bytes::copy_from_slice);
         let pieces = futures_util::stream::iter(pieces.map(Ok::<_, ()>));
-        disk.take(id, size, pieces).await
+        disk.store(id, size, pieces).await
     }
 
     fn arriving(folder: &Path) -> usize {
@@ -720,7 +703,7 @@ mod tests {
             "6.1.0",
             "?",
         ]
-        .map(tells);
+        .map(reports_sync_errors);
         assert_eq!(told, [false, false, true, true, true, false]);
     }
 

@@ -1,48 +1,44 @@
 //! Does what the keeper of this store decides: it copies, checks and deletes parts, one after the other, beside the clients.
 
-use std::collections::BTreeSet;
 use std::time::Instant;
 
+use anyhow::Result;
 use bytes::Bytes;
 use defish_core::keeper::{Around, Done, Job, Keeper, Pace, Task};
-use defish_core::model::{self, Ask, Given, Nothing, Order, Part, Started};
-use futures_util::future::join_all;
-use tokio::sync::mpsc;
+use defish_core::model::{Ask, Given, Order, Part, Started, Stores};
+use futures_util::{StreamExt as _, TryStreamExt as _, future::join_all, stream};
 
 use crate::disk::Disk;
-use crate::hex::hex;
-use crate::index::IndexError;
+use crate::index::{IndexError, IndexResult};
 use crate::node::Node;
-use crate::peers::all;
 use crate::reading::block_at;
 
 impl Node {
-    /// Goes on until the log says that this store has started elsewhere.
+    /// Repairs and tidies this store. The [`Keeper`] decides without any I/O; this loop does each task that it gives, and tells it the
+    /// result. It goes on until the log says that this store has started elsewhere.
     ///
     /// # Errors
-    /// Then this process must begin again.
-    pub async fn keep(self, started: Started, pace: Pace) -> anyhow::Result<()> {
+    /// Then, or when the disk fails, this process must begin again.
+    pub async fn run_keeper(self, started: Started, pace: Pace) -> Result<()> {
         let (begun, disk) = (Instant::now(), &self.own.disk);
         let mut keeper = Keeper::new(disk.id, &started, &disk.cluster, pace);
         let mut done = Done::Nothing;
         loop {
             done = match keeper.next(begun.elapsed(), done) {
-                Task::LookAround => self.look_around().await.unwrap_or(Done::Failed),
-                Task::Ask(ask) => answer(self.index.ask(ask).await),
-                Task::Send(report) => answer(self.index.order(Order::Report(report)).await),
+                Task::LookAround => self.look_around().await.map_or(Done::Failed, Done::Around),
+                Task::Ask(ask) => for_keeper(self.index.query(ask).await),
+                Task::Send(report) => for_keeper(self.index.append(Order::Report(report)).await),
                 Task::List(first, last, most) => {
-                    let listed = move |disk: &Disk| Ok(disk.list(first..=last, most));
-                    Done::Disk(self.own.disk.run(listed).await?)
+                    Done::Disk(disk.run(move |it| Ok(it.list(first..=last, most))).await?)
                 }
-                Task::Work(jobs) => {
-                    let mut results = Vec::new();
-                    for job in jobs {
-                        results.push(self.perform(&job).await);
-                    }
-                    Done::Worked(results)
-                }
+                Task::Work(jobs) => Done::Worked(
+                    stream::iter(jobs)
+                        .then(|it| self.perform(it))
+                        .collect()
+                        .await,
+                ),
                 Task::EnterCluster => {
-                    self.own.disk.enter_cluster(&hex(&started.index.cluster))?;
+                    disk.enter_cluster(&started.index.cluster)?;
                     Done::Nothing
                 }
                 Task::Rest(time) => {
@@ -57,80 +53,66 @@ impl Node {
         }
     }
 
-    async fn look_around(&self) -> Option<Done> {
-        let stores = self.index.ask(Ask::Stores(Nothing {})).await;
-        let model::Stores { stores } = stores.ok()?;
+    /// Tells the keeper which stores the log lists, which of them answer now, how full this disk is, and which parts have arrived.
+    async fn look_around(&self) -> Result<Around> {
+        let Stores { stores, .. } = self.index.query(Ask::Stores(())).await?;
         let answers = stores.iter().map(|store| async {
             // Another store may have that address now.
-            let there = self.peers.store_at(&store.address).await.ok()?;
-            (there == store.id).then_some(there)
+            let answering = self.peers.store_at(&store.address).await.ok();
+            answering.filter(|id| *id == store.id)
         });
-        let reachable: BTreeSet<u64> = join_all(answers).await.into_iter().flatten().collect();
-        Some(Done::Around(Around {
+        Ok(Around {
+            reachable: join_all(answers).await.into_iter().flatten().collect(),
             stores,
-            reachable,
-            disk: self.own.disk.room().ok()?,
+            disk: self.own.disk.room()?,
             arrived: self.own.disk.take_arrived(),
-        }))
+        })
     }
 
-    /// Does one job. Returns whether that succeeded.
-    async fn perform(&self, job: &Job) -> bool {
+    /// Does one job of the keeper with a part on this store's disk. Returns whether it has succeeded; for a check, whether the part is good.
+    async fn perform(&self, job: Job) -> bool {
         match job {
-            Job::Copy(id, part, from) => {
-                let copied = self.copy_part(*id, part, from).await;
-                if let Err(reason) = &copied {
-                    tracing::warn!(
-                        "part {id} was not copied, and is tried again later: {reason:#}"
-                    );
+            Job::Copy(id, part, holders) => {
+                let copied = self.copy_part(id, &Part { holders, ..part }).await;
+                if let Err(why) = &copied {
+                    tracing::warn!("part {id} was not copied, and is tried again later: {why:#}");
                 }
                 copied.is_ok()
             }
-            Job::Check(id, part) => self.check(*id, part).await,
+            Job::Check(id, part) => self.check(id, &part).await,
             Job::CheckOrDelete(id, part) => {
-                let is_good = self.check(*id, part).await;
+                let is_good = self.check(id, &part).await;
                 if !is_good {
-                    self.change(Disk::delete, *id).await;
+                    self.on_disk(Disk::delete, id).await;
                 }
                 is_good
             }
-            Job::Delete(id) => self.change(Disk::delete, *id).await,
-            Job::Aside(id) => self.change(Disk::set_aside, *id).await,
+            Job::Delete(id) => self.on_disk(Disk::delete, id).await,
+            Job::Aside(id) => self.on_disk(Disk::set_aside, id).await,
         }
     }
 
-    async fn change(&self, change: fn(&Disk, u64) -> std::io::Result<()>, id: u64) -> bool {
-        self.own
-            .disk
-            .run(move |disk| change(disk, id))
-            .await
-            .is_ok()
+    /// Changes a part on this store's disk, and returns whether that has succeeded.
+    async fn on_disk(&self, change: fn(&Disk, u64) -> std::io::Result<()>, id: u64) -> bool {
+        let changed = self.own.disk.run(move |disk| change(disk, id));
+        changed.await.is_ok()
     }
 
     /// Copies a part from its holders. Each block comes from any of them that has a good one.
-    async fn copy_part(&self, id: u64, part: &Part, from: &[u64]) -> anyhow::Result<()> {
-        let mut part = part.clone();
-        part.holders = from.to_vec();
-        let label = self.label(id, &part).await?;
-        let (sender, pieces) = mpsc::channel::<Bytes>(1);
-        let size = part.size;
-        let sent = async move {
-            for number in 0..part.checksums.len() as u64 {
-                let block = self.block(id, &part, number).await?;
-                if sender.send(block).await.is_err() {
-                    // The disk has failed, and says so itself.
-                    break;
-                }
-            }
-            let _ = sender.send(label).await;
-            anyhow::Ok(())
-        };
-        let (taken, sent) = tokio::join!(self.own.disk.take(id, size, all(pieces)), sent);
-        sent.and(taken.map_err(Into::into))
+    async fn copy_part(&self, id: u64, part: &Part) -> Result<()> {
+        let label = self.label(id, part).await?;
+        let numbers = stream::iter(0..part.checksums.len() as u64);
+        let blocks = numbers.then(|number| self.read_block(id, part, number));
+        // The disk only hears that the part is not whole, so the reason is kept here.
+        let mut read = Ok(());
+        let blocks = blocks.map_err(|reason| read = Err(reason));
+        let pieces = blocks.chain(stream::iter([Ok(label)]));
+        let stored = self.own.disk.store(id, part.size, pieces).await;
+        read.and(stored.map_err(Into::into))
     }
 
     /// The label of a part, from the first holder that gives the right one.
-    async fn label(&self, id: u64, part: &Part) -> anyhow::Result<Bytes> {
+    async fn label(&self, id: u64, part: &Part) -> Result<Bytes> {
         let known = self.index.stores().await?;
         for store in known.iter().filter(|it| part.holders.contains(&it.id)) {
             if let Ok(label) = self.peers.label(&store.address, id).await
@@ -142,7 +124,7 @@ impl Node {
         anyhow::bail!("no holder knows whose it is")
     }
 
-    /// Reads a part of this store whole.
+    /// Reads a part of this store whole, and returns whether it has the checksums of the log.
     async fn check(&self, id: u64, part: &Part) -> bool {
         for (number, sum) in (0..).zip(&part.checksums) {
             let (begin, length) = block_at(part, number);
@@ -154,12 +136,13 @@ impl Node {
                 return false;
             }
         }
-        self.change(Disk::note_good, id).await
+        self.on_disk(Disk::note_good, id).await
     }
 }
 
-fn answer(given: Result<Given, IndexError>) -> Done {
-    match given {
+/// For the keeper a refusal is an answer, too.
+fn for_keeper(result: IndexResult) -> Done {
+    match result {
         Ok(given) => Done::Answer(given),
         Err(IndexError::Refused(refusal)) => Done::Answer(Given::Refused(refusal)),
         Err(_) => Done::Failed,

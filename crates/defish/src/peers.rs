@@ -7,7 +7,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::Context as _;
+use anyhow::{Context as _, Result};
 use axum::Router;
 use axum::body::Body;
 use axum::extract::{Path, Request, State};
@@ -15,18 +15,17 @@ use axum::http::{Method, StatusCode};
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::any;
 use bytes::Bytes;
-use futures_util::{Stream, stream};
+use defish_core::limits::BLOCK_BYTES;
 use hyper_rustls::{FixedServerNameResolver, HttpsConnector, HttpsConnectorBuilder};
 use hyper_util::client::legacy::Client;
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::{TokioExecutor, TokioTimer};
 use ring::hmac;
-use tokio::sync::mpsc;
 use tokio::time::timeout;
 use wire::listen::Call;
 use wire::tls::{ANY_NODE, ClientConfig, Speaker};
 
-use crate::disk::{BLOCK_BYTES, Disk, Label};
+use crate::disk::{Disk, Label};
 use crate::hex;
 
 /// How long a store may take to accept a connection.
@@ -34,9 +33,6 @@ const CONNECT_DEADLINE: Duration = Duration::from_secs(2);
 
 /// How long a store may take to answer, with a block at most, before another one is asked.
 const ANSWER_DEADLINE: Duration = Duration::from_secs(5);
-
-/// How long a store may take to check and sync a part, once all bytes are sent.
-pub const SYNC_DEADLINE: Duration = Duration::from_secs(60);
 
 /// Open connections to one store that nobody uses now.
 const IDLE_CONNECTIONS: usize = 32;
@@ -47,10 +43,10 @@ const SENTENCE_BYTES_MAX: usize = 4 << 10;
 /// The name of the header that holds proof that the caller knows the secret.
 const PROOF: &str = "x-defish-proof";
 
-/// The pieces of a part on their way to one store. If the sender ends before the label, the part is not whole.
-pub type Pieces = mpsc::Receiver<Bytes>;
+/// How the paths of these requests begin. No bucket can have this name.
+const PREFIX: &str = "/_defish";
 
-/// Shows that the caller knows the secret of the cluster, without showing it to whom he calls.
+/// Shows that the caller knows the secret of the cluster, without showing it to whom it calls.
 #[derive(Clone)]
 pub struct Secret(Arc<hmac::Key>);
 
@@ -61,15 +57,13 @@ impl Secret {
     }
 
     fn proof(&self, method: &Method, path: &str) -> String {
-        let words = format!("{method} {path}");
-        let tag = hmac::sign(&self.0, words.as_bytes());
-        hex::hex(tag.as_ref())
+        hex(hmac::sign(&self.0, format!("{method} {path}").as_bytes()))
     }
 
     fn is_shown(&self, request: &Request) -> bool {
         let words = format!("{} {}", request.method(), request.uri().path());
-        let shown = request.headers().get(PROOF).and_then(|it| it.to_str().ok());
-        let tag = shown.and_then(hex::bytes);
+        let tag = request.headers().get(PROOF).map(hex_simd::decode_to_vec);
+        let tag = tag.and_then(Result::ok);
         tag.is_some_and(|tag| hmac::verify(&self.0, words.as_bytes(), &tag).is_ok())
     }
 }
@@ -83,7 +77,7 @@ pub struct Peers {
 }
 
 impl Peers {
-    /// For a node that listens at `own`, in a cluster with this secret. The others are called by `scheme`: in a secure cluster, by TLS.
+    /// Makes the HTTP client with which the node at the address `own` calls other stores. `scheme` is `https` in a secure cluster.
     ///
     /// # Errors
     /// There are none: the name that all nodes have in their certificates is a valid one.
@@ -92,13 +86,14 @@ impl Peers {
         own: IpAddr,
         scheme: &'static str,
         tls: ClientConfig,
-    ) -> anyhow::Result<Peers> {
+    ) -> Result<Peers> {
         let mut connector = HttpConnector::new();
+        // It also makes the connections for https.
         connector.enforce_http(false);
         connector.set_nodelay(true);
         connector.set_connect_timeout(Some(CONNECT_DEADLINE));
         connector.set_local_address((!own.is_unspecified()).then_some(own));
-        // A node may have got its certificate at another address.
+        // A node may have got its certificate at another address. So not the address is verified, but a name that all nodes have.
         let any_node = FixedServerNameResolver::new(ANY_NODE.try_into()?);
         let connector = HttpsConnectorBuilder::new()
             .with_tls_config(tls)
@@ -117,13 +112,12 @@ impl Peers {
         })
     }
 
-    /// Brings a part to a store. The answer is the number of the store's present start.
+    /// Sends a part, followed by its label, to a store. The answer is the number of the store's present start.
     ///
     /// # Errors
     /// The part may have been stored all the same: its id is not used again.
-    pub async fn bring(&self, to: &str, id: u64, size: u64, pieces: Pieces) -> anyhow::Result<u64> {
-        let path = format!("{PLACE}/part/{id}/{size}/0");
-        let body = Body::from_stream(all(pieces));
+    pub async fn store(&self, to: &str, id: u64, size: u64, body: Body) -> Result<u64> {
+        let path = format!("{PREFIX}/part/{id}/{size}/0");
         number(&self.call(to, Method::PUT, &path, body).await?)
     }
 
@@ -131,13 +125,7 @@ impl Peers {
     ///
     /// # Errors
     /// Another store may have the part.
-    pub async fn fetch(
-        &self,
-        from: &str,
-        id: u64,
-        begin: u64,
-        length: usize,
-    ) -> anyhow::Result<Bytes> {
+    pub async fn read(&self, from: &str, id: u64, begin: u64, length: usize) -> Result<Bytes> {
         self.get(from, &format!("part/{id}/{begin}/{length}")).await
     }
 
@@ -145,7 +133,7 @@ impl Peers {
     ///
     /// # Errors
     /// Another store may know.
-    pub async fn label(&self, from: &str, id: u64) -> anyhow::Result<Label> {
+    pub async fn label(&self, from: &str, id: u64) -> Result<Label> {
         let label = Label::read(&self.get(from, &format!("label/{id}/0/0")).await?);
         label.with_context(|| format!("{from} gave no label of part {id}"))
     }
@@ -154,115 +142,102 @@ impl Peers {
     ///
     /// # Errors
     /// There is no store.
-    pub async fn store_at(&self, address: &str) -> anyhow::Result<u64> {
+    pub async fn store_at(&self, address: &str) -> Result<u64> {
         number(&self.get(address, "store/0/0/0").await?)
     }
 
-    async fn get(&self, from: &str, path: &str) -> anyhow::Result<Bytes> {
-        let path = format!("{PLACE}/{path}");
+    async fn get(&self, from: &str, path: &str) -> Result<Bytes> {
+        let path = format!("{PREFIX}/{path}");
         let answer = self.call(from, Method::GET, &path, Body::empty());
         let answer = timeout(ANSWER_DEADLINE, answer).await;
         answer.with_context(|| format!("{from} did not answer within {ANSWER_DEADLINE:?}"))?
     }
 
-    async fn call(
-        &self,
-        store: &str,
-        method: Method,
-        path: &str,
-        body: Body,
-    ) -> anyhow::Result<Bytes> {
+    /// Sends a request to the store at the address `to`, with the proof that this node knows the secret of the cluster. Returns the body
+    /// of the answer, which is a block at most. Any status but 200 is an error, and the body is its sentence.
+    async fn call(&self, to: &str, method: Method, path: &str, body: Body) -> Result<Bytes> {
         let request = Request::builder()
-            .uri(format!("{}://{store}{path}", self.scheme))
+            .uri(format!("{}://{to}{path}", self.scheme))
             .header(PROOF, self.secret.proof(&method, path))
             .method(method)
             .body(body)?;
-        let answer = async {
-            let answer = self.client.request(request).await?;
-            let status = answer.status();
-            let limit = match status {
-                StatusCode::OK => BLOCK_BYTES as usize,
-                _ => SENTENCE_BYTES_MAX,
-            };
-            let body = Body::new(answer.into_body());
-            let body = axum::body::to_bytes(body, limit).await?;
-            let sentence = || String::from_utf8_lossy(&body);
-            anyhow::ensure!(status == StatusCode::OK, "{}", sentence());
-            Ok(body)
+        let address = || to.to_owned();
+        let answer = self.client.request(request).await.with_context(address)?;
+        let is_ok = answer.status() == StatusCode::OK;
+        let limit = match is_ok {
+            true => BLOCK_BYTES as usize,
+            false => SENTENCE_BYTES_MAX,
         };
-        answer.await.with_context(|| store.to_owned())
+        let body = axum::body::to_bytes(Body::new(answer.into_body()), limit).await;
+        let body = body.with_context(address)?;
+        anyhow::ensure!(is_ok, "{to}: {}", String::from_utf8_lossy(&body));
+        Ok(body)
     }
 }
 
-fn number(answer: &[u8]) -> anyhow::Result<u64> {
+fn number(answer: &[u8]) -> Result<u64> {
     let answer = String::from_utf8_lossy(answer);
     let number = answer.parse();
     number.with_context(|| format!("a store answered {answer:?}"))
 }
 
-/// The pieces as a stream.
-pub fn all(mut pieces: Pieces) -> impl Stream<Item = Result<Bytes, std::io::Error>> {
-    stream::poll_fn(move |context| pieces.poll_recv(context).map(|piece| piece.map(Ok)))
-}
-
-/// No bucket can have this name.
-const PLACE: &str = "/_defish";
-
-/// A store, as other stores see it.
+/// The store of this node.
 #[derive(Clone)]
-pub struct Served {
+pub struct OwnStore {
     /// Its folder.
     pub disk: Arc<Disk>,
-    /// The number of its present start, which the log has given.
+    /// The number of its present start, which the log has read.
     pub start: u64,
     /// Of the cluster.
     pub secret: Secret,
 }
 
 /// Answers other stores.
-pub fn router(served: Served) -> Router {
-    Router::new()
-        .route(
-            &format!("{PLACE}/{{what}}/{{id}}/{{first}}/{{second}}"),
-            any(answer),
-        )
-        .with_state(served)
+pub fn router(store: OwnStore) -> Router {
+    let path = format!("{PREFIX}/{{what}}/{{id}}/{{number}}/{{length}}");
+    Router::new().route(&path, any(answer)).with_state(store)
 }
 
+/// Answers a request of another store, if that proves that it knows the secret of the cluster. Numbers without a meaning are 0.
+///
+/// - `PUT part/ID/SIZE/0` stores a part, and answers with the number of this store's start.
+/// - `GET part/ID/BEGIN/LENGTH` reads up to one block of a part.
+/// - `GET label/ID/0/0` reads the label of a part, which has the name of its file.
+/// - `GET store/0/0/0` answers with the id of this store.
 async fn answer(
-    State(store): State<Served>,
-    Path((what, id, first, second)): Path<(String, u64, u64, usize)>,
+    State(store): State<OwnStore>,
+    Path((what, id, number, length)): Path<(String, u64, u64, usize)>,
     request: Request,
 ) -> Response {
     let call = request.extensions().get::<Arc<Call>>();
     let speaker = call.and_then(|call| call.connection().speaker());
-    // Over TLS, it must also show that it is a node.
+    // Over TLS, the caller must also have shown the certificate of a node.
     let is_client = matches!(speaker, Some(Speaker::Newcomer | Speaker::Client(..)));
     if is_client || !store.secret.is_shown(&request) {
         let sentence = "only stores of this cluster may ask for parts";
         return (StatusCode::FORBIDDEN, sentence).into_response();
     }
     if let Some(call) = call {
-        // It is not closed to make room for clients.
+        // The port does not close this connection to make room for clients.
         call.connection().keep();
     }
     let disk = &store.disk;
-    let given = match (request.method(), &*what) {
+    let read = match (request.method(), &*what) {
         (&Method::PUT, "part") => {
-            let taken = disk.take(id, first, request.into_body().into_data_stream());
-            return match taken.await {
+            let stored = disk.store(id, number, request.into_body().into_data_stream());
+            return match stored.await {
                 Ok(()) => store.start.to_string().into_response(),
                 Err(error) => (StatusCode::CONFLICT, error.to_string()).into_response(),
             };
         }
-        (&Method::GET, "part") if second as u64 <= BLOCK_BYTES => {
-            disk.run(move |disk| disk.read(id, first, second)).await
+        (&Method::GET, "part") if length as u64 <= BLOCK_BYTES => {
+            disk.run(move |disk| disk.read(id, number, length)).await
         }
         (&Method::GET, "label") => disk.run(move |disk| Ok(disk.label(id)?.ending())).await,
         (&Method::GET, "store") => Ok(disk.id.to_string().into()),
         _ => return StatusCode::BAD_REQUEST.into_response(),
     };
-    match given {
+    match read {
         Ok(bytes) => bytes.into_response(),
         Err(error) if error.kind() == ErrorKind::NotFound => {
             (StatusCode::NOT_FOUND, "this store has no such part").into_response()
@@ -305,7 +280,7 @@ mod tests {
         let door = Door::secured("S3", Protocol::Web, Limits::default(), identity);
         let secret = Secret::new(b"of the log");
         let (store, start) = (disk.id, 1);
-        let served = Served {
+        let served = OwnStore {
             disk,
             start,
             secret: secret.clone(),

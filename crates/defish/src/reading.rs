@@ -3,32 +3,20 @@
 //! Each block is checked against the log before anybody gets it. If a store is slow, gone or has a damaged copy, the block comes
 //! from the next one.
 
-use std::iter;
 use std::ops::Range;
 use std::sync::Arc;
 
+use anyhow::{Context as _, Result, anyhow, bail};
+use axum::body::Body;
 use bytes::Bytes;
+use defish_core::limits::BLOCK_BYTES;
 use defish_core::model::{Ask, File, Found, Ids, Part, Parts, Path};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use s3s::Body;
 
-use crate::disk::BLOCK_BYTES;
-use crate::index::IndexError;
 use crate::node::Node;
 
 /// How many blocks of a file are fetched at the same time for one reader.
 const BLOCKS_AT_ONCE: usize = 2;
-
-/// Why bytes of a file cannot be read.
-#[derive(Debug, thiserror::Error)]
-pub enum NotRead {
-    /// The index does not say who has them.
-    #[error(transparent)]
-    Index(#[from] IndexError),
-    /// No store has given this part, for these reasons.
-    #[error("part {0} cannot be read now: {1}")]
-    NoHolder(u64, String),
-}
 
 /// A file that somebody wants to read.
 pub struct Reading {
@@ -39,95 +27,78 @@ pub struct Reading {
     pub file: File,
     /// Which of its bytes are wanted.
     pub range: Range<u64>,
-    /// Its parts with their sizes, in order.
-    parts: Vec<(u64, u64)>,
+    /// The ids of its parts, in order, each with the bytes of the file that it has.
+    pub parts: Vec<(u64, Range<u64>)>,
 }
 
 impl Reading {
-    /// Wants all bytes of what was found at a path.
-    pub fn new(node: &Node, path: Path, found: Found) -> Option<Reading> {
-        let file = found.file?;
-        let parts = match found.manifest {
-            Some(manifest) => manifest.ids.into_iter().zip(manifest.sizes).collect(),
-            None => vec![(file.id, file.size)],
-        };
+    /// Wants all bytes of the file that the index has found at a path. `None`: it has found none.
+    pub fn new(node: &Node, found: Found) -> Option<Reading> {
+        let (file, mut parts, mut begin) = (found.file?, Vec::new(), 0);
+        match found.manifest {
+            // The file came by an upload, and the manifest lists its parts.
+            Some(manifest) => {
+                for (id, size) in manifest.ids.into_iter().zip(manifest.sizes) {
+                    parts.push((id, begin..begin + size));
+                    begin += size;
+                }
+            }
+            // It came by one PUT, and its only part has its id.
+            None => parts.push((file.id, 0..file.size)),
+        }
         Some(Reading {
             node: node.clone(),
-            path,
+            path: found.path,
             range: 0..file.size,
             file,
             parts,
         })
     }
 
-    /// Where each part begins and ends in the file.
-    pub fn places(&self) -> impl Iterator<Item = (u64, Range<u64>)> {
-        let mut end = 0;
-        self.parts.iter().map(move |(id, size)| {
-            let begin = end;
-            end += size;
-            (*id, begin..end)
-        })
-    }
-
     /// The block with the first byte of this range: its part, its number, and which of its bytes are in the range.
     fn first_block(&self, range: &Range<u64>) -> Option<(u64, u64, Range<usize>)> {
-        let mut places = self.places();
-        let (part, place) = places.find(|(_, place)| place.contains(&range.start))?;
-        let number = (range.start - place.start) / BLOCK_BYTES;
-        let begin = place.start + number * BLOCK_BYTES;
-        let end = range.end.min(place.end).min(begin + BLOCK_BYTES);
-        let within = |at: u64| (at - begin) as usize;
-        (range.start < end).then(|| (part, number, within(range.start)..within(end)))
+        let (id, part) = self.parts.iter().find(|it| it.1.contains(&range.start))?;
+        let number = (range.start - part.start) / BLOCK_BYTES;
+        let begin = part.start + number * BLOCK_BYTES;
+        let end = range.end.min(part.end).min(begin + BLOCK_BYTES);
+        let in_block = |position: u64| (position - begin) as usize;
+        (range.start < end).then(|| (*id, number, in_block(range.start)..in_block(end)))
     }
 
-    /// Begins to read. The first bytes are there when this returns; the others follow while somebody takes them.
+    /// Makes the body of a download, which reads the wanted bytes block by block while somebody takes them. The first block is read
+    /// before this returns, so that a file that cannot be read gets an error and no status 200.
     ///
     /// # Errors
-    /// When the first bytes cannot be read. If later ones cannot, the body ends with an error.
-    pub async fn begin(self) -> Result<Body, NotRead> {
-        let mut range = self.range.clone();
-        let reading = Arc::new(self);
-        let of = reading.clone();
-        let blocks = iter::from_fn(move || {
-            let block = of.first_block(&range)?;
-            range.start += block.2.len() as u64;
-            Some(block)
-        });
-        let read = move |block| {
+    /// When the first block cannot be read. If a later one cannot, the body ends with an error.
+    pub async fn into_body(self) -> Result<Body> {
+        let (mut left, reading) = (self.range.clone(), Arc::new(self));
+        let reads = std::iter::from_fn(move || {
+            let (part, number, wanted) = reading.first_block(&left)?;
+            left.start += wanted.len() as u64;
             let reading = reading.clone();
-            async move { reading.wanted(block).await }
-        };
-        let read = stream::iter(blocks).map(read).buffered(BLOCKS_AT_ONCE);
-        let mut read = Box::pin(read);
-        let first = read.next().await.transpose()?;
-        let later = read.inspect_err(|error| tracing::error!("a download breaks off: {error}"));
-        let body = stream::iter(first.map(Ok)).chain(later);
-        Ok(Body::http_body_unsync(axum::body::Body::from_stream(body)))
+            Some(async move { anyhow::Ok(reading.block(part, number).await?.slice(wanted)) })
+        });
+        let mut pieces = Box::pin(stream::iter(reads).buffered(BLOCKS_AT_ONCE));
+        let first = pieces.try_next().await?;
+        let later = pieces.inspect_err(|error| tracing::error!("a download breaks off: {error}"));
+        Ok(Body::from_stream(stream::iter(first.map(Ok)).chain(later)))
     }
 
-    /// Reads the wanted bytes of one block. What this node knows of its part is nearly always enough. If not, another store may have taken
-    /// over.
-    async fn wanted(
-        &self,
-        (part, number, within): (u64, u64, Range<usize>),
-    ) -> Result<Bytes, NotRead> {
-        if let Some(inline) = &self.file.inline {
-            return Ok(inline.slice(within));
+    /// Reads the block with this number of the part `id`. The holders that this node knows are nearly always right. If none of them has
+    /// the block, another store may have taken over, so the log is asked for the present ones.
+    async fn block(&self, id: u64, number: u64) -> Result<Bytes> {
+        if let Some(bytes_in_log) = &self.file.inline {
+            return Ok(bytes_in_log.clone());
         }
-        let read = async |known: Parts| {
-            let Some(known) = known.parts.first() else {
-                let reason = "the file was deleted meanwhile".to_owned();
-                return Err(NotRead::NoHolder(part, reason));
-            };
-            self.node.block(part, &known.part, number).await
+        let (node, asked) = (&self.node, Ask::Parts(Ids { ids: vec![id] }));
+        let read = async |known: Parts| match known.parts.get(&id) {
+            Some(part) => node.read_block(id, part, number).await,
+            None => bail!("part {id} cannot be read now: the file was deleted meanwhile"),
         };
-        let asked = Ask::Parts(Ids { ids: vec![part] });
-        let block = match read(self.node.index.glance(asked.clone()).await?).await {
-            Ok(block) => block,
-            Err(_) => read(self.node.index.ask(asked).await?).await?,
-        };
-        Ok(block.slice(within))
+        match read(node.index.query_stale(asked.clone()).await?).await {
+            Ok(block) => Ok(block),
+            Err(_) => read(node.index.query(asked).await?).await,
+        }
     }
 }
 
@@ -139,35 +110,34 @@ pub fn block_at(part: &Part, number: u64) -> (u64, usize) {
 }
 
 impl Node {
-    /// Asks one holder after another for a block of a part, first the one of this process, until one has a good copy.
-    pub async fn block(&self, id: u64, part: &Part, number: u64) -> Result<Bytes, NotRead> {
-        let mut reasons = Vec::new();
+    /// Reads the block with this number of a part. It asks one holder after another, until the bytes have the checksum that the log
+    /// has. The store of this node comes first, and those that have failed lately come last.
+    ///
+    /// # Errors
+    /// No holder has a good copy: the sentence has the reason of each.
+    pub async fn read_block(&self, id: u64, part: &Part, number: u64) -> Result<Bytes> {
         let (begin, length) = block_at(part, number);
-        let sum = part.checksums.get(number as usize);
-        let own = &self.own.disk;
-        let mut holders = part.holders.clone();
-        holders.sort_by_key(|holder| (self.has_failed(*holder), *holder != own.id));
-        let known = self.index.stores().await?;
+        let checksum = part.checksums.get(number as usize).copied();
+        let is_good =
+            |block: &Bytes| block.len() == length && checksum == Some(crc32c::crc32c(block));
+        let (disk, mut holders, mut reasons) = (&self.own.disk, part.holders.clone(), Vec::new());
+        holders.sort_by_key(|holder| (self.has_failed(*holder), *holder != disk.id));
+        let stores = self.index.stores().await?;
         for holder in holders {
-            let read = if holder == own.id {
-                let read = own.run(move |disk| disk.read(id, begin, length)).await;
-                read.map_err(|error| anyhow::anyhow!("the store of this node: {error}"))
-            } else if let Some(store) = known.iter().find(|it| it.id == holder) {
-                self.peers.fetch(&store.address, id, begin, length).await
+            let read = if holder == disk.id {
+                let read = disk.run(move |disk| disk.read(id, begin, length)).await;
+                read.context("the store of this node")
+            } else if let Some(store) = stores.iter().find(|it| it.id == holder) {
+                self.peers.read(&store.address, id, begin, length).await
             } else {
-                Err(anyhow::anyhow!(
-                    "store {holder:x} is not in the list of stores"
-                ))
+                Err(anyhow!("store {holder:x} is not in the list of stores"))
             };
             match read {
-                Ok(block) if block.len() == length && sum == Some(&crc32c::crc32c(&block)) => {
-                    return Ok(block);
-                }
+                Ok(block) if is_good(&block) => return Ok(block),
                 Ok(_) => {
-                    tracing::error!(
-                        "store {holder:x} has a damaged copy of part {id}: another one is read"
-                    );
-                    reasons.push(format!("store {holder:x} has a damaged copy"));
+                    let reason = format!("store {holder:x} has a damaged copy");
+                    tracing::error!("{reason} of part {id}: another one is read");
+                    reasons.push(reason);
                 }
                 Err(reason) => {
                     self.note_failure(holder);
@@ -175,6 +145,6 @@ impl Node {
                 }
             }
         }
-        Err(NotRead::NoHolder(id, reasons.join("; ")))
+        bail!("part {id} cannot be read now: {}", reasons.join("; "))
     }
 }
