@@ -1,13 +1,13 @@
 //! Who may do what: keys are in the log, so a revoked one is refused on every node.
 
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use axum::http::{HeaderMap, Uri};
 use defish_core::model::{Ask, Key, Keys, Role};
 use s3s::auth::{S3Auth, SecretKey};
 use s3s::{S3Request, S3Result, s3_error};
 
-use super::asked::pairs;
+use super::request::params;
 use crate::node::Node;
 
 #[async_trait::async_trait]
@@ -19,21 +19,19 @@ impl S3Auth for Node {
 
 impl Node {
     async fn key(&self, id: &str) -> S3Result<Key> {
-        let keys: Keys = self.index.glance(Ask::Keys(id.to_owned())).await?;
-        // An empty id would ask for all keys.
-        let mut keys = keys.keys.into_iter();
-        let key = keys.find(|key| key.id == id && !id.is_empty());
-        key.ok_or_else(|| {
+        let Keys { mut keys } = self.index.query_stale(Ask::Key(id.to_owned())).await?;
+        let missing = || {
             s3_error!(
                 InvalidAccessKeyId,
                 "there is no key {id:?}, or it was revoked"
             )
-        })
+        };
+        keys.pop().ok_or_else(missing)
     }
 
-    /// The key with which a request was signed, if it allows so much in this bucket, and if the request asks for nothing that is not
-    /// here. Without a bucket, it is about all of them.
-    pub async fn allowed<T>(
+    /// Returns the key with which a request was signed, if that key has at least the role `needed` in this bucket; an empty `bucket`
+    /// checks only the role. The library has verified the signature. Requests that are too old, or ask for what is not here, are refused.
+    pub async fn authorize<T>(
         &self,
         request: &S3Request<T>,
         needed: Role,
@@ -45,13 +43,14 @@ impl Node {
         check_age(&request.headers)?;
         let key = self.key(&credentials.access_key).await?;
         if key.role() < needed || !bucket.is_empty() && !is_for(&key, bucket) {
-            let name = &key.name;
-            return Err(s3_error!(
-                AccessDenied,
-                "the key of {name:?} does not allow this in {bucket:?}"
-            ));
+            let sentence = format!(
+                "the key of {:?} does not allow this in {bucket:?}",
+                key.name
+            );
+            return Err(s3_error!(AccessDenied, "{sentence}"));
         }
-        refuse_unknown(&request.headers, &request.uri)?;
+        check_headers(&request.headers)?;
+        check_params(&request.uri)?;
         Ok(key)
     }
 }
@@ -61,7 +60,7 @@ pub fn is_for(key: &Key, bucket: &str) -> bool {
     key.bucket.is_empty() || key.bucket == bucket
 }
 
-/// Headers that ask for what is not here. Whoever sends them would believe that he has it.
+/// Headers that ask for what is not here. If they were ignored, the client would believe that it has it.
 const UNKNOWN: [&str; 5] = [
     "x-amz-grant-",
     "x-amz-object-lock-",
@@ -79,55 +78,51 @@ const SIGNED_SECONDS_MAX: u64 = 7 * 24 * 3600;
 /// What every file is, so that it may be asked for.
 const USUAL_ACL: [&str; 3] = ["private", "bucket-owner-full-control", "bucket-owner-read"];
 
-/// Old signatures have a date in a header, which the library does not compare with the clock.
+/// Refuses a request with a signature of version 2, which begins with `AWS `, if its date is far from this clock, so that nobody can
+/// repeat it later. The library checks only the dates of version 4.
 fn check_age(headers: &HeaderMap) -> S3Result<()> {
     let text = |name: &str| headers.get(name).and_then(|it| it.to_str().ok());
     if !text("authorization").is_some_and(|it| it.starts_with("AWS ")) {
         return Ok(());
     }
-    let date = text("x-amz-date").or(text("date")).unwrap_or_default();
-    let date = httpdate::parse_http_date(date);
+    let date = httpdate::parse_http_date(text("x-amz-date").or(text("date")).unwrap_or_default());
     let date = date.map_err(|_| s3_error!(AccessDenied, "the request has no date"))?;
-    let now = SystemTime::now();
-    let apart = now.duration_since(date).or(date.duration_since(now));
-    match apart.is_ok_and(|it| it <= AGE_MAX) {
-        true => Ok(()),
-        false => Err(s3_error!(
-            RequestTimeTooSkewed,
-            "compare your clock with that of the server"
-        )),
+    // For a date in the future, the error says how far away it is.
+    if date.elapsed().unwrap_or_else(|early| early.duration()) > AGE_MAX {
+        let sentence = "compare your clock with that of the server";
+        return Err(s3_error!(RequestTimeTooSkewed, "{sentence}"));
     }
+    Ok(())
 }
 
-fn refuse_unknown(headers: &HeaderMap, address: &Uri) -> S3Result<()> {
+/// Refuses headers that ask for what this store does not have, such as encryption, tags or access lists, and conditions that are there twice.
+fn check_headers(headers: &HeaderMap) -> S3Result<()> {
     for (name, value) in headers {
         let is_unknown = UNKNOWN.iter().any(|it| name.as_str().starts_with(it))
             || name == "x-amz-tagging"
             || name == "x-amz-acl" && !USUAL_ACL.iter().any(|it| value == it);
         if is_unknown {
-            return Err(s3_error!(
-                NotImplemented,
-                "this store does not know {name}: {value:?}"
-            ));
+            let sentence = format!("this store does not know {name}: {value:?}");
+            return Err(s3_error!(NotImplemented, "{sentence}"));
         }
         // Which of two conditions would count?
         if name.as_str().starts_with("if-") && headers.get_all(name).iter().count() > 1 {
             return Err(s3_error!(InvalidRequest, "{name} is there twice"));
         }
     }
-    for (name, value) in pairs(address) {
-        match &*name {
-            // The only version that a file has is called so.
-            "versionId" if value != "null" => {
-                return Err(s3_error!(NoSuchVersion, "files have no versions here"));
-            }
-            "X-Amz-Expires" if value.parse().is_ok_and(|it: u64| it > SIGNED_SECONDS_MAX) => {
-                return Err(s3_error!(
-                    AccessDenied,
-                    "an address is good for a week at most"
-                ));
-            }
-            _ => {}
+    Ok(())
+}
+
+/// Refuses an address that names a version of a file, or that is presigned for too long.
+fn check_params(address: &Uri) -> S3Result<()> {
+    for (name, value) in params(address) {
+        // The only version that a file has is called so.
+        if name == "versionId" && value != "null" {
+            return Err(s3_error!(NoSuchVersion, "files have no versions here"));
+        }
+        if name == "X-Amz-Expires" && value.parse().is_ok_and(|it: u64| it > SIGNED_SECONDS_MAX) {
+            let sentence = "an address is good for a week at most";
+            return Err(s3_error!(AccessDenied, "{sentence}"));
         }
     }
     Ok(())

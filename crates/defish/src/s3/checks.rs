@@ -9,14 +9,14 @@ use md5::{Digest as _, Md5};
 use ring::digest::{Context, SHA1_FOR_LEGACY_USE_ONLY, SHA256};
 use s3s::{S3Result, TrailingHeaders, s3_error};
 
-use crate::hex::hex;
+use crate::hex;
 
-/// The header of a checksum has this and its name. A client that computes one while it sends has it in a trailer, which
+/// The header of a checksum is called so, followed by the name of its kind. A client that computes one while it sends has it in a trailer, which
 /// `x-amz-trailer` announces.
-pub const HEADER: &str = "x-amz-checksum-";
+pub const CHECKSUM_PREFIX: &str = "x-amz-checksum-";
 
 /// The header that says of what the checksum is: of all bytes of a file, or of the checksums of its parts.
-pub const TYPE: &str = "x-amz-checksum-type";
+pub const CHECKSUM_TYPE: &str = "x-amz-checksum-type";
 
 /// The names of all kinds.
 const NAMES: [&str; 5] = ["crc32", "crc32c", "crc64nvme", "sha1", "sha256"];
@@ -24,7 +24,7 @@ const NAMES: [&str; 5] = ["crc32", "crc32c", "crc64nvme", "sha1", "sha256"];
 /// The header of a checksum in base64 that has its name in front: `crc32=AAAAAA==`.
 pub fn as_header(checksum: &str) -> Option<(String, Vec<u8>)> {
     let (name, sum) = checksum.split_once('=')?;
-    Some((format!("{HEADER}{name}"), sum.into()))
+    Some((format!("{CHECKSUM_PREFIX}{name}"), sum.into()))
 }
 
 /// A checksum while the bytes come.
@@ -81,25 +81,22 @@ pub struct Checks {
 }
 
 impl Checks {
-    /// For a request with these headers.
+    /// Prepares to check the body of a request. Its client may promise one checksum: in a header, or in a trailer after the body, which
+    /// the header `x-amz-trailer` announces. MD5 is always computed, for the ETag.
     pub fn new(headers: HeaderMap, trailers: Option<TrailingHeaders>) -> Checks {
-        let announced = headers.get("x-amz-trailer").and_then(|it| it.to_str().ok());
-        let announced = announced.unwrap_or_default().to_ascii_lowercase();
+        let announced = headers
+            .get("x-amz-trailer")
+            .map_or(&b""[..], |it| it.as_bytes());
         let is_promised = |name: &&str| {
-            let header = format!("{HEADER}{name}");
-            headers.contains_key(&header) || announced == header
+            let header = format!("{CHECKSUM_PREFIX}{name}");
+            headers.contains_key(&header) || announced.eq_ignore_ascii_case(header.as_bytes())
         };
-        let name = NAMES.into_iter().find(is_promised);
-        let sum = name.map(|name| (name, Sum::new(name)));
-        Checks {
-            headers,
-            trailers,
-            sum,
-            ..Checks::default()
-        }
+        let mut checks = Checks::computing(NAMES.into_iter().find(is_promised).unwrap_or(""));
+        (checks.headers, checks.trailers) = (headers, trailers);
+        checks
     }
 
-    /// Computes a checksum that nobody has promised.
+    /// Computes a checksum of this kind that nobody has promised. For an unknown kind, it computes none.
     pub fn computing(name: &str) -> Checks {
         let name = NAMES.into_iter().find(|it| name.eq_ignore_ascii_case(it));
         Checks {
@@ -116,60 +113,62 @@ impl Checks {
         }
     }
 
-    /// Compares, and returns the ETag, and the checksum to be kept with the bytes, with its name in front; empty: there is none.
+    /// Compares the bytes that have come with what the client has promised: `Content-MD5`, and a checksum in a header or a trailer.
+    /// Returns the ETag, and the checksum to be kept with the bytes, like `crc32=AAAAAA==`; that is empty if none was computed.
     ///
     /// # Errors
     /// When other bytes have come than the client has sent.
     pub fn finish(self) -> S3Result<(String, String)> {
-        let (md5, mut is_true) = (self.md5.finalize(), true);
+        let md5 = self.md5.finalize();
         if let Some(promised) = self.headers.get("content-md5") {
             let promised = BASE64_STANDARD.decode(promised).unwrap_or_default();
-            if promised.len() != 16 {
+            if promised.len() != md5.len() {
                 let sentence = "Content-MD5 must be 16 bytes in base64. Nothing was stored";
                 return Err(s3_error!(InvalidDigest, "{sentence}"));
             }
-            is_true = promised == md5[..];
+            if promised != md5[..] {
+                return Err(other_bytes());
+            }
         }
-        let found = self.sum.map(|(name, sum)| (name, sum.text(name)));
-        if let Some((name, found)) = &found {
-            let text = |headers: &HeaderMap| headers.get(format!("{HEADER}{name}")).cloned();
-            let trailers = self.trailers.as_ref();
-            let promised = text(&self.headers).or_else(|| trailers?.read(text)?);
-            is_true &= promised.map_or(trailers.is_none(), |it| it == found);
+        let Some((name, sum)) = self.sum else {
+            return Ok((hex(md5), String::new()));
+        };
+        let (computed, trailers) = (sum.text(name), self.trailers.as_ref());
+        let find = |headers: &HeaderMap| headers.get(format!("{CHECKSUM_PREFIX}{name}")).cloned();
+        let promised = find(&self.headers).or_else(|| trailers?.read(find)?);
+        // A copy promises nothing. But where there are trailers, the checksum that was announced must be among them.
+        match promised.map_or(trailers.is_none(), |it| it == computed) {
+            true => Ok((hex(md5), format!("{name}={computed}"))),
+            false => Err(other_bytes()),
         }
-        if !is_true {
-            return Err(other_bytes());
-        }
-        let checksum = found.map(|(name, found)| format!("{name}={found}"));
-        Ok((hex(&md5), checksum.unwrap_or_default()))
     }
 }
 
 /// The answer when a checksum differs.
 pub fn other_bytes() -> s3s::S3Error {
-    s3_error!(
-        BadDigest,
-        "the checksum is of other bytes. Nothing was stored"
-    )
+    let sentence = "the checksum is of other bytes. Nothing was stored";
+    s3_error!(BadDigest, "{sentence}")
 }
 
-/// The checksum of a file that came in parts: of all its bytes, or of the checksums of its parts. There is none if parts have none, or
-/// different kinds.
+/// Computes the checksum of a file from those of its parts, which are written like `crc32=BASE64`. With `of_bytes` it is the CRC of all its
+/// bytes, which can be put together from the CRCs and sizes of the parts. Otherwise it is the checksum of the checksums of the parts,
+/// followed by their number. `None`: a part has none or another kind, or `of_bytes` is wanted of a kind that is no CRC.
 pub fn combined(parts: &[UploadPart], of_bytes: bool) -> Option<String> {
     let (name, _) = parts.first()?.checksum.split_once('=')?;
-    let (mut sum, mut crc) = (Sum::new(name), 0);
+    let (mut sum_of_sums, mut crc) = (Sum::new(name), 0);
     for part in parts {
         let of_part = part.checksum.strip_prefix(name)?.strip_prefix('=')?;
         let of_part = BASE64_STANDARD.decode(of_part).ok()?;
         if of_bytes {
-            let number = of_part.iter().fold(0, |all, it| all << 8 | u64::from(*it));
-            crc = checksum_combine(algorithm(name)?, crc, number, part.size);
+            // Four or eight bytes, the highest first.
+            let crc_of_part = of_part.iter().fold(0, |all, it| all << 8 | u64::from(*it));
+            crc = checksum_combine(algorithm(name)?, crc, crc_of_part, part.size);
         }
-        sum.add(&of_part);
+        sum_of_sums.add(&of_part);
     }
     Some(match of_bytes {
         true => format!("{name}={}", crc_text(name, crc)),
-        false => format!("{name}={}-{}", sum.text(name), parts.len()),
+        false => format!("{name}={}-{}", sum_of_sums.text(name), parts.len()),
     })
 }
 

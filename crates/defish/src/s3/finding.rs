@@ -1,223 +1,130 @@
-//! Finds a file that a request wants, judges the request's conditions, and describes the file in headers.
+//! Finds the bucket, the upload or the file that a request names, and answers GET and HEAD.
 
-use std::collections::BTreeMap;
-use std::ops::Range;
-use std::time::{Duration, SystemTime};
-
-use axum::http::header::{HeaderName, HeaderValue};
 use axum::http::{HeaderMap, Method, StatusCode};
-use defish_core::model::{Ask, Condition, File, Ids, Part, Parts, Path};
+use defish_core::model::{Ask, Found, Path};
 use s3s::{Body, S3Response, S3Result, dto, s3_error};
 
-use super::Answer;
-use super::asked::{Asked, pairs};
-use super::checks::{HEADER, TYPE, as_header};
-use crate::node::Node;
-use crate::reading::Reading;
-
-/// The headers of a writer that readers get back, besides `x-amz-meta-...`.
-const KEPT: [&str; 6] = [
-    "cache-control",
-    "content-disposition",
-    "content-encoding",
-    "content-language",
-    "content-type",
-    "expires",
-];
-
-/// Headers that are kept with a file.
-pub type Kept = BTreeMap<String, Vec<u8>>;
+use super::checks::as_header;
+use super::headers::{KEPT, check_read_conditions, checksums, describe, set};
+use super::request::{Request, Response, upload_id};
+use crate::{index::IndexError, node::Node, reading::Reading};
 
 impl Node {
-    /// The file that a request names.
-    pub async fn wanted(&self, asked: &Asked) -> S3Result<Reading> {
-        self.file(asked, &asked.bucket, &asked.key, "").await
+    /// A path in the bucket as it is at the beginning of a request. What the request changes is refused if the bucket was made anew since.
+    pub async fn path(&self, bucket: &str, key: &str) -> S3Result<Path> {
+        Ok(self.index.find(bucket, key).await?.path)
     }
 
-    /// Finds a file that a request wants to read, if the conditions in the headers hold. Those of a copy have a prefix.
-    pub async fn file(
-        &self,
-        asked: &Asked,
-        bucket: &str,
-        key: &str,
-        prefix: &str,
-    ) -> S3Result<Reading> {
-        let found = self.index.find(bucket, key).await?;
-        let path = Path::new(bucket, found.created, key);
-        let Some(wanted) = Reading::new(self, path, found) else {
-            let sentence = format!("there is no file {key:?} in {bucket:?}");
-            return Err(s3_error!(NoSuchKey, "{sentence}"));
-        };
-        judge(asked, prefix, &wanted.file)?;
-        Ok(wanted)
+    /// The same for a request that brings bytes. What this node knows is enough: if the bucket was made anew, the log refuses, and the
+    /// client tries again.
+    pub async fn known_path(&self, bucket: &str, key: &str) -> S3Result<Path> {
+        let known = self.index.query_stale(Ask::Find(Path::new(bucket, key)));
+        match known.await {
+            Ok(Found { path, .. }) => Ok(path),
+            Err(_) => self.path(bucket, key).await,
+        }
     }
 
-    /// Answers a GET or a HEAD: of a file, one of its parts, or a range of its bytes.
-    pub async fn read(&self, asked: &Asked) -> Answer {
-        let request = &asked.request;
-        let mut wanted = self.wanted(asked).await?;
-        let (size, parts) = (wanted.file.size, wanted.file.parts);
-        let mut about = about(&wanted.file);
-        let mut sums = checksums(&wanted.file);
-        let mut is_cut = false;
-        if asked.has("partNumber") {
-            let number = asked.number("partNumber", 0)?;
-            let place = number.checked_sub(1);
-            let place = place.and_then(|it| wanted.places().nth(it as usize));
-            let missing = || s3_error!(InvalidPart, "the file has no part {number}");
-            let (id, place) = place.ok_or_else(missing)?;
-            wanted.range = place;
-            if parts > 0 {
-                is_cut = true;
-                set(&mut about, "x-amz-mp-parts-count", parts.to_string());
-                let part = self.parts(vec![id]).await?.pop().unwrap_or_default();
-                sums.extend(as_header(&part.checksum));
+    /// The upload that a request names.
+    pub async fn upload_of(&self, request: &Request) -> S3Result<Path> {
+        let upload = upload_id(request.param("uploadId"))?;
+        let path = self.path(&request.bucket, &request.key).await?;
+        Ok(Path { upload, ..path })
+    }
+
+    /// The file that a request names, if the request's conditions hold.
+    pub async fn file_of(&self, request: &Request) -> S3Result<Reading> {
+        let reading = self.find_file(&request.bucket, &request.key).await?;
+        check_read_conditions(request, "", &reading.file)?;
+        Ok(reading)
+    }
+
+    /// Finds a file that somebody wants to read.
+    pub async fn find_file(&self, bucket: &str, key: &str) -> S3Result<Reading> {
+        let missing = || s3_error!(NoSuchKey, "there is no file {key:?} in {bucket:?}");
+        Reading::new(self, self.index.find(bucket, key).await?).ok_or_else(missing)
+    }
+
+    /// Answers a GET or a HEAD of a file, or of some of its bytes. Both have the same headers, and a GET also has the bytes.
+    pub async fn get_file(&self, request: &Request) -> Response {
+        let mut reading = self.file_of(request).await?;
+        let mut headers = describe(&reading.file);
+        let is_partial = self
+            .select_bytes(request, &mut reading, &mut headers)
+            .await?;
+        let (start, end, size) = (reading.range.start, reading.range.end, reading.file.size);
+        set(&mut headers, "content-length", (end - start).to_string());
+        if is_partial {
+            // HTTP names the last byte, and not the one behind it.
+            let range = format!("bytes {start}-{}/{size}", end.saturating_sub(1));
+            set(&mut headers, "content-range", range);
+        }
+        // An address may ask for other headers: `response-content-type=text/plain`.
+        for (name, value) in &request.params {
+            let name = name.strip_prefix("response-").unwrap_or_default();
+            if KEPT.contains(&name) {
+                set(&mut headers, name, value);
             }
-        } else if let Some(range) = asked.said("range") {
+        }
+        let mut response = S3Response::with_headers(Body::empty(), headers);
+        if request.http.method == Method::GET {
+            response.status = is_partial.then_some(StatusCode::PARTIAL_CONTENT);
+            response.output = download(reading).await?;
+        }
+        Ok(response)
+    }
+
+    /// Narrows `reading.range` to what a request asks for: one of the parts in which the file came (`partNumber`), a range of bytes, or
+    /// all. If the client wants checksums, it adds those of these bytes to the `headers` of the answer. Returns whether the answer is partial.
+    async fn select_bytes(
+        &self,
+        request: &Request,
+        reading: &mut Reading,
+        headers: &mut HeaderMap,
+    ) -> S3Result<bool> {
+        let (size, parts_count) = (reading.file.size, reading.file.parts);
+        let (mut sums, mut is_partial) = (checksums(&reading.file), false);
+        if request.has("partNumber") {
+            let number = request.number_or("partNumber", 0)? as usize;
+            // Clients count parts from 1 on.
+            let part = number.checked_sub(1).and_then(|it| reading.parts.get(it));
+            let missing = || s3_error!(InvalidPart, "the file has no part {number}");
+            let (id, range) = part.ok_or_else(missing)?.clone();
+            // A file that came by one PUT counts no parts, and its part 1 is all of it.
+            (reading.range, is_partial) = (range, parts_count > 0);
+            if is_partial {
+                set(headers, "x-amz-mp-parts-count", parts_count.to_string());
+                let record = self.index.parts(vec![id]).await?.parts.remove(&id);
+                sums.extend(record.and_then(|it| as_header(&it.checksum)));
+            }
+        } else if let Some(range) = request.header("range") {
             let wrong = |_| s3_error!(InvalidArgument, "no range is written {range:?}");
             let outside = |_| s3_error!(InvalidRange, "the file has {size} bytes");
             let range = dto::Range::parse(&range).map_err(wrong)?;
-            wanted.range = range.check(size).map_err(outside)?;
-            is_cut = true;
+            (reading.range, is_partial) = (range.check(size).map_err(outside)?, true);
+            // No checksum is known of just these bytes.
             sums.clear();
         }
-        if request.headers.contains_key("x-amz-checksum-mode") {
-            sums.iter().for_each(|(name, it)| set(&mut about, name, it));
+        if request.http.headers.contains_key("x-amz-checksum-mode") {
+            sums.iter().for_each(|(name, sum)| set(headers, name, sum));
         }
-        let Range { start, end } = wanted.range;
-        set(&mut about, "content-length", (end - start).to_string());
-        if is_cut {
-            let range = format!("bytes {start}-{}/{size}", end.saturating_sub(1));
-            set(&mut about, "content-range", range);
-        }
-        // An address may ask for other headers: `response-content-type=text/plain`.
-        for (name, value) in pairs(&request.uri) {
-            let name = name.strip_prefix("response-").unwrap_or_default();
-            if KEPT.contains(&name) {
-                set(&mut about, name, value);
-            }
-        }
-        let mut answer = S3Response::with_headers(Body::empty(), about);
-        if request.method == Method::GET {
-            answer.status = is_cut.then_some(StatusCode::PARTIAL_CONTENT);
-            answer.output = wanted.begin().await?;
-        }
-        Ok(answer)
-    }
-
-    /// The records of parts.
-    pub async fn parts(&self, ids: Vec<u64>) -> S3Result<Vec<Part>> {
-        let found: Parts = self.index.ask(Ask::Parts(Ids { ids })).await?;
-        Ok(found.parts.into_iter().map(|it| it.part).collect())
+        Ok(is_partial)
     }
 }
 
-/// Adds a header. What can be none is left out.
-pub fn set(headers: &mut HeaderMap, name: &str, value: impl AsRef<[u8]>) {
-    let value = HeaderValue::from_bytes(value.as_ref());
-    if let (Ok(name), Ok(value)) = (HeaderName::try_from(name), value) {
-        headers.insert(name, value);
-    }
-}
-
-/// What readers are told about a file, also if they know it already.
-fn about(file: &File) -> HeaderMap {
-    let mut headers = HeaderMap::new();
-    set(&mut headers, "accept-ranges", "bytes");
-    set(&mut headers, "content-type", "binary/octet-stream");
-    set(&mut headers, "etag", format!("\"{}\"", file.etag));
-    set(
-        &mut headers,
-        "last-modified",
-        httpdate::fmt_http_date(written(file.date)),
-    );
-    for (name, value) in &file.headers {
-        if !name.starts_with(HEADER) {
-            set(&mut headers, name, value);
+/// The bytes of a file. If no store gives them, the error is never "no such key": a client that hears that might write the file anew.
+pub async fn download(reading: Reading) -> S3Result<Body> {
+    match reading
+        .into_body()
+        .await
+        .map_err(|it| it.downcast::<IndexError>())
+    {
+        Ok(body) => Ok(Body::http_body_unsync(body)),
+        Err(Ok(of_index)) => Err(of_index.into()),
+        Err(Err(error)) => {
+            tracing::error!("a download was refused: {error}");
+            let comfort = "The file is not lost while one of these stores may come back";
+            Err(s3_error!(InternalError, "{error}. {comfort}"))
         }
     }
-    headers
-}
-
-/// The checksums of a file, as headers.
-pub fn checksums(file: &File) -> Kept {
-    let mut sums = file.headers.clone();
-    sums.retain(|name, _| name.starts_with(HEADER));
-    if !sums.is_empty() {
-        let whole = || b"FULL_OBJECT".to_vec();
-        sums.entry(TYPE.to_owned()).or_insert_with(whole);
-    }
-    sums
-}
-
-/// The date of a file in the log. In headers it has no fractions of a second, so it has none anywhere.
-pub fn written(date: u64) -> SystemTime {
-    SystemTime::UNIX_EPOCH + Duration::from_secs(date / 1000)
-}
-
-/// ETags are in the log without quotation marks.
-fn etag(text: &str) -> &str {
-    text.trim().trim_start_matches("W/").trim_matches('"')
-}
-
-/// The condition of a request that writes, as the log judges it.
-pub fn condition(asked: &Asked) -> Condition {
-    let text = |name: &str| etag(&asked.said(name).unwrap_or_default()).to_owned();
-    let (is, is_not) = (text("if-match"), text("if-none-match"));
-    Condition { is, is_not }
-}
-
-/// Judges the conditions of a request that reads, in the order of RFC 9110.
-fn judge(asked: &Asked, prefix: &str, file: &File) -> S3Result<()> {
-    let text = |name: &str| asked.said(&format!("{prefix}{name}"));
-    let is = |tags: &str| {
-        tags.split(',')
-            .any(|it| etag(it) == "*" || etag(it) == file.etag)
-    };
-    let is_older =
-        |than: &str| httpdate::parse_http_date(than).is_ok_and(|it| written(file.date) <= it);
-    let is_meant = match (text("if-match"), text("if-unmodified-since")) {
-        (Some(tags), _) => is(&tags),
-        (None, Some(date)) => is_older(&date),
-        (None, None) => true,
-    };
-    let is_known = match (text("if-none-match"), text("if-modified-since")) {
-        (Some(tags), _) => is(&tags),
-        (None, Some(date)) => is_older(&date),
-        (None, None) => false,
-    };
-    // A copy has a single code for both.
-    if !is_meant || is_known && !prefix.is_empty() {
-        return Err(s3_error!(
-            PreconditionFailed,
-            "the file is not the one that the condition names"
-        ));
-    }
-    if is_known {
-        let mut known = s3_error!(NotModified);
-        known.set_headers(about(file));
-        return Err(known);
-    }
-    Ok(())
-}
-
-/// The headers of a request that describe its file.
-pub fn kept(headers: &HeaderMap) -> Kept {
-    let mut kept = Kept::new();
-    for (name, value) in headers {
-        let (name, value) = (name.as_str(), value.as_bytes());
-        if name.starts_with("x-amz-meta-") || KEPT.contains(&name) && !value.is_empty() {
-            kept.insert(name.to_owned(), value.to_vec());
-        }
-    }
-    // This is how the bytes come, and not what they are.
-    if let Some(encoding) = kept.remove("content-encoding") {
-        let encoding = String::from_utf8_lossy(&encoding);
-        let parts = encoding.split(',').map(str::trim);
-        let parts: Vec<&str> = parts.filter(|it| *it != "aws-chunked").collect();
-        if !parts.is_empty() {
-            kept.insert("content-encoding".to_owned(), parts.join(", ").into());
-        }
-    }
-    kept
 }

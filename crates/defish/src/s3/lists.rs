@@ -1,228 +1,251 @@
 //! Lists of buckets, files, uploads and parts, page by page.
 
 use defish_core::limits::PARTS;
-use defish_core::model::{Ask, Buckets, List, ListParts, Listing, Nothing, Role, UploadParts};
-use percent_encoding::{percent_decode_str, utf8_percent_encode};
+use defish_core::model::{Ask, Buckets, List, ListParts, Listed, Listing, Role, UploadParts};
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 use s3s::S3Result;
 
-use super::PLAIN;
 use super::access::is_for;
-use super::asked::Asked;
 use super::checks::as_header;
-use super::finding::checksums;
-use super::writing::upload_id;
+use super::headers::checksums;
+use super::request::{Request, Response, upload_id};
 use super::xml::{Xml, date};
 use crate::node::Node;
 
 /// The most names or parts on a page.
 const PAGE: u32 = 1000;
 
-fn say_file(xml: &mut Xml, date_of: u64, etag: &str, size: u64) {
-    xml.say("LastModified", date(date_of));
-    xml.say("ETag", format_args!("\"{etag}\""));
-    xml.say("Size", size);
-}
+/// Encodes all but the characters that stay as they are in the path of an address.
+pub const UNRESERVED: &AsciiSet = &NON_ALPHANUMERIC
+    .remove(b'-')
+    .remove(b'_')
+    .remove(b'.')
+    .remove(b'~')
+    .remove(b'/');
 
 impl Node {
-    /// The buckets that the caller may use.
-    pub async fn buckets(&self, asked: &Asked) -> S3Result<Xml> {
-        // A stranger has no buckets, and hears just that.
-        let key = match asked.request.credentials {
-            Some(_) => Some(self.allowed(&asked.request, Role::Reader, "").await?),
+    /// Lists the buckets that the caller's key may use. A page has those whose names come after the `continuation-token`.
+    pub async fn list_buckets(&self, request: &Request) -> Response {
+        // A caller without a key has no buckets, and hears just that.
+        let key = match request.http.credentials {
+            Some(_) => Some(self.authorize(&request.http, Role::Reader, "").await?),
             None => None,
         };
-        let found: Buckets = self.index.ask(Ask::Buckets(Nothing {})).await?;
-        let (prefix, after) = (asked.text("prefix"), asked.text("continuation-token"));
-        let most = asked.number("max-buckets", u32::MAX)? as usize;
-        let mut found = found.buckets;
-        found.retain(|it| it.name.starts_with(prefix) && *it.name > *after);
-        found.retain(|it| key.as_ref().is_some_and(|key| is_for(key, &it.name)));
-        let more = found.len() > most;
-        found.truncate(most);
-        Ok(Xml::new("ListAllMyBucketsResult", |xml| {
-            xml.say_owner();
-            xml.within("Buckets", |xml| {
-                for it in &found {
-                    xml.within("Bucket", |xml| {
-                        xml.say("Name", &it.name);
-                        xml.say("CreationDate", date(it.bucket.date));
+        let Buckets { mut buckets } = self.index.query(Ask::Buckets(())).await?;
+        let (prefix, after) = (request.param("prefix"), request.param("continuation-token"));
+        let most = request.number_or("max-buckets", u32::MAX)? as usize;
+        buckets.retain(|name, _| name.starts_with(prefix) && name.as_str() > after);
+        buckets.retain(|name, _| key.as_ref().is_some_and(|key| is_for(key, name)));
+        Xml::response("ListAllMyBucketsResult", |xml| {
+            xml.add_owner();
+            xml.group("Buckets", |xml| {
+                for (name, bucket) in buckets.iter().take(most) {
+                    xml.group("Bucket", |xml| {
+                        xml.add("Name", name);
+                        xml.add("CreationDate", date(bucket.date));
                     });
                 }
             });
-            if let Some(last) = found.last().filter(|_| more) {
-                xml.say("ContinuationToken", &last.name);
+            if let Some(last) = buckets
+                .keys()
+                .take(most)
+                .next_back()
+                .filter(|_| buckets.len() > most)
+            {
+                xml.add("ContinuationToken", last);
             }
-        }))
+        })
     }
 
-    /// Files, or uploads that are not complete.
-    pub async fn names(&self, asked: &Asked) -> S3Result<Xml> {
-        let (uploads, versions) = (asked.has("uploads"), asked.has("versions"));
-        let is_second = asked.text("list-type") == "2";
-        let (root, item, marker, begin) = match (uploads, versions, is_second) {
+    /// Answers with one page of the names in a bucket. S3 has four such lists, which differ mostly in their words: of open uploads, of
+    /// versions (each file has one here), and of files in two forms, ListObjects and ListObjectsV2.
+    pub async fn list_names(&self, request: &Request) -> Response {
+        let (uploads, versions) = (request.has("uploads"), request.has("versions"));
+        // The root element, that of each name, and the parameter and the element for the name after which the page begins.
+        let (root, item, marker_param, marker) = match (uploads, versions, is_v2(request)) {
             (true, ..) => ("MultipartUploads", "Upload", "key-marker", "KeyMarker"),
             (_, true, _) => ("Versions", "Version", "key-marker", "KeyMarker"),
             (.., true) => ("Bucket", "Contents", "start-after", "StartAfter"),
             _ => ("Bucket", "Contents", "marker", "Marker"),
         };
-        let (limit, limited) = match uploads {
-            true => ("max-uploads", "MaxUploads"),
-            false => ("max-keys", "MaxKeys"),
+        // The element for the bucket, and the parameter and the element for the size of the page.
+        let (bucket, limit_param, limit) = match uploads {
+            true => ("Bucket", "max-uploads", "MaxUploads"),
+            false => ("Name", "max-keys", "MaxKeys"),
         };
-        let most = asked.number(limit, PAGE)?.min(PAGE);
-        let token = asked.text("continuation-token");
-        let after = match token {
-            "" => asked.text(marker).into(),
-            token => percent_decode_str(token).decode_utf8_lossy(),
-        };
-        let after_upload = match asked.text("upload-id-marker") {
-            "" => 0,
-            id => upload_id(id)?,
-        };
-        let (prefix, delimiter) = (asked.text("prefix"), asked.text("delimiter"));
-        let list = List {
-            bucket: asked.bucket.clone(),
-            prefix: prefix.to_owned(),
-            delimiter: delimiter.to_owned(),
-            after: after.into_owned(),
-            most,
-            uploads,
-            after_upload,
-        };
-        let page: Listing = self.index.ask(Ask::List(list)).await?;
-        let is_encoded = asked.text("encoding-type") == "url";
-        let shown = |name: &str| match is_encoded {
-            true => utf8_percent_encode(name, PLAIN).to_string(),
-            false => name.to_owned(),
-        };
-        Ok(Xml::new(&format!("List{root}Result"), |xml| {
-            xml.say(if uploads { "Bucket" } else { "Name" }, &asked.bucket);
-            // Old lists have the prefix as it was asked for.
-            match is_second {
-                true => xml.say("Prefix", shown(prefix)),
-                false => xml.say("Prefix", prefix),
+        let most = request.number_or(limit_param, PAGE)?.min(PAGE);
+        let (prefix, after) = (request.param("prefix"), request.param(marker_param));
+        let page: Listing = self.index.query(page_query(request, after, most)?).await?;
+        Xml::response(&format!("List{root}Result"), |xml| {
+            xml.add(bucket, &request.bucket);
+            // Only ListObjectsV2 encodes the prefix.
+            match is_v2(request) {
+                true => xml.add("Prefix", encoded(request, prefix)),
+                false => xml.add("Prefix", prefix),
             }
-            xml.say(begin, shown(asked.text(marker)));
-            xml.say(limited, most);
-            xml.say("IsTruncated", page.more);
-            xml.say_some("Delimiter", &shown(delimiter));
-            xml.say_some("EncodingType", asked.text("encoding-type"));
-            if is_second {
-                xml.say("KeyCount", page.files.len() + page.prefixes.len());
-                if asked.has("continuation-token") {
-                    xml.say("ContinuationToken", token);
-                }
+            xml.add(marker, encoded(request, after));
+            xml.add(limit, most);
+            xml.add("IsTruncated", page.more);
+            xml.add_if_any("Delimiter", &encoded(request, request.param("delimiter")));
+            xml.add_if_any("EncodingType", request.param("encoding-type"));
+            add_paging(xml, request, &page, marker);
+            for listed in &page.files {
+                xml.group(item, |xml| add_listed(xml, request, listed));
             }
-            if page.more {
-                match is_second {
-                    // Clients send this one back as it is, and others without their encoding.
-                    true => xml.say(
-                        "NextContinuationToken",
-                        utf8_percent_encode(&page.last, PLAIN),
-                    ),
-                    false => xml.say(&format!("Next{begin}"), shown(&page.last)),
-                }
-                let last = page.files.last().filter(|it| it.key == page.last);
-                match last {
-                    Some(last) if uploads => xml.say("NextUploadIdMarker", last.file.id),
-                    _ if versions => xml.say("NextVersionIdMarker", "null"),
-                    _ => {}
-                }
+            for prefix in page.prefixes.iter().map(|it| encoded(request, it)) {
+                xml.group("CommonPrefixes", |xml| xml.add("Prefix", prefix));
             }
-            for it in &page.files {
-                xml.within(item, |xml| {
-                    xml.say("Key", shown(&it.key));
-                    match uploads {
-                        true => {
-                            xml.say("UploadId", it.file.id);
-                            xml.say("Initiated", date(it.file.date));
-                        }
-                        false => say_file(xml, it.file.date, &it.file.etag, it.file.size),
-                    }
-                    if versions {
-                        xml.say("VersionId", "null");
-                        xml.say("IsLatest", true);
-                    }
-                    if !is_second || asked.text("fetch-owner") == "true" {
-                        xml.say_owner();
-                    }
-                    xml.say("StorageClass", "STANDARD");
-                });
-            }
-            for prefix in &page.prefixes {
-                xml.within("CommonPrefixes", |xml| xml.say("Prefix", shown(prefix)));
-            }
-        }))
+        })
     }
 
-    /// The parts that an upload has by now.
-    pub async fn parts_of_upload(&self, asked: &Asked) -> S3Result<Xml> {
-        let of = self.upload(asked).await?;
-        let upload = of.upload;
-        let after = asked.number("part-number-marker", 0)?;
-        let most = asked.number("max-parts", PAGE)?.min(PAGE);
-        let list = Ask::UploadParts(ListParts { of, after, most });
-        let page: UploadParts = self.index.ask(list).await?;
-        Ok(Xml::new("ListPartsResult", |xml| {
-            xml.say("Bucket", &asked.bucket);
-            xml.say("Key", &asked.key);
-            xml.say("UploadId", upload);
-            xml.say("PartNumberMarker", after);
-            let last = page.parts.last().map_or(after, |it| it.number);
-            xml.say("NextPartNumberMarker", last);
-            xml.say("MaxParts", most);
-            xml.say("IsTruncated", page.more);
-            for it in &page.parts {
-                xml.within("Part", |xml| {
-                    xml.say("PartNumber", it.number);
-                    say_file(xml, it.date, &it.etag, it.size);
-                    xml.say_checksums(as_header(&it.checksum));
+    /// Answers with one page of the parts that an open upload has by now: those whose numbers are above `part-number-marker`.
+    pub async fn list_parts(&self, request: &Request) -> Response {
+        let path = self.upload_of(request).await?;
+        let (upload, after) = (path.upload, request.number_or("part-number-marker", 0)?);
+        let most = request.number_or("max-parts", PAGE)?.min(PAGE);
+        let list = Ask::UploadParts(ListParts { path, after, most });
+        let page: UploadParts = self.index.query(list).await?;
+        let last = page.parts.last().map_or(after, |it| it.number);
+        Xml::response("ListPartsResult", |xml| {
+            xml.add_path(request);
+            xml.add("UploadId", upload);
+            xml.add("PartNumberMarker", after);
+            xml.add("NextPartNumberMarker", last);
+            xml.add("MaxParts", most);
+            xml.add("IsTruncated", page.more);
+            for part in &page.parts {
+                xml.group("Part", |xml| {
+                    xml.add("PartNumber", part.number);
+                    xml.add_date_and_etag(part.date, &part.etag);
+                    xml.add("Size", part.size);
+                    xml.add_checksums(as_header(&part.checksum));
                 });
             }
-            xml.say_owner();
-            xml.say("StorageClass", "STANDARD");
-        }))
+            xml.add_owner();
+            xml.add("StorageClass", "STANDARD");
+        })
     }
 
-    /// What there is to know about a file, with the parts in which it came.
-    pub async fn attributes(&self, asked: &Asked) -> S3Result<Xml> {
-        let wanted = self.wanted(asked).await?;
-        let after = asked.header("x-amz-part-number-marker")?;
+    /// Answers GetObjectAttributes: the ETag, the checksum and the size of a file. If it came by an upload, there is also one page of its
+    /// parts: those whose numbers, which begin with 1, are above `x-amz-part-number-marker`.
+    pub async fn get_attributes(&self, request: &Request) -> Response {
+        let reading = self.file_of(request).await?;
+        let after = request.parse_header("x-amz-part-number-marker")?;
         let after = after.map_or(0, |it: u32| it.min(PARTS));
-        let most = asked.header("x-amz-max-parts")?;
+        let most = request.parse_header("x-amz-max-parts")?;
         let most = most.map_or(PAGE, |it: u32| it.min(PAGE));
-        let file = &wanted.file;
-        let ids = wanted.places().map(|it| it.0);
-        let ids = ids.skip(after as usize).take(most as usize).collect();
-        let parts = match file.parts {
-            0 => Vec::new(),
-            _ => self.parts(ids).await?,
-        };
-        Ok(Xml::new("GetObjectAttributesResponse", |xml| {
-            xml.say("ETag", &file.etag);
-            let sums = checksums(file);
+        let (file, sums) = (&reading.file, checksums(&reading.file));
+        let mut page = Vec::new();
+        if file.parts > 0 {
+            let ids = reading.parts.iter().map(|(id, _)| *id);
+            let ids: Vec<u64> = ids.skip(after as usize).take(most as usize).collect();
+            let mut records = self.index.parts(ids.clone()).await?.parts;
+            page.extend(ids.iter().filter_map(|id| records.remove(id)));
+        }
+        Xml::response("GetObjectAttributesResponse", |xml| {
+            xml.add("ETag", &file.etag);
             if !sums.is_empty() {
-                xml.within("Checksum", |xml| xml.say_checksums(sums));
+                xml.group("Checksum", |xml| xml.add_checksums(sums));
             }
             if file.parts > 0 {
-                let last = after.saturating_add(parts.len() as u32);
-                xml.within("ObjectParts", |xml| {
-                    xml.say("PartsCount", file.parts);
-                    xml.say("PartNumberMarker", after);
-                    xml.say("NextPartNumberMarker", last);
-                    xml.say("MaxParts", most);
-                    xml.say("IsTruncated", last < file.parts);
-                    for (number, it) in (after..).zip(&parts) {
-                        xml.within("Part", |xml| {
-                            xml.say("PartNumber", number + 1);
-                            xml.say("Size", it.size);
-                            xml.say_checksums(as_header(&it.checksum));
+                let last = after + page.len() as u32;
+                xml.group("ObjectParts", |xml| {
+                    xml.add("PartsCount", file.parts);
+                    xml.add("PartNumberMarker", after);
+                    xml.add("NextPartNumberMarker", last);
+                    xml.add("MaxParts", most);
+                    xml.add("IsTruncated", last < file.parts);
+                    for (number, part) in (after + 1..).zip(&page) {
+                        xml.group("Part", |xml| {
+                            xml.add("PartNumber", number);
+                            xml.add("Size", part.size);
+                            xml.add_checksums(as_header(&part.checksum));
                         });
                     }
                 });
             }
-            xml.say("StorageClass", "STANDARD");
-            xml.say("ObjectSize", file.size);
-        }))
+            xml.add("StorageClass", "STANDARD");
+            xml.add("ObjectSize", file.size);
+        })
     }
+}
+
+/// Asks the index for the page of names that a request wants: at most `most`, which come after the name `marker`, or after the one in the
+/// request's `continuation-token`.
+fn page_query(request: &Request, marker: &str, most: u32) -> S3Result<Ask> {
+    Ok(Ask::List(List {
+        bucket: request.bucket.clone(),
+        prefix: request.param("prefix").to_owned(),
+        delimiter: request.param("delimiter").to_owned(),
+        after: match request.param("continuation-token") {
+            "" => marker.to_owned(),
+            token => percent_decode_str(token).decode_utf8_lossy().into_owned(),
+        },
+        most,
+        uploads: request.has("uploads"),
+        after_upload: match request.param("upload-id-marker") {
+            "" => 0,
+            id => upload_id(id)?,
+        },
+    }))
+}
+
+/// Whether a request wants ListObjectsV2.
+fn is_v2(request: &Request) -> bool {
+    request.param("list-type") == "2"
+}
+
+/// A name as it stands in a list: encoded as in an address, if the client wants that.
+fn encoded(request: &Request, name: &str) -> String {
+    match request.param("encoding-type") {
+        "url" => utf8_percent_encode(name, UNRESERVED).to_string(),
+        _ => name.to_owned(),
+    }
+}
+
+/// Adds to a list of names what a client needs to ask for the next page. ListObjectsV2 has tokens for that.
+/// The others give the last name, in the element `Next` + `marker`.
+fn add_paging(xml: &mut Xml, request: &Request, page: &Listing, marker: &str) {
+    if is_v2(request) {
+        xml.add("KeyCount", page.files.len() + page.prefixes.len());
+        if request.has("continuation-token") {
+            xml.add("ContinuationToken", request.param("continuation-token"));
+        }
+    }
+    if !page.more {
+        return;
+    }
+    // Clients send a token back as it is, and so it is always encoded.
+    let token = utf8_percent_encode(&page.last, UNRESERVED);
+    match is_v2(request) {
+        true => xml.add("NextContinuationToken", token),
+        false => xml.add(&format!("Next{marker}"), encoded(request, &page.last)),
+    }
+    // One name can have several uploads. The page may also end with a common prefix, which has no id.
+    match page.files.last().filter(|it| it.key == page.last) {
+        Some(last) if request.has("uploads") => xml.add("NextUploadIdMarker", last.file.id),
+        _ if request.has("versions") => xml.add("NextVersionIdMarker", "null"),
+        _ => {}
+    }
+}
+
+/// Adds what a list says about one file, or one open upload.
+fn add_listed(xml: &mut Xml, request: &Request, Listed { key, file }: &Listed) {
+    xml.add("Key", encoded(request, key));
+    if request.has("uploads") {
+        xml.add("UploadId", file.id);
+        xml.add("Initiated", date(file.date));
+    } else {
+        xml.add_date_and_etag(file.date, &file.etag);
+        xml.add("Size", file.size);
+    }
+    if request.has("versions") {
+        // The only version that a file has is called so.
+        xml.add("VersionId", "null");
+        xml.add("IsLatest", true);
+    }
+    if !is_v2(request) || request.param("fetch-owner") == "true" {
+        xml.add_owner();
+    }
+    xml.add("StorageClass", "STANDARD");
 }

@@ -38,7 +38,7 @@ pub fn service(node: Node) -> Router {
         tracing::warn!("a request of S3 was not answered: {error:?}");
         StatusCode::INTERNAL_SERVER_ERROR
     });
-    Router::new().fallback_service(s3).layer(from_fn(pass))
+    Router::new().fallback_service(s3).layer(from_fn(adapt))
 }
 
 /// Whether a browser sends a form, with the file in one of its fields.
@@ -47,35 +47,38 @@ pub fn is_form(method: &Method, headers: &HeaderMap) -> bool {
     method == Method::POST && kind.is_some_and(|it| it.as_bytes().starts_with(b"multipart/"))
 }
 
-async fn pass(request: Request, next: Next) -> Response {
+/// Stands around the library for S3: it limits how many forms of browsers are read at once, completes errors, and works around a fault
+/// of boto3.
+async fn adapt(request: Request, next: Next) -> Response {
     let headers = request.headers();
     // Before it sends a body, boto3 waits for "100 Continue". The server says that when it begins to read one, so it never does for
-    // an empty file. Then boto3 takes the next answer on this connection for a part of this one: so there is none.
-    let is_last =
-        headers.contains_key(EXPECT) && headers.get(CONTENT_LENGTH).is_some_and(|it| it == "0");
-    let _place = match is_form(request.method(), headers) {
+    // an empty file. Then boto3 would take the next answer on this connection for a part of this one, so the connection is closed.
+    let is_empty = headers.get(CONTENT_LENGTH).is_some_and(|it| it == "0");
+    let must_close = is_empty && headers.contains_key(EXPECT);
+    let _permit = match is_form(request.method(), headers) {
         true => FORMS.acquire().await.ok(),
         false => None,
     };
     let mut response = next.run(request).await;
     if response.status().is_client_error() || response.status().is_server_error() {
-        response = numbered(response).await;
+        response = complete_error(response).await;
     }
-    if is_last {
+    if must_close {
         let close = HeaderValue::from_static("close");
         response.headers_mut().insert(CONNECTION, close);
     }
     response
 }
 
-/// Gives an error the number that clients show.
-async fn numbered(response: Response) -> Response {
+/// Gives an error of S3 a random request id, which clients show. It also corrects errors of the library that clients expect in another
+/// form; these can only be told by their text.
+async fn complete_error(response: Response) -> Response {
     let (mut head, body) = response.into_parts();
     let id = rand::random::<u64>();
     head.headers.insert("x-amz-request-id", id.into());
     let text = to_bytes(body, ERROR_BYTES_MAX).await.unwrap_or_default();
     let mut text = String::from_utf8_lossy(&text).into_owned();
-    // What the library calls a bad request: a form that its policy does not allow, and an address that has ended before it began.
+    // S3 answers 403, and not 400, to a form that its policy does not allow, and to a presigned address without a valid time.
     if text.contains("Policy condition") || text.contains("missing presigned url") {
         head.status = StatusCode::FORBIDDEN;
     }

@@ -1,9 +1,9 @@
 //! What other stores have for each bucket and each file, and what is the same for all here: policies, tags, versions and more.
 
 use axum::http::{Method, StatusCode};
-use s3s::{S3Error, S3ErrorCode, S3Result, s3_error};
+use s3s::{Body, S3Error, S3ErrorCode, S3Response, S3Result, s3_error};
 
-use super::asked::Asked;
+use super::request::Request;
 use super::xml::Xml;
 use crate::node::Node;
 
@@ -49,28 +49,31 @@ const SAME_FOR_ALL: [(&str, &str); 21] = [
 const NOT_HERE: &str = "analytics intelligent-tiering inventory metadataTable metrics session";
 
 impl Node {
-    /// The answer to a request for one of these. `None`: it is for something else.
-    pub async fn setting(&self, asked: &Asked) -> S3Result<Option<Xml>> {
-        let same = SAME_FOR_ALL.iter().find(|it| asked.has(it.0));
-        let is_change = same.is_some() && asked.request.method != Method::GET;
-        if is_change || NOT_HERE.split(' ').any(|it| asked.has(it)) {
+    /// Answers a request for a setting of a bucket or a file, such as `?policy` or `?tagging`, from the table [`SAME_FOR_ALL`]. No setting
+    /// can be changed. `None`: the request is for something else.
+    pub async fn answer_setting(&self, request: &Request) -> S3Result<Option<S3Response<Body>>> {
+        let setting = SAME_FOR_ALL.iter().find(|(name, _)| request.has(name));
+        let is_change = setting.is_some() && request.http.method != Method::GET;
+        if is_change || NOT_HERE.split(' ').any(|name| request.has(name)) {
             let sentence = "the file store has no such setting, and nothing was changed";
             return Err(s3_error!(NotImplemented, "{sentence}"));
         }
-        let Some((name, answer)) = same else {
+        let Some(&(name, mut answer)) = setting else {
             return Ok(None);
         };
-        let is_file = !asked.key.is_empty();
-        match is_file {
-            true => drop(self.wanted(asked).await?),
-            false => drop(self.path(&asked.bucket, "").await?),
+        // The bucket or the file must be there.
+        if request.key.is_empty() {
+            self.path(&request.bucket, "").await?;
+        } else {
+            self.file_of(request).await?;
+            // S3 answers so for a file without tags, and with an error for such a bucket.
+            if name == "tagging" {
+                answer = "<Tagging><TagSet/></Tagging>";
+            }
         }
-        let answer = match *name {
-            "tagging" if is_file => "<Tagging><TagSet/></Tagging>",
-            _ => answer,
-        };
+        // The table has either XML, or the code of the error that says that there is no such setting.
         if answer.starts_with('<') {
-            return Ok(Some(Xml(answer.to_owned())));
+            return Xml(answer.to_owned()).into_response().map(Some);
         }
         let code = S3ErrorCode::from_bytes(answer.as_bytes()).unwrap_or(S3ErrorCode::NoSuchKey);
         let mut error = S3Error::with_message(code, "there is none, and there can be none here");

@@ -1,85 +1,249 @@
-//! Takes the bytes of a request and puts them where they stay.
+//! Takes the bytes of a request, brings them to several stores at once while they come, and then names them in the log.
 
-use std::mem;
+use std::convert::Infallible;
+use std::time::Duration;
 
-use bytes::BytesMut;
+use bytes::{Bytes, BytesMut};
 use defish_core::limits::{
     COPIES, FULL_FOR_UPLOADS, INLINE_BYTES, LEAST_COPIES, PART_BYTES, has_room,
 };
-use defish_core::model::Store;
-use defish_core::placing::places;
-use futures_util::StreamExt as _;
-use s3s::{S3Error, S3Result, s3_error};
+use defish_core::model::{Holder, Named, Order, Put, Store};
+use defish_core::placing::preferred_stores;
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use s3s::{Body, S3Error, S3Result, s3_error};
+use tokio::sync::mpsc;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, timeout, timeout_at};
 
-use super::writing::Incoming;
+use super::checks::{Checks, as_header};
 use crate::disk::Label;
+use crate::index::expect_kind;
 use crate::node::Node;
-use crate::spreading::{NotSpread, Spreading};
+
+/// How many pieces may wait for one store. Each has at most 16 KiB.
+const PIECES_WAITING: usize = 64;
+
+/// A store that takes no more bytes for so long is left out.
+const STORE_PAUSE: Duration = Duration::from_secs(10);
+
+/// How long a store may take to check and sync a part, once all bytes are sent.
+const SYNC_DEADLINE: Duration = Duration::from_secs(60);
+
+/// When enough stores have a part, the others have so long to be named with them, or as long as the first have taken: a part that is
+/// named later costs more work.
+const LATER_COPIES: Duration = Duration::from_millis(20);
 
 impl Node {
-    /// Stores bytes, and says in `incoming.put` what the log needs to know about them. `ticket` will be the id of their part. Only the bytes of
-    /// a whole file may go into the log. Returns the checksum that the client has sent, with its name in front.
-    pub async fn store(&self, ticket: u64, incoming: &mut Incoming) -> S3Result<String> {
-        let Incoming { put, body, .. } = incoming;
-        let mut checks = mem::take(&mut incoming.checks);
-        let size = put.file.size;
+    /// Writes a file, or a part of an upload: first its bytes, and then the entry of the log that names it. `put` says where it goes and
+    /// how large it is; `checks` are the checksums that the client has promised. Returns the answer of the log, and the S3 checksum of the
+    /// bytes, like `crc32=...`, which is empty if the client wants none.
+    pub async fn store(
+        &self,
+        mut put: Put,
+        body: Body,
+        checks: Checks,
+    ) -> S3Result<(Named, String)> {
+        // The ticket is the id of the bytes on the disks. As long as it is open, no store takes them for garbage.
+        let ticket = self.index.ticket().await?;
+        let checksum = tokio::select! {
+            stored = self.store_bytes(ticket, &mut put, body, checks) => stored?,
+            never = self.index.renew(ticket) => match never {},
+        };
+        let order = if put.path.upload == 0 {
+            put.file.headers.extend(as_header(&checksum));
+            Order::PutFile(put)
+        } else {
+            put.checksum.clone_from(&checksum);
+            Order::PutPart(put)
+        };
+        let named = expect_kind(self.index.use_ticket(ticket, order).await?)?;
+        Ok((named, checksum))
+    }
+
+    /// Reads the body of a request, checks it, and puts it on stores as the part `id`. The bytes of a small file go into `put`, and so into
+    /// the log, instead. It fills in what else the log needs: the ETag, the checksums of the blocks, and the stores that have them. Returns
+    /// the S3 checksum of the bytes.
+    async fn store_bytes(
+        &self,
+        id: u64,
+        put: &mut Put,
+        mut body: Body,
+        mut checks: Checks,
+    ) -> S3Result<String> {
+        let (size, is_whole_file) = (put.file.size, put.path.upload == 0);
         if size > PART_BYTES {
             let sentence = "one request brings at most 5 GiB: send the file in parts";
             return Err(s3_error!(EntityTooLarge, "{sentence}"));
         }
-        let checksum;
-        if size <= INLINE_BYTES as u64 && incoming.upload == 0 {
-            let mut bytes = BytesMut::new();
-            while let Some(piece) = body.next().await
-                && bytes.len() as u64 <= size
-            {
-                bytes.extend_from_slice(&piece.map_err(broken)?);
-            }
-            if bytes.len() as u64 != size {
-                return Err(NotSpread::Length(size).into());
-            }
-            checks.add(&bytes);
-            (put.file.etag, checksum) = checks.finish()?;
-            put.file.inline = Some(bytes.into());
-            return Ok(checksum);
-        }
-        let label = Label {
-            bucket: put.path.bucket.clone(),
-            key: put.path.key.clone(),
-            upload: incoming.upload,
-            number: incoming.number,
-            ..Label::default()
+        let mut part = match size <= INLINE_BYTES as u64 && is_whole_file {
+            true => None,
+            false => Some(Spreading::begin(self, id, put).await?),
         };
-        let (places, needed) = self.places(ticket).await?;
-        let mut part = Spreading::begin(self, ticket, label, size, places, needed);
-        while let Some(piece) = body.next().await {
-            let piece = piece.map_err(broken)?;
+        let (mut inline, mut received) = (BytesMut::new(), 0);
+        while let Some(piece) = body.try_next().await.map_err(broken)? {
+            received += piece.len() as u64;
+            if received > size {
+                return Err(wrong_length(size));
+            }
             checks.add(&piece);
-            part.add(piece).await?;
+            match &mut part {
+                Some(part) => part.add(piece).await?,
+                None => inline.extend_from_slice(&piece),
+            }
+        }
+        if received != size {
+            return Err(wrong_length(size));
         }
         // If the bytes are others than the client has sent, the stores never hear the end of the part, and drop it.
-        (put.file.etag, checksum) = checks.finish()?;
-        (put.checksums, put.holders) = part.finish().await?;
+        let (etag, checksum) = checks.finish()?;
+        put.file.etag = etag;
+        match part {
+            Some(part) => (put.checksums, put.holders) = part.finish().await?,
+            None => put.file.inline = Some(inline.into()),
+        }
         Ok(checksum)
     }
 
-    /// The stores that a new part should go to, and how many of them must have it.
-    async fn places(&self, part: u64) -> S3Result<(Vec<Store>, usize)> {
-        let stores = self.index.stores().await?;
-        // If there is a single one, the log knows whether that is enough.
+    /// Brings the pieces of a part, and then its label, to one store, which may be that of this node. Returns when it is synced there,
+    /// with the store's id and the number of its present start.
+    async fn bring(
+        self,
+        to: Store,
+        id: u64,
+        size: u64,
+        mut pieces: mpsc::Receiver<Bytes>,
+    ) -> anyhow::Result<Holder> {
+        let pieces = stream::poll_fn(move |context| pieces.poll_recv(context));
+        let (store, pieces) = (to.id, pieces.map(Ok::<_, Infallible>));
+        let start = if store == self.own.disk.id {
+            let stored = self.own.disk.store(id, size, pieces).await;
+            stored.map(|()| self.own.start).map_err(Into::into)
+        } else {
+            let body = axum::body::Body::from_stream(pieces);
+            self.peers.store(&to.address, id, size, body).await
+        };
+        let start = start.inspect_err(|_| self.note_failure(store))?;
+        Ok(Holder { store, start })
+    }
+}
+
+/// A part on its way to several stores. If this is dropped before [`Spreading::finish`], no store keeps it.
+struct Spreading {
+    /// Of the bytes until now.
+    label: Label,
+    /// It is stored when so many stores have it.
+    needed: usize,
+    /// To the stores that still take pieces.
+    senders: Vec<mpsc::Sender<Bytes>>,
+    answers: JoinSet<anyhow::Result<Holder>>,
+}
+
+impl Spreading {
+    /// Chooses the stores for the part `id`, and starts one task for each, which passes the pieces on to it. They are the stores that
+    /// should hold the part by consistent hashing, without those that are full; those that have failed lately come last.
+    async fn begin(node: &Node, id: u64, put: &Put) -> S3Result<Spreading> {
+        let stores = node.index.stores().await?;
+        // If there is a single store, the log knows whether that is enough.
         let needed = stores.len().clamp(1, LEAST_COPIES);
-        let mut places = places(part, &stores);
-        places.retain(|it| has_room(it.bytes, it.free, FULL_FOR_UPLOADS));
-        places.sort_by_key(|it| self.has_failed(it.id));
-        if places.len() < needed {
+        let mut chosen = preferred_stores(id, &stores);
+        chosen.retain(|it| has_room(it.bytes, it.free, FULL_FOR_UPLOADS));
+        chosen.sort_by_key(|it| node.has_failed(it.id));
+        if chosen.len() < needed {
             return Err(s3_error!(
                 ServiceUnavailable,
                 "{} stores have room, and {needed} must have each file: start more nodes, or delete files",
-                places.len()
+                chosen.len()
             ));
         }
-        Ok((places.into_iter().take(COPIES).cloned().collect(), needed))
+        let (mut senders, mut answers) = (Vec::new(), JoinSet::new());
+        for store in chosen.into_iter().take(COPIES) {
+            let (sender, pieces) = mpsc::channel(PIECES_WAITING);
+            senders.push(sender);
+            answers.spawn(node.clone().bring(store.clone(), id, put.file.size, pieces));
+        }
+        // It follows the bytes on each disk, and says whose they are.
+        let label = Label {
+            bucket: put.path.bucket.clone(),
+            key: put.path.key.clone(),
+            upload: put.path.upload,
+            number: put.number,
+            ..Label::default()
+        };
+        Ok(Spreading {
+            label,
+            needed,
+            senders,
+            answers,
+        })
     }
+
+    /// Sends the next bytes of the part.
+    async fn add(&mut self, piece: Bytes) -> S3Result<()> {
+        self.label.add(&piece);
+        self.send(piece).await
+    }
+
+    /// Sends a piece to each store, and leaves out those that have failed or take no more. It is an error if too few are left.
+    async fn send(&mut self, piece: Bytes) -> S3Result<()> {
+        let mut next = 0;
+        while let Some(sender) = self.senders.get(next) {
+            // Most of the time there is room, and nobody waits.
+            match timeout(STORE_PAUSE, sender.send(piece.clone())).await {
+                Ok(Ok(())) => next += 1,
+                _ => drop(self.senders.swap_remove(next)),
+            }
+        }
+        if self.senders.len() < self.needed {
+            // This fails, with the reasons of those that have failed.
+            self.await_holders(LATER_COPIES).await?;
+        }
+        Ok(())
+    }
+
+    /// Ends the part, and waits until enough stores have it on disk. Returns the checksums of its blocks, and who has it. After an error
+    /// some stores may have it: no file has that part, and they delete it.
+    async fn finish(mut self) -> S3Result<(Vec<u32>, Vec<Holder>)> {
+        self.send(self.label.ending()).await?;
+        let holders = self.await_holders(SYNC_DEADLINE).await?;
+        // The others need not hurry: their keeper tells the log that they have the part, too.
+        self.answers.detach_all();
+        Ok((self.label.sums, holders))
+    }
+
+    /// Sends nothing more, and collects the answers of the stores, for `patience` at most. When enough have the part, the others get only
+    /// a little longer. Returns those that have it, or an error with the reasons of the others if they are too few.
+    async fn await_holders(&mut self, patience: Duration) -> S3Result<Vec<Holder>> {
+        self.senders.clear();
+        let (mut holders, mut reasons, begun) = (Vec::new(), Vec::new(), Instant::now());
+        let mut deadline = begun + patience;
+        while let Ok(Some(answer)) = timeout_at(deadline, self.answers.join_next()).await {
+            match answer {
+                Ok(Ok(holder)) => holders.push(holder),
+                Ok(Err(reason)) => reasons.push(format!("{reason:#}")),
+                Err(panicked) => reasons.push(panicked.to_string()),
+            }
+            if holders.len() == self.needed {
+                deadline = Instant::now() + begun.elapsed().max(LATER_COPIES);
+            }
+        }
+        if holders.len() >= self.needed {
+            return Ok(holders);
+        }
+        let (have, needed, reasons) = (holders.len(), self.needed, reasons.join("; "));
+        let why = format!(
+            "only {have} of the {needed} stores that are needed have taken the bytes: {reasons}"
+        );
+        tracing::warn!("an upload was refused: {why}");
+        Err(s3_error!(
+            ServiceUnavailable,
+            "{why}. Nothing was stored; try again"
+        ))
+    }
+}
+
+fn wrong_length(size: u64) -> S3Error {
+    let why = format!("{size} bytes were announced, and another number came");
+    s3_error!(IncompleteBody, "{why}. Nothing was stored")
 }
 
 fn broken(error: impl std::fmt::Display) -> S3Error {

@@ -1,27 +1,24 @@
-//! What changes files: bytes of any origin come in one way, and files that go are the ones that their client means.
+//! What changes buckets and files: PUT, copies, forms of browsers, and DELETE.
 
 use std::mem;
 use std::time::SystemTime;
 
 use axum::http::HeaderMap;
 use defish_core::limits::{PARTS, RECORDS};
-use defish_core::model::{
-    Delete, Deletion, Describe, File, Found, Ids, Named, Order, Path, PutFile, PutPart, Role,
-    UploadOf, UploadPart,
-};
+use defish_core::model::{Delete, Deletion, File, Found, Ids, Named, Order, Put, Role, Why};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use httpdate::HttpDate;
-use s3s::dto::{self, ETagCondition, ObjectIdentifier, Range, Timestamp};
-use s3s::{Body, S3Response, S3Result, s3_error};
+use s3s::dto::{self, ETag, ETagCondition, ObjectIdentifier, PostObjectInput, PostObjectOutput};
+use s3s::{Body, S3, S3Request, S3Response, S3Result, s3_error};
 
-use super::asked::{Asked, divided};
-use super::checks::{Checks, HEADER, TYPE, as_header};
-use super::finding::{checksums, condition, kept, set, written};
-use super::xml::{Xml, date};
-use super::{Answer, gone};
-use crate::index::of_kind;
-use crate::node::Node;
-use crate::reading::Reading;
+use super::checks::{CHECKSUM_PREFIX, CHECKSUM_TYPE, Checks, as_header};
+use super::finding::download;
+use super::headers::{
+    check_read_conditions, checksums, headers_to_keep, set, whole_seconds, write_condition,
+};
+use super::request::{Request, Response, split_path, upload_id};
+use super::xml::Xml;
+use crate::{index::expect_kind, node::Node, reading::Reading};
 
 /// How many files of one request are looked for at the same time.
 const FOUND_AT_ONCE: usize = 32;
@@ -29,60 +26,96 @@ const FOUND_AT_ONCE: usize = 32;
 /// What a client hears about a file that is not the one that it means.
 const ANOTHER: &str = "another file is there: it was not deleted";
 
-/// The id of an upload as clients write it.
-pub fn upload_id(text: &str) -> S3Result<u64> {
-    // 0 stands for none.
-    let id = text.parse().ok().filter(|id| *id > 0);
-    id.ok_or_else(|| s3_error!(NoSuchUpload, "there is no upload {text:?}"))
-}
-
-/// Bytes that come from a client, or from another file.
-pub struct Incoming {
-    /// Where they go, under which condition, with which headers, and how many there are. The rest is known when they are stored.
-    pub put: PutFile,
-    /// The upload of which they are a part; 0: they are a whole file.
-    pub upload: u64,
-    /// The number of that part.
-    pub number: u32,
-    /// The bytes.
-    pub body: Body,
-    /// What the client says about them.
-    pub checks: Checks,
+#[async_trait::async_trait]
+impl S3 for Node {
+    /// Stores the file in the form of a browser. A form has fields where a PUT has headers, so these are made headers first.
+    async fn post_object(&self, request: S3Request<PostObjectInput>) -> Response<PostObjectOutput> {
+        let bucket = &request.input.bucket;
+        self.authorize(&request, Role::Writer, bucket).await?;
+        let (form, mut headers) = (request.input, HeaderMap::new());
+        for (name, value) in [
+            ("cache-control", form.cache_control),
+            ("content-disposition", form.content_disposition),
+            ("content-encoding", form.content_encoding),
+            ("content-language", form.content_language),
+            ("content-md5", form.content_md5),
+            ("content-type", form.content_type),
+            ("x-amz-checksum-crc32", form.checksum_crc32),
+            ("x-amz-checksum-crc32c", form.checksum_crc32c),
+            ("x-amz-checksum-crc64nvme", form.checksum_crc64nvme),
+            ("x-amz-checksum-sha1", form.checksum_sha1),
+            ("x-amz-checksum-sha256", form.checksum_sha256),
+        ] {
+            value.iter().for_each(|it| set(&mut headers, name, it));
+        }
+        for (name, value) in form.metadata.into_iter().flatten() {
+            set(&mut headers, &format!("x-amz-meta-{name}"), value);
+        }
+        let mut put = Put::default();
+        // The library gives an empty file no length.
+        put.file.size = form.content_length.map_or(0, i64::unsigned_abs);
+        put.file.headers = headers_to_keep(&headers);
+        put.path = self.path(&form.bucket, &form.key).await?;
+        let body = form.body.map(Body::from).unwrap_or_default();
+        let (named, _) = self.store(put, body, Checks::new(headers, None)).await?;
+        Ok(S3Response::new(PostObjectOutput {
+            e_tag: Some(ETag::Strong(named.etag)),
+            ..PostObjectOutput::default()
+        }))
+    }
 }
 
 impl Node {
-    /// Writes a file, or a part of an upload.
-    pub async fn write(&self, mut asked: Asked) -> Answer {
-        let headers = &asked.request.headers;
-        let (upload, number) = match (asked.text("uploadId"), asked.number("partNumber", 0)?) {
-            ("", _) => (0, 0),
-            (upload, number @ 1..=PARTS) => (upload_id(upload)?, number),
+    pub async fn make_bucket(&self, request: &mut Request) -> Response {
+        // It may name a region: there is one.
+        request.body().await?;
+        let name = &request.bucket;
+        match self
+            .index
+            .append_once(Order::MakeBucket(name.clone()))
+            .await
+        {
+            // Whoever may make buckets owns all of them. To an owner S3 says yes, in the region that most clients take.
+            Err(error) if error.is(Why::BucketExists) => {}
+            made => drop(made?),
+        }
+        let mut response = S3Response::new(Body::empty());
+        set(&mut response.headers, "location", format!("/{name}"));
+        Ok(response)
+    }
+
+    /// Answers a PUT, which writes a file, or with `uploadId` a part of an upload. The bytes are in the body, or, with
+    /// `x-amz-copy-source`, in a file that is there.
+    pub async fn put(&self, mut request: Request) -> Response {
+        let (mut put, number) = (Put::default(), request.number_or("partNumber", 0)?);
+        let upload = match request.param("uploadId") {
+            "" => 0,
+            id if (1..=PARTS).contains(&number) => upload_id(id)?,
             _ => {
-                let sentence = format!("parts have numbers from 1 to {PARTS}");
-                return Err(s3_error!(InvalidArgument, "{sentence}"));
+                return Err(s3_error!(
+                    InvalidArgument,
+                    "parts have numbers from 1 to {PARTS}"
+                ));
             }
         };
-        let mut incoming = Incoming {
-            put: PutFile {
-                path: self.place(&asked.bucket, &asked.key).await?,
-                condition: condition(&asked),
-                ..PutFile::default()
-            },
-            upload,
-            number,
-            body: mem::take(&mut asked.request.input),
-            checks: Checks::new(headers.clone(), asked.request.trailing_headers.take()),
-        };
-        incoming.put.file.headers = kept(headers);
-        if let Some(source) = asked.said("x-amz-copy-source") {
-            return Ok(self.copy(&asked, &source, incoming).await?.into());
+        put.path = self.known_path(&request.bucket, &request.key).await?;
+        if upload == 0 {
+            put.condition = write_condition(&request);
+            put.file.headers = headers_to_keep(&request.http.headers);
+        } else {
+            (put.path.upload, put.number) = (upload, number);
         }
-        // Over https, newer clients do not say how long the request is.
-        let decoded = asked.header("x-amz-decoded-content-length")?;
-        let size = decoded.or(asked.header("content-length")?);
+        if let Some(source) = request.header("x-amz-copy-source") {
+            let source = self.copy_source(&request, &source).await?;
+            return self.copy(&request, source, put).await;
+        }
+        // Over https, newer clients send the body in chunks, and say only how long it is without them.
+        let decoded_length = request.parse_header("x-amz-decoded-content-length")?;
+        let size = decoded_length.or(request.parse_header("content-length")?);
         let missing = || s3_error!(MissingContentLength, "say how many bytes come");
-        incoming.put.file.size = size.ok_or_else(missing)?;
-        let (named, checksum) = self.take(incoming).await?;
+        put.file.size = size.ok_or_else(missing)?;
+        let checks = Checks::new(request.http.headers, request.http.trailing_headers);
+        let (named, checksum) = self.store(put, request.http.input, checks).await?;
         let mut headers = HeaderMap::new();
         set(&mut headers, "etag", format!("\"{}\"", named.etag));
         if let Some((name, sum)) = as_header(&checksum) {
@@ -91,206 +124,160 @@ impl Node {
         Ok(S3Response::with_headers(Body::empty(), headers))
     }
 
-    /// Writes a file, or a part of an upload, with the bytes of a file that is there.
-    async fn copy(&self, asked: &Asked, source: &str, mut to: Incoming) -> S3Result<Xml> {
-        let mut source = self.source(asked, source).await?;
-        let sums = checksums(&source.file);
-        let file = &mut to.put.file;
-        let element = if to.upload == 0 {
-            let directive = asked.said("x-amz-metadata-directive");
-            let is_new = directive.is_some_and(|it| it == "REPLACE");
-            if !is_new {
-                file.headers = mem::take(&mut source.file.headers);
-                file.headers.retain(|name, _| !name.starts_with(HEADER));
-            }
-            if source.path == to.put.path {
-                if !is_new {
-                    let sentence = "a file can be copied to itself only with other metadata";
-                    return Err(s3_error!(InvalidRequest, "{sentence}"));
-                }
-                // The bytes stay where they are.
-                file.headers.extend(sums);
-                let describe = Order::Describe(Describe {
-                    path: to.put.path,
-                    condition: to.put.condition,
-                    id: source.file.id,
-                    headers: to.put.file.headers,
-                });
-                let named = self.index.change(describe).await?;
-                return Ok(copied("CopyObjectResult", &named));
-            }
-            "CopyObjectResult"
-        } else {
-            if let Some(range) = asked.said("x-amz-copy-source-range") {
-                source.range = within(&range, source.file.size)?;
-            }
-            "CopyPartResult"
-        };
-        file.size = source.range.end - source.range.start;
-        // The copy has a checksum of the kind that the client wants, or that the file has.
-        let had = sums.into_keys().find(|it| it != TYPE);
-        let kind = asked.said("x-amz-checksum-algorithm");
-        let kind = kind.or(had.map(|it| it.replace(HEADER, "")));
-        to.checks = Checks::computing(&kind.unwrap_or_default());
-        to.body = source.begin().await?;
-        let (named, _) = self.take(to).await?;
-        Ok(copied(element, &named))
-    }
-
-    /// The file that a copy reads.
-    async fn source(&self, asked: &Asked, source: &str) -> S3Result<Reading> {
-        let (path, version) = source.split_once("?versionId=").unwrap_or((source, "null"));
-        if version != "null" {
+    /// The file that a copy reads, if the caller may read it, and if the conditions for it hold.
+    async fn copy_source(&self, request: &Request, source: &str) -> S3Result<Reading> {
+        let (path, "null") = source.split_once("?versionId=").unwrap_or((source, "null")) else {
             return Err(s3_error!(NoSuchVersion, "files have no versions here"));
-        }
-        let (bucket, key) = divided(path);
-        self.allowed(&asked.request, Role::Reader, &bucket).await?;
-        self.file(asked, &bucket, &key, "x-amz-copy-source-").await
+        };
+        let (bucket, key) = split_path(path);
+        self.authorize(&request.http, Role::Reader, &bucket).await?;
+        let source = self.find_file(&bucket, &key).await?;
+        check_read_conditions(request, "x-amz-copy-source-", &source.file)?;
+        Ok(source)
     }
 
-    /// Stores bytes, and names them. Returns their checksum, too, if there is one.
-    pub async fn take(&self, mut incoming: Incoming) -> S3Result<(Named, String)> {
-        let ticket = self.index.ticket().await?;
-        let checksum = tokio::select! {
-            stored = self.store(ticket, &mut incoming) => stored?,
-            never = self.index.renew(ticket) => match never {},
-        };
-        let Incoming {
-            mut put,
-            upload,
-            number,
-            ..
-        } = incoming;
-        let order = if upload == 0 {
-            put.file.headers.extend(as_header(&checksum));
-            Order::PutFile(put)
-        } else {
-            let part = UploadPart {
-                number,
-                size: put.file.size,
-                etag: put.file.etag,
-                checksum: checksum.clone(),
-                ..UploadPart::default()
-            };
-            let path = put.path;
-            Order::PutPart(PutPart {
-                of: UploadOf { path, upload },
-                part,
-                checksums: put.checksums,
-                holders: put.holders,
-            })
-        };
-        let named = self.index.use_ticket(ticket, order).await?;
-        Ok((of_kind(named)?, checksum))
+    /// Reads the file `source`, and stores its bytes anew as the file, or the part of an upload, that `put` names. A part may take a range
+    /// of the bytes. A file gets the headers of its source, unless the client replaces them; if it is its own source, only they change.
+    async fn copy(&self, request: &Request, mut source: Reading, mut put: Put) -> Response {
+        let (is_part, source_sums) = (put.path.upload != 0, checksums(&source.file));
+        let has_new_headers = request.header("x-amz-metadata-directive") == Some("REPLACE".into());
+        if is_part {
+            if let Some(range) = request.header("x-amz-copy-source-range") {
+                source.range = copied_range(&range, source.file.size)?;
+            }
+        } else if source.path == put.path {
+            if !has_new_headers {
+                let sentence = "a file can be copied to itself only with other metadata";
+                return Err(s3_error!(InvalidRequest, "{sentence}"));
+            }
+            put.file.id = source.file.id;
+            put.file.headers.extend(source_sums);
+            let named = self.index.append_once(Order::ReplaceHeaders(put)).await?;
+            return copied("CopyObjectResult", &expect_kind(named)?);
+        } else if !has_new_headers {
+            put.file.headers = mem::take(&mut source.file.headers);
+            put.file
+                .headers
+                .retain(|it, _| !it.starts_with(CHECKSUM_PREFIX));
+        }
+        put.file.size = source.range.end - source.range.start;
+        // The copy gets a checksum of the kind that the client wants, or else of the kind that the source has.
+        let source_kind = source_sums.into_keys().find(|it| it != CHECKSUM_TYPE);
+        let kind = request.header("x-amz-checksum-algorithm");
+        let kind = kind.or(source_kind.map(|it| it.replace(CHECKSUM_PREFIX, "")));
+        let checks = Checks::computing(&kind.unwrap_or_default());
+        let (named, _) = self.store(put, download(source).await?, checks).await?;
+        match is_part {
+            true => copied("CopyPartResult", &named),
+            false => copied("CopyObjectResult", &named),
+        }
     }
 
     /// Removes one file.
-    pub async fn delete_one(&self, asked: &Asked) -> Answer {
-        let etag: Option<ETagCondition> = asked.header("if-match")?;
-        let date: Option<HttpDate> = asked.header("x-amz-if-match-last-modified-time")?;
+    pub async fn delete_one(&self, request: &Request) -> S3Result<()> {
+        let etag: Option<ETagCondition> = request.parse_header("if-match")?;
+        let date: Option<HttpDate> = request.parse_header("x-amz-if-match-last-modified-time")?;
         let wanted = ObjectIdentifier {
-            key: asked.key.clone(),
+            key: request.key.clone(),
             e_tag: etag.and_then(ETagCondition::into_etag),
             last_modified_time: date.map(|it| SystemTime::from(it).into()),
-            size: asked.header("x-amz-if-match-size")?,
+            size: request.parse_header("x-amz-if-match-size")?,
             version_id: None,
         };
-        match self.delete(&asked.bucket, &[wanted]).await?.is_empty() {
-            true => Ok(gone()),
+        match self.delete(&request.bucket, &[wanted]).await?.is_empty() {
+            true => Ok(()),
             false => Err(s3_error!(PreconditionFailed, "{ANOTHER}")),
         }
     }
 
-    /// Removes the files in a list.
-    pub async fn delete_many(&self, asked: &mut Asked) -> S3Result<Xml> {
-        let wanted: dto::Delete = asked.xml().await?;
+    /// Removes the files that the body of the request lists. The answer says for each that it is deleted, or that its condition has
+    /// failed. A `quiet` client hears only of the failures.
+    pub async fn delete_many(&self, request: &mut Request) -> Response {
+        let wanted: dto::Delete = request.xml().await?;
         if wanted.objects.len() > RECORDS {
             let sentence = format!("one request deletes at most {RECORDS} files");
             return Err(s3_error!(MalformedXML, "{sentence}"));
         }
-        let stay = self.delete(&asked.bucket, &wanted.objects).await?;
-        Ok(Xml::new("DeleteResult", |xml| {
-            for (at, it) in wanted.objects.iter().enumerate() {
-                let element = match stay.contains(&at) {
+        let failed = self.delete(&request.bucket, &wanted.objects).await?;
+        Xml::response("DeleteResult", |xml| {
+            for (position, file) in wanted.objects.iter().enumerate() {
+                let element = match failed.contains(&position) {
                     true => "Error",
                     false if wanted.quiet == Some(true) => continue,
                     false => "Deleted",
                 };
-                xml.within(element, |xml| {
-                    xml.say("Key", &it.key);
-                    xml.say_some("VersionId", it.version_id.as_deref().unwrap_or_default());
+                xml.group(element, |xml| {
+                    xml.add("Key", &file.key);
+                    xml.add_if_any("VersionId", file.version_id.as_deref().unwrap_or_default());
                     if element == "Error" {
-                        xml.say("Code", "PreconditionFailed");
-                        xml.say("Message", ANOTHER);
+                        xml.add("Code", "PreconditionFailed");
+                        xml.add("Message", ANOTHER);
                     }
                 });
             }
-        }))
+        })
     }
 
-    /// Removes the files that are there now, and none that comes a moment later. Returns the places of those that stay, because the
-    /// client means others.
+    /// Removes the files that are there now, and none that is written a moment later: it looks each one up, and the entry of the log
+    /// names the ids that it has found. Returns the positions in `wanted` of the files that stay because their condition has failed.
     async fn delete(&self, bucket: &str, wanted: &[ObjectIdentifier]) -> S3Result<Vec<usize>> {
-        let found = wanted.iter().map(|it| self.index.find(bucket, &it.key));
-        let found = stream::iter(found.collect::<Vec<_>>()).buffered(FOUND_AT_ONCE);
-        let found: Vec<Found> = found.try_collect().await?;
+        let lookups = Vec::from_iter(wanted.iter().map(|it| self.index.find(bucket, &it.key)));
+        let found: Vec<Found> = stream::iter(lookups)
+            .buffered(FOUND_AT_ONCE)
+            .try_collect()
+            .await?;
         let Some(first) = found.iter().find(|it| it.file.is_some()) else {
             return Ok(Vec::new());
         };
-        let bucket = Path::new(bucket, first.created, "");
-        let deletion = |(it, found): (&ObjectIdentifier, &Found)| {
-            let file = found.file.as_ref().filter(|file| is_meant(it, file));
-            // No file has the id 0.
-            let (key, id) = (it.key.clone(), file.map_or(0, |file| file.id));
-            Deletion { key, id }
-        };
-        let files = wanted.iter().zip(&found).map(deletion).collect();
+        let (bucket, mut files) = (first.path.clone(), Vec::new());
+        for (wanted, found) in wanted.iter().zip(&found) {
+            let file = found.file.as_ref().filter(|file| is_meant(wanted, file));
+            // No file has the id 0, so with that the log removes nothing.
+            let (key, id) = (wanted.key.clone(), file.map_or(0, |file| file.id));
+            files.push(Deletion { key, id });
+        }
         let order = Order::Delete(Delete { bucket, files });
-        let left: Ids = of_kind(self.index.order(order).await?)?;
-        let left = left.ids.into_iter().map(|it| it as usize);
-        Ok(left
-            .filter(|at| found[*at].file.is_some() && has_condition(&wanted[*at]))
-            .collect())
+        let not_removed: Ids = expect_kind(self.index.append(order).await?)?;
+        // A file that is missing, or that was replaced meanwhile and has no condition, counts as deleted.
+        let has_failed = |it: &usize| found[*it].file.is_some() && has_condition(&wanted[*it]);
+        let positions = not_removed.ids.into_iter().map(|it| it as usize);
+        Ok(positions.filter(has_failed).collect())
     }
 }
 
 /// What a client hears about a copy.
-fn copied(element: &str, named: &Named) -> Xml {
-    Xml::new(element, |xml| {
-        xml.say("LastModified", date(named.date));
-        xml.say("ETag", format_args!("\"{}\"", named.etag));
+fn copied(element: &str, named: &Named) -> Response {
+    Xml::response(element, |xml| {
+        xml.add_date_and_etag(named.date, &named.etag)
     })
 }
 
 /// The bytes that a copy takes out of a file of this size.
-fn within(range: &str, size: u64) -> S3Result<std::ops::Range<u64>> {
-    match Range::parse(range) {
-        Ok(Range::Int {
-            first,
-            last: Some(last),
-        }) if last < size => Ok(first..last + 1),
-        Ok(Range::Int { last: Some(_), .. }) => {
-            Err(s3_error!(InvalidRange, "the file has {size} bytes"))
-        }
-        _ => Err(s3_error!(
+fn copied_range(range: &str, size: u64) -> S3Result<std::ops::Range<u64>> {
+    let Ok(dto::Range::Int {
+        first,
+        last: Some(last),
+    }) = dto::Range::parse(range)
+    else {
+        return Err(s3_error!(
             InvalidArgument,
             "the range is written bytes=FIRST-LAST"
-        )),
-    }
+        ));
+    };
+    let outside = || s3_error!(InvalidRange, "the file has {size} bytes");
+    (last < size).then(|| first..last + 1).ok_or_else(outside)
 }
 
 fn has_condition(wanted: &ObjectIdentifier) -> bool {
-    let (etag, date) = (&wanted.e_tag, &wanted.last_modified_time);
-    etag.is_some() || date.is_some() || wanted.size.is_some()
+    wanted.e_tag.is_some() || wanted.last_modified_time.is_some() || wanted.size.is_some()
 }
 
 /// Whether this is the file that a client wants to remove.
 fn is_meant(wanted: &ObjectIdentifier, file: &File) -> bool {
-    let (etag, date) = (&wanted.e_tag, &wanted.last_modified_time);
-    let written = Timestamp::from(written(file.date));
+    let (etag, date) = (wanted.e_tag.as_ref(), wanted.last_modified_time.as_ref());
     let size = wanted.size.map(u64::try_from);
-    etag.as_ref().is_none_or(|it| it.value() == file.etag)
-        && date.as_ref().is_none_or(|it| *it == written)
+    etag.is_none_or(|it| it.value() == file.etag)
+        && date.is_none_or(|it| *it == dto::Timestamp::from(whole_seconds(file.date)))
         && size.is_none_or(|it| it == Ok(file.size))
         && wanted.version_id.as_ref().is_none_or(|it| it == "null")
 }

@@ -3,75 +3,84 @@
 use std::fmt::{self, Display, Write as _};
 use std::time::SystemTime;
 
+use s3s::S3Response;
 use s3s::dto::{Timestamp, TimestampFormat};
-use s3s::{Body, S3Response};
 
-use super::finding::{set, written};
+use super::headers::{set, whole_seconds};
+use super::request::{Request, Response};
 
 /// An answer, or a part of it.
-#[derive(Default)]
 pub struct Xml(pub String);
 
 impl Xml {
     /// An answer with this element, and others in it.
-    pub fn new(root: &str, fill: impl FnOnce(&mut Xml)) -> Xml {
-        let mut xml = Xml::default();
-        xml.within(root, fill);
-        xml
+    pub fn response(root: &str, fill: impl FnOnce(&mut Xml)) -> Response {
+        let mut xml = Xml(String::new());
+        xml.group(root, fill);
+        xml.into_response()
+    }
+
+    /// The answer as clients read it: with the declaration of XML, and the namespace of S3 in its root element.
+    pub fn into_response(mut self) -> Response {
+        let end_of_root = self.0.find(['/', '>']).unwrap_or(0);
+        let namespace = " xmlns=\"http://s3.amazonaws.com/doc/2006-03-01/\"";
+        self.0.insert_str(end_of_root, namespace);
+        self.0
+            .insert_str(0, "<?xml version=\"1.0\" encoding=\"UTF-8\"?>\n");
+        let mut response = S3Response::new(self.0.into());
+        set(&mut response.headers, "content-type", "application/xml");
+        Ok(response)
     }
 
     /// Adds an element with others in it.
-    pub fn within(&mut self, name: &str, fill: impl FnOnce(&mut Xml)) {
+    pub fn group(&mut self, name: &str, fill: impl FnOnce(&mut Xml)) {
         self.0.extend(["<", name, ">"]);
         fill(self);
         self.0.extend(["</", name, ">"]);
     }
 
     /// Adds an element with text.
-    pub fn say(&mut self, name: &str, text: impl Display) {
-        self.within(name, |xml| {
-            // Memory takes everything.
-            let _ = write!(xml, "{text}");
-        });
+    pub fn add(&mut self, name: &str, text: impl Display) {
+        // Writing to memory cannot fail.
+        self.group(name, |xml| _ = write!(xml, "{text}"));
     }
 
     /// Adds an element with text, if there is some.
-    pub fn say_some(&mut self, name: &str, text: &str) {
+    pub fn add_if_any(&mut self, name: &str, text: &str) {
         if !text.is_empty() {
-            self.say(name, text);
+            self.add(name, text);
         }
     }
 
+    /// Adds the bucket and the name that a request is about.
+    pub fn add_path(&mut self, request: &Request) {
+        self.add("Bucket", &request.bucket);
+        self.add("Key", &request.key);
+    }
+
+    /// Adds when a file or a part was written, and its ETag.
+    pub fn add_date_and_etag(&mut self, written: u64, etag: &str) {
+        self.add("LastModified", date(written));
+        self.add("ETag", format_args!("\"{etag}\""));
+    }
+
     /// Adds who owns everything.
-    pub fn say_owner(&mut self) {
-        self.within("Owner", |xml| {
-            xml.say("ID", "defish");
-            xml.say("DisplayName", "defish");
+    pub fn add_owner(&mut self) {
+        self.group("Owner", |xml| {
+            xml.add("ID", "defish");
+            xml.add("DisplayName", "defish");
         });
     }
 
     /// Adds checksums, which are kept as headers.
-    pub fn say_checksums(&mut self, sums: impl IntoIterator<Item = (String, Vec<u8>)>) {
+    pub fn add_checksums(&mut self, sums: impl IntoIterator<Item = (String, Vec<u8>)>) {
         for (header, sum) in sums {
             let name = match header.rsplit('-').next() {
                 Some("type") => "Type".to_owned(),
                 name => name.unwrap_or_default().to_uppercase(),
             };
-            self.say(&format!("Checksum{name}"), String::from_utf8_lossy(&sum));
+            self.add(&format!("Checksum{name}"), String::from_utf8_lossy(&sum));
         }
-    }
-}
-
-impl From<Xml> for S3Response<Body> {
-    /// The answer as clients read it.
-    fn from(Xml(mut text): Xml) -> Self {
-        let root = text.find(['/', '>']).unwrap_or(0);
-        let space = " xmlns=\"http://s3.amazonaws.com/doc/2006-03-01/\"";
-        text.insert_str(root, space);
-        text.insert_str(0, "<?xml version=\"1.0\" encoding=\"UTF-8\"?>\n");
-        let mut response = S3Response::new(text.into());
-        set(&mut response.headers, "content-type", "application/xml");
-        response
     }
 }
 
@@ -93,7 +102,7 @@ impl fmt::Write for Xml {
 
 /// A date of the log as lists have it.
 pub fn date(date: u64) -> String {
-    iso_date(written(date))
+    iso_date(whole_seconds(date))
 }
 
 /// A date like 2013-05-24T00:00:00.000Z.

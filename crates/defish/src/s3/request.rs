@@ -1,0 +1,106 @@
+//! A request of S3, as all operations read it.
+
+use std::fmt::Display;
+use std::str::FromStr;
+
+use axum::http::Uri;
+use bytes::Bytes;
+use percent_encoding::percent_decode_str;
+use s3s::xml::{Deserialize, Deserializer};
+use s3s::{Body, S3Request, S3Response, S3Result, s3_error};
+
+/// The largest request in XML: 10,000 parts of an upload take less.
+const XML_BYTES_MAX: usize = 4 << 20;
+
+/// The answer to a request, or the error that the client gets.
+pub type Response<T = Body> = S3Result<S3Response<T>>;
+
+/// A request: a path, the parameters of its query string, headers, and a body.
+pub struct Request {
+    /// As it came.
+    pub http: S3Request<Body>,
+    /// Empty: it is about all buckets.
+    pub bucket: String,
+    /// Empty: it is about the bucket.
+    pub key: String,
+    /// The names and values of the query string.
+    pub params: Vec<(String, String)>,
+}
+
+impl Request {
+    /// Reads the address of a request.
+    pub fn new(http: S3Request<Body>) -> Request {
+        let ((bucket, key), params) = (split_path(http.uri.path()), params(&http.uri));
+        Request {
+            http,
+            bucket,
+            key,
+            params,
+        }
+    }
+
+    /// Whether the query string has this parameter.
+    pub fn has(&self, name: &str) -> bool {
+        self.params.iter().any(|it| it.0 == name)
+    }
+
+    /// The value of a parameter; empty if it is not there.
+    pub fn param(&self, name: &str) -> &str {
+        let param = self.params.iter().find(|it| it.0 == name);
+        param.map_or("", |it| &it.1)
+    }
+
+    /// The value of a parameter that is a number.
+    pub fn number_or(&self, name: &str, default: u32) -> S3Result<u32> {
+        Ok(parse(name, self.param(name))?.unwrap_or(default))
+    }
+
+    /// The text of a header. An empty one counts as none.
+    pub fn header(&self, name: &str) -> Option<String> {
+        let value = self.http.headers.get(name).filter(|it| !it.is_empty())?;
+        Some(String::from_utf8_lossy(value.as_bytes()).into_owned())
+    }
+
+    /// The value of a header.
+    pub fn parse_header<T: FromStr<Err: Display>>(&self, name: &str) -> S3Result<Option<T>> {
+        parse(name, &self.header(name).unwrap_or_default())
+    }
+
+    /// The whole body, for all requests but those that bring a file.
+    pub async fn body(&mut self) -> S3Result<Bytes> {
+        let body = self.http.input.store_all_limited(XML_BYTES_MAX).await;
+        body.map_err(|error| s3_error!(MaxMessageLengthExceeded, "{error}"))
+    }
+
+    /// What the body says in XML.
+    pub async fn xml<T: for<'xml> Deserialize<'xml>>(&mut self) -> S3Result<T> {
+        let read = T::deserialize(&mut Deserializer::new(&self.body().await?));
+        read.map_err(|error| s3_error!(MalformedXML, "{error}"))
+    }
+}
+
+fn parse<T: FromStr<Err: Display>>(name: &str, text: &str) -> S3Result<Option<T>> {
+    let parsed = (!text.is_empty()).then(|| text.parse()).transpose();
+    parsed.map_err(|error| s3_error!(InvalidArgument, "{name} cannot be {text:?}: {error}"))
+}
+
+/// The bucket and the name in a path, as addresses have them.
+pub fn split_path(path: &str) -> (String, String) {
+    let path = percent_decode_str(path).decode_utf8_lossy();
+    let path = path.strip_prefix('/').unwrap_or(&path);
+    let (bucket, key) = path.split_once('/').unwrap_or((path, ""));
+    (bucket.to_owned(), key.to_owned())
+}
+
+/// The parameters behind a path: `one=1&two=2`.
+pub fn params(address: &Uri) -> Vec<(String, String)> {
+    let query = address.query().unwrap_or_default().as_bytes();
+    form_urlencoded::parse(query).into_owned().collect()
+}
+
+/// The id of an upload as clients write it.
+pub fn upload_id(text: &str) -> S3Result<u64> {
+    // 0 stands for none.
+    let id = text.parse().ok().filter(|id| *id > 0);
+    id.ok_or_else(|| s3_error!(NoSuchUpload, "there is no upload {text:?}"))
+}
