@@ -9,17 +9,14 @@ mod status;
 mod transfer;
 
 use std::ffi::OsString;
-use std::io::{self, ErrorKind, IsTerminal as _, Write as _};
+use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
-use anyhow::Context as _;
+use anyhow::{Context as _, Result};
 use clap::{Args, Subcommand};
-use defish_core::model::Holder;
-use output::Failure;
-use raft_client::{Client, Credentials, Options, parse_endpoints};
+use raft_client::Credentials;
 
-use crate::index::Index;
+use crate::index::{IndexClient, raft_client};
 
 /// What `defish --help` ends with.
 pub const EXAMPLES: &str = "\
@@ -33,9 +30,6 @@ Examples:
   defish status
   defish leave node-2
   defish rescue /mnt/old-disk ./files";
-
-/// How long one question may take.
-const DEADLINE: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Subcommand)]
 pub enum Verb {
@@ -83,12 +77,8 @@ pub enum Verb {
     },
     /// Say how many files there are, how many copies are short, which nodes are away, and what to do
     Status {
-        /// The same as one JSON object
-        #[arg(long)]
-        json: bool,
-        /// Exit with 22 if a person should look
-        #[arg(long)]
-        exit_code: bool,
+        #[command(flatten)]
+        options: status::Options,
         #[command(flatten)]
         raft: Raft,
     },
@@ -133,88 +123,51 @@ pub struct Raft {
 }
 
 impl Raft {
-    async fn index(&self) -> anyhow::Result<Index> {
+    async fn index(&self) -> Result<IndexClient> {
         // An empty variable is none.
-        let credentials = self.credentials.as_ref();
-        let credentials = credentials.filter(|path| !path.is_empty());
-        let client = Client::new(Options {
-            endpoints: parse_endpoints(&self.endpoints)?,
-            timeout: DEADLINE,
-            credentials: credentials.map_or(Ok(Credentials::default()), |it| {
-                Credentials::read(Path::new(it))
-            })?,
-        });
-        let index = Index::new(client.clone(), Holder::default(), None);
+        let credentials = match self.credentials.as_ref().filter(|it| !it.is_empty()) {
+            Some(path) => Credentials::read(Path::new(path))?,
+            None => Credentials::default(),
+        };
+        let mut index = IndexClient::new(raft_client(&self.endpoints, credentials)?, None);
         // Tickets belong to a store: any will do.
         let stores = index.stores().await?;
-        let owner = stores.first().context("no store has started yet")?;
-        let (store, start) = (owner.id, owner.start);
-        Ok(Index::new(client, Holder { store, start }, None))
+        let store = stores.first().context("no store has started yet")?;
+        (index.owner.store, index.owner.start) = (store.id, store.start);
+        Ok(index)
     }
 }
 
-/// A bucket and a name in it.
-fn divided(remote: &str) -> anyhow::Result<(&str, &str)> {
-    let divided = remote.trim_start_matches('/').split_once('/');
-    let divided = divided.filter(|(bucket, key)| !bucket.is_empty() && !key.is_empty());
-    divided.ok_or_else(|| {
-        anyhow::anyhow!("{remote:?} is no file: write BUCKET/NAME, for example photos/cat.jpg")
-    })
-}
-
-/// Takes the place of what a terminal was told before; empty: clears it. Other readers need no progress.
-fn say_progress(line: &str) {
-    let mut terminal = io::stderr();
-    if terminal.is_terminal() {
-        let _ = write!(terminal, "\r{line}\x1b[K");
-    }
-}
-
-/// Runs a verb. The failure has its exit code.
-pub fn run(verb: Verb) -> Result<(), Failure> {
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build();
-    let runtime = runtime.map_err(|error| (1, format!("cannot start: {error}")))?;
-    let result = runtime.block_on(async {
-        match verb {
-            Verb::Put {
-                local,
-                remote,
-                new,
-                s3,
-            } => transfer::put(&s3.open()?, &local, &remote, new).await,
-            Verb::Get { remote, local, s3 } => transfer::get(&s3.open()?, &remote, &local).await,
-            Verb::Delete { remote, s3 } => transfer::delete(&s3.open()?, &remote).await,
-            Verb::Ls { remote, raft } => held::by_whom(&raft.index().await?, &remote).await,
-            Verb::Store { node, raft } => held::by(&raft.index().await?, &node).await,
-            Verb::Leave { node, undo, raft } => leave::run(&raft.index().await?, &node, undo).await,
-            Verb::Status {
-                json,
-                exit_code,
-                raft,
-            } => {
-                let is_well = status::show(&raft.index().await?, json).await?;
-                if exit_code && !is_well {
-                    output::exit(status::LOOK);
-                }
-                Ok(())
-            }
-            Verb::Rescue { disk, out } => rescue::run(&disk, &out),
-            Verb::Keys { verb, raft } => keys::run(&raft.index().await?, verb).await,
-        }
-    });
+/// Runs a verb.
+pub fn run(verb: Verb) -> Result<()> {
+    let mut threads = tokio::runtime::Builder::new_current_thread();
+    let runtime = threads.enable_all().build().context("cannot start")?;
+    let result = runtime.block_on(perform(verb));
     // Does not wait for name lookups that are still running.
     runtime.shutdown_background();
-    match result {
-        // A reader that closes the output, such as `head`, is not an error.
-        Err(error)
-            if error
-                .downcast_ref::<io::Error>()
-                .is_some_and(|it| it.kind() == ErrorKind::BrokenPipe) =>
-        {
-            Ok(())
-        }
-        result => result.map_err(|error: anyhow::Error| (1, format!("{error:#}"))),
+    // A reader that closes the output, such as `head`, is not an error.
+    match result.as_ref().map_err(|it| it.downcast_ref::<io::Error>()) {
+        Err(Some(error)) if error.kind() == ErrorKind::BrokenPipe => Ok(()),
+        _ => result,
+    }
+}
+
+/// Connects to what a verb needs, which is S3, the log or nothing, and calls the verb's function.
+async fn perform(verb: Verb) -> Result<()> {
+    match verb {
+        Verb::Put {
+            local,
+            remote,
+            new,
+            s3,
+        } => transfer::put(&s3.open()?, &local, &remote, new).await,
+        Verb::Get { remote, local, s3 } => transfer::get(&s3.open()?, &remote, &local).await,
+        Verb::Delete { remote, s3 } => transfer::delete(&s3.open()?, &remote).await,
+        Verb::Ls { remote, raft } => held::print_holders(&raft.index().await?, &remote).await,
+        Verb::Store { node, raft } => held::print_files(&raft.index().await?, &node).await,
+        Verb::Leave { node, undo, raft } => leave::run(&raft.index().await?, &node, undo).await,
+        Verb::Status { options, raft } => status::run(&raft.index().await?, options).await,
+        Verb::Rescue { disk, out } => rescue::run(&disk, &out),
+        Verb::Keys { verb, raft } => keys::run(raft.index().await?, verb).await,
     }
 }

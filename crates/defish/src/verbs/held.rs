@@ -3,120 +3,103 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{Write as _, stdout};
 
+use anyhow::{Context as _, Result, bail};
 use defish_core::limits::RECORDS;
-use defish_core::model::{Ask, Buckets, Ids, List, Listed, Listing, Nothing, Part, Parts, Store};
+use defish_core::model::{Ask, Buckets, List, Listed, Listing, Part};
 
-use super::divided;
-use crate::index::Index;
+use super::remote::split_name;
+use crate::index::IndexClient;
 
-/// The records of parts, by their ids.
-async fn parts(index: &Index, ids: &[u64]) -> anyhow::Result<BTreeMap<u64, Part>> {
+/// The records of any number of parts, by their ids.
+async fn parts(index: &IndexClient, ids: &[u64]) -> Result<BTreeMap<u64, Part>> {
     let mut found = BTreeMap::new();
     for ids in ids.chunks(RECORDS) {
-        let ids = ids.to_vec();
-        let parts: Parts = index.ask(Ask::Parts(Ids { ids })).await?;
-        found.extend(parts.parts.into_iter().map(|it| (it.id, it.part)));
+        found.extend(index.parts(ids.to_vec()).await?.parts);
     }
     Ok(found)
 }
 
-/// The ids of the parts that a file has on disks.
-async fn parts_of(index: &Index, bucket: &str, key: &str) -> anyhow::Result<Option<Vec<u64>>> {
+/// The ids of the parts that a file has on disks. `None`: there is no such file.
+async fn part_ids(index: &IndexClient, bucket: &str, key: &str) -> Result<Option<Vec<u64>>> {
     let found = index.find(bucket, key).await?;
-    let Some(file) = found.file else {
-        return Ok(None);
-    };
-    Ok(Some(match found.manifest {
+    Ok(found.file.map(|file| match found.manifest {
         Some(manifest) => manifest.ids,
         None if file.inline.is_some() => Vec::new(),
         None => vec![file.id],
     }))
 }
 
-fn names(holders: &BTreeSet<u64>, stores: &[Store]) -> String {
-    let name = |holder: &u64| match stores.iter().find(|it| it.id == *holder) {
+/// Prints the nodes that hold the file `BUCKET/NAME`. If its parts are on different nodes, there is a line for each group of nodes.
+pub async fn print_holders(index: &IndexClient, remote: &str) -> Result<()> {
+    let (bucket, key) = split_name(remote)?;
+    let ids = part_ids(index, bucket, key).await?;
+    let ids = ids.with_context(|| format!("there is no file {key:?} in the bucket {bucket:?}"))?;
+    let (stores, parts) = (index.stores().await?, parts(index, &ids).await?);
+    let (count, holders) = (parts.len(), parts.into_values().map(|it| it.holders));
+    let groups: BTreeSet<BTreeSet<u64>> = holders.map(BTreeSet::from_iter).collect();
+    let mut out = stdout();
+    match groups.len() {
+        0 => writeln!(out, "all nodes: it is small, and in the log")?,
+        1 => {}
+        _ => writeln!(out, "{count} parts, each on one of these groups of nodes:")?,
+    }
+    let name = |holder: u64| match stores.iter().find(|it| it.id == holder) {
         Some(store) => store.node.clone(),
         None => format!("a store that is gone ({holder:016x})"),
     };
-    holders.iter().map(name).collect::<Vec<_>>().join(", ")
+    for group in groups {
+        let names: Vec<String> = group.into_iter().map(name).collect();
+        writeln!(out, "{}", names.join(", "))?;
+    }
+    Ok(())
 }
 
-/// Prints who holds a file.
-pub async fn by_whom(index: &Index, remote: &str) -> anyhow::Result<()> {
-    let (bucket, key) = divided(remote)?;
-    let Some(ids) = parts_of(index, bucket, key).await? else {
-        anyhow::bail!("there is no file {key:?} in the bucket {bucket:?}");
-    };
+/// Prints the files of which a node holds at least one part. It goes through all files of all buckets, page by page.
+pub async fn print_files(index: &IndexClient, node: &str) -> Result<()> {
     let stores = index.stores().await?;
-    let groups = parts(index, &ids)
-        .await?
-        .into_values()
-        .map(|it| it.holders.into_iter().collect());
-    let mut groups: Vec<BTreeSet<u64>> = groups.collect();
-    let count = groups.len();
-    groups.sort();
-    groups.dedup();
-    match &groups[..] {
-        [] => writeln!(stdout(), "all nodes: it is small, and in the log")?,
-        [holders] => writeln!(stdout(), "{}", names(holders, &stores))?,
-        groups => {
-            writeln!(
-                stdout(),
-                "{count} parts, each on one of these groups of nodes:"
-            )?;
-            for holders in groups {
-                writeln!(stdout(), "{}", names(holders, &stores))?;
+    let of_node = Vec::from_iter(stores.iter().filter(|it| it.node == node).map(|it| it.id));
+    if of_node.is_empty() {
+        let known = Vec::from_iter(stores.iter().map(|it| &*it.node)).join(", ");
+        bail!("no node {node:?} has a store. There are: {known}");
+    }
+    let Buckets { buckets } = index.query(Ask::Buckets(())).await?;
+    for bucket in buckets.into_keys() {
+        let mut list = List::default();
+        (list.bucket, list.most) = (bucket, RECORDS as u32);
+        loop {
+            let page: Listing = index.query(Ask::List(list.clone())).await?;
+            print_held(index, &list.bucket, page.files, &of_node).await?;
+            if !page.more {
+                break;
             }
+            list.after = page.last;
         }
     }
     Ok(())
 }
 
-/// Prints the files of which a node holds at least a part.
-pub async fn by(index: &Index, node: &str) -> anyhow::Result<()> {
-    let stores = index.stores().await?;
-    let meant: BTreeSet<u64> = stores
-        .iter()
-        .filter(|it| it.node == node)
-        .map(|it| it.id)
-        .collect();
-    if meant.is_empty() {
-        let known: Vec<&str> = stores.iter().map(|it| &*it.node).collect();
-        anyhow::bail!(
-            "no node {node:?} has a store. There are: {}",
-            known.join(", ")
-        );
-    }
-    let buckets: Buckets = index.ask(Ask::Buckets(Nothing {})).await?;
-    for bucket in buckets.buckets {
-        let mut list = List {
-            bucket: bucket.name,
-            most: RECORDS as u32,
-            ..List::default()
+/// Prints those of these files of a bucket of which one of these stores holds a part.
+async fn print_held(
+    index: &IndexClient,
+    bucket: &str,
+    files: Vec<Listed>,
+    stores: &[u64],
+) -> Result<()> {
+    let mut ids_by_name = Vec::new();
+    for Listed { key, file } in files {
+        // The only part of a file that came by one PUT has the id of the file.
+        let ids = match file.parts {
+            0 => vec![file.id],
+            _ => part_ids(index, bucket, &key).await?.unwrap_or_default(),
         };
-        loop {
-            let page: Listing = index.ask(Ask::List(list.clone())).await?;
-            let mut files = Vec::new();
-            for Listed { key, file } in page.files {
-                let ids = match file.parts {
-                    0 => vec![file.id],
-                    _ => parts_of(index, &list.bucket, &key)
-                        .await?
-                        .unwrap_or_default(),
-                };
-                files.push((key, ids));
-            }
-            let ids: Vec<u64> = files.iter().flat_map(|(_, ids)| ids).copied().collect();
-            let mut held = parts(index, &ids).await?;
-            held.retain(|_, part| part.holders.iter().any(|it| meant.contains(it)));
-            files.retain(|(_, ids)| ids.iter().any(|it| held.contains_key(it)));
-            for (key, _) in files {
-                writeln!(stdout(), "{}/{}", list.bucket, key.escape_debug())?;
-            }
-            if !page.more {
-                break;
-            }
-            list.after = page.last;
+        ids_by_name.push((key, ids));
+    }
+    let all_ids = Vec::from_iter(ids_by_name.iter().flat_map(|(_, ids)| ids).copied());
+    let mut held = parts(index, &all_ids).await?;
+    held.retain(|_, part| part.holders.iter().any(|it| stores.contains(it)));
+    for (key, ids) in ids_by_name {
+        if ids.iter().any(|id| held.contains_key(id)) {
+            writeln!(stdout(), "{bucket}/{}", key.escape_debug())?;
         }
     }
     Ok(())

@@ -1,15 +1,17 @@
 //! `defish keys`
 
 use std::io::{Write as _, stdout};
+use std::sync::Arc;
 
 use clap::{Subcommand, ValueEnum};
-use defish_core::model::{Ask, Given, Key, Keys, Order, Role};
+use defish_core::model::{Ask, Key, Keys, Order, Role};
 use rand::distr::{Alphanumeric, SampleString as _};
 
-use crate::index::Index;
+use crate::index::IndexClient;
 
 /// The lengths of the two halves of a key, as other stores have them.
-const LENGTHS: (usize, usize) = (20, 40);
+const ID_LENGTH: usize = 20;
+const SECRET_LENGTH: usize = 40;
 
 #[derive(Debug, Subcommand)]
 pub enum Verb {
@@ -44,44 +46,41 @@ pub enum Allowed {
     Admin = Role::Admin as isize,
 }
 
-/// Runs one of the verbs.
-pub async fn run(index: &Index, verb: Verb) -> anyhow::Result<()> {
+/// Makes, lists or revokes the keys with which clients of S3 sign their requests. They are in the log.
+pub async fn run(index: IndexClient, verb: Verb) -> anyhow::Result<()> {
     match verb {
         Verb::Create { name, role, bucket } => {
-            let text = |length| Alphanumeric.sample_string(&mut rand::rng(), length);
+            let random = |length| Alphanumeric.sample_string(&mut rand::rng(), length);
             let key = Key {
-                id: text(LENGTHS.0).to_uppercase(),
-                secret: text(LENGTHS.1),
+                id: random(ID_LENGTH).to_uppercase(),
+                secret: random(SECRET_LENGTH),
                 name,
                 role: role as i32,
                 bucket,
             };
-            index.change::<Given>(Order::MakeKey(key.clone())).await?;
-            let Key { id, secret, .. } = key;
-            writeln!(
-                stdout(),
-                "export AWS_ACCESS_KEY_ID={id}\nexport AWS_SECRET_ACCESS_KEY={secret}"
-            )?;
+            Arc::new(index)
+                .append_once(Order::MakeKey(key.clone()))
+                .await?;
+            writeln!(stdout(), "export AWS_ACCESS_KEY_ID={}", key.id)?;
+            writeln!(stdout(), "export AWS_SECRET_ACCESS_KEY={}", key.secret)?;
         }
         Verb::List => {
-            let keys: Keys = index.ask(Ask::Keys(String::new())).await?;
-            for key in keys.keys {
+            for key in index.query::<Keys>(Ask::Keys(())).await?.keys {
                 let role = format!("{:?}", key.role()).to_lowercase();
-                let place = match &*key.bucket {
+                let scope = match &*key.bucket {
                     "" => "all buckets".to_owned(),
                     bucket => format!("the bucket {bucket}"),
                 };
-                writeln!(stdout(), "{}  {role} of {place}: {}", key.id, key.name)?;
+                writeln!(stdout(), "{}  {role} of {scope}: {}", key.id, key.name)?;
             }
         }
         Verb::Revoke { id } => {
-            let found: Keys = index.ask(Ask::Keys(id.clone())).await?;
-            // Without an id, that were all keys.
+            let found: Keys = index.query(Ask::Key(id.clone())).await?;
             anyhow::ensure!(
-                !id.is_empty() && !found.keys.is_empty(),
+                !found.keys.is_empty(),
                 "there is no key {id:?}, and nothing was changed. `defish keys list` shows them all"
             );
-            index.order(Order::RevokeKey(id)).await?;
+            index.append(Order::RevokeKey(id)).await?;
         }
     }
     Ok(())

@@ -3,74 +3,62 @@
 use std::io::{Write as _, stdout};
 use std::time::Duration;
 
+use anyhow::{Result, bail, ensure};
 use defish_core::limits::COPIES;
-use defish_core::model::{Going, Order, StoreGoes};
+use defish_core::model::{Ask, Order};
 
-use super::say_progress;
-use super::status::copies;
-use crate::health::Health;
-use crate::index::Index;
+use super::{status::copies, transfer::show_progress};
+use crate::health::{Health, StoreHealth};
+use crate::index::IndexClient;
 
 /// How often the log is asked how much is left.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// Waits until other stores have everything that this node holds. With `undo`, it stays after all.
-pub async fn run(index: &Index, node: &str, undo: bool) -> anyhow::Result<()> {
-    let stores = Health::ask(index, false).await?.stores;
-    let is_meant = |id: u64, name: &str| name == node || format!("{id:016x}") == node;
-    let meant: Vec<_> = stores
-        .iter()
-        .filter(|it| is_meant(it.store, &it.node))
-        .collect();
-    let [one] = meant[..] else {
-        let known = stores
-            .iter()
-            .map(|it| format!("{} ({:016x})", it.node, it.store));
-        let known: Vec<String> = known.collect();
-        anyhow::bail!(
-            "{} stores are called {node:?}, and nothing was changed. There are: {}",
-            meant.len(),
-            known.join(", ")
-        );
-    };
-    let store = one.store;
-    let goes = |going: Going| {
-        let going = going.into();
-        index.order(Order::StoreGoes(StoreGoes { store, going }))
-    };
+/// Tells the log that the store of a node leaves, and waits until other stores have copied everything that it holds. If it does not answer
+/// any more, it is then taken off the list of stores. With `undo`, it stays after all.
+pub async fn run(index: &IndexClient, node: &str, undo: bool) -> Result<()> {
+    let stores = Health::of(index.query(Ask::Stores(())).await?).stores;
+    let (store, held) = find_store(&stores, node).map(|it| (it.store, it.copies))?;
     if undo {
-        goes(Going::Stays).await?;
+        index.append(Order::StoreStays(store)).await?;
         return Ok(writeln!(stdout(), "{node} stays")?);
     }
-    let others = stores
-        .iter()
-        .filter(|it| it.store != store && !it.is_leaving && !it.is_away);
-    anyhow::ensure!(
-        one.copies == 0 || others.count() >= COPIES,
+    let can_take_over = |it: &&StoreHealth| it.store != store && !it.is_leaving && !it.is_away;
+    ensure!(
+        held == 0 || stores.iter().filter(can_take_over).count() >= COPIES,
         "{node} holds {}, and each file needs {COPIES} other stores: add a node first. Nothing was changed. Without {node}, each of its \
          files has a copy less",
-        copies(one.copies)
+        copies(held)
     );
-    goes(Going::Leaves).await?;
+    index.append(Order::StoreLeaves(store)).await?;
     let is_away = loop {
-        let stores = Health::ask(index, false).await?.stores;
-        let left = stores.iter().find(|it| it.store == store);
-        match left {
-            Some(left) if left.copies > 0 => {
-                say_progress(&format!("{node} still holds {}", copies(left.copies)));
+        let stores = Health::of(index.query(Ask::Stores(())).await?).stores;
+        match stores.iter().find(|it| it.store == store) {
+            Some(it) if it.copies > 0 => {
+                show_progress(&format!("{node} still holds {}", copies(it.copies)))
             }
-            left => break left.is_none_or(|it| it.is_away),
+            empty => break empty.is_none_or(|it| it.is_away),
         }
         tokio::time::sleep(PAUSE).await;
     };
-    say_progress("");
+    show_progress("");
     if is_away {
-        goes(Going::Forgotten).await?;
+        index.append(Order::ForgetStore(store)).await?;
         return Ok(writeln!(stdout(), "{node} is off the list of stores")?);
     }
-    writeln!(
-        stdout(),
-        "{node} holds nothing any more: stop it. `raft-client leave {node}` takes it out of the log, too"
-    )?;
+    let next = format!("`raft-client leave {node}` takes it out of the log, too");
+    writeln!(stdout(), "{node} holds nothing any more: stop it. {next}")?;
     Ok(())
+}
+
+/// The one store that is called so: by the name of its node, or by its id.
+fn find_store<'a>(stores: &'a [StoreHealth], name: &str) -> Result<&'a StoreHealth> {
+    let is_meant = |it: &&StoreHealth| it.node == name || format!("{:016x}", it.store) == name;
+    let count = match Vec::from_iter(stores.iter().filter(is_meant))[..] {
+        [only] => return Ok(only),
+        ref meant => meant.len(),
+    };
+    let describe = |it: &StoreHealth| format!("{} ({:016x})", it.node, it.store);
+    let known = Vec::from_iter(stores.iter().map(describe)).join(", ");
+    bail!("{count} stores are called {name:?}, and nothing was changed. There are: {known}")
 }

@@ -2,9 +2,9 @@
 
 use std::time::SystemTime;
 
-use anyhow::Context as _;
+use anyhow::{Context as _, Result, anyhow, ensure};
 use axum::body::Body;
-use axum::http::{Method, Request, Response, StatusCode};
+use axum::http::{Method, Request, Response, StatusCode, request::Builder};
 use clap::Args;
 use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
 use hyper_util::client::legacy::Client;
@@ -15,8 +15,8 @@ use ring::digest::{SHA256, digest};
 use ring::hmac;
 use wire::tls::believing;
 
-use crate::hex::hex;
-use crate::s3::{PLAIN, iso_date};
+use crate::hex;
+use crate::s3::{UNRESERVED, iso_date};
 
 /// Any region will do: the signature only has to name the same one.
 const REGION: &str = "us-east-1";
@@ -28,24 +28,15 @@ const ERROR_BYTES_MAX: usize = 4 << 10;
 #[derive(Debug, Args)]
 pub struct Options {
     /// The address of S3 on any node
-    #[arg(
-        long,
-        value_name = "URL",
-        env = "AWS_ENDPOINT_URL",
-        default_value = "http://127.0.0.1:6006"
-    )]
+    #[arg(long, value_name = "URL", env = "AWS_ENDPOINT_URL")]
+    #[arg(default_value = "http://127.0.0.1:6006")]
     endpoint: String,
     /// The public half of a key; `defish keys create` makes one
     #[arg(long, value_name = "ID", env = "AWS_ACCESS_KEY_ID", default_value = "")]
     key: String,
     /// Its secret half: set the variable, since others can see the arguments of a program
-    #[arg(
-        long,
-        hide = true,
-        env = "AWS_SECRET_ACCESS_KEY",
-        hide_env_values = true,
-        default_value = ""
-    )]
+    #[arg(long, env = "AWS_SECRET_ACCESS_KEY", default_value = "")]
+    #[arg(hide = true, hide_env_values = true)]
     secret: String,
     /// For https://: the certificates with which that of the node is verified
     #[arg(long, value_name = "FILE", env = "AWS_CA_BUNDLE", default_value = "")]
@@ -53,14 +44,16 @@ pub struct Options {
 }
 
 impl Options {
-    /// A client with these options.
-    pub fn open(self) -> anyhow::Result<Remote> {
-        let endpoint = self.endpoint.trim_end_matches('/').to_owned();
+    /// Checks the options, and makes a client of S3 with them. It does not connect yet.
+    pub fn open(mut self) -> Result<Remote> {
+        self.endpoint = self.endpoint.trim_end_matches('/').to_owned();
+        let endpoint = &self.endpoint;
         let is_secure = endpoint.starts_with("https://");
-        anyhow::ensure!(
+        ensure!(
             is_secure || endpoint.starts_with("http://"),
             "{endpoint:?} is no address of S3: write http://HOST:6006, or https:// if the cluster is secure"
         );
+        // The only certificates that this client trusts.
         let mut authority = Vec::new();
         if is_secure {
             let file = &self.authority;
@@ -68,7 +61,7 @@ impl Options {
                 format!("AWS_CA_BUNDLE must name the file authority.crt of a node, and {file:?} cannot be read")
             })?;
         }
-        anyhow::ensure!(
+        ensure!(
             !self.key.is_empty() && !self.secret.is_empty(),
             "set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY: defish keys create me --role admin prints both"
         );
@@ -77,76 +70,74 @@ impl Options {
             .https_or_http()
             .enable_http1()
             .build();
-        Ok(Remote {
-            endpoint,
-            key: self.key,
-            secret: self.secret,
-            client: Client::builder(TokioExecutor::new()).build(connector),
-        })
+        let client = Client::builder(TokioExecutor::new()).build(connector);
+        let options = self;
+        Ok(Remote { options, client })
     }
 }
 
 /// A client of S3 on one node.
 pub struct Remote {
-    endpoint: String,
-    key: String,
-    secret: String,
+    options: Options,
     client: Client<HttpsConnector<HttpConnector>, Body>,
 }
 
 impl Remote {
-    /// Sends a request without a body. `path` is a bucket, or a bucket and a name.
-    pub async fn ask(&self, method: Method, path: &str) -> anyhow::Result<Response<Body>> {
-        self.send(method, path, Body::empty(), 0, false).await
+    fn host(&self) -> &str {
+        self.options
+            .endpoint
+            .split_once("://")
+            .unwrap_or_default()
+            .1
     }
 
-    /// Sends a request. `new`: only if there is no such file.
-    pub async fn send(
-        &self,
-        method: Method,
-        path: &str,
-        body: Body,
-        length: u64,
-        new: bool,
-    ) -> anyhow::Result<Response<Body>> {
-        let path = format!("/{}", utf8_percent_encode(path, PLAIN));
+    /// Begins a signed request, whose body has so many bytes. `path` is a bucket, or a bucket and a name.
+    pub fn request(&self, method: Method, path: &str, length: u64) -> Builder {
+        let path = format!("/{}", utf8_percent_encode(path, UNRESERVED));
         let date = date(SystemTime::now());
-        let (_, host) = self.endpoint.split_once("://").unwrap_or_default();
-        let mut request = Request::builder()
-            .uri(format!("{}{path}", self.endpoint))
-            .header("host", host)
+        Request::builder()
+            .uri(format!("{}{path}", self.options.endpoint))
+            .header("host", self.host())
             .header("x-amz-date", &date)
             .header("x-amz-content-sha256", UNSIGNED)
-            .header("authorization", self.signature(&method, host, &path, &date))
+            .header("authorization", self.authorization(&method, &path, &date))
             .header("content-length", length)
-            .method(method);
-        if new {
-            request = request.header("if-none-match", "*");
-        }
-        let answer = self.client.request(request.body(body)?).await;
-        Ok(answer
-            .with_context(|| format!("no answer of {host}"))?
-            .map(Body::new))
+            .method(method)
     }
 
-    fn signature(&self, method: &Method, host: &str, path: &str, date: &str) -> String {
+    pub async fn send(&self, request: Builder, body: Body) -> Result<Response<Body>> {
+        let answer = self.client.request(request.body(body)?).await;
+        let answer = answer.with_context(|| format!("no answer of {}", self.host()))?;
+        Ok(answer.map(Body::new))
+    }
+
+    /// Sends a request without a body.
+    pub async fn ask(&self, method: Method, path: &str) -> Result<Response<Body>> {
+        self.send(self.request(method, path, 0), Body::empty())
+            .await
+    }
+
+    /// The header `Authorization` of a request without a query string, as AWS Signature Version 4 defines it. `date` is like
+    /// 20130524T010203Z. The body is not signed.
+    fn authorization(&self, method: &Method, path: &str, date: &str) -> String {
         const SIGNED: &str = "host;x-amz-content-sha256;x-amz-date";
-        let request = format!(
+        let (host, Options { key, secret, .. }) = (self.host(), &self.options);
+        let canonical_request = format!(
             "{method}\n{path}\n\nhost:{host}\nx-amz-content-sha256:{UNSIGNED}\nx-amz-date:{date}\n\n{SIGNED}\n{UNSIGNED}"
         );
-        let day = &date[..8];
+        let day = &date[.."20130524".len()];
         let scope = format!("{day}/{REGION}/s3/aws4_request");
-        let request = hex(digest(&SHA256, request.as_bytes()).as_ref());
-        let words = format!("AWS4-HMAC-SHA256\n{date}\n{scope}\n{request}");
-        let mut key = format!("AWS4{}", self.secret).into_bytes();
-        for part in [day, REGION, "s3", "aws4_request", words.as_str()] {
-            let with = hmac::Key::new(hmac::HMAC_SHA256, &key);
-            key = hmac::sign(&with, part.as_bytes()).as_ref().to_vec();
+        let hash = hex(digest(&SHA256, canonical_request.as_bytes()));
+        let string_to_sign = format!("AWS4-HMAC-SHA256\n{date}\n{scope}\n{hash}");
+        // A chain of HMACs, of which each is the key of the next. Four derive the signing key, and the last is the signature.
+        let mut mac = format!("AWS4{secret}").into_bytes();
+        for text in [day, REGION, "s3", "aws4_request", &string_to_sign] {
+            let key = hmac::Key::new(hmac::HMAC_SHA256, &mac);
+            mac = hmac::sign(&key, text.as_bytes()).as_ref().to_vec();
         }
-        let id = &self.key;
+        let mac = hex(mac);
         format!(
-            "AWS4-HMAC-SHA256 Credential={id}/{scope}, SignedHeaders={SIGNED}, Signature={}",
-            hex(&key)
+            "AWS4-HMAC-SHA256 Credential={key}/{scope}, SignedHeaders={SIGNED}, Signature={mac}"
         )
     }
 }
@@ -159,35 +150,39 @@ fn date(now: SystemTime) -> String {
     iso_date(now)[..seconds].replace(['-', ':'], "") + "Z"
 }
 
-/// The sentence of an answer that is an error.
-pub async fn refused(answer: Response<Body>) -> anyhow::Error {
+/// The bucket and the name in `BUCKET/NAME`.
+pub fn split_name(remote: &str) -> Result<(&str, &str)> {
+    let split = remote.trim_start_matches('/').split_once('/');
+    let split = split.filter(|(bucket, key)| !bucket.is_empty() && !key.is_empty());
+    let advice = "write BUCKET/NAME, for example photos/cat.jpg";
+    split.with_context(|| format!("{remote:?} is no file: {advice}"))
+}
+
+/// Passes an answer on if it has the status `expected`. Any other is an error of S3, whose body has a code and a message in XML: they
+/// become the sentence of the error.
+pub async fn expect(expected: StatusCode, answer: Response<Body>) -> Result<Response<Body>> {
     let status = answer.status();
-    let text = axum::body::to_bytes(answer.into_body(), ERROR_BYTES_MAX).await;
-    let text = text.unwrap_or_default();
-    let text = String::from_utf8_lossy(&text);
-    let between = |name: &str| {
-        let (_, rest) = text.split_once(&format!("<{name}>"))?;
+    if status == expected {
+        return Ok(answer);
+    }
+    let body = axum::body::to_bytes(answer.into_body(), ERROR_BYTES_MAX).await;
+    let xml = String::from_utf8_lossy(body.as_deref().unwrap_or_default());
+    let element = |name: &str| {
+        let (_, rest) = xml.split_once(&format!("<{name}>"))?;
         Some(plain(rest.split_once("</")?.0))
     };
-    match (between("Code"), between("Message")) {
-        (Some(code), Some(message)) => anyhow::anyhow!("{message} ({code})"),
-        (Some(code), None) => anyhow::anyhow!("refused: {code}"),
-        _ if status == StatusCode::NOT_FOUND => anyhow::anyhow!("there is no such file"),
-        _ => anyhow::anyhow!("refused with {status}"),
-    }
+    Err(match (element("Code"), element("Message")) {
+        (Some(code), Some(message)) => anyhow!("{message} ({code})"),
+        (Some(code), None) => anyhow!("refused: {code}"),
+        _ if status == StatusCode::NOT_FOUND => anyhow!("there is no such file"),
+        _ => anyhow!("refused with {status}"),
+    })
 }
 
 /// A text of XML without escapes.
 fn plain(text: &str) -> String {
-    let escapes = [
-        ("&lt;", "<"),
-        ("&gt;", ">"),
-        ("&quot;", "\""),
-        ("&apos;", "'"),
-        ("&amp;", "&"),
-    ];
-    let undo = |text: String, (escape, letter)| text.replace(escape, letter);
-    escapes.into_iter().fold(text.to_owned(), undo)
+    let unescaped = s3s::xml::Deserializer::new(text.as_bytes()).content();
+    unescaped.unwrap_or_else(|_| text.to_owned())
 }
 
 #[cfg(test)]

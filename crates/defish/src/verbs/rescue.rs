@@ -5,10 +5,11 @@ use std::fs::{self, File};
 use std::io::{Read as _, Write as _, stdout};
 use std::path::{Path, PathBuf};
 
-use anyhow::Context as _;
+use anyhow::{Context as _, Result};
+use defish_core::limits::BLOCK_BYTES;
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 
-use crate::disk::{BLOCK_BYTES, Label, label_of};
+use crate::disk::{Label, id_of, label_of};
 
 /// What no name of a file has on any system.
 const STRANGE: &AsciiSet = &CONTROLS.add(b'\\').add(b'%');
@@ -16,54 +17,21 @@ const STRANGE: &AsciiSet = &CONTROLS.add(b'\\').add(b'%');
 /// The parts of one file, by their numbers.
 type Parts = BTreeMap<u32, (PathBuf, Label)>;
 
-/// Writes what is on a disk of a store under its own name. Of several files with one name, the newest gets it, and the others a number
-/// behind it: the newest may be an upload that never became a file.
-pub fn run(disk: &Path, out: &Path) -> anyhow::Result<()> {
-    let folder = [disk.join("files"), disk.to_owned()];
-    let folder = folder.iter().find(|it| it.join("parts").is_dir());
-    let folder = folder.with_context(|| {
-        format!(
-            "{} is no data directory of a node, and no folder of a store",
-            disk.display()
-        )
-    })?;
-    let mut found = Vec::new();
-    // After a restore, what the log does not know lies aside.
-    let aside = fs::read_dir(folder.join("aside")).into_iter().flatten();
-    for part in fs::read_dir(folder.join("parts"))?.chain(aside) {
-        found.push(part?.path());
-    }
-    // Their names are their ids, and newer ones are higher.
-    found.sort_by_key(|it| it.file_name().map(ToOwned::to_owned));
-    let mut files: BTreeMap<(String, String), BTreeMap<u64, Parts>> = BTreeMap::new();
-    for path in found {
-        let label = match File::open(&path).and_then(|file| label_of(&file)) {
-            Ok(label) => label,
-            Err(error) => {
-                writeln!(
-                    stdout(),
-                    "{} is damaged, and left out: {error}",
-                    path.display()
-                )?;
-                continue;
-            }
-        };
-        let name = (label.bucket.clone(), label.key.clone());
-        let id = path
-            .file_name()
-            .and_then(|it| u64::from_str_radix(it.to_str()?, 16).ok());
-        let file = match label.upload {
-            0 => id.unwrap_or(0),
-            upload => upload,
-        };
-        let parts = files.entry(name).or_default().entry(file).or_default();
-        parts.insert(label.number, (path, label));
-    }
+/// Files by bucket and name. One name can have several, by their ids, of which the newest is the highest.
+type Files = BTreeMap<(String, String), BTreeMap<u64, Parts>>;
+
+/// Writes the files on the disk of a store to `out/BUCKET/NAME`. Of several files with one name, the newest gets it, and the others get
+/// their id behind it: the newest may be an upload that never became a file. What is damaged is told and left out.
+pub fn run(disk: &Path, out: &Path) -> Result<()> {
+    let folders = [disk.join("files"), disk.to_owned()];
+    let folder = folders.iter().find(|it| it.join("parts").is_dir());
+    let wrong = "is no data directory of a node, and no folder of a store";
+    let folder = folder.with_context(|| format!("{} {wrong}", disk.display()))?;
     let mut written = 0;
-    for ((bucket, key), versions) in files {
-        for (age, (id, parts)) in versions.into_iter().rev().enumerate() {
+    for ((bucket, key), versions) in find_files(folder)? {
+        for (newer_versions, (id, parts)) in versions.into_iter().rev().enumerate() {
             let mut target = target(out, &bucket, &key);
-            if age > 0 {
+            if newer_versions > 0 {
                 target.add_extension(id.to_string());
             }
             match write(&target, &parts) {
@@ -72,12 +40,41 @@ pub fn run(disk: &Path, out: &Path) -> anyhow::Result<()> {
             }
         }
     }
-    writeln!(
-        stdout(),
-        "{written} files are in {}. Files of up to 1 KiB are in the log, and not on this disk",
-        out.display()
-    )?;
+    let note = "Files of up to 1 KiB are in the log, and not on this disk";
+    writeln!(stdout(), "{written} files are in {}. {note}", out.display())?;
     Ok(())
+}
+
+/// Sorts all parts in the folder of a store into files. The label at the end of each part says to which file it belongs.
+fn find_files(folder: &Path) -> Result<Files> {
+    // After a restore, what the log does not know lies aside.
+    let aside = fs::read_dir(folder.join("aside")).into_iter().flatten();
+    let entries = fs::read_dir(folder.join("parts"))?.chain(aside);
+    let mut entries: Vec<_> = entries.collect::<Result<_, _>>()?;
+    // Their names are their ids, and newer ones are higher: so of a part that came twice, the later one stays.
+    entries.sort_by_key(fs::DirEntry::file_name);
+    let mut files = Files::new();
+    for entry in entries {
+        let path = entry.path();
+        match label_of(&path) {
+            Ok(label) => {
+                // A file has the id of its upload, or else that of its only part.
+                let id = match label.upload {
+                    0 => id_of(&entry.file_name()).unwrap_or(0),
+                    upload => upload,
+                };
+                let name = (label.bucket.clone(), label.key.clone());
+                let parts = files.entry(name).or_default().entry(id).or_default();
+                parts.insert(label.number, (path, label));
+            }
+            Err(error) => writeln!(
+                stdout(),
+                "{} is damaged, and left out: {error}",
+                path.display()
+            )?,
+        }
+    }
+    Ok(files)
 }
 
 /// Where a file goes. A name that would lead out of the folder is written in another way.
@@ -93,13 +90,16 @@ fn target(out: &Path, bucket: &str, key: &str) -> PathBuf {
     target
 }
 
-fn write(target: &Path, parts: &Parts) -> anyhow::Result<()> {
+/// Joins the bytes of these parts to the file `target`, and compares each block with the checksum in the part's label. The file gets its
+/// name when it is synced; if a block is damaged, what came before stays in `target.unfinished`.
+fn write(target: &Path, parts: &Parts) -> Result<()> {
     if let Some(folder) = target.parent() {
         fs::create_dir_all(folder)?;
     }
     let unfinished = target.with_added_extension("unfinished");
     let mut file = File::create(&unfinished)?;
     for (path, label) in parts.values() {
+        // The label follows the bytes.
         let mut part = File::open(path)?.take(label.size);
         for sum in &label.sums {
             let mut block = Vec::new();

@@ -2,50 +2,68 @@
 
 use std::io::{Write as _, stdout};
 
-use crate::health::Health;
-use crate::index::Index;
+use defish_core::model::Ask;
+
+use crate::{health::Health, index::IndexClient};
 
 /// The exit code when a person should look.
-pub const LOOK: i32 = 22;
+const LOOK: i32 = 22;
 
-/// Prints how the file store is. Returns whether all is well.
-pub async fn show(index: &Index, as_json: bool) -> anyhow::Result<bool> {
-    let health = Health::ask(index, false).await?;
-    let mut out = stdout();
-    if as_json {
-        writeln!(out, "{}", serde_json::to_string_pretty(&health)?)?;
-        return Ok(health.look.is_empty());
+#[derive(Debug, clap::Args)]
+pub struct Options {
+    /// The same as one JSON object
+    #[arg(long)]
+    json: bool,
+    /// Exit with 22 if a person should look
+    #[arg(long)]
+    exit_code: bool,
+}
+
+/// Prints how the file store is.
+pub async fn run(index: &IndexClient, options: Options) -> anyhow::Result<()> {
+    let health = Health::of(index.query(Ask::Stores(())).await?);
+    match options.json {
+        true => writeln!(stdout(), "{}", serde_json::to_string_pretty(&health)?)?,
+        false => print_for_people(&health)?,
     }
+    if options.exit_code && !health.look.is_empty() {
+        output::exit(LOOK);
+    }
+    Ok(())
+}
+
+/// Prints a line for each store, the totals, the copies that are missing, and at last what a person should do, or that all is well.
+fn print_for_people(health: &Health) -> std::io::Result<()> {
+    let mut out = stdout();
     for store in &health.stores {
-        let state = match (store.is_away, store.is_leaving) {
-            (true, true) if store.copies == 0 => ", has left: defish leave takes it off this list",
-            (true, _) => ", does not answer",
-            (_, true) if store.copies == 0 => ", has left: it can be stopped",
-            (_, true) => ", leaves",
-            _ => "",
+        let state = match store.is_away {
+            true if store.has_left() => ", has left: defish leave takes it off this list",
+            true => ", does not answer",
+            false if store.has_left() => ", has left: it can be stopped",
+            false if store.is_leaving => ", leaves",
+            false => "",
         };
-        let (node, percent) = (&store.node, store.disk_percent);
-        let copies = copies(store.copies);
+        let (node, percent, copies) = (&store.node, store.disk_percent, copies(store.copies));
         writeln!(out, "{node}: disk {percent} % full, {copies}{state}")?;
     }
     writeln!(out, "{} files, {} bytes", health.files, health.bytes)?;
     let short = copies(health.copies_short);
-    match (health.copies_short, health.repair_begins_s) {
-        (0, _) => {}
-        (_, 0) => writeln!(out, "{short} short, and being made")?,
-        (_, left @ ..60) => writeln!(out, "{short} short, repair begins in {left} s")?,
-        (_, left) => writeln!(out, "{short} short, repair begins in {} min", left / 60)?,
-    }
-    for sentence in &health.look {
-        writeln!(out, "LOOK: {sentence}")?;
+    match health.repair_begins_s {
+        _ if health.copies_short == 0 => {}
+        0 => writeln!(out, "{short} short, and being made")?,
+        left @ ..60 => writeln!(out, "{short} short, repair begins in {left} s")?,
+        left => writeln!(out, "{short} short, repair begins in {} min", left / 60)?,
     }
     if health.look.is_empty() {
-        writeln!(
+        return writeln!(
             out,
             "OK. Whether all nodes of the log run: raft-client status"
-        )?;
+        );
     }
-    Ok(health.look.is_empty())
+    health
+        .look
+        .iter()
+        .try_for_each(|it| writeln!(out, "LOOK: {it}"))
 }
 
 /// So many copies, for people.

@@ -1,30 +1,37 @@
 //! `defish put`, `get` and `delete`.
 
+use std::io::{IsTerminal as _, Write as _, stderr};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use anyhow::Context as _;
+use anyhow::{Context as _, Result};
 use axum::body::Body;
 use axum::http::{Method, StatusCode};
 use bytes::Bytes;
-use futures_util::StreamExt as _;
+use futures_util::TryStreamExt as _;
 use tokio::fs::{self, File};
 use tokio::io::AsyncWriteExt as _;
 use tokio_util::io::ReaderStream;
 
-use super::remote::{Remote, refused};
-use super::{divided, say_progress};
+use super::remote::{Remote, expect, split_name};
 
 /// How much of a file is read at once.
 const PIECE_BYTES: usize = 256 << 10;
+
+/// Takes the place of what a terminal was shown before; empty: clears it. Other readers need no progress.
+pub fn show_progress(line: &str) {
+    if stderr().is_terminal() {
+        let _ = write!(stderr(), "\r{line}\x1b[K");
+    }
+}
 
 /// Tells a terminal how far a long transfer is, once in a second.
 struct Progress {
     all: u64,
     done: u64,
     begun: Instant,
-    /// After so many seconds it has said something.
-    said: u64,
+    /// The second, since the beginning, in which it last showed something; 0: never.
+    shown_at: u64,
 }
 
 impl Progress {
@@ -33,16 +40,16 @@ impl Progress {
             all,
             done: 0,
             begun: Instant::now(),
-            said: 0,
+            shown_at: 0,
         }
     }
 
     fn add(&mut self, piece: &Bytes) {
         self.done += piece.len() as u64;
         let time = self.begun.elapsed();
-        if time.as_secs() > self.said {
-            self.said = time.as_secs();
-            say_progress(&self.line(time));
+        if time.as_secs() > self.shown_at {
+            self.shown_at = time.as_secs();
+            show_progress(&self.line(time));
         }
     }
 
@@ -50,86 +57,73 @@ impl Progress {
     fn line(&self, time: Duration) -> String {
         let rate = (self.done as f64 / time.as_secs_f64()).max(1.0);
         let left = self.all.saturating_sub(self.done) as f64 / rate;
-        format!(
-            "{} % of {} MiB, {:.1} MiB/s, {left:.0} s left",
-            self.done * 100 / self.all.max(1),
-            self.all >> 20,
-            rate / f64::from(1 << 20)
-        )
+        let percent = self.done * 100 / self.all.max(1);
+        let (all, rate) = (self.all >> 20, rate / f64::from(1 << 20));
+        format!("{percent} % of {all} MiB, {rate:.1} MiB/s, {left:.0} s left")
     }
 }
 
 impl Drop for Progress {
     fn drop(&mut self) {
-        if self.said > 0 {
-            say_progress("");
+        if self.shown_at > 0 {
+            show_progress("");
         }
     }
 }
 
-/// Stores a file of this machine.
-pub async fn put(s3: &Remote, local: &Path, remote: &str, new: bool) -> anyhow::Result<()> {
-    let (bucket, key) = divided(remote)?;
-    let name = local
-        .file_name()
-        .map(|it| it.to_string_lossy())
-        .unwrap_or_default();
-    let remote = match key.ends_with('/') {
-        true => format!("{bucket}/{key}{name}"),
-        false => format!("{bucket}/{key}"),
-    };
-    // If the bucket were missing, the refusal could be lost: it comes while the bytes are on their way.
-    let there = s3.ask(Method::HEAD, bucket).await?;
-    if there.status() == StatusCode::NOT_FOUND {
+/// Stores the file `local` of this machine as `remote`, which is `BUCKET/NAME`. If that ends with a slash, the name of the local file is
+/// added. With `only_if_new`, the server refuses if there is such a file.
+pub async fn put(s3: &Remote, local: &Path, remote: &str, only_if_new: bool) -> Result<()> {
+    let (bucket, key) = split_name(remote)?;
+    let mut path = format!("{bucket}/{key}");
+    if key.ends_with('/') {
+        path += &local.file_name().unwrap_or_default().to_string_lossy();
+    }
+    // A missing bucket is made first: the refusal of the PUT could be lost, since it comes while the bytes are on their way.
+    if s3.ask(Method::HEAD, bucket).await?.status() == StatusCode::NOT_FOUND {
         let made = s3.ask(Method::PUT, bucket).await?;
         // Conflict: somebody else has just made it.
-        if !matches!(made.status(), StatusCode::OK | StatusCode::CONFLICT) {
-            let error = refused(made).await;
-            return Err(error.context(format!("the bucket {bucket:?} could not be made")));
+        if made.status() != StatusCode::CONFLICT {
+            let made = expect(StatusCode::OK, made).await;
+            made.with_context(|| format!("the bucket {bucket:?} could not be made"))?;
         }
     }
     let file = File::open(local).await;
     let file = file.with_context(|| format!("cannot read {}", local.display()))?;
     let size = file.metadata().await?.len();
-    let mut progress = Progress::of(size);
-    let body = ReaderStream::with_capacity(file, PIECE_BYTES).inspect(move |piece| {
-        let _ = piece.as_ref().map(|piece| progress.add(piece));
-    });
-    let body = Body::from_stream(body);
-    let answer = s3.send(Method::PUT, &remote, body, size, new).await?;
-    match answer.status() {
-        StatusCode::OK => Ok(()),
-        _ => Err(refused(answer).await),
+    let mut request = s3.request(Method::PUT, &path, size);
+    if only_if_new {
+        request = request.header("if-none-match", "*");
     }
+    let mut progress = Progress::of(size);
+    let pieces = ReaderStream::with_capacity(file, PIECE_BYTES);
+    let body = Body::from_stream(pieces.inspect_ok(move |piece| progress.add(piece)));
+    expect(StatusCode::OK, s3.send(request, body).await?).await?;
+    Ok(())
 }
 
-/// Fetches a file. It gets its name here when it is whole.
-pub async fn get(s3: &Remote, remote: &str, local: &Path) -> anyhow::Result<()> {
-    let (bucket, key) = divided(remote)?;
+/// Fetches the file `BUCKET/NAME`. It is written as `local.unfinished`, and gets its name when it is whole and synced. After a failure
+/// nothing of it stays.
+pub async fn get(s3: &Remote, remote: &str, local: &Path) -> Result<()> {
+    let (bucket, key) = split_name(remote)?;
     let answer = s3.ask(Method::GET, &format!("{bucket}/{key}")).await?;
-    if answer.status() != StatusCode::OK {
-        return Err(refused(answer).await);
-    }
-    let size = answer
-        .headers()
-        .get("content-length")
-        .and_then(|it| it.to_str().ok()?.parse().ok());
+    let answer = expect(StatusCode::OK, answer).await?;
+    let size = answer.headers().get("content-length");
+    let size = size.and_then(|it| it.to_str().ok()?.parse().ok());
     let mut progress = Progress::of(size.unwrap_or(0));
     let mut unfinished = local.as_os_str().to_owned();
     unfinished.push(".unfinished");
-    let written = async {
+    let write = async {
         let mut file = File::create(&unfinished).await?;
         let mut body = answer.into_body().into_data_stream();
-        while let Some(piece) = body.next().await {
-            let piece = piece.context("the download broke off")?;
+        while let Some(piece) = body.try_next().await.context("the download broke off")? {
             progress.add(&piece);
             file.write_all(&piece).await?;
         }
         file.sync_all().await?;
-        fs::rename(&unfinished, local).await?;
-        anyhow::Ok(())
+        anyhow::Ok(fs::rename(&unfinished, local).await?)
     };
-    let written = written.await;
+    let written = write.await;
     if written.is_err() {
         let _ = fs::remove_file(&unfinished).await;
     }
@@ -137,13 +131,10 @@ pub async fn get(s3: &Remote, remote: &str, local: &Path) -> anyhow::Result<()> 
 }
 
 /// Removes a file.
-pub async fn delete(s3: &Remote, remote: &str) -> anyhow::Result<()> {
-    let (bucket, key) = divided(remote)?;
+pub async fn delete(s3: &Remote, remote: &str) -> Result<()> {
+    let (bucket, key) = split_name(remote)?;
     let answer = s3.ask(Method::DELETE, &format!("{bucket}/{key}")).await?;
-    match answer.status() {
-        StatusCode::NO_CONTENT => Ok(()),
-        _ => Err(refused(answer).await),
-    }
+    expect(StatusCode::NO_CONTENT, answer).await.map(drop)
 }
 
 #[cfg(test)]
