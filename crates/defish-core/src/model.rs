@@ -353,7 +353,7 @@ messages! {
 
     /// Files to be removed.
     Delete {
-        /// The bucket; `key` is empty.
+        /// The bucket; `key` does not count.
         bucket: Path = [message, required, tag = "1"],
         /// At most 1,000.
         files: Vec<Deletion> = [message, repeated, tag = "2"],
