@@ -86,7 +86,7 @@ impl Node {
 
     /// Answers a PUT, which writes a file, or with `uploadId` a part of an upload. The bytes are in the body, or, with
     /// `x-amz-copy-source`, in a file that is there.
-    pub async fn put(&self, mut request: Request) -> Response {
+    pub async fn put(&self, request: Request) -> Response {
         let (mut put, number) = (Put::default(), request.number_or("partNumber", 0)?);
         let upload = match request.param("uploadId") {
             "" => 0,
