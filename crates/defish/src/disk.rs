@@ -171,10 +171,11 @@ impl Disk {
     pub fn open(folder: &Path) -> anyhow::Result<Disk> {
         let name = || folder.display().to_string();
         prepare(folder).with_context(|| format!("cannot use the folder {}", name()))?;
-        let mark_file = File::open(folder.join("mark")).with_context(name)?;
-        flock(&mark_file, FlockOperation::NonBlockingLockExclusive)
+        // The lock is on the folder, because the mark is replaced when the store enters a cluster.
+        let lock = File::open(folder).with_context(name)?;
+        flock(&lock, FlockOperation::NonBlockingLockExclusive)
             .with_context(|| format!("another process has the folder {}", name()))?;
-        let mark = io::read_to_string(&mark_file).with_context(name)?;
+        let mark = fs::read_to_string(folder.join("mark")).with_context(name)?;
         let (id, cluster) = mark.trim().split_once(' ').unwrap_or((mark.trim(), ""));
         let id = u64::from_str_radix(id, 16);
         let id = id.with_context(|| format!("{}/mark is no mark of a store", name()))?;
@@ -191,7 +192,7 @@ impl Disk {
             ids: Mutex::new(ids_in(&folder.join("parts")).with_context(name)?),
             arrived: Mutex::default(),
             to_store,
-            _locked: mark_file,
+            _locked: lock,
         })
     }
 
@@ -661,6 +662,7 @@ mod tests {
         let mut unfinished = std::mem::ManuallyDrop::new(disk.receive(2, 9));
         unfinished.write(&[Bytes::from_static(b"half")]).unwrap();
         assert_eq!(arriving(folder.path()), 1);
+        disk.enter_cluster(b"first").unwrap();
         assert!(Disk::open(folder.path()).is_err(), "it is in use");
         flock(&disk._locked, FlockOperation::Unlock).unwrap();
         let again = Disk::open(folder.path()).unwrap();
