@@ -10,7 +10,7 @@ use crate::model::{Manifest, Upload, UploadPart};
 use crate::records::{self, Transaction, numbered};
 
 impl Transaction<'_> {
-    /// Ends tickets, uploads, and the parts of deleted files: about a thousand records, and the rest at the next entry.
+    /// Ends what is due: tickets, uploads, and the parts of deleted files: about a thousand records, and the rest at the next entry.
     pub fn expire_due(&mut self) -> Result<(), StorageError> {
         let mut left = if out!(LittleAtOnce) {
             usize::MAX

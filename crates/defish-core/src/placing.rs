@@ -17,12 +17,11 @@ pub fn preferred_stores(part: u64, stores: &[Store]) -> Vec<&Store> {
     let mut by_distance = Vec::from_iter(staying.map(|store| (distance(part, store), store)));
     by_distance.sort_by(|(one, _), (other, _)| one.total_cmp(other));
     let mut counted_in_zone = BTreeMap::<&str, u32>::new();
-    let mut ranked = Vec::with_capacity(stores.len());
-    for (_, store) in by_distance {
+    let mut ranked = Vec::from_iter(by_distance.into_iter().map(|(_, store)| {
         let rank_in_zone = counted_in_zone.entry(&store.zone).or_default();
         *rank_in_zone += 1;
-        ranked.push((*rank_in_zone, store));
-    }
+        (*rank_in_zone, store)
+    }));
     // This sort is stable, so stores of the same rank stay in the order of their distances.
     ranked.sort_by_key(|(rank_in_zone, _)| *rank_in_zone);
     ranked.into_iter().map(|(_, store)| store).collect()

@@ -34,7 +34,8 @@ pub struct Reading {
 impl Reading {
     /// Wants all bytes of the file that the index has found at a path. `None`: it has found none.
     pub fn new(node: &Node, found: Found) -> Option<Reading> {
-        let (file, mut parts, mut begin) = (found.file?, Vec::new(), 0);
+        let file = found.file?;
+        let (mut parts, mut begin) = (Vec::with_capacity(file.parts as usize), 0);
         match found.manifest {
             // The file came by an upload, and the manifest lists its parts.
             Some(manifest) => {

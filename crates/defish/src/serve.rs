@@ -231,11 +231,13 @@ fn open_port(node: &Node, security: &Security) -> (Arc<Door>, axum::Router) {
         is_tls_only: security.is_tls_only,
     };
     let router = peers::router(node.own.clone()).merge(service(node.clone()));
-    (door, router.layer(from_fn_with_state(port, screen)))
+    (
+        door,
+        router.layer(from_fn_with_state(Arc::new(port), screen)),
+    )
 }
 
 /// What [`screen`] needs.
-#[derive(Clone)]
 struct Port {
     index: Arc<IndexClient>,
     door: Arc<Door>,
@@ -247,7 +249,7 @@ const PLAIN_TEXT: &str = "<Error><Code>InvalidRequest</Code><Message>this cluste
                           let AWS_CA_BUNDLE name the file authority.crt of a node</Message></Error>";
 
 /// Sees every request first: refuses plain text in a secure cluster, answers with the metrics, and passes on all other requests.
-async fn screen(State(port): State<Port>, request: Request, next: Next) -> Response {
+async fn screen(State(port): State<Arc<Port>>, request: Request, next: Next) -> Response {
     // The port tells who is at the other end of the connection. Who speaks TLS is none of these.
     let call = request.extensions().get::<Arc<Call>>();
     let speaker = call.and_then(|call| call.connection().speaker());

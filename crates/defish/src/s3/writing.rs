@@ -66,8 +66,9 @@ impl S3 for Node {
 }
 
 impl Node {
+    /// Makes the bucket that the request names. That it is there already is no error.
     pub async fn make_bucket(&self, request: &mut Request) -> Response {
-        // It may name a region: there is one.
+        // The body may name a region. There is only one, so it is read and not used.
         request.body().await?;
         let name = &request.bucket;
         match self
