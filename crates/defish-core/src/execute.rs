@@ -8,8 +8,8 @@ use bytes::Bytes;
 use prost::Message;
 use state_machine_sdk::StorageError;
 
-use crate::limits::{KEY_ID_BYTES, TICKET_TIME, check_most};
-use crate::model::{Answer, DONE, Given, Holder, IndexResult, NotDone, Order, Why};
+use crate::limits::{KEY_ID_BYTES, RECORDS, TICKET_TIME, check_most};
+use crate::model::{Answer, DONE, Given, Holder, Ids, IndexResult, NotDone, Order, Why};
 use crate::records::{self, Transaction, numbered};
 
 /// The bytes that a client gets.
@@ -70,18 +70,19 @@ impl Transaction<'_> {
         match order {
             Order::StoreStarted(started) => self.store_started(started),
             Order::Report(report) => self.report(report),
-            Order::StoreLeaves(store) => self.set_leaving(store, true),
-            Order::StoreStays(store) => self.set_leaving(store, false),
-            Order::ForgetStore(store) => self.forget_store(store),
+            Order::StoreGoes(goes) => self.store_goes(goes),
             Order::OpenTickets(by) => self.open_tickets(by),
-            Order::RenewTicket(renewed) => {
-                self.renew_if_ending(renewed, TICKET_TIME);
+            Order::RenewTickets(Ids { ids }) => {
+                check_most("tickets to renew", ids.len() as u64, RECORDS as u64)?;
+                for renewed in ids {
+                    self.renew_if_ending(renewed, TICKET_TIME);
+                }
                 Ok(DONE)
             }
             // Like every order, it uses up its ticket, and that is all it is for.
             Order::CloseTicket(()) => Ok(DONE),
             Order::PutFile(put) => self.put_file(ticket, put),
-            Order::ReplaceHeaders(put) => self.replace_headers(put),
+            Order::ReplaceHeaders(new) => self.replace_headers(new),
             Order::Delete(delete) => self.delete(delete),
             Order::MakeBucket(name) => self.make_bucket(ticket, &name),
             Order::RemoveBucket(bucket) => self.remove_bucket(&bucket),

@@ -8,8 +8,8 @@ use crate::limits::{
     check_most,
 };
 use crate::model::{
-    BeginUpload, Bucket, Complete, Condition, DONE, Delete, File, Given, Ids, IndexResult,
-    Manifest, Named, Part, Path, Put, Upload, UploadPart,
+    BeginUpload, Bucket, Complete, Condition, DONE, Delete, File, Given, Holder, Ids, IndexResult,
+    Manifest, Named, Part, Path, PutFile, PutPart, ReplaceHeaders, Upload, UploadOf, UploadPart,
 };
 use crate::records::{self, BUCKET, FILE, Transaction, numbered};
 
@@ -53,12 +53,16 @@ impl Transaction<'_> {
 
     /// Executes a PUT: if the writer's condition holds, the file takes the place of the one at its path. Its bytes are either in the
     /// entry (`inline`), or one part on the disks of stores. File and part get the number of the ticket as their id.
-    pub fn put_file(&mut self, ticket: u64, mut put: Put) -> IndexResult {
+    pub fn put_file(&mut self, ticket: u64, mut put: PutFile) -> IndexResult {
         self.check_new_file(&put.path, &put.file)?;
         let (key, replaced) = self.find_under_condition(&put.path, &put.condition)?;
         let size = put.file.size;
         match put.file.inline.as_ref().map(|bytes| bytes.len()) {
-            None => self.record_part(ticket, &mut put)?,
+            None => {
+                let mut part = Part::default();
+                (part.size, part.checksums) = (size, put.checksums);
+                self.record_part(ticket, part, &put.holders)?;
+            }
             Some(bytes) if bytes <= INLINE_BYTES && bytes as u64 == size => {}
             Some(bytes) => refuse!(
                 TooLarge,
@@ -71,16 +75,16 @@ impl Transaction<'_> {
         Ok(Given::Named(named(&put.file)))
     }
 
-    /// Gives a file the headers of `put.file`, and keeps its bytes. `put.file.id` is the file that the client's request has found: if
+    /// Gives a file new headers, and keeps its bytes. `new.id` is the file that the client's request has found: if
     /// somebody has written another one since, that stays as it is.
-    pub fn replace_headers(&mut self, put: Put) -> IndexResult {
-        self.check_bucket(&put.path)?;
-        let (key, file) = self.find_under_condition(&put.path, &put.condition)?;
-        let Some(mut file) = file.filter(|file| file.id == put.file.id) else {
+    pub fn replace_headers(&mut self, new: ReplaceHeaders) -> IndexResult {
+        self.check_bucket(&new.path)?;
+        let (key, file) = self.find_under_condition(&new.path, &new.condition)?;
+        let Some(mut file) = file.filter(|file| file.id == new.id) else {
             let sentence = "another file is there now, and nothing was changed";
             return refuse!(Precondition, "{sentence}");
         };
-        (file.headers, file.date) = (put.file.headers, self.date);
+        (file.headers, file.date) = (new.headers, self.date);
         check_headers(&file)?;
         self.put(&key, &file)?;
         Ok(Given::Named(named(&file)))
@@ -107,10 +111,11 @@ impl Transaction<'_> {
     }
 
     pub fn begin_upload(&mut self, ticket: u64, begin: BeginUpload) -> IndexResult {
-        let (mut path, mut file) = (begin.path, begin.file);
+        let (path, mut file) = (begin.path, begin.file);
         self.check_new_file(&path, &file)?;
-        (path.upload, file.id, file.date) = (ticket, ticket, self.date);
-        let (key, named) = (records::upload(&path), named(&file));
+        (file.id, file.date) = (ticket, self.date);
+        let upload = ticket;
+        let (key, named) = (records::upload(&UploadOf { path, upload }), named(&file));
         self.put(&key, &Upload { file, done: None })?;
         self.expire_in(&key, UPLOAD_TIME);
         Ok(Given::Named(named))
@@ -118,26 +123,27 @@ impl Transaction<'_> {
 
     /// Adds a part, whose bytes are on the disks of stores, to an upload. It replaces an earlier part with the same number, and gives
     /// the upload more time. From now on it belongs to the upload, and stays also if the gateway that received it ends.
-    pub fn put_part(&mut self, ticket: u64, mut put: Put) -> IndexResult {
-        self.check_upload_is_open(&put.path)?;
-        if !(1..=PARTS).contains(&put.number) {
+    pub fn put_part(&mut self, ticket: u64, put: PutPart) -> IndexResult {
+        let (of, mut part) = (put.of, put.part);
+        self.check_upload_is_open(&of)?;
+        if !(1..=PARTS).contains(&part.number) {
             return refuse!(InvalidPart, "parts have numbers from 1 to {PARTS}");
         }
-        self.record_part(ticket, &mut put)?;
-        let row = records::upload_part(put.path.upload, put.number);
+        let stored = Part {
+            size: part.size,
+            checksums: put.checksums,
+            upload: of.upload,
+            checksum: part.checksum.clone(),
+            ..Part::default()
+        };
+        self.record_part(ticket, stored, &put.holders)?;
+        let row = records::upload_part(of.upload, part.number);
         if let Some(replaced) = records::get::<UploadPart>(self.state, &row)? {
             self.retire_part(replaced.id, Duration::ZERO)?;
         }
-        let part = UploadPart {
-            number: put.number,
-            id: ticket,
-            size: put.file.size,
-            etag: put.file.etag,
-            date: self.date,
-            checksum: put.checksum,
-        };
+        (part.id, part.date) = (ticket, self.date);
         self.put(&row, &part)?;
-        self.expire_in(&records::upload(&put.path), UPLOAD_TIME);
+        self.expire_in(&records::upload(&of), UPLOAD_TIME);
         let UploadPart { id, etag, date, .. } = part;
         Ok(Given::Named(Named { id, etag, date }))
     }
@@ -145,15 +151,15 @@ impl Transaction<'_> {
     /// Makes a file of the parts of an upload that the client has chosen, if the client's condition holds. The upload keeps the answer
     /// for [`COMPLETE_TIME`], for a client that did not hear it and asks again.
     pub fn complete(&mut self, complete: &Complete) -> IndexResult {
-        let path = &complete.path;
-        let mut upload = self.get_upload(path)?;
+        let of = &complete.of;
+        let mut upload = self.get_upload(of)?;
         if let Some(earlier_answer) = upload.done {
             return Ok(Given::Named(earlier_answer));
         }
-        let manifest = self.manifest(path.upload, &complete.parts)?;
+        let manifest = self.manifest(of.upload, &complete.parts)?;
         let size = manifest.sizes.iter().sum();
         check_most("bytes of the file", size, FILE_BYTES)?;
-        let (file_key, replaced) = self.find_under_condition(path, &complete.condition)?;
+        let (file_key, replaced) = self.find_under_condition(&of.path, &complete.condition)?;
         let mut file = File {
             size,
             etag: complete.etag.clone(),
@@ -165,21 +171,21 @@ impl Transaction<'_> {
         file.headers.extend(complete.headers.clone());
         check_headers(&file)?;
 
-        self.put(&numbered(records::MANIFEST, path.upload), &manifest)?;
+        self.put(&numbered(records::MANIFEST, of.upload), &manifest)?;
         self.replace_file(&file_key, replaced, &file)?;
         upload.done = Some(named(&file));
-        let upload_key = records::upload(path);
+        let upload_key = records::upload(of);
         self.put(&upload_key, &upload)?;
         self.expire_in(&upload_key, COMPLETE_TIME);
         // The parts in the manifest stay, and those that the client did not choose go.
-        self.retire_upload_parts(path.upload);
+        self.retire_upload_parts(of.upload);
         Ok(Given::Named(named(&file)))
     }
 
-    pub fn abort(&mut self, path: &Path) -> IndexResult {
-        self.check_upload_is_open(path)?;
-        self.state.delete(&records::upload(path))?;
-        self.retire_upload_parts(path.upload);
+    pub fn abort(&mut self, of: &UploadOf) -> IndexResult {
+        self.check_upload_is_open(of)?;
+        self.state.delete(&records::upload(of))?;
+        self.retire_upload_parts(of.upload);
         Ok(DONE)
     }
 
@@ -189,16 +195,16 @@ impl Transaction<'_> {
         check_headers(file)
     }
 
-    fn get_upload(&self, path: &Path) -> IndexResult<Upload> {
-        self.check_bucket(path)?;
-        match records::get(self.state, &records::upload(path))? {
+    fn get_upload(&self, of: &UploadOf) -> IndexResult<Upload> {
+        self.check_bucket(&of.path)?;
+        match records::get(self.state, &records::upload(of))? {
             Some(upload) => Ok(upload),
             None => refuse!(NoSuchUpload, "there is no such upload, or it has ended"),
         }
     }
 
-    fn check_upload_is_open(&self, path: &Path) -> IndexResult<()> {
-        match self.get_upload(path)?.done {
+    fn check_upload_is_open(&self, of: &UploadOf) -> IndexResult<()> {
+        match self.get_upload(of)?.done {
             Some(_) => refuse!(NoSuchUpload, "the upload is complete"),
             None => Ok(()),
         }
@@ -242,10 +248,9 @@ impl Transaction<'_> {
         Ok(manifest)
     }
 
-    /// Records the bytes of a PUT as a part with this id: their size, one checksum for each block, and the stores that hold them. The
-    /// checksums are moved out of `put`.
-    fn record_part(&mut self, id: u64, put: &mut Put) -> IndexResult<()> {
-        let (sums, size) = (put.checksums.len() as u64, put.file.size);
+    /// Records a part under this id, if it has one checksum for each block. Its holders are those of the `claimed` ones that count.
+    fn record_part(&mut self, id: u64, mut part: Part, claimed: &[Holder]) -> IndexResult<()> {
+        let (sums, size) = (part.checksums.len() as u64, part.size);
         check_most("bytes in one part", size, PART_BYTES)?;
         let blocks = size.div_ceil(BLOCK_BYTES);
         if sums != blocks {
@@ -254,13 +259,7 @@ impl Transaction<'_> {
                 "{sums} checksums came for {size} bytes, which need {blocks}"
             );
         }
-        let part = Part {
-            size,
-            checksums: std::mem::take(&mut put.checksums),
-            holders: self.valid_holders(&put.holders)?,
-            upload: put.path.upload,
-            checksum: put.checksum.clone(),
-        };
+        part.holders = self.valid_holders(claimed)?;
         self.count_copies(&part.holders, 1);
         Ok(self.put(&numbered(records::PART, id), &part)?)
     }

@@ -230,7 +230,8 @@ impl Keeper {
             // The log knows a later start of this store.
             Done::Answer(Given::Refused(_)) if was_report_sent => Task::StartAgain,
             Done::Answer(Given::Parts(page)) => {
-                (self.page, self.page_to) = (page.parts, page.to);
+                self.page = page.parts.into_iter().map(|it| (it.id, it.part)).collect();
+                self.page_to = page.to;
                 Task::List(self.page_from.unwrap_or(0), self.page_to, RECORDS)
             }
             Done::Disk(disk) => self.compare_with_page(now, &disk),

@@ -205,7 +205,7 @@ messages! {
         /// commands that may come twice.
         ticket: u64 = [uint64, tag = "1"],
         /// What is to be done.
-        order: Option<Order> = [oneof = "Order", tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20"],
+        order: Option<Order> = [oneof = "Order", tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18"],
     }
 }
 
@@ -216,20 +216,16 @@ choices! {
         StoreStarted(StoreStarted) = [message, tag = "2"],
         /// What a store has room for, has taken over, and lacks. Answer: [`Given::Done`].
         Report(Report) = [message, tag = "3"],
-        /// Others are to take over what the store with this id holds. Answer: [`Given::Done`].
-        StoreLeaves(u64) = [uint64, tag = "19"],
-        /// The store with this id stays after all. Answer: [`Given::Done`].
-        StoreStays(u64) = [uint64, tag = "20"],
-        /// The store with this id is gone for ever, and leaves the list. Answer: [`Given::Done`].
-        ForgetStore(u64) = [uint64, tag = "4"],
+        /// A store is to leave, to stay after all, or to be forgotten. Answer: [`Given::Done`].
+        StoreGoes(StoreGoes) = [message, tag = "4"],
         /// A gateway needs tickets. Answer: [`Given::Tickets`], the first of 64 that follow each other.
         OpenTickets(Holder) = [message, tag = "5"],
-        /// This ticket, and the others of its 64, are still needed. Answer: [`Given::Done`].
-        RenewTicket(u64) = [uint64, tag = "6"],
+        /// These tickets, and the others of their 64, are still needed. Answer: [`Given::Done`].
+        RenewTickets(Ids) = [message, tag = "6"],
         /// (T) The ticket is to do nothing any more. Answer: what it has done before, or else [`Given::Done`].
         CloseTicket(()) = [message, tag = "7"],
         /// (T) Names a file whose bytes are on disks. Answer: [`Given::Named`].
-        PutFile(Put) = [message, tag = "8"],
+        PutFile(PutFile) = [message, tag = "8"],
         /// Removes files. Answer: [`Given::Deleted`].
         Delete(Delete) = [message, tag = "9"],
         /// (T) Makes the bucket with this name. Answer: [`Given::Made`].
@@ -239,17 +235,17 @@ choices! {
         /// (T) Begins an upload in parts. Answer: [`Given::Named`] with the upload's id.
         BeginUpload(BeginUpload) = [message, tag = "12"],
         /// (T) Names a part of an upload whose bytes are on disks. Answer: [`Given::Named`].
-        PutPart(Put) = [message, tag = "13"],
+        PutPart(PutPart) = [message, tag = "13"],
         /// (T) Makes a file of an upload. Answer: [`Given::Named`].
         Complete(Complete) = [message, tag = "14"],
         /// Gives up an upload that is not complete. Answer: [`Given::Done`].
-        Abort(Path) = [message, tag = "15"],
+        Abort(UploadOf) = [message, tag = "15"],
         /// (T) Makes a key, or replaces the one with this id. Answer: [`Given::Done`].
         MakeKey(Key) = [message, tag = "16"],
         /// Takes away the key with this id. Answer: [`Given::Done`].
         RevokeKey(String) = [string, tag = "17"],
-        /// (T) Gives a file the headers of [`Put::file`], and a new date, if it still has that id. Answer: [`Given::Named`].
-        ReplaceHeaders(Put) = [message, tag = "18"],
+        /// (T) Gives a file other headers, and a new date. Answer: [`Given::Named`].
+        ReplaceHeaders(ReplaceHeaders) = [message, tag = "18"],
     }
 }
 
@@ -260,7 +256,7 @@ messages! {
         ids: Vec<u64> = [uint64, repeated, tag = "1"],
     }
 
-    /// Names a file, or an upload that will become this file.
+    /// Names a file.
     Path {
         /// The name of the bucket.
         bucket: String = [string, tag = "1"],
@@ -268,8 +264,6 @@ messages! {
         created: u64 = [uint64, tag = "2"],
         /// The name of the file.
         key: String = [string, tag = "3"],
-        /// The id of the upload; 0: the file itself is meant.
-        upload: u64 = [uint64, tag = "4"],
     }
 
     /// A store that answered that it has the bytes.
@@ -325,6 +319,28 @@ messages! {
         instead_of: u64 = [uint64, tag = "3"],
     }
 
+    /// What becomes of a store.
+    StoreGoes {
+        /// The store.
+        store: u64 = [uint64, tag = "1"],
+        /// Where to.
+        going: i32 = [enumeration = "Going", tag = "2"],
+    }
+}
+
+/// What becomes of a store.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Enumeration)]
+#[repr(i32)]
+pub enum Going {
+    /// It stays.
+    Stays = 0,
+    /// Others take over what it holds.
+    Leaves = 1,
+    /// It is gone for ever, and leaves the list.
+    Forgotten = 2,
+}
+
+messages! {
     /// A condition on what is at a path now.
     Condition {
         /// `If-Match`: an ETag without quotation marks, or `*` for any file. Empty: no condition.
@@ -333,27 +349,35 @@ messages! {
         is_not: String = [string, tag = "2"],
     }
 
-    /// A file, or a part of an upload, whose bytes are stored.
-    Put {
+    /// A file whose bytes are on disks, or in it.
+    PutFile {
         /// Where it goes.
         path: Path = [message, required, tag = "1"],
-        /// Judged when the entry is executed. A part has none.
+        /// Judged when the entry is executed.
         condition: Condition = [message, required, tag = "2"],
-        /// The file. Of a part only size and ETag count.
+        /// The file.
         file: File = [message, required, tag = "3"],
         /// As [`Part::checksums`].
         checksums: Vec<u32> = [fixed32, repeated, tag = "4"],
-        /// The stores that have the bytes.
+        /// The stores that have it.
         holders: Vec<Holder> = [message, repeated, tag = "5"],
-        /// For a part: [`UploadPart::number`]. One that came before with the same number is replaced.
-        number: u32 = [uint32, tag = "6"],
-        /// For a part: [`UploadPart::checksum`].
-        checksum: String = [string, tag = "7"],
+    }
+
+    /// Other headers for a file that stays.
+    ReplaceHeaders {
+        /// Where it is.
+        path: Path = [message, required, tag = "1"],
+        /// Judged when the entry is executed.
+        condition: Condition = [message, required, tag = "2"],
+        /// The file that was there when the client's request arrived. If another one is there now, that one stays as it is.
+        id: u64 = [uint64, tag = "3"],
+        /// As [`File::headers`].
+        headers: Headers = [btree_map = "string, bytes", tag = "4"],
     }
 
     /// Files to be removed.
     Delete {
-        /// The bucket; `key` does not count.
+        /// The bucket; `key` is empty.
         bucket: Path = [message, required, tag = "1"],
         /// At most 1,000.
         files: Vec<Deletion> = [message, repeated, tag = "2"],
@@ -375,10 +399,30 @@ messages! {
         file: File = [message, required, tag = "2"],
     }
 
+    /// An upload, by its path and id.
+    UploadOf {
+        /// Where the file will be.
+        path: Path = [message, required, tag = "1"],
+        /// The upload.
+        upload: u64 = [uint64, tag = "2"],
+    }
+
+    /// A part whose bytes are on disks.
+    PutPart {
+        /// The upload to which it belongs.
+        of: UploadOf = [message, required, tag = "1"],
+        /// The part. One that came before with the same number is replaced.
+        part: UploadPart = [message, required, tag = "2"],
+        /// As [`Part::checksums`].
+        checksums: Vec<u32> = [fixed32, repeated, tag = "3"],
+        /// The stores that have it.
+        holders: Vec<Holder> = [message, repeated, tag = "4"],
+    }
+
     /// An upload becomes a file.
     Complete {
         /// The upload.
-        path: Path = [message, required, tag = "1"],
+        of: UploadOf = [message, required, tag = "1"],
         /// Judged when the entry is executed.
         condition: Condition = [message, required, tag = "2"],
         /// Numbers and ETags of the parts that the client wants, in order. The others are dropped.
@@ -403,7 +447,7 @@ messages! {
 choices! {
     /// What is asked.
     Ask {
-        /// What is at a path? `created` does not count: the answer has that of the bucket as it is now. Answer: [`Given::Found`].
+        /// What is at a path? `created` may be 0: the bucket as it is now. Answer: [`Given::Found`].
         Find(Path) = [message, tag = "1"],
         /// Which files, or uploads, are in a bucket? Answer: [`Given::Listing`].
         List(List) = [message, tag = "2"],
@@ -417,12 +461,12 @@ choices! {
         Buckets(()) = [message, tag = "6"],
         /// The parts of an upload. Answer: [`Given::UploadParts`].
         UploadParts(ListParts) = [message, tag = "7"],
-        /// All stores, and how much they hold. Answer: [`Given::Stores`].
+        /// All stores. Answer: [`Given::Stores`].
         Stores(()) = [message, tag = "8"],
-        /// The key with this id, if there is one. Answer: [`Given::Keys`].
-        Key(String) = [string, tag = "9"],
-        /// All keys. Answer: [`Given::Keys`].
-        Keys(()) = [message, tag = "10"],
+        /// The key with this id, or all if it is empty. Answer: [`Given::Keys`].
+        Keys(String) = [string, tag = "9"],
+        /// How much there is. Answer: [`Given::Status`], without its secret.
+        Status(()) = [message, tag = "10"],
     }
 }
 
@@ -456,7 +500,7 @@ messages! {
     /// A page of the parts of an upload.
     ListParts {
         /// The upload.
-        path: Path = [message, required, tag = "1"],
+        of: UploadOf = [message, required, tag = "1"],
         /// Only parts with higher numbers.
         after: u32 = [uint32, tag = "2"],
         /// At most so many.
@@ -470,7 +514,7 @@ messages! {
     /// The answer to a command or a query.
     Answer {
         /// What it is.
-        given: Option<Given> = [oneof = "Given", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15"],
+        given: Option<Given> = [oneof = "Given", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16"],
     }
 }
 
@@ -507,6 +551,8 @@ choices! {
         Stores(Stores) = [message, tag = "14"],
         /// Keys.
         Keys(Keys) = [message, tag = "15"],
+        /// How much there is.
+        Status(Index) = [message, tag = "16"],
     }
 }
 
@@ -577,10 +623,10 @@ messages! {
         date: u64 = [uint64, tag = "3"],
     }
 
-    /// What is at a path.
+    /// What is at a path. The tags 4 and 5 were used for what [`Ask::Parts`] and [`Ask::Stores`] tell.
     Found {
-        /// The path, with the bucket's creation.
-        path: Path = [message, required, tag = "1"],
+        /// The bucket's creation.
+        created: u64 = [uint64, tag = "1"],
         /// The file, if there is one.
         file: Option<File> = [message, optional, tag = "2"],
         /// Its parts, if it came by an upload. If it came by one PUT, its only part has its id. [`Ask::Parts`] tells more about each.
@@ -609,10 +655,18 @@ messages! {
 
     /// Some parts.
     Parts {
-        /// By their ids. Those of deleted files are only there if they were asked for by id.
-        parts: BTreeMap<u64, Part> = [btree_map = "uint64, message", tag = "1"],
+        /// In the order of the question, or else of their ids. Those of deleted files are only there if they were asked for by id.
+        parts: Vec<PartOf> = [message, repeated, tag = "1"],
         /// The page tells of all parts up to this id. The next one begins behind it; at the end it is the largest number.
         to: u64 = [uint64, tag = "2"],
+    }
+
+    /// A part with its id.
+    PartOf {
+        /// The id.
+        id: u64 = [uint64, tag = "1"],
+        /// The part.
+        part: Part = [message, required, tag = "2"],
     }
 
     /// What becomes of parts on a disk.
@@ -651,8 +705,6 @@ messages! {
     Stores {
         /// In the order of their ids.
         stores: Vec<Store> = [message, repeated, tag = "1"],
-        /// How much there is, without the secret.
-        index: Index = [message, required, tag = "2"],
     }
 
     /// Some keys.
@@ -680,7 +732,7 @@ macro_rules! kinds {
 
 kinds! {
     Started(Started) Tickets(u64) Named(Named) Deleted(Ids) Found(Found) Listing(Listing) Parts(Parts)
-    Buckets(Buckets) UploadParts(UploadParts) Stores(Stores) Keys(Keys)
+    Buckets(Buckets) UploadParts(UploadParts) Stores(Stores) Keys(Keys) Status(Index)
 }
 
 /// Why a command or a query has no result.
@@ -710,12 +762,13 @@ impl Refusal {
 }
 
 impl Path {
-    /// Names a file, whenever its bucket was created.
-    pub fn new(bucket: &str, key: &str) -> Self {
+    /// Names a file in the bucket with this name and this creation.
+    pub fn new(bucket: &str, created: u64, key: &str) -> Self {
+        let (bucket, key) = (bucket.to_owned(), key.to_owned());
         Self {
-            bucket: bucket.to_owned(),
-            key: key.to_owned(),
-            ..Self::default()
+            bucket,
+            created,
+            key,
         }
     }
 }

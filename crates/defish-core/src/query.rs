@@ -8,7 +8,7 @@ use state_machine_sdk::stored::Keys;
 use crate::limits::{PAGE_BYTES, PARTS, RECORDS, check_most};
 use crate::model::{
     self, Ask, Buckets, Fate, Fates, File, Found, Given, Ids, Index, IndexResult, List, ListParts,
-    Listed, Listing, MayDelete, Part, Parts, Path, Stores, Upload, UploadParts,
+    Listed, Listing, MayDelete, Part, PartOf, Parts, Path, Stores, Upload, UploadParts,
 };
 use crate::records::{self, PART, numbered};
 
@@ -18,7 +18,7 @@ const UPLOAD_SUFFIX_BYTES: usize = 1 + size_of::<u64>();
 /// Answers a query from the records in `keys`.
 pub fn answer(keys: &dyn Keys, ask: Ask) -> IndexResult {
     Ok(match ask {
-        Ask::Find(path) => Given::Found(find(keys, path)?),
+        Ask::Find(path) => Given::Found(find(keys, &path)?),
         Ask::List(list) => Given::Listing(list_names(keys, &list)?),
         Ask::Parts(Ids { ids }) => {
             check_most("parts in a question", ids.len() as u64, RECORDS as u64)?;
@@ -39,18 +39,20 @@ pub fn answer(keys: &dyn Keys, ask: Ask) -> IndexResult {
         Ask::UploadParts(asked) => Given::UploadParts(upload_parts(keys, &asked)?),
         Ask::Stores(()) => {
             let stores = values(records::all(keys, records::STORE)?);
-            let mut index: Index = records::get(keys, records::INDEX)?.unwrap_or_default();
-            index.secret.clear();
-            Given::Stores(Stores { stores, index })
+            Given::Stores(Stores { stores })
         }
         // These are the keys with which clients sign their requests.
-        Ask::Key(id) => {
-            let keys = Vec::from_iter(records::get(keys, &records::named(records::KEY, &id))?);
+        Ask::Keys(id) => {
+            let keys = match id.is_empty() {
+                true => values(records::all(keys, records::KEY)?),
+                false => Vec::from_iter(records::get(keys, &records::named(records::KEY, &id))?),
+            };
             Given::Keys(model::Keys { keys })
         }
-        Ask::Keys(()) => {
-            let keys = values(records::all(keys, records::KEY)?);
-            Given::Keys(model::Keys { keys })
+        Ask::Status(()) => {
+            let mut index: Index = records::get(keys, records::INDEX)?.unwrap_or_default();
+            index.secret.clear();
+            Given::Status(index)
         }
     })
 }
@@ -64,17 +66,20 @@ fn text(bytes: &[u8]) -> String {
 }
 
 /// Finds the file at a path, and the list of its parts if it came by an upload. A missing bucket is refused; a missing file is not.
-fn find(keys: &dyn Keys, mut path: Path) -> IndexResult<Found> {
+fn find(keys: &dyn Keys, path: &Path) -> IndexResult<Found> {
     // `created` tells a bucket from an earlier one of the same name. Later commands of the request name it.
-    path.created = records::get_bucket(keys, &path.bucket)?.created;
-    let key = records::in_bucket(records::FILE, path.created, &path.key);
+    let created = records::get_bucket(keys, &path.bucket)?.created;
+    if path.created != 0 && path.created != created {
+        return refuse!(NoSuchBucket, "the bucket {} was made anew", path.bucket);
+    }
+    let key = records::in_bucket(records::FILE, created, &path.key);
     let file: Option<File> = records::get(keys, &key)?;
     let manifest = match &file {
         Some(file) if file.parts > 0 => records::get(keys, &numbered(records::MANIFEST, file.id))?,
         _ => None,
     };
     Ok(Found {
-        path,
+        created,
         file,
         manifest,
     })
@@ -174,12 +179,12 @@ fn page_of_parts(
     ids: impl Iterator<Item = u64>,
     is_wanted: impl Fn(u64) -> bool,
 ) -> IndexResult<Parts> {
-    let (mut parts, mut bytes) = (std::collections::BTreeMap::new(), 0);
+    let (mut parts, mut bytes) = (Vec::new(), 0);
     for (looked_at, id) in (1..).zip(ids) {
         let part: Option<Part> = records::get(keys, &numbered(PART, id))?;
         if let Some(part) = part.filter(|_| is_wanted(id)) {
             bytes += part.encoded_len();
-            parts.insert(id, part);
+            parts.push(PartOf { id, part });
         }
         if looked_at == RECORDS || bytes > PAGE_BYTES {
             return Ok(Parts { parts, to: id });
@@ -217,12 +222,12 @@ fn fates(keys: &dyn Keys, MayDelete { store, parts }: &MayDelete) -> IndexResult
 
 /// One page of the parts that an open upload has by now.
 fn upload_parts(keys: &dyn Keys, asked: &ListParts) -> IndexResult<UploadParts> {
-    let upload: Option<Upload> = records::get(keys, &records::upload(&asked.path))?;
+    let upload: Option<Upload> = records::get(keys, &records::upload(&asked.of))?;
     let Some(Upload { file, done: None }) = upload else {
         return refuse!(NoSuchUpload, "there is no such upload, or it has ended");
     };
-    let list = numbered(records::UPLOAD_PART, asked.path.upload);
-    let first = records::upload_part(asked.path.upload, asked.after.saturating_add(1));
+    let list = numbered(records::UPLOAD_PART, asked.of.upload);
+    let first = records::upload_part(asked.of.upload, asked.after.saturating_add(1));
     let (mut rows, mut parts) = (records::under(keys, &list, &first), Vec::new());
     for row in rows.by_ref().take(asked.most.min(PARTS) as usize) {
         parts.push(records::get(keys, row)?.unwrap_or_default());

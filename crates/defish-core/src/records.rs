@@ -9,7 +9,7 @@ use state_machine_sdk::stored::{Changes, Keys};
 use state_machine_sdk::{Entry, StorageError};
 
 use crate::limits::TICKETS;
-use crate::model::{Bucket, Index, IndexResult, Path};
+use crate::model::{Bucket, Index, IndexResult, UploadOf};
 
 /// The [`Index`].
 pub const INDEX: &[u8] = b"i";
@@ -50,9 +50,9 @@ pub fn in_bucket(kind: u8, created: u64, name: &str) -> Vec<u8> {
 }
 
 /// The key of an upload. Names have no zero byte, so uploads are in the order of their names.
-pub fn upload(path: &Path) -> Vec<u8> {
+pub fn upload(UploadOf { path, upload }: &UploadOf) -> Vec<u8> {
     let name = in_bucket(UPLOAD, path.created, &path.key);
-    [&name[..], &[0], &path.upload.to_be_bytes()].concat()
+    [&name[..], &[0], &upload.to_be_bytes()].concat()
 }
 
 /// The key of a part of an upload.

@@ -4,7 +4,8 @@ use state_machine_sdk::StorageError;
 
 use crate::limits::{COPIES, LEAP, LEAST_COPIES, RECORDS, check_most};
 use crate::model::{
-    DONE, Given, Holder, IndexResult, Part, Report, Started, Store, StoreStarted, Take,
+    DONE, Given, Going, Holder, IndexResult, Part, Report, Started, Store, StoreGoes, StoreStarted,
+    Take,
 };
 use crate::records::{self, STORE, Transaction, numbered};
 
@@ -165,20 +166,17 @@ impl Transaction<'_> {
         }
     }
 
-    fn listed_store(&self, id: u64) -> IndexResult<Store> {
-        let store = records::get(self.state, &numbered(STORE, id))?;
-        store.map_or(refuse!(Other, "there is no such store"), Ok)
-    }
-
-    pub fn set_leaving(&mut self, id: u64, leaving: bool) -> IndexResult {
-        let store = self.listed_store(id)?;
-        self.put(&numbered(STORE, id), &Store { leaving, ..store })?;
-        Ok(DONE)
-    }
-
-    pub fn forget_store(&mut self, id: u64) -> IndexResult {
-        self.listed_store(id)?;
-        self.state.delete(&numbered(STORE, id))?;
+    /// Records that a store is to leave, or to stay after all, or takes it off the list.
+    pub fn store_goes(&mut self, goes: StoreGoes) -> IndexResult {
+        let key = numbered(STORE, goes.store);
+        let Some(mut store) = records::get::<Store>(self.state, &key)? else {
+            return refuse!(Other, "there is no such store");
+        };
+        store.leaving = goes.going() == Going::Leaves;
+        match goes.going() {
+            Going::Forgotten => drop(self.state.delete(&key)?),
+            Going::Leaves | Going::Stays => self.put(&key, &store)?,
+        }
         Ok(DONE)
     }
 }

@@ -3,8 +3,10 @@
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use defish_core::limits::{COPIES, FULL_FOR_REPAIR, FULL_FOR_UPLOADS};
-use defish_core::model::{self, Store, Stores};
+use defish_core::model::{self, Ask, Store, Stores};
 use serde::Serialize;
+
+use crate::index::{IndexClient, IndexResult};
 
 /// All of it.
 #[derive(Debug, Serialize)]
@@ -41,14 +43,24 @@ pub struct StoreHealth {
 }
 
 impl Health {
-    /// Judges what the index has answered just now.
-    pub fn of(found: Stores) -> Health {
+    /// Asks the index, with everything that was acknowledged before.
+    pub async fn query(index: &IndexClient) -> IndexResult<Health> {
+        let counts = index.query(Ask::Status(())).await?;
+        Ok(Self::now(&counts, &index.query(Ask::Stores(())).await?))
+    }
+
+    /// Asks the state of this node, which may be a moment old.
+    pub async fn query_stale(index: &IndexClient) -> IndexResult<Health> {
+        let counts = index.query_stale(Ask::Status(())).await?;
+        Ok(Self::now(
+            &counts,
+            &index.query_stale(Ask::Stores(())).await?,
+        ))
+    }
+
+    fn now(index: &model::Index, found: &Stores) -> Health {
         let now = SystemTime::now().duration_since(UNIX_EPOCH);
-        Self::at(
-            now.unwrap_or_default().as_secs(),
-            &found.index,
-            &found.stores,
-        )
+        Self::at(now.unwrap_or_default().as_secs(), index, &found.stores)
     }
 
     /// Judges the file store at `now`, in seconds since 1970, by the counts of the index and by the last report of each store. A report

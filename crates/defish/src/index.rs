@@ -1,5 +1,6 @@
 //! Asks and changes the index of files, which is in the log: as any other client, through the `raft` of this node.
 
+use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::ops::Range;
@@ -9,7 +10,8 @@ use std::time::{Duration, Instant};
 use defish_core::Defish;
 use defish_core::limits::TICKETS;
 use defish_core::model::{
-    Ask, Command, Found, Given, Holder, Ids, Order, Parts, Path, Query, Refusal, Store, Stores, Why,
+    Ask, Command, Found, Given, Holder, Ids, Order, Part, Parts, Path, Query, Refusal, Store,
+    Stores, Why,
 };
 use raft_client::{Client, ClientError, Credentials, Options, connect, parse_endpoints};
 use state_machine_sdk::Outcome;
@@ -256,7 +258,10 @@ impl IndexClient {
     pub async fn renew(&self, ticket: u64) -> Infallible {
         loop {
             tokio::time::sleep(RENEWAL).await;
-            if let Err(error) = self.append(Order::RenewTicket(ticket)).await {
+            if let Err(error) = self
+                .append(Order::RenewTickets(Ids { ids: vec![ticket] }))
+                .await
+            {
                 tracing::warn!("the ticket of an upload was not renewed: {error}");
             }
         }
@@ -264,12 +269,13 @@ impl IndexClient {
 
     /// What is at a path, with everything that was acknowledged before. It is refused if there is no such bucket.
     pub async fn find(&self, bucket: &str, key: &str) -> IndexResult<Found> {
-        self.query(Ask::Find(Path::new(bucket, key))).await
+        self.query(Ask::Find(Path::new(bucket, 0, key))).await
     }
 
-    /// The records of parts, with everything that was acknowledged before.
-    pub async fn parts(&self, ids: Vec<u64>) -> IndexResult<Parts> {
-        self.query(Ask::Parts(Ids { ids })).await
+    /// The records of parts by their ids, with everything that was acknowledged before.
+    pub async fn parts(&self, ids: Vec<u64>) -> IndexResult<BTreeMap<u64, Part>> {
+        let Parts { parts, .. } = self.query(Ask::Parts(Ids { ids })).await?;
+        Ok(parts.into_iter().map(|it| (it.id, it.part)).collect())
     }
 
     /// All stores, as they were a moment ago.

@@ -55,7 +55,7 @@ impl Node {
 
     /// Tells the keeper which stores the log lists, which of them answer now, how full this disk is, and which parts have arrived.
     async fn look_around(&self) -> Result<Around> {
-        let Stores { stores, .. } = self.index.query(Ask::Stores(())).await?;
+        let Stores { stores } = self.index.query(Ask::Stores(())).await?;
         let answers = stores.iter().map(|store| async {
             // Another store may have that address now.
             let answering = self.peers.store_at(&store.address).await.ok();

@@ -33,7 +33,7 @@ pub struct Reading {
 
 impl Reading {
     /// Wants all bytes of the file that the index has found at a path. `None`: it has found none.
-    pub fn new(node: &Node, found: Found) -> Option<Reading> {
+    pub fn new(node: &Node, path: Path, found: Found) -> Option<Reading> {
         let file = found.file?;
         let (mut parts, mut begin) = (Vec::with_capacity(file.parts as usize), 0);
         match found.manifest {
@@ -49,7 +49,7 @@ impl Reading {
         }
         Some(Reading {
             node: node.clone(),
-            path: found.path,
+            path,
             range: 0..file.size,
             file,
             parts,
@@ -92,8 +92,8 @@ impl Reading {
             return Ok(bytes_in_log.clone());
         }
         let (node, asked) = (&self.node, Ask::Parts(Ids { ids: vec![id] }));
-        let read = async |known: Parts| match known.parts.get(&id) {
-            Some(part) => node.read_block(id, part, number).await,
+        let read = async |known: Parts| match known.parts.first() {
+            Some(found) => node.read_block(id, &found.part, number).await,
             None => bail!("part {id} cannot be read now: the file was deleted meanwhile"),
         };
         match read(node.index.query_stale(asked.clone()).await?).await {

@@ -261,8 +261,8 @@ async fn screen(State(port): State<Arc<Port>>, request: Request, next: Next) -> 
     if request.uri() != "/metrics" || request.headers().contains_key(AUTHORIZATION) {
         return next.run(request).await;
     }
-    let health = match port.index.query_stale(Ask::Stores(())).await {
-        Ok(stores) => Health::of(stores).metrics(),
+    let health = match Health::query_stale(&port.index).await {
+        Ok(health) => health.metrics(),
         Err(error) => return (StatusCode::SERVICE_UNAVAILABLE, error.to_string()).into_response(),
     };
     let connections = exposition("defish", &[&port.door]);

@@ -177,7 +177,7 @@ fn parts(cluster: &Cluster) -> Result<BTreeMap<u64, Part>, String> {
         let Given::Parts(page) = ask(cluster, &Ask::PartsFrom(from))? else {
             return Err("no parts".to_owned());
         };
-        parts.extend(page.parts);
+        parts.extend(page.parts.into_iter().map(|of| (of.id, of.part)));
         if page.to == u64::MAX {
             return Ok(parts);
         }

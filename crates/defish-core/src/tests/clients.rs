@@ -121,9 +121,9 @@ impl Client {
         if self.is_lock { "*" } else { "" }
     }
 
-    fn of(&self) -> Path {
+    fn of(&self) -> UploadOf {
         let (path, upload) = (self.path.clone(), self.upload);
-        Path { upload, ..path }
+        UploadOf { path, upload }
     }
 
     /// Begins the upload, and names its part. The ticket after that is for its end.

@@ -49,11 +49,11 @@ fn put(world: &mut World, name: &str, is: &str, file: File) -> Given {
         etag,
         ..file
     };
-    let put = Put {
+    let put = PutFile {
         path,
         condition,
         file,
-        ..Put::default()
+        ..PutFile::default()
     };
     world.order(ticket, Order::PutFile(put))
 }
@@ -173,7 +173,7 @@ fn uploads_are_listed_until_they_are_files() {
                 file,
             }),
         );
-        Path { upload, ..path }
+        UploadOf { path, upload }
     };
     let uploads = [begin("a"), begin("a"), begin("b/1"), begin("c")];
     world.order(0, Order::Abort(uploads[3].clone()));
@@ -245,10 +245,16 @@ fn a_file_is_described_anew_while_it_is_there() {
     let describe = |world: &mut World, id: u64, text: &str| {
         let (ticket, path) = (world.ticket(), world.path("cat"));
         let headers = [("content-type".to_owned(), text.into())].into();
-        let mut put = Put::default();
-        (put.path, put.file.id, put.file.headers) = (path, id, headers);
-        let given = world.order(ticket, Order::ReplaceHeaders(put));
-        matches!(given, Given::Named(_))
+        let describe = ReplaceHeaders {
+            path,
+            id,
+            headers,
+            ..ReplaceHeaders::default()
+        };
+        matches!(
+            world.order(ticket, Order::ReplaceHeaders(describe)),
+            Given::Named(_)
+        )
     };
     let first = found(&world);
     assert!(describe(&mut world, first.id, "a"));

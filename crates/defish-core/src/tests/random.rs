@@ -139,12 +139,13 @@ impl Run {
             }
             10 if world.dice.per_mille(300) => {
                 let going = if world.dice.per_mille(500) {
-                    Order::StoreLeaves
+                    Going::Leaves
                 } else {
-                    Order::StoreStays
+                    Going::Stays
                 };
                 let store = world.nodes[0].disk.mark;
-                world.order(0, going(store));
+                let going = going.into();
+                world.order(0, Order::StoreGoes(StoreGoes { store, going }));
             }
             11 if !self.clients.is_empty() => {
                 let client = self.world.dice.below(self.clients.len());

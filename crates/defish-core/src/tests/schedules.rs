@@ -84,7 +84,7 @@ fn open_tickets_keep_their_bytes() {
         let holders: Vec<_> = (0..3).filter_map(|at| world.write(at, ticket, 7)).collect();
         for _ in 0..60 {
             world.pass(HOUR / 2, 1);
-            world.order(0, Order::RenewTicket(ticket));
+            world.order(0, Order::RenewTickets(Ids { ids: vec![ticket] }));
         }
         let given = world.order(ticket, put_file(path, "", 7, holders));
         check(matches!(given, Given::Named(_)), "the upload has failed")?;
@@ -349,7 +349,7 @@ fn two_holders_are_needed() {
 }
 
 /// Begins an upload with one part, and returns what completes it.
-fn upload(world: &mut World, key: &str, tag: u32) -> (Path, Complete) {
+fn upload(world: &mut World, key: &str, tag: u32) -> (UploadOf, Complete) {
     let path = world.path(key);
     let upload = world.ticket();
     let file = File::default();
@@ -361,13 +361,13 @@ fn upload(world: &mut World, key: &str, tag: u32) -> (Path, Complete) {
         }),
     );
     assert!(matches!(begun, Given::Named(_)), "{begun:?}");
-    let of = Path { upload, ..path };
+    let of = UploadOf { path, upload };
     put_part(world, &of, tag);
     let complete = complete(of.clone(), "", tag);
     (of, complete)
 }
 
-fn put_part(world: &mut World, of: &Path, tag: u32) -> Given {
+fn put_part(world: &mut World, of: &UploadOf, tag: u32) -> Given {
     let ticket = world.ticket();
     let holders: Vec<_> = (0..3)
         .filter_map(|at| world.write(at, ticket, tag))
@@ -626,7 +626,8 @@ fn a_store_leaves_when_it_is_empty() {
         world.put(&tag.to_string(), tag);
     }
     let store = world.nodes[0].disk.mark;
-    world.order(0, Order::StoreLeaves(store));
+    let going = Going::Leaves.into();
+    world.order(0, Order::StoreGoes(StoreGoes { store, going }));
     world.pass(Duration::from_secs(600), 6);
     let index: Index = records::get(&world.state, records::INDEX).unwrap().unwrap();
     assert!(!index.held.contains_key(&store), "{index:?}");
@@ -704,8 +705,8 @@ fn parts_that_a_client_does_not_want_go() {
         let Order::PutPart(mut put) = part_of(of.clone(), number, holders) else {
             unreachable!()
         };
-        put.number = number;
-        put.file.size = 5 << 20;
+        put.part.number = number;
+        put.part.size = 5 << 20;
         put.checksums = vec![number; 5];
         assert!(matches!(
             world.order(ticket, Order::PutPart(put)),

@@ -309,14 +309,14 @@ impl World {
     }
 
     pub fn find(&self, key: &str) -> Found {
-        match self.ask(Ask::Find(Path::new("photos", key))) {
+        match self.ask(Ask::Find(Path::new("photos", 0, key))) {
             Given::Found(found) => found,
             other => panic!("{other:?}"),
         }
     }
 
     pub fn path(&self, key: &str) -> Path {
-        self.find(key).path
+        Path::new("photos", self.find(key).created, key)
     }
 
     /// Sends bytes to a store, and waits for its answer.
@@ -418,7 +418,7 @@ impl World {
         let is_cut = self.nodes[at].cut;
         match task {
             Task::LookAround => {
-                let Given::Stores(Stores { stores, .. }) = self.ask(Ask::Stores(())) else {
+                let Given::Stores(Stores { stores }) = self.ask(Ask::Stores(())) else {
                     panic!("no stores");
                 };
                 let mut up: BTreeSet<u64> = self.up().map(|node| node.disk.mark).collect();
@@ -514,8 +514,10 @@ impl World {
         let Given::Parts(page) = found else {
             panic!("no parts")
         };
-        let part = page.parts.get(&id);
-        let needed = part.is_some_and(|part| part.holders.contains(&store));
+        let needed = page
+            .parts
+            .first()
+            .is_some_and(|part| part.id == id && part.part.holders.contains(&store));
         if needed {
             self.breaks(format!(
                 "node {at} deletes part {id}, which it holds by the log"
@@ -548,13 +550,12 @@ pub fn put_file(path: Path, is_not: &str, tag: u32, holders: Vec<Holder>) -> Ord
         etag: tag.to_string(),
         ..File::default()
     };
-    Order::PutFile(Put {
+    Order::PutFile(PutFile {
         path,
         condition: Condition { is, is_not },
         file,
         checksums: vec![tag],
         holders,
-        ..Put::default()
     })
 }
 
@@ -571,15 +572,22 @@ pub fn delete(path: Path, id: u64) -> Order {
 }
 
 /// Names the first and only part of an upload.
-pub fn part_of(path: Path, tag: u32, holders: Vec<Holder>) -> Order {
-    let Order::PutFile(put) = put_file(path, "", tag, holders) else {
-        unreachable!()
-    };
-    Order::PutPart(Put { number: 1, ..put })
+pub fn part_of(of: UploadOf, tag: u32, holders: Vec<Holder>) -> Order {
+    Order::PutPart(PutPart {
+        of,
+        part: UploadPart {
+            number: 1,
+            size: SIZE,
+            etag: tag.to_string(),
+            ..UploadPart::default()
+        },
+        checksums: vec![tag],
+        holders,
+    })
 }
 
 /// Makes a file of that upload.
-pub fn complete(path: Path, is_not: &str, tag: u32) -> Complete {
+pub fn complete(of: UploadOf, is_not: &str, tag: u32) -> Complete {
     let (is, is_not) = (String::new(), is_not.to_owned());
     let part = UploadPart {
         number: 1,
@@ -587,7 +595,7 @@ pub fn complete(path: Path, is_not: &str, tag: u32) -> Complete {
         ..UploadPart::default()
     };
     Complete {
-        path,
+        of,
         condition: Condition { is, is_not },
         parts: vec![part],
         etag: format!("{tag}-1"),

@@ -19,14 +19,15 @@ impl S3Auth for Node {
 
 impl Node {
     async fn key(&self, id: &str) -> S3Result<Key> {
-        let Keys { mut keys } = self.index.query_stale(Ask::Key(id.to_owned())).await?;
+        let Keys { mut keys } = self.index.query_stale(Ask::Keys(id.to_owned())).await?;
         let missing = || {
             s3_error!(
                 InvalidAccessKeyId,
                 "there is no key {id:?}, or it was revoked"
             )
         };
-        keys.pop().ok_or_else(missing)
+        // For an empty id, the answer has all keys.
+        keys.pop_if(|_| !id.is_empty()).ok_or_else(missing)
     }
 
     /// Returns the key with which a request was signed, if that key has at least the role `needed` in this bucket; an empty `bucket`

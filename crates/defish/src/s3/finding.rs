@@ -1,7 +1,7 @@
 //! Finds the bucket, the upload or the file that a request names, and answers GET and HEAD.
 
 use axum::http::{HeaderMap, Method, StatusCode};
-use defish_core::model::{Ask, Found, Path};
+use defish_core::model::{Ask, Found, Path, UploadOf};
 use s3s::{Body, S3Response, S3Result, dto, s3_error};
 
 use super::checks::as_header;
@@ -12,24 +12,25 @@ use crate::{index::IndexError, node::Node, reading::Reading};
 impl Node {
     /// A path in the bucket as it is at the beginning of a request. What the request changes is refused if the bucket was made anew since.
     pub async fn path(&self, bucket: &str, key: &str) -> S3Result<Path> {
-        Ok(self.index.find(bucket, key).await?.path)
+        let created = self.index.find(bucket, key).await?.created;
+        Ok(Path::new(bucket, created, key))
     }
 
     /// The same for a request that brings bytes. What this node knows is enough: if the bucket was made anew, the log refuses, and the
     /// client tries again.
     pub async fn known_path(&self, bucket: &str, key: &str) -> S3Result<Path> {
-        let known = self.index.query_stale(Ask::Find(Path::new(bucket, key)));
+        let known = self.index.query_stale(Ask::Find(Path::new(bucket, 0, key)));
         match known.await {
-            Ok(Found { path, .. }) => Ok(path),
+            Ok(Found { created, .. }) => Ok(Path::new(bucket, created, key)),
             Err(_) => self.path(bucket, key).await,
         }
     }
 
     /// The upload that a request names.
-    pub async fn upload_of(&self, request: &Request) -> S3Result<Path> {
+    pub async fn upload_of(&self, request: &Request) -> S3Result<UploadOf> {
         let upload = upload_id(request.param("uploadId"))?;
         let path = self.path(&request.bucket, &request.key).await?;
-        Ok(Path { upload, ..path })
+        Ok(UploadOf { path, upload })
     }
 
     /// The file that a request names, if the request's conditions hold.
@@ -42,7 +43,8 @@ impl Node {
     /// Finds a file that somebody wants to read.
     pub async fn find_file(&self, bucket: &str, key: &str) -> S3Result<Reading> {
         let missing = || s3_error!(NoSuchKey, "there is no file {key:?} in {bucket:?}");
-        Reading::new(self, self.index.find(bucket, key).await?).ok_or_else(missing)
+        let found = self.index.find(bucket, key).await?;
+        Reading::new(self, Path::new(bucket, found.created, key), found).ok_or_else(missing)
     }
 
     /// Answers a GET or a HEAD of a file, or of some of its bytes. Both have the same headers, and a GET also has the bytes.
@@ -94,7 +96,7 @@ impl Node {
             (reading.range, is_partial) = (range, parts_count > 0);
             if is_partial {
                 set(headers, "x-amz-mp-parts-count", parts_count.to_string());
-                let record = self.index.parts(vec![id]).await?.parts.remove(&id);
+                let record = self.index.parts(vec![id]).await?.remove(&id);
                 sums.extend(record.and_then(|it| as_header(&it.checksum)));
             }
         } else if let Some(range) = request.header("range") {

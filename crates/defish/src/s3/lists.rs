@@ -100,10 +100,10 @@ impl Node {
 
     /// Answers with one page of the parts that an open upload has by now: those whose numbers are above `part-number-marker`.
     pub async fn list_parts(&self, request: &Request) -> Response {
-        let path = self.upload_of(request).await?;
-        let (upload, after) = (path.upload, request.number_or("part-number-marker", 0)?);
+        let of = self.upload_of(request).await?;
+        let (upload, after) = (of.upload, request.number_or("part-number-marker", 0)?);
         let most = request.number_or("max-parts", PAGE)?.min(PAGE);
-        let list = Ask::UploadParts(ListParts { path, after, most });
+        let list = Ask::UploadParts(ListParts { of, after, most });
         let page: UploadParts = self.index.query(list).await?;
         let last = page.parts.last().map_or(after, |it| it.number);
         Xml::response("ListPartsResult", |xml| {
@@ -139,7 +139,7 @@ impl Node {
         if file.parts > 0 {
             let ids = reading.parts.iter().map(|(id, _)| *id);
             let ids: Vec<u64> = ids.skip(after as usize).take(most as usize).collect();
-            let mut records = self.index.parts(ids.clone()).await?.parts;
+            let mut records = self.index.parts(ids.clone()).await?;
             page.extend(ids.iter().filter_map(|id| records.remove(id)));
         }
         Xml::response("GetObjectAttributesResponse", |xml| {

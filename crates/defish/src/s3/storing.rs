@@ -7,7 +7,9 @@ use bytes::{Bytes, BytesMut};
 use defish_core::limits::{
     COPIES, FULL_FOR_UPLOADS, INLINE_BYTES, LEAST_COPIES, PART_BYTES, has_room,
 };
-use defish_core::model::{Holder, Named, Order, Put, Store};
+use defish_core::model::{
+    Condition, File, Holder, Named, Order, Path, PutFile, PutPart, Store, UploadOf, UploadPart,
+};
 use defish_core::placing::preferred_stores;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use s3s::{Body, S3Error, S3Result, s3_error};
@@ -33,6 +35,54 @@ const SYNC_DEADLINE: Duration = Duration::from_secs(60);
 /// named later costs more work.
 const LATER_COPIES: Duration = Duration::from_millis(20);
 
+/// A file, or a part of an upload, that a request writes.
+#[derive(Default)]
+pub struct Put {
+    pub path: Path,
+    /// The upload to which the part belongs; 0: it is a whole file.
+    pub upload: u64,
+    /// The number of the part in that upload.
+    pub number: u32,
+    /// A part has none.
+    pub condition: Condition,
+    /// Of a part, only size and ETag count.
+    pub file: File,
+    /// One for each block, once the bytes are stored.
+    pub checksums: Vec<u32>,
+    /// The stores that have the bytes.
+    pub holders: Vec<Holder>,
+}
+
+impl Put {
+    /// The entry of the log that names the stored bytes. `checksum` is their S3 checksum, or empty.
+    fn into_order(self, checksum: &str) -> Order {
+        let (path, upload, mut file) = (self.path, self.upload, self.file);
+        if upload == 0 {
+            file.headers.extend(as_header(checksum));
+            return Order::PutFile(PutFile {
+                path,
+                condition: self.condition,
+                file,
+                checksums: self.checksums,
+                holders: self.holders,
+            });
+        }
+        let part = UploadPart {
+            number: self.number,
+            size: file.size,
+            etag: file.etag,
+            checksum: checksum.to_owned(),
+            ..UploadPart::default()
+        };
+        Order::PutPart(PutPart {
+            of: UploadOf { path, upload },
+            part,
+            checksums: self.checksums,
+            holders: self.holders,
+        })
+    }
+}
+
 impl Node {
     /// Writes a file, or a part of an upload: first its bytes, and then the entry of the log that names it. `put` says where it goes and
     /// how large it is; `checks` are the checksums that the client has promised. Returns the answer of the log, and the S3 checksum of the
@@ -49,13 +99,7 @@ impl Node {
             stored = self.store_bytes(ticket, &mut put, body, checks) => stored?,
             never = self.index.renew(ticket) => match never {},
         };
-        let order = if put.path.upload == 0 {
-            put.file.headers.extend(as_header(&checksum));
-            Order::PutFile(put)
-        } else {
-            put.checksum.clone_from(&checksum);
-            Order::PutPart(put)
-        };
+        let order = put.into_order(&checksum);
         let named = expect_kind(self.index.use_ticket(ticket, order).await?)?;
         Ok((named, checksum))
     }
@@ -70,7 +114,7 @@ impl Node {
         mut body: Body,
         mut checks: Checks,
     ) -> S3Result<String> {
-        let (size, is_whole_file) = (put.file.size, put.path.upload == 0);
+        let (size, is_whole_file) = (put.file.size, put.upload == 0);
         if size > PART_BYTES {
             let sentence = "one request brings at most 5 GiB: send the file in parts";
             return Err(s3_error!(EntityTooLarge, "{sentence}"));
@@ -165,7 +209,7 @@ impl Spreading {
         let label = Label {
             bucket: put.path.bucket.clone(),
             key: put.path.key.clone(),
-            upload: put.path.upload,
+            upload: put.upload,
             number: put.number,
             ..Label::default()
         };

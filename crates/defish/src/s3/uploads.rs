@@ -50,14 +50,14 @@ impl Node {
     /// Makes a file of the parts of an upload that the body of the request lists. The log compares that list with the parts that have come.
     pub async fn complete_upload(&self, request: &mut Request) -> Response {
         let parts = listed_parts(request.xml().await?);
-        let path = self.upload_of(request).await?;
+        let of = self.upload_of(request).await?;
         // As in S3, the ETag is the MD5 of the MD5s of the parts, followed by their number.
         let mut md5 = Md5::new();
         for part in &parts {
             md5.update(hex_simd::decode_to_vec(&part.etag).unwrap_or_default());
         }
         let mut complete = Complete {
-            path,
+            of,
             condition: write_condition(request),
             etag: format!("{}-{}", hex(md5.finalize()), parts.len()),
             parts,
@@ -79,8 +79,8 @@ impl Node {
     /// Computes the checksum of the file that an upload becomes, from those that the log has of its parts, and adds it to the file's
     /// headers. There is none if the parts have none. It is an error if the request expects another one.
     async fn add_checksum(&self, complete: &mut Complete, request: &Request) -> S3Result<()> {
-        let (path, after, most) = (complete.path.clone(), 0, PARTS);
-        let all_parts = Ask::UploadParts(ListParts { path, after, most });
+        let (of, after, most) = (complete.of.clone(), 0, PARTS);
+        let all_parts = Ask::UploadParts(ListParts { of, after, most });
         let UploadParts {
             file, mut parts, ..
         } = match self.index.query(all_parts).await {

@@ -5,7 +5,9 @@ use std::time::SystemTime;
 
 use axum::http::HeaderMap;
 use defish_core::limits::{PARTS, RECORDS};
-use defish_core::model::{Delete, Deletion, File, Found, Ids, Named, Order, Put, Role, Why};
+use defish_core::model::{
+    Delete, Deletion, File, Found, Ids, Named, Order, Path, ReplaceHeaders, Role, Why,
+};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use httpdate::HttpDate;
 use s3s::dto::{self, ETag, ETagCondition, ObjectIdentifier, PostObjectInput, PostObjectOutput};
@@ -17,6 +19,7 @@ use super::headers::{
     check_read_conditions, checksums, headers_to_keep, set, whole_seconds, write_condition,
 };
 use super::request::{Request, Response, split_path, upload_id};
+use super::storing::Put;
 use super::xml::Xml;
 use crate::{index::expect_kind, node::Node, reading::Reading};
 
@@ -104,7 +107,7 @@ impl Node {
             put.condition = write_condition(&request);
             put.file.headers = headers_to_keep(&request.http.headers);
         } else {
-            (put.path.upload, put.number) = (upload, number);
+            (put.upload, put.number) = (upload, number);
         }
         if let Some(source) = request.header("x-amz-copy-source") {
             let source = self.copy_source(&request, &source).await?;
@@ -140,7 +143,7 @@ impl Node {
     /// Reads the file `source`, and stores its bytes anew as the file, or the part of an upload, that `put` names. A part may take a range
     /// of the bytes. A file gets the headers of its source, unless the client replaces them; if it is its own source, only they change.
     async fn copy(&self, request: &Request, mut source: Reading, mut put: Put) -> Response {
-        let (is_part, source_sums) = (put.path.upload != 0, checksums(&source.file));
+        let (is_part, source_sums) = (put.upload != 0, checksums(&source.file));
         let has_new_headers = request.header("x-amz-metadata-directive") == Some("REPLACE".into());
         if is_part {
             if let Some(range) = request.header("x-amz-copy-source-range") {
@@ -151,9 +154,14 @@ impl Node {
                 let sentence = "a file can be copied to itself only with other metadata";
                 return Err(s3_error!(InvalidRequest, "{sentence}"));
             }
-            put.file.id = source.file.id;
             put.file.headers.extend(source_sums);
-            let named = self.index.append_once(Order::ReplaceHeaders(put)).await?;
+            let new = ReplaceHeaders {
+                path: put.path,
+                condition: put.condition,
+                id: source.file.id,
+                headers: put.file.headers,
+            };
+            let named = self.index.append_once(Order::ReplaceHeaders(new)).await?;
             return copied("CopyObjectResult", &expect_kind(named)?);
         } else if !has_new_headers {
             put.file.headers = mem::take(&mut source.file.headers);
@@ -230,7 +238,7 @@ impl Node {
         let Some(first) = found.iter().find(|it| it.file.is_some()) else {
             return Ok(Vec::new());
         };
-        let (bucket, mut files) = (first.path.clone(), Vec::new());
+        let (bucket, mut files) = (Path::new(bucket, first.created, ""), Vec::new());
         for (wanted, found) in wanted.iter().zip(&found) {
             let file = found.file.as_ref().filter(|file| is_meant(wanted, file));
             // No file has the id 0, so with that the log removes nothing.

@@ -14,7 +14,7 @@ use crate::index::IndexClient;
 async fn parts(index: &IndexClient, ids: &[u64]) -> Result<BTreeMap<u64, Part>> {
     let mut found = BTreeMap::new();
     for ids in ids.chunks(RECORDS) {
-        found.extend(index.parts(ids.to_vec()).await?.parts);
+        found.extend(index.parts(ids.to_vec()).await?);
     }
     Ok(found)
 }

@@ -65,7 +65,7 @@ pub async fn run(index: IndexClient, verb: Verb) -> anyhow::Result<()> {
             writeln!(stdout(), "export AWS_SECRET_ACCESS_KEY={}", key.secret)?;
         }
         Verb::List => {
-            for key in index.query::<Keys>(Ask::Keys(())).await?.keys {
+            for key in index.query::<Keys>(Ask::Keys(String::new())).await?.keys {
                 let role = format!("{:?}", key.role()).to_lowercase();
                 let scope = match &*key.bucket {
                     "" => "all buckets".to_owned(),
@@ -75,9 +75,10 @@ pub async fn run(index: IndexClient, verb: Verb) -> anyhow::Result<()> {
             }
         }
         Verb::Revoke { id } => {
-            let found: Keys = index.query(Ask::Key(id.clone())).await?;
+            let found: Keys = index.query(Ask::Keys(id.clone())).await?;
+            // For an empty id, the answer has all keys.
             anyhow::ensure!(
-                !found.keys.is_empty(),
+                !id.is_empty() && !found.keys.is_empty(),
                 "there is no key {id:?}, and nothing was changed. `defish keys list` shows them all"
             );
             index.append(Order::RevokeKey(id)).await?;

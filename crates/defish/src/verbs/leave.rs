@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
 use defish_core::limits::COPIES;
-use defish_core::model::{Ask, Order};
+use defish_core::model::{Going, Order, StoreGoes};
 
 use super::{status::copies, transfer::show_progress};
 use crate::health::{Health, StoreHealth};
@@ -17,10 +17,14 @@ const PAUSE: Duration = Duration::from_secs(1);
 /// Tells the log that the store of a node leaves, and waits until other stores have copied everything that it holds. If it does not answer
 /// any more, it is then taken off the list of stores. With `undo`, it stays after all.
 pub async fn run(index: &IndexClient, node: &str, undo: bool) -> Result<()> {
-    let stores = Health::of(index.query(Ask::Stores(())).await?).stores;
+    let stores = Health::query(index).await?.stores;
     let (store, held) = find_store(&stores, node).map(|it| (it.store, it.copies))?;
+    let order = |going: Going| {
+        let going = going.into();
+        Order::StoreGoes(StoreGoes { store, going })
+    };
     if undo {
-        index.append(Order::StoreStays(store)).await?;
+        index.append(order(Going::Stays)).await?;
         return Ok(writeln!(stdout(), "{node} stays")?);
     }
     let can_take_over = |it: &&StoreHealth| it.store != store && !it.is_leaving && !it.is_away;
@@ -30,9 +34,9 @@ pub async fn run(index: &IndexClient, node: &str, undo: bool) -> Result<()> {
          files has a copy less",
         copies(held)
     );
-    index.append(Order::StoreLeaves(store)).await?;
+    index.append(order(Going::Leaves)).await?;
     let is_away = loop {
-        let stores = Health::of(index.query(Ask::Stores(())).await?).stores;
+        let stores = Health::query(index).await?.stores;
         match stores.iter().find(|it| it.store == store) {
             Some(it) if it.copies > 0 => {
                 show_progress(&format!("{node} still holds {}", copies(it.copies)))
@@ -43,7 +47,7 @@ pub async fn run(index: &IndexClient, node: &str, undo: bool) -> Result<()> {
     };
     show_progress("");
     if is_away {
-        index.append(Order::ForgetStore(store)).await?;
+        index.append(order(Going::Forgotten)).await?;
         return Ok(writeln!(stdout(), "{node} is off the list of stores")?);
     }
     let next = format!("`raft-client leave {node}` takes it out of the log, too");

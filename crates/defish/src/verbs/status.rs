@@ -2,8 +2,6 @@
 
 use std::io::{Write as _, stdout};
 
-use defish_core::model::Ask;
-
 use crate::{health::Health, index::IndexClient};
 
 /// The exit code when a person should look.
@@ -21,7 +19,7 @@ pub struct Options {
 
 /// Prints how the file store is.
 pub async fn run(index: &IndexClient, options: Options) -> anyhow::Result<()> {
-    let health = Health::of(index.query(Ask::Stores(())).await?);
+    let health = Health::query(index).await?;
     match options.json {
         true => writeln!(stdout(), "{}", serde_json::to_string_pretty(&health)?)?,
         false => print_for_people(&health)?,
