@@ -21,7 +21,7 @@ type Parts = BTreeMap<u32, (PathBuf, Label)>;
 type Files = BTreeMap<(String, String), BTreeMap<u64, Parts>>;
 
 /// Writes the files on the disk of a store to `out/BUCKET/NAME`. Of several files with one name, the newest gets it, and the others get
-/// their id behind it: the newest may be an upload that never became a file. What is damaged is told and left out.
+/// their id behind it: the newest may be an upload that never became a file. What is damaged, or lacks parts, is told and not counted.
 pub fn run(disk: &Path, out: &Path) -> Result<()> {
     let folders = [disk.join("files"), disk.to_owned()];
     let folder = folders.iter().find(|it| it.join("parts").is_dir());
@@ -34,9 +34,19 @@ pub fn run(disk: &Path, out: &Path) -> Result<()> {
             if newer_versions > 0 {
                 target.add_extension(id.to_string());
             }
+            let name = format!("{bucket}/{}", key.escape_debug());
             match write(&target, &parts) {
                 Ok(()) => written += 1,
-                Err(error) => writeln!(stdout(), "{bucket}/{}: {error:#}", key.escape_debug())?,
+                Err(error) => writeln!(stdout(), "{name}: {error:#}")?,
+            }
+            if let Some((last, (_, label))) = parts.last_key_value()
+                && label.upload != 0
+            {
+                let doubt = "One disk cannot tell whether later ones are missing";
+                writeln!(
+                    stdout(),
+                    "{name} came in parts, and the last one here is part {last}. {doubt}"
+                )?;
             }
         }
     }
@@ -91,7 +101,8 @@ fn target(out: &Path, bucket: &str, key: &str) -> PathBuf {
 }
 
 /// Joins the bytes of these parts to the file `target`, and compares each block with the checksum in the part's label. The file gets its
-/// name when it is synced; if a block is damaged, what came before stays in `target.unfinished`.
+/// name when it is synced; if a block is damaged, what came before stays in `target.unfinished`. So do all bytes if there is a gap
+/// in the numbers of the parts.
 fn write(target: &Path, parts: &Parts) -> Result<()> {
     if let Some(folder) = target.parent() {
         fs::create_dir_all(folder)?;
@@ -114,12 +125,51 @@ fn write(target: &Path, parts: &Parts) -> Result<()> {
         }
     }
     file.sync_all()?;
+    let missing = missing_numbers(parts);
+    anyhow::ensure!(
+        missing.is_empty(),
+        "these parts are missing: {}. The others are joined in {}",
+        missing.join(", "),
+        unfinished.display()
+    );
     Ok(fs::rename(unfinished, target)?)
+}
+
+/// The gaps in the numbers of the parts, like `1` and `3 to 5`. Those of an upload begin at 1; the only part of a PUT has 0.
+fn missing_numbers(parts: &Parts) -> Vec<String> {
+    let (mut gaps, mut previous) = (Vec::new(), 0);
+    for &number in parts.keys() {
+        match number - previous {
+            0 | 1 => {}
+            2 => gaps.push((previous + 1).to_string()),
+            _ => gaps.push(format!("{} to {}", previous + 1, number - 1)),
+        }
+        previous = number;
+    }
+    gaps
 }
 
 #[cfg(test)]
 mod tests {
+    #![allow(clippy::unwrap_used)]
     use super::*;
+
+    #[test]
+    fn a_file_with_a_gap_does_not_get_its_name() {
+        let folder = tempfile::tempdir().unwrap();
+        let [part, target] = ["part", "cat"].map(|it| folder.path().join(it));
+        File::create(&part).unwrap();
+        let parts = |numbers: [u32; 2]| {
+            numbers
+                .map(|it| (it, (part.clone(), Label::default())))
+                .into()
+        };
+        let error = write(&target, &parts([2, 6])).unwrap_err().to_string();
+        assert!(error.contains("missing: 1, 3 to 5."), "{error}");
+        assert!(!target.exists() && target.with_extension("unfinished").exists());
+        write(&target, &parts([1, 2])).unwrap();
+        assert!(target.exists());
+    }
 
     #[test]
     fn no_name_leads_out_of_the_folder() {
