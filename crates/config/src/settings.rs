@@ -218,7 +218,7 @@ settings! {
     /// The daemon's own limit for one request, when the caller states none.
     rpc_timeout: Duration = "RPCTimeout", 3000 * MS, "ms", not_seconds;
 
-    /// What is logged: `error`, `warn`, `info`, `debug` or `trace`, and `target=level` after commas.
+    /// What is logged: `error`, `warn`, `info`, `debug` or `trace`, and `module=level` after commas. The names of modules can change from version to version.
     log_level: String = "LogLevel", "info".to_owned(), "text", filter;
     /// `human` lines or `json` objects.
     log_format: LogFormat = "LogFormat", LogFormat::Human, "text", any;

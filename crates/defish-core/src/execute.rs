@@ -9,17 +9,17 @@ use prost::Message;
 use state_machine_sdk::StorageError;
 
 use crate::limits::{KEY_ID_BYTES, RECORDS, TICKET_TIME, check_most};
-use crate::model::{Answer, DONE, Given, Holder, Ids, IndexResult, NotDone, Order, Why};
+use crate::model::{Answer, DONE, Holder, Ids, IndexResult, NotDone, Order, Reply, Why};
 use crate::records::{self, Transaction, numbered};
 
 /// The bytes that a client gets.
 pub fn encode_answer(result: IndexResult) -> Result<Bytes, StorageError> {
-    let given = match result {
-        Ok(given) => given,
-        Err(NotDone::Refused(refusal)) => Given::Refused(refusal),
+    let reply = match result {
+        Ok(reply) => reply,
+        Err(NotDone::Refused(refusal)) => Reply::Refused(refusal),
         Err(NotDone::Storage(error)) => return Err(error),
     };
-    Ok(Answer { given: Some(given) }.encode_to_vec().into())
+    Ok(Answer { reply: Some(reply) }.encode_to_vec().into())
 }
 
 impl Transaction<'_> {
@@ -108,7 +108,7 @@ impl Transaction<'_> {
         self.check_start(by)?;
         let first = self.take_ids();
         self.expire_in(&records::tickets(first), TICKET_TIME);
-        Ok(Given::Tickets(first))
+        Ok(Reply::Tickets(first))
     }
 }
 

@@ -8,8 +8,9 @@ use crate::limits::{
     check_most,
 };
 use crate::model::{
-    BeginUpload, Bucket, Complete, Condition, DONE, Delete, File, Given, Holder, Ids, IndexResult,
-    Manifest, Named, Part, Path, PutFile, PutPart, ReplaceHeaders, Upload, UploadOf, UploadPart,
+    BeginUpload, Bucket, Complete, Condition, DONE, Delete, File, Holder, Ids, IndexResult,
+    Manifest, Named, Part, Path, PutFile, PutPart, ReplaceHeaders, Reply, Upload, UploadOf,
+    UploadPart,
 };
 use crate::records::{self, BUCKET, FILE, Transaction, numbered};
 
@@ -24,7 +25,7 @@ impl Transaction<'_> {
         check_most("buckets", buckets as u64 + 1, BUCKETS as u64)?;
         let (created, date) = (ticket, self.date);
         self.put(&key, &Bucket { created, date })?;
-        Ok(Given::Made(created))
+        Ok(Reply::Made(created))
     }
 
     /// Uploads to the bucket end by themselves: they know its creation, so they cannot come into one that is made anew.
@@ -72,7 +73,7 @@ impl Transaction<'_> {
         // Only a file that came by an upload counts its parts.
         (put.file.id, put.file.date, put.file.parts) = (ticket, self.date, 0);
         self.replace_file(&key, replaced, &put.file)?;
-        Ok(Given::Named(named(&put.file)))
+        Ok(Reply::Named(named(&put.file)))
     }
 
     /// Gives a file new headers, and keeps its bytes. `new.id` is the file that the client's request has found: if
@@ -87,7 +88,7 @@ impl Transaction<'_> {
         (file.headers, file.date) = (new.headers, self.date);
         check_headers(&file)?;
         self.put(&key, &file)?;
-        Ok(Given::Named(named(&file)))
+        Ok(Reply::Named(named(&file)))
     }
 
     /// Removes files, but each only if it still has the id that the client's request has found: a late DELETE must not hit what somebody
@@ -107,7 +108,7 @@ impl Transaction<'_> {
                 _ => not_removed.ids.push(position),
             }
         }
-        Ok(Given::Deleted(not_removed))
+        Ok(Reply::Deleted(not_removed))
     }
 
     pub fn begin_upload(&mut self, ticket: u64, begin: BeginUpload) -> IndexResult {
@@ -118,7 +119,7 @@ impl Transaction<'_> {
         let (key, named) = (records::upload(&UploadOf { path, upload }), named(&file));
         self.put(&key, &Upload { file, done: None })?;
         self.expire_in(&key, UPLOAD_TIME);
-        Ok(Given::Named(named))
+        Ok(Reply::Named(named))
     }
 
     /// Adds a part, whose bytes are on the disks of stores, to an upload. It replaces an earlier part with the same number, and gives
@@ -145,7 +146,7 @@ impl Transaction<'_> {
         self.put(&row, &part)?;
         self.expire_in(&records::upload(&of), UPLOAD_TIME);
         let UploadPart { id, etag, date, .. } = part;
-        Ok(Given::Named(Named { id, etag, date }))
+        Ok(Reply::Named(Named { id, etag, date }))
     }
 
     /// Makes a file of the parts of an upload that the client has chosen, if the client's condition holds. The upload keeps the answer
@@ -154,7 +155,7 @@ impl Transaction<'_> {
         let of = &complete.of;
         let mut upload = self.get_upload(of)?;
         if let Some(earlier_answer) = upload.done {
-            return Ok(Given::Named(earlier_answer));
+            return Ok(Reply::Named(earlier_answer));
         }
         let manifest = self.manifest(of.upload, &complete.parts)?;
         let size = manifest.sizes.iter().sum();
@@ -179,7 +180,7 @@ impl Transaction<'_> {
         self.expire_in(&upload_key, COMPLETE_TIME);
         // The parts in the manifest stay, and those that the client did not choose go.
         self.retire_upload_parts(of.upload);
-        Ok(Given::Named(named(&file)))
+        Ok(Reply::Named(named(&file)))
     }
 
     pub fn abort(&mut self, of: &UploadOf) -> IndexResult {

@@ -26,7 +26,7 @@ use std::mem;
 use std::time::Duration;
 
 use crate::limits::{COPIES, FULL_FOR_REPAIR, RECORDS, has_room};
-use crate::model::{Ask, Fate, Given, MayDelete, Part, Report, Started, Store, Take};
+use crate::model::{Disposal, MayDelete, Part, Question, Reply, Report, Started, Store, Take};
 use crate::placing::preferred_stores;
 
 /// One task ends when so many bytes were copied or checked, so that reports and deletions need not wait for long.
@@ -75,7 +75,7 @@ pub enum Task {
     /// Tell how things are: [`Done::Around`].
     LookAround,
     /// Ask the log: a linearizable query, whose answer is [`Done::Answer`].
-    Ask(Ask),
+    Ask(Question),
     /// List the parts on the disk from the first to the second id, both included, in order, and no more than the third number:
     /// [`Done::Disk`]. Only names that are synced count. If a folder cannot be read: [`Done::Failed`], since what is not in the list is
     /// reported as lost.
@@ -100,7 +100,7 @@ pub enum Done {
     /// How things are.
     Around(Around),
     /// The answer of the log.
-    Answer(Given),
+    Answer(Reply),
     /// Parts on the disk.
     Disk(Vec<OnDisk>),
     /// For each job whether it was done.
@@ -221,23 +221,26 @@ impl Keeper {
                 self.report_if_due(now)
             }
             // The log has taken the report.
-            Done::Answer(Given::Done(())) => {
+            Done::Answer(Reply::Done(())) => {
                 (self.is_report_in_doubt, self.next_report) = (false, now + self.pace.report);
                 self.report.takes.clear();
                 self.report.lacks.clear();
                 self.ask_for_page(now)
             }
             // The log knows a later start of this store.
-            Done::Answer(Given::Refused(_)) if was_report_sent => Task::StartAgain,
-            Done::Answer(Given::Parts(page)) => {
+            Done::Answer(Reply::Refused(_)) if was_report_sent => Task::StartAgain,
+            Done::Answer(Reply::Parts(page)) => {
                 self.page = page.parts.into_iter().map(|it| (it.id, it.part)).collect();
                 self.page_to = page.to;
                 Task::List(self.page_from.unwrap_or(0), self.page_to, RECORDS)
             }
             Done::Disk(disk) => self.compare_with_page(now, &disk),
-            Done::Answer(Given::Fates(fates)) => {
-                for (id, fate) in mem::take(&mut self.unrecorded).into_iter().zip(fates.fates) {
-                    let job = self.job_for_unrecorded(id, fate);
+            Done::Answer(Reply::Disposals(disposals)) => {
+                for (id, disposal) in mem::take(&mut self.unrecorded)
+                    .into_iter()
+                    .zip(disposals.disposals)
+                {
+                    let job = self.job_for_unrecorded(id, disposal);
                     self.jobs.extend(job);
                 }
                 self.begin_jobs(now)
@@ -331,7 +334,7 @@ impl Keeper {
         self.unrecorded.clear();
         self.jobs.clear();
         match self.page_from {
-            Some(from) => Task::Ask(Ask::PartsFrom(from)),
+            Some(from) => Task::Ask(Question::PartsFrom(from)),
             None => self.ask_for_fates(now),
         }
     }
@@ -402,28 +405,28 @@ impl Keeper {
             return self.begin_jobs(now);
         }
         let (store, parts) = (self.store, self.unrecorded.iter().copied().collect());
-        Task::Ask(Ask::MayDelete(MayDelete { store, parts }))
+        Task::Ask(Question::MayDelete(MayDelete { store, parts }))
     }
 
-    /// Decides about a part that is on the disk, and of which this store did not know that it holds it. `fate` is what the log says:
+    /// Decides about a part that is on the disk, and of which this store did not know that it holds it. `disposal` is what the log says:
     /// whether the store may delete it, whether its file was deleted (`ended`), and its record. Returns a job, with what to ask of the log
     /// when the job has succeeded. `None`: the part stays for now.
-    fn job_for_unrecorded(&mut self, id: u64, fate: Fate) -> Option<(Job, Option<Take>)> {
+    fn job_for_unrecorded(&mut self, id: u64, disposal: Disposal) -> Option<(Job, Option<Take>)> {
         let is_new = self.arrived.contains(&id);
         // Otherwise its writer has not finished, and the log is asked again soon.
-        if fate.may_delete || fate.part.is_some() {
+        if disposal.may_delete || disposal.part.is_some() {
             self.arrived.remove(&id);
         }
         let delete = (Job::Delete(id), None);
-        if !fate.may_delete {
+        if !disposal.may_delete {
             // A deleted file stays for running downloads only while there is room.
-            return (fate.ended && !self.has_room(0)).then_some(delete);
+            return (disposal.ended && !self.has_room(0)).then_some(delete);
         }
         // It is from another cluster, even if the log knows its id. `out!` is true only in a test that takes this rule out.
         if self.is_foreign_disk && !is_new && !out!(StrangersAside) {
             return Some((Job::Aside(id), None));
         }
-        let Some(part) = fate.part.filter(|_| !fate.ended) else {
+        let Some(part) = disposal.part.filter(|_| !disposal.ended) else {
             return Some(delete);
         };
         // Others hold it. This copy is offered if it is needed, and is deleted only when they surely have theirs.

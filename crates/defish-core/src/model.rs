@@ -212,39 +212,39 @@ messages! {
 choices! {
     /// What is to be done. Those marked with (T) need a ticket.
     Order {
-        /// A store has started. Answer: [`Given::Started`].
+        /// A store has started. Answer: [`Reply::Started`].
         StoreStarted(StoreStarted) = [message, tag = "2"],
-        /// What a store has room for, has taken over, and lacks. Answer: [`Given::Done`].
+        /// What a store has room for, has taken over, and lacks. Answer: [`Reply::Done`].
         Report(Report) = [message, tag = "3"],
-        /// A store is to leave, to stay after all, or to be forgotten. Answer: [`Given::Done`].
+        /// A store is to leave, to stay after all, or to be forgotten. Answer: [`Reply::Done`].
         StoreGoes(StoreGoes) = [message, tag = "4"],
-        /// A gateway needs tickets. Answer: [`Given::Tickets`], the first of 64 that follow each other.
+        /// A gateway needs tickets. Answer: [`Reply::Tickets`], the first of 64 that follow each other.
         OpenTickets(Holder) = [message, tag = "5"],
-        /// These tickets, and the others of their 64, are still needed. Answer: [`Given::Done`].
+        /// These tickets, and the others of their 64, are still needed. Answer: [`Reply::Done`].
         RenewTickets(Ids) = [message, tag = "6"],
-        /// (T) The ticket is to do nothing any more. Answer: what it has done before, or else [`Given::Done`].
+        /// (T) The ticket is to do nothing any more. Answer: what it has done before, or else [`Reply::Done`].
         CloseTicket(()) = [message, tag = "7"],
-        /// (T) Names a file whose bytes are on disks. Answer: [`Given::Named`].
+        /// (T) Names a file whose bytes are on disks. Answer: [`Reply::Named`].
         PutFile(PutFile) = [message, tag = "8"],
-        /// Removes files. Answer: [`Given::Deleted`].
+        /// Removes files. Answer: [`Reply::Deleted`].
         Delete(Delete) = [message, tag = "9"],
-        /// (T) Makes the bucket with this name. Answer: [`Given::Made`].
+        /// (T) Makes the bucket with this name. Answer: [`Reply::Made`].
         MakeBucket(String) = [string, tag = "10"],
-        /// Removes an empty bucket; `key` is empty. Answer: [`Given::Done`].
+        /// Removes an empty bucket; `key` is empty. Answer: [`Reply::Done`].
         RemoveBucket(Path) = [message, tag = "11"],
-        /// (T) Begins an upload in parts. Answer: [`Given::Named`] with the upload's id.
+        /// (T) Begins an upload in parts. Answer: [`Reply::Named`] with the upload's id.
         BeginUpload(BeginUpload) = [message, tag = "12"],
-        /// (T) Names a part of an upload whose bytes are on disks. Answer: [`Given::Named`].
+        /// (T) Names a part of an upload whose bytes are on disks. Answer: [`Reply::Named`].
         PutPart(PutPart) = [message, tag = "13"],
-        /// (T) Makes a file of an upload. Answer: [`Given::Named`].
+        /// (T) Makes a file of an upload. Answer: [`Reply::Named`].
         Complete(Complete) = [message, tag = "14"],
-        /// Gives up an upload that is not complete. Answer: [`Given::Done`].
+        /// Gives up an upload that is not complete. Answer: [`Reply::Done`].
         Abort(UploadOf) = [message, tag = "15"],
-        /// (T) Makes a key, or replaces the one with this id. Answer: [`Given::Done`].
+        /// (T) Makes a key, or replaces the one with this id. Answer: [`Reply::Done`].
         MakeKey(Key) = [message, tag = "16"],
-        /// Takes away the key with this id. Answer: [`Given::Done`].
+        /// Takes away the key with this id. Answer: [`Reply::Done`].
         RevokeKey(String) = [string, tag = "17"],
-        /// (T) Gives a file other headers, and a new date. Answer: [`Given::Named`].
+        /// (T) Gives a file other headers, and a new date. Answer: [`Reply::Named`].
         ReplaceHeaders(ReplaceHeaders) = [message, tag = "18"],
     }
 }
@@ -440,32 +440,32 @@ messages! {
     /// A question about the state.
     Query {
         /// What is asked.
-        ask: Option<Ask> = [oneof = "Ask", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10"],
+        ask: Option<Question> = [oneof = "Question", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10"],
     }
 }
 
 choices! {
     /// What is asked.
-    Ask {
-        /// What is at a path? `created` may be 0: the bucket as it is now. Answer: [`Given::Found`].
+    Question {
+        /// What is at a path? `created` may be 0: the bucket as it is now. Answer: [`Reply::Found`].
         Find(Path) = [message, tag = "1"],
-        /// Which files, or uploads, are in a bucket? Answer: [`Given::Listing`].
+        /// Which files, or uploads, are in a bucket? Answer: [`Reply::Listing`].
         List(List) = [message, tag = "2"],
-        /// These parts, as a reader needs them who goes through a large file. Answer: [`Given::Parts`].
+        /// These parts, as a reader needs them who goes through a large file. Answer: [`Reply::Parts`].
         Parts(Ids) = [message, tag = "3"],
-        /// A page of all parts, from this id on. Answer: [`Given::Parts`].
+        /// A page of all parts, from this id on. Answer: [`Reply::Parts`].
         PartsFrom(u64) = [uint64, tag = "4"],
-        /// May a store delete what it has on its disk? Answer: [`Given::Fates`].
+        /// May a store delete what it has on its disk? Answer: [`Reply::Disposals`].
         MayDelete(MayDelete) = [message, tag = "5"],
-        /// All buckets. Answer: [`Given::Buckets`].
+        /// All buckets. Answer: [`Reply::Buckets`].
         Buckets(()) = [message, tag = "6"],
-        /// The parts of an upload. Answer: [`Given::UploadParts`].
+        /// The parts of an upload. Answer: [`Reply::UploadParts`].
         UploadParts(ListParts) = [message, tag = "7"],
-        /// All stores. Answer: [`Given::Stores`].
+        /// All stores. Answer: [`Reply::Stores`].
         Stores(()) = [message, tag = "8"],
-        /// The key with this id, or all if it is empty. Answer: [`Given::Keys`].
+        /// The key with this id, or all if it is empty. Answer: [`Reply::Keys`].
         Keys(String) = [string, tag = "9"],
-        /// How much there is. Answer: [`Given::Status`], without its secret.
+        /// How much there is. Answer: [`Reply::Status`], without its secret.
         Status(()) = [message, tag = "10"],
     }
 }
@@ -514,13 +514,13 @@ messages! {
     /// The answer to a command or a query.
     Answer {
         /// What it is.
-        given: Option<Given> = [oneof = "Given", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16"],
+        reply: Option<Reply> = [oneof = "Reply", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16"],
     }
 }
 
 choices! {
     /// What an answer is.
-    Given {
+    Reply {
         /// Nothing was changed.
         Refused(Refusal) = [message, tag = "1"],
         /// It is done, or was done before.
@@ -542,7 +542,7 @@ choices! {
         /// Parts.
         Parts(Parts) = [message, tag = "10"],
         /// One for each part of the question, in the same order.
-        Fates(Fates) = [message, tag = "11"],
+        Disposals(Disposals) = [message, tag = "11"],
         /// Buckets.
         Buckets(Buckets) = [message, tag = "12"],
         /// Parts of an upload.
@@ -623,13 +623,13 @@ messages! {
         date: u64 = [uint64, tag = "3"],
     }
 
-    /// What is at a path. The tags 4 and 5 were used for what [`Ask::Parts`] and [`Ask::Stores`] tell.
+    /// What is at a path. The tags 4 and 5 were used for what [`Question::Parts`] and [`Question::Stores`] tell.
     Found {
         /// The bucket's creation.
         created: u64 = [uint64, tag = "1"],
         /// The file, if there is one.
         file: Option<File> = [message, optional, tag = "2"],
-        /// Its parts, if it came by an upload. If it came by one PUT, its only part has its id. [`Ask::Parts`] tells more about each.
+        /// Its parts, if it came by an upload. If it came by one PUT, its only part has its id. [`Question::Parts`] tells more about each.
         manifest: Option<Manifest> = [message, optional, tag = "3"],
     }
 
@@ -670,13 +670,13 @@ messages! {
     }
 
     /// What becomes of parts on a disk.
-    Fates {
+    Disposals {
         /// One for each part.
-        fates: Vec<Fate> = [message, repeated, tag = "1"],
+        disposals: Vec<Disposal> = [message, repeated, tag = "1"],
     }
 
     /// What becomes of a part on a disk.
-    Fate {
+    Disposal {
         /// Its ticket is not open, and the store is not recorded as a holder.
         may_delete: bool = [bool, tag = "1"],
         /// The file was deleted lately, and somebody may still be reading it. Delete the part only if its room is needed.
@@ -717,12 +717,12 @@ messages! {
 /// Each question and command has an answer of one kind. Others come back.
 macro_rules! kinds {
     ($($choice:ident($type:ty))+) => {$(
-        impl TryFrom<Given> for $type {
-            type Error = Given;
+        impl TryFrom<Reply> for $type {
+            type Error = Reply;
 
-            fn try_from(given: Given) -> Result<Self, Given> {
-                match given {
-                    Given::$choice(it) => Ok(it),
+            fn try_from(reply: Reply) -> Result<Self, Reply> {
+                match reply {
+                    Reply::$choice(it) => Ok(it),
                     other => Err(other),
                 }
             }
@@ -748,10 +748,10 @@ impl From<StorageError> for NotDone {
 }
 
 /// What comes of a command or a query. A refusal is sent to the client; an error of the storage goes to the SDK.
-pub(crate) type IndexResult<T = Given> = Result<T, NotDone>;
+pub(crate) type IndexResult<T = Reply> = Result<T, NotDone>;
 
 /// The answer to a command that has nothing more to say.
-pub(crate) const DONE: Given = Given::Done(());
+pub(crate) const DONE: Reply = Reply::Done(());
 
 impl Refusal {
     /// With the reason for programs, and the sentence for people.
@@ -791,21 +791,21 @@ impl Command {
 
 impl Query {
     /// The bytes of a query.
-    pub fn bytes(ask: Ask) -> Vec<u8> {
+    pub fn bytes(ask: Question) -> Vec<u8> {
         Self { ask: Some(ask) }.encode_to_vec()
     }
 }
 
-impl Given {
+impl Reply {
     /// Reads the bytes of an answer.
     ///
     /// # Errors
     /// What was refused, or cannot be understood.
     pub fn open(answer: &[u8]) -> Result<Self, Refusal> {
         let unknown = "the answer is of a later version: bring this program to that version";
-        match Answer::decode(answer).map(|answer| answer.given) {
+        match Answer::decode(answer).map(|answer| answer.reply) {
             Ok(Some(Self::Refused(refusal))) => Err(refusal),
-            Ok(Some(given)) => Ok(given),
+            Ok(Some(reply)) => Ok(reply),
             _ => Err(Refusal::new(Why::Other, unknown)),
         }
     }

@@ -7,8 +7,9 @@ use state_machine_sdk::stored::Keys;
 
 use crate::limits::{PAGE_BYTES, PARTS, RECORDS, check_most};
 use crate::model::{
-    self, Ask, Buckets, Fate, Fates, File, Found, Given, Ids, Index, IndexResult, List, ListParts,
-    Listed, Listing, MayDelete, Part, PartOf, Parts, Path, Stores, Upload, UploadParts,
+    self, Buckets, Disposal, Disposals, File, Found, Ids, Index, IndexResult, List, ListParts,
+    Listed, Listing, MayDelete, Part, PartOf, Parts, Path, Question, Reply, Stores, Upload,
+    UploadParts,
 };
 use crate::records::{self, PART, numbered};
 
@@ -16,43 +17,43 @@ use crate::records::{self, PART, numbered};
 const UPLOAD_SUFFIX_BYTES: usize = 1 + size_of::<u64>();
 
 /// Answers a query from the records in `keys`.
-pub fn answer(keys: &dyn Keys, ask: Ask) -> IndexResult {
+pub fn answer(keys: &dyn Keys, ask: Question) -> IndexResult {
     Ok(match ask {
-        Ask::Find(path) => Given::Found(find(keys, &path)?),
-        Ask::List(list) => Given::Listing(list_names(keys, &list)?),
-        Ask::Parts(Ids { ids }) => {
+        Question::Find(path) => Reply::Found(find(keys, &path)?),
+        Question::List(list) => Reply::Listing(list_names(keys, &list)?),
+        Question::Parts(Ids { ids }) => {
             check_most("parts in a question", ids.len() as u64, RECORDS as u64)?;
             // A running download still needs the parts of a file that was deleted.
-            Given::Parts(page_of_parts(keys, ids.into_iter(), |_| true)?)
+            Reply::Parts(page_of_parts(keys, ids.into_iter(), |_| true)?)
         }
-        Ask::PartsFrom(first) => {
+        Question::PartsFrom(first) => {
             let ids = records::under(keys, &[PART], &numbered(PART, first)).map(records::number);
-            Given::Parts(page_of_parts(keys, ids, |id| !is_deleted(keys, id))?)
+            Reply::Parts(page_of_parts(keys, ids, |id| !is_deleted(keys, id))?)
         }
-        Ask::MayDelete(asked) => Given::Fates(fates(keys, &asked)?),
-        Ask::Buckets(()) => {
+        Question::MayDelete(asked) => Reply::Disposals(disposals(keys, &asked)?),
+        Question::Buckets(()) => {
             let found = records::all(keys, records::BUCKET)?.into_iter();
             // The first byte of a key is its kind, and the rest is the name.
             let buckets = found.map(|(key, it)| (text(&key[1..]), it)).collect();
-            Given::Buckets(Buckets { buckets })
+            Reply::Buckets(Buckets { buckets })
         }
-        Ask::UploadParts(asked) => Given::UploadParts(upload_parts(keys, &asked)?),
-        Ask::Stores(()) => {
+        Question::UploadParts(asked) => Reply::UploadParts(upload_parts(keys, &asked)?),
+        Question::Stores(()) => {
             let stores = values(records::all(keys, records::STORE)?);
-            Given::Stores(Stores { stores })
+            Reply::Stores(Stores { stores })
         }
         // These are the keys with which clients sign their requests.
-        Ask::Keys(id) => {
+        Question::Keys(id) => {
             let keys = match id.is_empty() {
                 true => values(records::all(keys, records::KEY)?),
                 false => Vec::from_iter(records::get(keys, &records::named(records::KEY, &id))?),
             };
-            Given::Keys(model::Keys { keys })
+            Reply::Keys(model::Keys { keys })
         }
-        Ask::Status(()) => {
+        Question::Status(()) => {
             let mut index: Index = records::get(keys, records::INDEX)?.unwrap_or_default();
             index.secret.clear();
-            Given::Status(index)
+            Reply::Status(index)
         }
     })
 }
@@ -202,22 +203,22 @@ fn is_deleted(keys: &dyn Keys, id: u64) -> bool {
 /// Tells a store, for each part that it has found on its disk, whether it may delete it. It may not if the log records it as a holder,
 /// or if the part's ticket is still open: then a writer may yet make a file of it. Both are read from the same state, so that cannot
 /// happen in between; and a ticket that is not open never opens again.
-fn fates(keys: &dyn Keys, MayDelete { store, parts }: &MayDelete) -> IndexResult<Fates> {
+fn disposals(keys: &dyn Keys, MayDelete { store, parts }: &MayDelete) -> IndexResult<Disposals> {
     check_most("parts in a question", parts.len() as u64, RECORDS as u64)?;
     let index: Index = records::get(keys, records::INDEX)?.unwrap_or_default();
-    let mut fates = Vec::new();
+    let mut disposals = Vec::new();
     for id in parts {
         let part: Option<Part> = records::get(keys, &numbered(PART, *id))?;
         let is_holder = part.as_ref().is_some_and(|part| part.is_on(*store));
         // The id of a part is its ticket. `out!` is true only in a test that takes this rule out.
         let is_open = records::is_open(keys, &index, *id)? && !out!(OpenTicketsKeep);
-        fates.push(Fate {
+        disposals.push(Disposal {
             may_delete: !is_holder && !is_open,
             ended: is_deleted(keys, *id),
             part,
         });
     }
-    Ok(Fates { fates })
+    Ok(Disposals { disposals })
 }
 
 /// One page of the parts that an open upload has by now.

@@ -4,7 +4,7 @@ use state_machine_sdk::StorageError;
 
 use crate::limits::{COPIES, LEAP, LEAST_COPIES, RECORDS, check_most};
 use crate::model::{
-    DONE, Given, Going, Holder, IndexResult, Part, Report, Started, Store, StoreGoes, StoreStarted,
+    DONE, Going, Holder, IndexResult, Part, Reply, Report, Started, Store, StoreGoes, StoreStarted,
     Take,
 };
 use crate::records::{self, STORE, Transaction, numbered};
@@ -37,7 +37,7 @@ impl Transaction<'_> {
         (store.leaving, store.heard) = (before.leaving, self.date);
         self.put(&key, &store)?;
         let (start, index) = (store.start, self.index.clone());
-        Ok(Given::Started(Started { start, index }))
+        Ok(Reply::Started(Started { start, index }))
     }
 
     /// A node has one store, and so has an address. If another one starts there, the disk was emptied or replaced, and what the one

@@ -3,7 +3,7 @@
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use defish_core::limits::{COPIES, FULL_FOR_REPAIR, FULL_FOR_UPLOADS};
-use defish_core::model::{self, Ask, Store, Stores};
+use defish_core::model::{self, Question, Store, Stores};
 use serde::Serialize;
 
 use crate::index::{IndexClient, IndexResult};
@@ -45,16 +45,19 @@ pub struct StoreHealth {
 impl Health {
     /// Asks the index, with everything that was acknowledged before.
     pub async fn query(index: &IndexClient) -> IndexResult<Health> {
-        let counts = index.query(Ask::Status(())).await?;
-        Ok(Self::now(&counts, &index.query(Ask::Stores(())).await?))
+        let counts = index.query(Question::Status(())).await?;
+        Ok(Self::now(
+            &counts,
+            &index.query(Question::Stores(())).await?,
+        ))
     }
 
     /// Asks the state of this node, which may be a moment old.
     pub async fn query_stale(index: &IndexClient) -> IndexResult<Health> {
-        let counts = index.query_stale(Ask::Status(())).await?;
+        let counts = index.query_stale(Question::Status(())).await?;
         Ok(Self::now(
             &counts,
-            &index.query_stale(Ask::Stores(())).await?,
+            &index.query_stale(Question::Stores(())).await?,
         ))
     }
 

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use defish_core::Defish;
 use defish_core::limits::TICKETS;
 use defish_core::model::{
-    Ask, Command, Found, Given, Holder, Ids, Order, Part, Parts, Path, Query, Refusal, Store,
+    Command, Found, Holder, Ids, Order, Part, Parts, Path, Query, Question, Refusal, Reply, Store,
     Stores, Why,
 };
 use raft_client::{Client, ClientError, Credentials, Options, connect, parse_endpoints};
@@ -72,7 +72,7 @@ impl IndexError {
 }
 
 /// An answer of the index, or why there is none.
-pub type IndexResult<T = Given> = Result<T, IndexError>;
+pub type IndexResult<T = Reply> = Result<T, IndexError>;
 
 /// The state of this node, which is in this process.
 pub struct LocalState {
@@ -88,7 +88,7 @@ impl LocalState {
         LocalState { state, waiting }
     }
 
-    fn query(&self, ask: Ask) -> IndexResult {
+    fn query(&self, ask: Question) -> IndexResult {
         let query = Query::bytes(ask);
         match self.state.read(|keys| Defish.query(keys, &query)) {
             Ok(Outcome::Ok(answer)) => decode(ResultKind::Ok, &answer),
@@ -119,7 +119,7 @@ async fn confirm_reads(
             connection = opened.ok().map(RaftClient::new);
         }
         let request = QueryRequest {
-            query: Query::bytes(Ask::Parts(Ids::default())).into(),
+            query: Query::bytes(Question::Parts(Ids::default())).into(),
             timeout_ms: CONFIRMATION_DEADLINE.as_millis() as u32,
             ..QueryRequest::default()
         };
@@ -175,7 +175,7 @@ impl IndexClient {
     }
 
     /// A linearizable query: it sees everything that was acknowledged before.
-    pub async fn query<T: TryFrom<Given>>(&self, ask: Ask) -> IndexResult<T> {
+    pub async fn query<T: TryFrom<Reply>>(&self, ask: Question) -> IndexResult<T> {
         expect_kind(match &self.local {
             Some(local) if local.is_confirmed().await => local.query(ask)?,
             _ => self.query_raft(ask, false).await?,
@@ -183,14 +183,14 @@ impl IndexClient {
     }
 
     /// Asks for the state of this node, which may be a moment old.
-    pub async fn query_stale<T: TryFrom<Given>>(&self, ask: Ask) -> IndexResult<T> {
+    pub async fn query_stale<T: TryFrom<Reply>>(&self, ask: Question) -> IndexResult<T> {
         expect_kind(match &self.local {
             Some(local) => local.query(ask)?,
             None => self.query_raft(ask, true).await?,
         })
     }
 
-    async fn query_raft(&self, ask: Ask, is_stale: bool) -> IndexResult {
+    async fn query_raft(&self, ask: Question, is_stale: bool) -> IndexResult {
         let mut client = locked(&self.client).clone();
         let reply = client.query(Query::bytes(ask).into(), is_stale).await?;
         decode(reply.kind(), &reply.data)
@@ -269,12 +269,12 @@ impl IndexClient {
 
     /// What is at a path, with everything that was acknowledged before. It is refused if there is no such bucket.
     pub async fn find(&self, bucket: &str, key: &str) -> IndexResult<Found> {
-        self.query(Ask::Find(Path::new(bucket, 0, key))).await
+        self.query(Question::Find(Path::new(bucket, 0, key))).await
     }
 
     /// The records of parts by their ids, with everything that was acknowledged before.
     pub async fn parts(&self, ids: Vec<u64>) -> IndexResult<BTreeMap<u64, Part>> {
-        let Parts { parts, .. } = self.query(Ask::Parts(Ids { ids })).await?;
+        let Parts { parts, .. } = self.query(Question::Parts(Ids { ids })).await?;
         Ok(parts.into_iter().map(|it| (it.id, it.part)).collect())
     }
 
@@ -285,7 +285,11 @@ impl IndexClient {
         {
             return Ok(stores.clone());
         }
-        let stores = Arc::new(self.query_stale::<Stores>(Ask::Stores(())).await?.stores);
+        let stores = Arc::new(
+            self.query_stale::<Stores>(Question::Stores(()))
+                .await?
+                .stores,
+        );
         *locked(&self.stores) = Some((Instant::now(), stores.clone()));
         Ok(stores)
     }
@@ -316,7 +320,7 @@ async fn until_known<F: Future<Output = IndexResult>>(
 
 fn decode(kind: ResultKind, data: &[u8]) -> IndexResult {
     match kind {
-        ResultKind::Ok => Given::open(data).map_err(IndexError::Refused),
+        ResultKind::Ok => Reply::open(data).map_err(IndexError::Refused),
         _ => Err(refused(&String::from_utf8_lossy(data))),
     }
 }
@@ -325,9 +329,9 @@ fn decode(kind: ResultKind, data: &[u8]) -> IndexResult {
 ///
 /// # Errors
 /// It is of another one. That would be a mistake in the index.
-pub fn expect_kind<T: TryFrom<Given>>(given: Given) -> IndexResult<T> {
+pub fn expect_kind<T: TryFrom<Reply>>(reply: Reply) -> IndexResult<T> {
     let sentence = "the index gave an answer of another kind: run the same version on all nodes";
-    given.try_into().map_err(|_| refused(sentence))
+    reply.try_into().map_err(|_| refused(sentence))
 }
 
 fn refused(sentence: &str) -> IndexError {
@@ -343,7 +347,7 @@ mod tests {
     use super::*;
 
     /// What a caller hears whose attempts have these outcomes, the last one first.
-    async fn heard(outcomes: Vec<Result<Given, IndexError>>) -> (Result<Given, IndexError>, usize) {
+    async fn heard(outcomes: Vec<Result<Reply, IndexError>>) -> (Result<Reply, IndexError>, usize) {
         let left = RefCell::new(outcomes);
         let answer = until_known(DOUBT_DEADLINE, false, || {
             ready(left.borrow_mut().pop().unwrap())
@@ -352,7 +356,7 @@ mod tests {
         (answer, left.into_inner().len())
     }
 
-    fn unwritten() -> Result<Given, IndexError> {
+    fn unwritten() -> Result<Reply, IndexError> {
         let why = "an election".to_owned();
         Err(IndexError::NoAnswer(ClientError::NoLeader(why)))
     }
@@ -360,9 +364,9 @@ mod tests {
     #[tokio::test]
     async fn an_attempt_that_has_failed_says_nothing_of_an_earlier_one() {
         let unknown = || Err(IndexError::Unknown("no answer came".to_owned()));
-        let (answer, left) = heard(vec![Ok(Given::Made(7)), unwritten(), unknown()]).await;
-        assert_eq!((answer.unwrap(), left), (Given::Made(7), 0));
-        let (answer, left) = heard(vec![Ok(Given::Made(7)), unwritten()]).await;
+        let (answer, left) = heard(vec![Ok(Reply::Made(7)), unwritten(), unknown()]).await;
+        assert_eq!((answer.unwrap(), left), (Reply::Made(7), 0));
+        let (answer, left) = heard(vec![Ok(Reply::Made(7)), unwritten()]).await;
         assert!(matches!(answer, Err(IndexError::NoAnswer(_))), "{answer:?}");
         assert_eq!(left, 1, "nothing was written, so the caller decides");
     }

@@ -5,7 +5,7 @@ use std::time::Instant;
 use anyhow::Result;
 use bytes::Bytes;
 use defish_core::keeper::{Around, Done, Job, Keeper, Pace, Task};
-use defish_core::model::{Ask, Given, Order, Part, Started, Stores};
+use defish_core::model::{Order, Part, Question, Reply, Started, Stores};
 use futures_util::{StreamExt as _, TryStreamExt as _, future::join_all, stream};
 
 use crate::disk::Disk;
@@ -55,7 +55,7 @@ impl Node {
 
     /// Tells the keeper which stores the log lists, which of them answer now, how full this disk is, and which parts have arrived.
     async fn look_around(&self) -> Result<Around> {
-        let Stores { stores } = self.index.query(Ask::Stores(())).await?;
+        let Stores { stores } = self.index.query(Question::Stores(())).await?;
         let answers = stores.iter().map(|store| async {
             // Another store may have that address now.
             let answering = self.peers.store_at(&store.address).await.ok();
@@ -143,8 +143,8 @@ impl Node {
 /// For the keeper a refusal is an answer, too.
 fn for_keeper(result: IndexResult) -> Done {
     match result {
-        Ok(given) => Done::Answer(given),
-        Err(IndexError::Refused(refusal)) => Done::Answer(Given::Refused(refusal)),
+        Ok(reply) => Done::Answer(reply),
+        Err(IndexError::Refused(refusal)) => Done::Answer(Reply::Refused(refusal)),
         Err(_) => Done::Failed,
     }
 }

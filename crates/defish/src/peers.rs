@@ -253,7 +253,7 @@ mod tests {
 
     use config::Config;
     use tokio::net::TcpListener;
-    use wire::listen::{Door, Limits, Protocol};
+    use wire::listen::{Limits, Port, Protocol};
     use wire::raft::{NodeReference, Role};
     use wire::tls::{AUTHORITY_FILE, Authority, Credential, believing};
 
@@ -277,7 +277,7 @@ mod tests {
         };
         let security = Security::read(&config, &node, here).unwrap();
         let identity = security.identity().cloned();
-        let door = Door::secured("S3", Protocol::Web, Limits::default(), identity);
+        let port = Port::secured("S3", Protocol::Web, Limits::default(), identity);
         let secret = Secret::new(b"of the log");
         let (store, start) = (disk.id, 1);
         let served = OwnStore {
@@ -287,7 +287,7 @@ mod tests {
         };
         let listener = TcpListener::bind((here, 0)).await.unwrap();
         let address = listener.local_addr().unwrap();
-        tokio::spawn(door.serve(listener, router(served), std::future::pending()));
+        tokio::spawn(port.serve(listener, router(served), std::future::pending()));
 
         let ask = async |tls: ClientConfig| {
             let peers = Peers::new(secret.clone(), here, security.scheme(), tls);

@@ -10,7 +10,7 @@ use anyhow::{Context as _, Result, anyhow, bail};
 use axum::body::Body;
 use bytes::Bytes;
 use defish_core::limits::BLOCK_BYTES;
-use defish_core::model::{Ask, File, Found, Ids, Part, Parts, Path};
+use defish_core::model::{File, Found, Ids, Part, Parts, Path, Question};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 
 use crate::node::Node;
@@ -91,7 +91,7 @@ impl Reading {
         if let Some(bytes_in_log) = &self.file.inline {
             return Ok(bytes_in_log.clone());
         }
-        let (node, asked) = (&self.node, Ask::Parts(Ids { ids: vec![id] }));
+        let (node, asked) = (&self.node, Question::Parts(Ids { ids: vec![id] }));
         let read = async |known: Parts| match known.parts.first() {
             Some(found) => node.read_block(id, &found.part, number).await,
             None => bail!("part {id} cannot be read now: the file was deleted meanwhile"),

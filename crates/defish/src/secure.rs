@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 use config::Config;
-use wire::listen::Door;
+use wire::listen::Port;
 use wire::raft::NodeReference;
 use wire::tls::newcomers::Secrets;
 use wire::tls::{ClientConfig, Identity, TlsError, believing, heard_plain_text};
@@ -93,7 +93,7 @@ impl Security {
         Ok(())
     }
 
-    /// Reads the files again and again, and so renews the certificate. If the cluster becomes secure, the port (`door`) speaks TLS, too.
+    /// Reads the files again and again, and so renews the certificate. If the cluster becomes secure, the port speaks TLS, too.
     ///
     /// # Errors
     /// Plain text has ended: the process must begin again, to call other stores by TLS. Or the first certificate cannot be made.
@@ -102,14 +102,14 @@ impl Security {
         config: &Config,
         node: &NodeReference,
         ip: IpAddr,
-        door: &Door,
+        port: &Port,
     ) -> Result<()> {
         loop {
             tokio::time::sleep(PAUSE).await;
             let loaded = self.load_certificate(config, node, ip);
             match self.identity() {
                 // An error does not count: without the files, the certificate is as good as before.
-                Some(identity) => door.secure(identity.clone()),
+                Some(identity) => port.secure(identity.clone()),
                 None => loaded?,
             }
             anyhow::ensure!(

@@ -13,7 +13,7 @@ use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse as _, Response};
 use bytes::Bytes;
 use config::{Config, LogFormat};
-use defish_core::model::{Ask, Order, Query, Started, Store, StoreStarted};
+use defish_core::model::{Order, Query, Question, Started, Store, StoreStarted};
 use defish_core::{Defish, keeper::Pace};
 use raft_client::Credentials;
 use state_machine_sdk::stored::{Reader, Stored};
@@ -21,7 +21,7 @@ use state_machine_sdk::{Limits, Listen, serve, termination};
 use tokio::net::TcpListener;
 use tokio::runtime::{Builder, Handle};
 use tokio::task::spawn_blocking;
-use wire::listen::{self, Call, Door, Protocol, exposition};
+use wire::listen::{self, Call, Port, Protocol, exposition};
 use wire::{raft::NodeReference, tls::Speaker};
 
 use crate::disk::Disk;
@@ -150,10 +150,10 @@ async fn serve_files(config: Config, state: Reader, pace: Pace) -> Result<()> {
     let listener = TcpListener::bind(address).await;
     let listener = listener.with_context(|| format!("cannot listen on {address}"))?;
     tracing::info!("serving S3 on {scheme}://{address}, as store {store:016x}");
-    let (door, router) = open_port(&node, &security);
+    let (port, router) = open_port(&node, &security);
     tokio::select! {
-        () = door.clone().serve(listener, router, std::future::pending()) => Ok(()),
-        ended = security.watch(&config, &member, ip, &door) => ended,
+        () = port.clone().serve(listener, router, std::future::pending()) => Ok(()),
+        ended = security.watch(&config, &member, ip, &port) => ended,
         ended = node.run_keeper(started, pace) => ended,
     }
 }
@@ -162,7 +162,7 @@ async fn serve_files(config: Config, state: Reader, pace: Pace) -> Result<()> {
 /// away. Returns who this node is, the address at which others reach it, and the id of the cluster.
 async fn await_cluster(config: &Config, own_raft: SocketAddr) -> (NodeReference, IpAddr, Bytes) {
     // Any query will do: each answer names the cluster.
-    let (query, is_stale) = (Query::bytes(Ask::Stores(())), true);
+    let (query, is_stale) = (Query::bytes(Question::Stores(())), true);
     loop {
         // `raft` may get its certificate only now.
         if let Ok(credentials) = Credentials::read(&config.data_dir)
@@ -206,7 +206,7 @@ fn describe_store(disk: &Disk, node: &NodeReference, ip: IpAddr) -> io::Result<S
 async fn announce(index: &IndexClient, start: StoreStarted) -> Result<Started> {
     loop {
         match index.append(Order::StoreStarted(start.clone())).await {
-            Ok(given) => return Ok(expect_kind(given)?),
+            Ok(reply) => return Ok(expect_kind(reply)?),
             Err(error @ IndexError::Refused(_)) => return Err(error.into()),
             // The log repeats the answer to the same process.
             Err(error) => tracing::info!("the store waits for the log: {error}"),
@@ -216,7 +216,7 @@ async fn announce(index: &IndexClient, start: StoreStarted) -> Result<Started> {
 }
 
 /// The limits of the port, and what answers there: other stores, clients of S3, and the metrics.
-fn open_port(node: &Node, security: &Security) -> (Arc<Door>, axum::Router) {
+fn open_port(node: &Node, security: &Security) -> (Arc<Port>, axum::Router) {
     let limits = listen::Limits {
         connections: CONNECTIONS,
         // Bodies are passed on as they come, and never collected.
@@ -224,23 +224,23 @@ fn open_port(node: &Node, security: &Security) -> (Arc<Door>, axum::Router) {
         body: BODY_PAUSE,
         ..Default::default()
     };
-    let door = Door::secured("S3", Protocol::Web, limits, security.identity().cloned());
-    let port = Port {
+    let port = Port::secured("S3", Protocol::Web, limits, security.identity().cloned());
+    let screening = Screening {
         index: node.index.clone(),
-        door: door.clone(),
+        port: port.clone(),
         is_tls_only: security.is_tls_only,
     };
     let router = peers::router(node.own.clone()).merge(service(node.clone()));
     (
-        door,
-        router.layer(from_fn_with_state(Arc::new(port), screen)),
+        port,
+        router.layer(from_fn_with_state(Arc::new(screening), screen)),
     )
 }
 
 /// What [`screen`] needs.
-struct Port {
+struct Screening {
     index: Arc<IndexClient>,
-    door: Arc<Door>,
+    port: Arc<Port>,
     is_tls_only: bool,
 }
 
@@ -249,22 +249,22 @@ const PLAIN_TEXT: &str = "<Error><Code>InvalidRequest</Code><Message>this cluste
                           let AWS_CA_BUNDLE name the file authority.crt of a node</Message></Error>";
 
 /// Sees every request first: refuses plain text in a secure cluster, answers with the metrics, and passes on all other requests.
-async fn screen(State(port): State<Arc<Port>>, request: Request, next: Next) -> Response {
+async fn screen(State(screening): State<Arc<Screening>>, request: Request, next: Next) -> Response {
     // The port tells who is at the other end of the connection. Who speaks TLS is none of these.
     let call = request.extensions().get::<Arc<Call>>();
     let speaker = call.and_then(|call| call.connection().speaker());
     let is_plain_text = matches!(speaker, None | Some(Speaker::Local | Speaker::Stranger));
-    if port.is_tls_only && is_plain_text {
+    if screening.is_tls_only && is_plain_text {
         return (StatusCode::FORBIDDEN, PLAIN_TEXT).into_response();
     }
     // Requests of S3 are signed, so there may be a bucket with this name.
     if request.uri() != "/metrics" || request.headers().contains_key(AUTHORIZATION) {
         return next.run(request).await;
     }
-    let health = match Health::query_stale(&port.index).await {
+    let health = match Health::query_stale(&screening.index).await {
         Ok(health) => health.metrics(),
         Err(error) => return (StatusCode::SERVICE_UNAVAILABLE, error.to_string()).into_response(),
     };
-    let connections = exposition("defish", &[&port.door]);
+    let connections = exposition("defish", &[&screening.port]);
     (health + &config::build_info("defish") + &connections).into_response()
 }

@@ -22,7 +22,7 @@ use crate::identity::{Incarnation, MAX_BOOT_EPOCH, MAX_EPOCH_LEAP};
 use crate::member::Member;
 use crate::packet::{Body, Packet};
 use crate::pending::Duplicate;
-use crate::record::{Record, State};
+use crate::record::{Liveness, Record};
 
 /// How many PINGs another process under our id gets before it counts as gone.
 const DUPLICATE_PINGS: u32 = 6;
@@ -47,7 +47,7 @@ impl Member {
         if !self.is_credible(claimed) {
             return self.refuse_leap(self.me.node_id, claimed);
         }
-        let is_accused = record.state != State::Alive || *record > self.me;
+        let is_accused = record.state != Liveness::Alive || *record > self.me;
         let costs_an_epoch = self.above(claimed).epochs_above(self.me.incarnation) > 0;
         let same_boot = record.metadata.boot_nonce == self.me.metadata.boot_nonce;
         if !same_boot || (is_accused && costs_an_epoch) {

@@ -15,7 +15,7 @@ use crate::map::bucket_of;
 use crate::member::Member;
 use crate::options::MAX_DELTA_PACKETS;
 use crate::packet::{BUCKETS, Body, Buckets, Header, Packet};
-use crate::record::State;
+use crate::record::Liveness;
 
 /// Members that a round of gossip goes to: two along the ring, one anywhere.
 const FINGER_TARGETS: usize = 2;
@@ -55,7 +55,7 @@ impl Member {
         let Some(record) = self.map.record(node_id) else {
             return false;
         };
-        let is_other = node_id != self.me.node_id && record.state == State::Alive;
+        let is_other = node_id != self.me.node_id && record.state == Liveness::Alive;
         let without = usize::from(self.me.state.is_live()) + usize::from(is_other);
         self.map.audience(record.metadata.cluster_id) > without
     }
@@ -157,7 +157,7 @@ impl Member {
         if self.random.below(alive) >= SEEKERS {
             return;
         }
-        let dead = self.map.in_state(|state| state == State::Dead);
+        let dead = self.map.in_state(|state| state == Liveness::Dead);
         let dead: Vec<NodeId> = dead.map(|record| record.node_id).collect();
         let strangers = self.unknown_addresses();
         let choice = self.random.index(dead.len() + strangers.len());
@@ -171,7 +171,7 @@ impl Member {
     /// Addresses without a known living member, where one may be: all introducers, and one address of a former
     /// member.
     fn unknown_addresses(&mut self) -> Vec<SocketAddr> {
-        let living = self.map.in_state(State::is_live);
+        let living = self.map.in_state(Liveness::is_live);
         let known: BTreeSet<SocketAddr> = living.map(|it| it.metadata.address).collect();
         let unknown = |addresses: &[SocketAddr]| -> Vec<SocketAddr> {
             let unknown = addresses.iter().filter(|address| !known.contains(address));

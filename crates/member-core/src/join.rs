@@ -13,7 +13,7 @@ use crate::member::Member;
 use crate::options::{JOIN_FANOUT, JOIN_PAUSE_MAX, LEAVE_ACKS, LEAVE_TIMEOUT, MAX_JOIN_ADDRESSES};
 use crate::packet::{Body, Header};
 use crate::pending::{Joining, Leaving};
-use crate::record::State;
+use crate::record::Liveness;
 
 /// How many neighbours of the joiner, and how many other members, a JOINREPLY should name. The rest follows
 /// when the views are compared.
@@ -56,7 +56,7 @@ impl Member {
         let others = self.others_alive().filter(|id| !targets.contains(id));
         let others: Vec<NodeId> = others.collect();
         targets.extend(self.random.pick(&others, LEAVE_OTHERS));
-        self.me.state = State::Left;
+        self.me.state = Liveness::Left;
         self.publish_myself(now, self.me.incarnation);
         self.leaving = Some(Leaving {
             targets,
@@ -146,7 +146,7 @@ impl Member {
     /// are members that this one has known.
     fn join_addresses(&mut self) -> Vec<SocketAddr> {
         let mut once_known = self.last_known.clone();
-        let not_left = self.map.in_state(|state| state != State::Left);
+        let not_left = self.map.in_state(|state| state != Liveness::Left);
         once_known.extend(not_left.map(|record| record.metadata.address));
         once_known.sort();
         once_known.dedup();

@@ -84,7 +84,7 @@ pub use options::{
 pub use packet::{
     BUCKETS, Body, Buckets, DecodeError, Header, MAX_PACKET_BYTES, NONCE_BYTES, Origin, Packet,
 };
-pub use record::{MAX_ACCUSERS, MAX_NAME_BYTES, Metadata, Record, State, Update};
+pub use record::{Liveness, MAX_ACCUSERS, MAX_NAME_BYTES, Metadata, Record, Update};
 pub use ring::Finger;
 pub use seal::Seal;
 pub use view::{View, ViewedMember, ViewedSuspicion};

@@ -7,7 +7,7 @@ use std::time::Duration;
 use crate::identity::{ClusterId, Incarnation, MAX_EPOCH_LEAP, NodeId, Pid, mix};
 use crate::options::{FORGET_TIMEOUT, MAX_MEMBERS, MAX_TOMBSTONES};
 use crate::packet::{BUCKETS, Buckets, write_record};
-use crate::record::{Record, State};
+use crate::record::{Liveness, Record};
 use crate::ring::Ring;
 
 /// One member as this map holds it.
@@ -46,7 +46,7 @@ pub(crate) enum Merged {
     /// The record replaces one that is smaller.
     Changed {
         /// What was held before.
-        before: State,
+        before: Liveness,
     },
     /// The same record is there already.
     Same,
@@ -108,7 +108,7 @@ impl MemberMap {
     }
 
     /// The records of the members whose state `is` of interest.
-    pub(crate) fn in_state(&self, is: impl Fn(State) -> bool) -> impl Iterator<Item = &Record> {
+    pub(crate) fn in_state(&self, is: impl Fn(Liveness) -> bool) -> impl Iterator<Item = &Record> {
         let records = self.iter().map(|entry| &entry.record);
         records.filter(move |record| is(record.state))
     }
@@ -195,7 +195,7 @@ impl MemberMap {
         if let Some(old) = old {
             entry.corrected_at = old.corrected_at;
             // An accusation is no sign of life.
-            if entry.record.state != State::Alive {
+            if entry.record.state != Liveness::Alive {
                 entry.heard_at = old.heard_at;
             }
             // Times from an earlier start of that member do not count.
@@ -473,7 +473,7 @@ mod tests {
         }
     }
 
-    fn member_of(model: &Record, id: usize, state: State) -> Record {
+    fn member_of(model: &Record, id: usize, state: Liveness) -> Record {
         Record {
             node_id: NodeId(id as u128),
             state,
@@ -490,16 +490,16 @@ mod tests {
         for (id, died_at) in [(0, 0), (1, 20), (2, 21)] {
             let died_at = Duration::from_secs(died_at);
             map.retire(died_at);
-            map.merge(&member_of(&model, id, State::Alive), died_at, CLEANUP);
-            map.merge(&member_of(&model, id, State::Dead), died_at, CLEANUP);
+            map.merge(&member_of(&model, id, Liveness::Alive), died_at, CLEANUP);
+            map.merge(&member_of(&model, id, Liveness::Dead), died_at, CLEANUP);
         }
         let now = Duration::from_secs(22);
         assert!(map.get(NodeId(0)).unwrap().hidden && !map.get(NodeId(1)).unwrap().hidden);
         for id in 3..MAX_MEMBERS {
-            map.merge(&member_of(&model, id, State::Alive), now, CLEANUP);
+            map.merge(&member_of(&model, id, Liveness::Alive), now, CLEANUP);
         }
         for id in [0, 1, 2] {
-            let newcomer = member_of(&model, MAX_MEMBERS + id, State::Alive);
+            let newcomer = member_of(&model, MAX_MEMBERS + id, Liveness::Alive);
             let gone = NodeId(id as u128);
             let merged = map.merge(&newcomer, now, CLEANUP);
             assert_eq!(
@@ -510,7 +510,7 @@ mod tests {
             );
             assert!(map.get(gone).is_none() && map.tombstone(gone).is_some());
         }
-        let one_too_many = member_of(&model, MAX_MEMBERS + 3, State::Alive);
+        let one_too_many = member_of(&model, MAX_MEMBERS + 3, Liveness::Alive);
         assert_eq!(map.merge(&one_too_many, now, CLEANUP), Merged::Full);
         assert_eq!(map.iter().count(), MAX_MEMBERS);
     }

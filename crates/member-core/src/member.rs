@@ -10,7 +10,7 @@ use crate::map::{MemberMap, Merged, Retired};
 use crate::options::{MAX_JOIN_ADDRESSES, Options};
 use crate::packet::{DecodeError, Packet};
 use crate::pending::{Duplicate, Joining, Leaving, Probe, Suspicion};
-use crate::record::{MAX_ACCUSERS, Metadata, Record, State, Update, usable_name};
+use crate::record::{Liveness, MAX_ACCUSERS, Metadata, Record, Update, usable_name};
 use crate::update_queue::UpdateQueue;
 
 /// What a member knows about itself when it starts.
@@ -95,7 +95,7 @@ impl Member {
         let me = Record {
             node_id: identity.node_id,
             incarnation: Incarnation::first_of(identity.boot_epoch),
-            state: State::Alive,
+            state: Liveness::Alive,
             metadata: Metadata {
                 boot_nonce: identity.boot_nonce,
                 address: identity.address,
@@ -315,7 +315,7 @@ impl Member {
                 let is_sender = node_id == via && record.state.is_live();
                 return is_sender.then_some(Record {
                     incarnation: known,
-                    state: State::Dead,
+                    state: Liveness::Dead,
                     ..record
                 });
             }
@@ -336,19 +336,19 @@ impl Member {
         now: Duration,
         via: NodeId,
         record: Record,
-        before: Option<State>,
+        before: Option<Liveness>,
         mut accusers: BTreeSet<NodeId>,
     ) {
         let node_id = record.node_id;
-        if record.state != State::Suspect {
+        if record.state != Liveness::Suspect {
             self.probes.remove(&node_id);
         }
         self.suspicions.remove(&node_id);
         match (record.state, before) {
-            (State::Alive, None) => self.event(Event::Learned(record)),
-            (State::Alive, Some(State::Alive)) => self.event(Event::Changed(record)),
-            (State::Alive, Some(_)) => self.event(Event::Revived(record)),
-            (State::Suspect, _) => {
+            (Liveness::Alive, None) => self.event(Event::Learned(record)),
+            (Liveness::Alive, Some(Liveness::Alive)) => self.event(Event::Changed(record)),
+            (Liveness::Alive, Some(_)) => self.event(Event::Revived(record)),
+            (Liveness::Suspect, _) => {
                 if accusers.is_empty() {
                     accusers.insert(via);
                 }
@@ -358,12 +358,12 @@ impl Member {
                 self.suspicions.insert(node_id, suspicion);
                 self.event(Event::Suspected { record, accuser });
             }
-            (State::Dead | State::Left, None) => {}
-            (State::Dead, Some(_)) => {
+            (Liveness::Dead | Liveness::Left, None) => {}
+            (Liveness::Dead, Some(_)) => {
                 self.counters.failures += 1;
                 self.event(Event::Failure(record));
             }
-            (State::Left, Some(_)) => self.event(Event::Leave(record)),
+            (Liveness::Left, Some(_)) => self.event(Event::Leave(record)),
         }
         self.spread(now, node_id);
         self.refresh_watched(now);
@@ -416,7 +416,7 @@ impl Member {
             match retired {
                 Retired::Hidden(record) => self.event(Event::FailureClean(record)),
                 Retired::Forgotten(record) => {
-                    if record.state == State::Dead {
+                    if record.state == Liveness::Dead {
                         self.remember_address(record.metadata.address);
                     }
                     self.on_forgotten(record.node_id);
@@ -538,7 +538,7 @@ mod tests {
                 prop_assert!(member.me.incarnation >= before, "our incarnation never falls");
                 let leap = member.me.incarnation.epochs_above(before);
                 prop_assert!(leap <= MAX_EPOCH_LEAP, "we are led {} epochs up", leap);
-                prop_assert_eq!(member.me.state, State::Alive, "only we let ourselves leave");
+                prop_assert_eq!(member.me.state, Liveness::Alive, "only we let ourselves leave");
                 now += Duration::from_millis(wait_ms);
                 for _ in 0..20 {
                     if member.next_deadline() > now {
@@ -569,7 +569,7 @@ mod tests {
             let mut member = member(None);
             let now = Duration::from_secs(1);
             for mut record in records {
-                record.state = State::Alive;
+                record.state = Liveness::Alive;
                 record.metadata.name = "x".repeat(crate::MAX_NAME_BYTES);
                 member.learn(now, NodeId(1), Update { record, accusers: BTreeSet::new() });
             }
@@ -599,7 +599,7 @@ mod tests {
     fn who_is_forgotten_for_want_of_room_is_told_of_no_more() {
         let mut member = member(None);
         let now = Duration::from_secs(1);
-        let learn = |member: &mut Member, id: usize, state: State| {
+        let learn = |member: &mut Member, id: usize, state: Liveness| {
             let mut record = member.me.clone();
             record.node_id = NodeId(1000 + id as u128);
             record.state = state;
@@ -607,13 +607,13 @@ mod tests {
             member.learn(now, NodeId(1), Update { record, accusers });
         };
         for id in 0..crate::MAX_MEMBERS - 1 {
-            learn(&mut member, id, State::Alive);
+            learn(&mut member, id, Liveness::Alive);
         }
         let gone = NodeId(1000);
-        learn(&mut member, 0, State::Dead);
+        learn(&mut member, 0, Liveness::Dead);
         assert!(member.queue.iter().any(|queued| queued == gone));
         let version = member.view_version();
-        learn(&mut member, crate::MAX_MEMBERS, State::Alive);
+        learn(&mut member, crate::MAX_MEMBERS, Liveness::Alive);
         assert!(member.view_version() > version);
         assert!(member.map.get(gone).is_none());
         assert!(member.queue.iter().all(|queued| queued != gone));

@@ -29,7 +29,7 @@ use bytes::{Buf, BufMut, TryGetError};
 
 use crate::identity::{ClusterId, Incarnation, NodeId};
 use crate::record::{
-    MAX_ACCUSERS, MAX_NAME_BYTES, Metadata, Record, State, Update, is_usable_address,
+    Liveness, MAX_ACCUSERS, MAX_NAME_BYTES, Metadata, Record, Update, is_usable_address,
 };
 
 /// Largest payload of a datagram: below one MTU everywhere, so that nothing is fragmented.
@@ -264,7 +264,7 @@ impl PacketWriter {
     pub(crate) fn push(&mut self, record: &Record, accusers: &BTreeSet<NodeId>) -> bool {
         let length_before = self.bytes.len();
         write_record(&mut self.bytes, record);
-        if record.state == State::Suspect {
+        if record.state == Liveness::Suspect {
             let accusers = accusers.iter().take(MAX_ACCUSERS);
             self.bytes.push(accusers.len() as u8);
             for accuser in accusers {
@@ -477,10 +477,10 @@ impl Reader<'_> {
         let node_id = NodeId(self.bytes.try_get_u128()?);
         let incarnation = self.incarnation()?;
         let state = match self.bytes.try_get_u8()? {
-            0 => State::Alive,
-            1 => State::Suspect,
-            2 => State::Dead,
-            3 => State::Left,
+            0 => Liveness::Alive,
+            1 => Liveness::Suspect,
+            2 => Liveness::Dead,
+            3 => Liveness::Left,
             _ => return Err(DecodeError::Impossible("state of a member")),
         };
         let flags = self.bytes.try_get_u8()?;
@@ -513,7 +513,7 @@ impl Reader<'_> {
     fn update(&mut self) -> Result<Update, DecodeError> {
         let record = self.record()?;
         let mut accusers = BTreeSet::new();
-        if record.state == State::Suspect {
+        if record.state == Liveness::Suspect {
             let count = usize::from(self.bytes.try_get_u8()?);
             if count > MAX_ACCUSERS {
                 return Err(DecodeError::Impossible("number of accusers"));
@@ -620,8 +620,12 @@ pub(crate) mod testing {
     }
 
     pub(crate) fn record() -> impl Strategy<Value = Record> {
-        let state =
-            prop::sample::select(vec![State::Alive, State::Suspect, State::Dead, State::Left]);
+        let state = prop::sample::select(vec![
+            Liveness::Alive,
+            Liveness::Suspect,
+            Liveness::Dead,
+            Liveness::Left,
+        ]);
         (any::<u128>(), incarnation(), state, metadata()).prop_map(
             |(node_id, incarnation, state, metadata)| Record {
                 node_id: NodeId(node_id),
@@ -636,7 +640,7 @@ pub(crate) mod testing {
         let accusers =
             prop::collection::btree_set(any::<u128>().prop_map(NodeId), 0..=MAX_ACCUSERS);
         (record(), accusers).prop_map(|(record, accusers)| Update {
-            accusers: if record.state == State::Suspect {
+            accusers: if record.state == Liveness::Suspect {
                 accusers
             } else {
                 BTreeSet::new()

@@ -7,7 +7,7 @@ use crate::event::Event;
 use crate::identity::{ClusterId, MAX_EPOCH_LEAP};
 use crate::member::Member;
 use crate::packet::{Body, Header, Packet};
-use crate::record::{State, Update};
+use crate::record::{Liveness, Update};
 
 impl Member {
     /// Handles one gossip packet. First come the packets that get a special treatment: those for another node, with our
@@ -79,7 +79,7 @@ impl Member {
                 && header.incarnation.epochs_above(held.incarnation) <= MAX_EPOCH_LEAP
         });
         if has_moved {
-            self.declare(now, header.sender, State::Left);
+            self.declare(now, header.sender, Liveness::Left);
         }
         if matches!(packet.body, Body::Ping { .. } | Body::Heartbeat { .. }) {
             self.emit_packet(from, self.delta_for(header));

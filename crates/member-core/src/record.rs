@@ -14,7 +14,7 @@ pub const MAX_ACCUSERS: usize = 4;
 /// The state of a member, as others see it. Within one incarnation a state that is later in this list replaces an
 /// earlier one. The numbers are those in packets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum State {
+pub enum Liveness {
     /// It answers, or nobody has noticed that it does not.
     Alive = 0,
     /// It does not answer a watcher, and can still refute that.
@@ -25,7 +25,7 @@ pub enum State {
     Left = 3,
 }
 
-impl State {
+impl Liveness {
     /// Alive or suspect: still on the ring.
     pub fn is_live(self) -> bool {
         matches!(self, Self::Alive | Self::Suspect)
@@ -61,7 +61,7 @@ pub struct Record {
     /// Only the node itself raises it.
     pub incarnation: Incarnation,
     /// Its state, as others see it.
-    pub state: State,
+    pub state: Liveness,
     /// What the node says about itself.
     pub metadata: Metadata,
 }
@@ -87,7 +87,7 @@ impl Record {
 pub struct Update {
     /// The record itself.
     pub record: Record,
-    /// At most [`MAX_ACCUSERS`]; only with [`State::Suspect`].
+    /// At most [`MAX_ACCUSERS`]; only with [`Liveness::Suspect`].
     pub accusers: BTreeSet<NodeId>,
 }
 

@@ -8,7 +8,7 @@ use crate::event::{Event, Output};
 use crate::identity::{ClusterId, NodeId};
 use crate::member::Member;
 use crate::packet::{Body, Header, PacketWriter};
-use crate::record::{Record, State};
+use crate::record::{Liveness, Record};
 use crate::update_queue::UpdateQueue;
 
 impl Member {
@@ -84,7 +84,7 @@ impl Member {
         let mut sent = Vec::new();
         for record in self.queue.iter().filter_map(for_target) {
             // The target knows that it is alive.
-            let needless = record.node_id == target && record.state == State::Alive;
+            let needless = record.node_id == target && record.state == Liveness::Alive;
             if needless || written.contains(&record.node_id) {
                 continue;
             }
@@ -162,7 +162,7 @@ impl Member {
         // record, so they cannot tell the sender.
         let accused = self.map.record(sender).filter(|held| {
             let is_wrong =
-                held.state != State::Alive || held.metadata.cluster_id != header.cluster_id;
+                held.state != Liveness::Alive || held.metadata.cluster_id != header.cluster_id;
             is_wrong && held.incarnation >= header.incarnation
         });
         if let Some(accused) = accused.cloned()

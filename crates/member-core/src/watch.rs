@@ -14,7 +14,7 @@ use crate::member::Member;
 use crate::options::{INDIRECT_PROBES, WATCHERS_PER_SIDE};
 use crate::packet::{Body, Origin};
 use crate::pending::{Probe, Suspicion};
-use crate::record::{State, Update};
+use crate::record::{Liveness, Update};
 
 /// Steps of a probe; after the last one comes the verdict.
 const PROBE_STEPS: u32 = 3;
@@ -67,7 +67,7 @@ impl Member {
 
     pub(crate) fn is_alive(&self, node_id: NodeId) -> bool {
         let entry = self.map.get(node_id);
-        entry.is_some_and(|entry| entry.record.state == State::Alive)
+        entry.is_some_and(|entry| entry.record.state == Liveness::Alive)
     }
 
     /// Chooses the members with which this one exchanges heartbeats: on each side of the ring the nearest two that are
@@ -152,7 +152,7 @@ impl Member {
     /// When this member will probe a neighbour, if it hears nothing from it until then.
     fn patience_ends(&self, node_id: NodeId, since: Duration) -> Option<Duration> {
         let entry = self.map.get(node_id)?;
-        if entry.record.state != State::Alive || self.probes.contains_key(&node_id) {
+        if entry.record.state != Liveness::Alive || self.probes.contains_key(&node_id) {
             return None;
         }
         let silent = entry.heard_at.max(since) + self.options.silence();
@@ -238,16 +238,16 @@ impl Member {
             .is_some_and(|it| it.state.is_live());
         if is_live && now >= self.may_accuse_from {
             self.counters.accusations += 1;
-            self.declare(now, node_id, State::Suspect);
+            self.declare(now, node_id, Liveness::Suspect);
         }
     }
 
     /// This member itself has found that another one is in this state.
-    pub(crate) fn declare(&mut self, now: Duration, node_id: NodeId, state: State) {
+    pub(crate) fn declare(&mut self, now: Duration, node_id: NodeId, state: Liveness) {
         if let Some(mut record) = self.map.record(node_id).cloned() {
             record.state = state;
             let me = self.me.node_id;
-            let accusers = BTreeSet::from_iter((state == State::Suspect).then_some(me));
+            let accusers = BTreeSet::from_iter((state == Liveness::Suspect).then_some(me));
             self.learn(now, me, Update { record, accusers });
         }
     }
@@ -268,7 +268,7 @@ impl Member {
             self.version += 1;
             return;
         }
-        self.declare(now, node_id, State::Dead);
+        self.declare(now, node_id, Liveness::Dead);
     }
 
     /// The member `via` has told us news of `node_id`. Does nothing unless that one is now suspect or dead. A suspect
@@ -279,13 +279,13 @@ impl Member {
             return;
         };
         let state = entry.record.state;
-        if state == State::Alive || state == State::Left || via == node_id {
+        if state == Liveness::Alive || state == Liveness::Left || via == node_id {
             return;
         }
         let was_watched = self.watched.contains_key(&node_id);
         let suspicion = self.suspicions.get(&node_id);
         let accused_by_me = suspicion.is_some_and(|it| it.accusers.contains(&self.me.node_id));
-        if state == State::Suspect && was_watched && !accused_by_me {
+        if state == Liveness::Suspect && was_watched && !accused_by_me {
             self.begin_probe(now, node_id);
         } else {
             self.send_to_member(node_id, &Self::ping(now));

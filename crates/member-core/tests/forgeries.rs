@@ -6,7 +6,7 @@ mod bench;
 mod world;
 
 use bench::{Bench, ME, MINUTE, MY_EPOCH, MY_NONCE, Peer, SECOND, address, incarnation};
-use member_core::{Body, ClusterId, Event, MAX_BOOT_EPOCH, MAX_EPOCH_LEAP, Record, State};
+use member_core::{Body, ClusterId, Event, Liveness, MAX_BOOT_EPOCH, MAX_EPOCH_LEAP, Record};
 use world::World;
 
 fn raised_to(bench: &Bench) -> Vec<u32> {
@@ -18,7 +18,7 @@ fn raised_to(bench: &Bench) -> Vec<u32> {
 }
 
 /// What a stranger can say of the member on the bench: its id, nonce and address are in the gossip.
-fn forged(bench: &Bench, state: State, nonce: u64, boot_epoch: u32, refutations: u32) -> Record {
+fn forged(bench: &Bench, state: Liveness, nonce: u64, boot_epoch: u32, refutations: u32) -> Record {
     let mut record = bench.member.me().clone();
     record.state = state;
     record.metadata.boot_nonce = nonce;
@@ -30,7 +30,12 @@ fn forged(bench: &Bench, state: State, nonce: u64, boot_epoch: u32, refutations:
 fn no_claim_far_above_is_believed_of_ourselves() {
     let stranger = Peer::new(9);
     for nonce in [MY_NONCE, 666] {
-        for state in [State::Alive, State::Suspect, State::Dead, State::Left] {
+        for state in [
+            Liveness::Alive,
+            Liveness::Suspect,
+            Liveness::Dead,
+            Liveness::Left,
+        ] {
             for epoch in [
                 MAX_BOOT_EPOCH,
                 MAX_BOOT_EPOCH - 1,
@@ -65,7 +70,7 @@ fn no_packet_in_our_own_name_from_far_above_is_believed() {
     ] {
         let mut bench = Bench::new();
         let mut twin = Peer::new(9);
-        twin.record = forged(&bench, State::Alive, 666, MAX_BOOT_EPOCH, 0);
+        twin.record = forged(&bench, Liveness::Alive, 666, MAX_BOOT_EPOCH, 0);
         twin.record.metadata.address = address(9);
         bench.give(&twin, body, std::slice::from_ref(&twin.record));
         assert!(!bench.member.view(bench.now).superseded);
@@ -79,7 +84,7 @@ fn no_packet_in_our_own_name_from_far_above_is_believed() {
 fn what_an_earlier_start_has_asked_others_raises_no_alarm_when_it_comes_back() {
     let mut bench = Bench::new();
     let mut before = Peer::new(9);
-    before.record = forged(&bench, State::Alive, 666, MY_EPOCH - 1, 0);
+    before.record = forged(&bench, Liveness::Alive, 666, MY_EPOCH - 1, 0);
     let body = Body::Ping {
         stamp: 1,
         origin: None,
@@ -97,7 +102,7 @@ fn what_an_earlier_start_has_asked_others_raises_no_alarm_when_it_comes_back() {
 fn an_answer_to_what_was_never_asked_silences_nobody() {
     let mut bench = Bench::new();
     let mut twin = Peer::new(9);
-    twin.record = forged(&bench, State::Alive, 666, MY_EPOCH + 1, 0);
+    twin.record = forged(&bench, Liveness::Alive, 666, MY_EPOCH + 1, 0);
     twin.record.metadata.address = address(9);
     // Its stamps are of the right size, but none of them was sent.
     for echo in [1, bench.now.as_micros() as u64] {
@@ -114,7 +119,7 @@ fn an_answer_to_what_was_never_asked_silences_nobody() {
 fn a_second_process_that_answers_the_question_still_silences_the_earlier_boot() {
     let mut bench = Bench::new();
     let mut twin = Peer::new(9);
-    twin.record = forged(&bench, State::Alive, 666, MY_EPOCH + 1, 0);
+    twin.record = forged(&bench, Liveness::Alive, 666, MY_EPOCH + 1, 0);
     twin.record.metadata.address = address(9);
     bench.give(&twin, Body::Delta, std::slice::from_ref(&twin.record));
     bench.run_with(10 * SECOND, std::slice::from_ref(&twin));
@@ -147,7 +152,7 @@ fn a_claim_that_can_be_true_is_exceeded_and_leaves_room_above() {
         // The last step is as high as the others would follow at once.
         for claimed in [highest - 1, highest] {
             let mut bench = Bench::new();
-            let record = forged(&bench, State::Dead, nonce, claimed, 7);
+            let record = forged(&bench, Liveness::Dead, nonce, claimed, 7);
             bench.give(&stranger, Body::Delta, std::slice::from_ref(&record));
             bench.run(5 * SECOND);
             assert_eq!(raised_to(&bench), [highest], "{claimed} of nonce {nonce}");
@@ -160,7 +165,13 @@ fn a_claim_that_can_be_true_is_exceeded_and_leaves_room_above() {
     }
     // At the end of all epochs nothing is believed that would leave no room for starts.
     let mut bench = Bench::with(MAX_BOOT_EPOCH - MAX_EPOCH_LEAP - 2, None);
-    let record = forged(&bench, State::Dead, 666, MAX_BOOT_EPOCH - MAX_EPOCH_LEAP, 0);
+    let record = forged(
+        &bench,
+        Liveness::Dead,
+        666,
+        MAX_BOOT_EPOCH - MAX_EPOCH_LEAP,
+        0,
+    );
     bench.give(&stranger, Body::Delta, &[record]);
     bench.run(5 * SECOND);
     assert_eq!(raised_to(&bench), [0; 0]);
@@ -172,7 +183,7 @@ fn used_up_refutations_cost_one_epoch_in_the_time_of_a_challenge() {
     let mut bench = Bench::new();
     for _ in 0..50 {
         let epoch = bench.member.me().incarnation.boot_epoch();
-        let record = forged(&bench, State::Dead, MY_NONCE, epoch, u32::MAX);
+        let record = forged(&bench, Liveness::Dead, MY_NONCE, epoch, u32::MAX);
         bench.give(&stranger, Body::Delta, &[record]);
         bench.run(SECOND / 10);
     }
@@ -192,7 +203,7 @@ fn an_answer_costs_no_epoch_before_the_time_of_a_challenge_either() {
         let mut twin = Peer::new(9);
         let epoch = bench.member.me().incarnation.boot_epoch();
         // The lower claim, so that it cannot silence us, but as high as one of this epoch can be.
-        twin.record = forged(&bench, State::Alive, 1, epoch, u32::MAX);
+        twin.record = forged(&bench, Liveness::Alive, 1, epoch, u32::MAX);
         twin.record.metadata.address = address(9);
         let stranger = Peer::new(8);
         bench.give(&stranger, Body::Delta, std::slice::from_ref(&twin.record));
@@ -207,7 +218,12 @@ fn an_answer_costs_no_epoch_before_the_time_of_a_challenge_either() {
 fn no_claim_far_above_is_believed_of_another_member() {
     let (peer, stranger) = (Peer::new(1), Peer::new(9));
     let peers = [peer.clone(), Peer::new(2)];
-    for state in [State::Alive, State::Suspect, State::Dead, State::Left] {
+    for state in [
+        Liveness::Alive,
+        Liveness::Suspect,
+        Liveness::Dead,
+        Liveness::Left,
+    ] {
         let mut bench = Bench::knowing(None, &peers);
         let mut record = peer.record.clone();
         record.state = state;
@@ -219,7 +235,7 @@ fn no_claim_far_above_is_believed_of_another_member() {
         assert_eq!(bench.member.counters().refused_leaps, 1);
         // It is heard, and its restarts are followed as before.
         bench.run_with(10 * SECOND, &peers);
-        assert_eq!(bench.state(peer.id()), Some(State::Alive));
+        assert_eq!(bench.state(peer.id()), Some(Liveness::Alive));
         let mut restarted = peer.clone();
         restarted.record.incarnation = incarnation(1 + MAX_EPOCH_LEAP, 0);
         restarted.record.metadata.boot_nonce = 2001;
@@ -247,14 +263,14 @@ fn no_claim_far_above_an_tombstone_is_believed() {
     assert_eq!(bench.state(peer.id()), None);
     record.incarnation = incarnation(1 + MAX_EPOCH_LEAP, 0);
     bench.give(&stranger, Body::Delta, std::slice::from_ref(&record));
-    assert_eq!(bench.state(peer.id()), Some(State::Alive));
+    assert_eq!(bench.state(peer.id()), Some(Liveness::Alive));
 }
 
 #[test]
 fn at_the_very_end_of_all_incarnations_everything_sent_can_still_be_read() {
     let mut bench = Bench::with(MAX_BOOT_EPOCH, None);
     let stranger = Peer::new(9);
-    let record = forged(&bench, State::Dead, MY_NONCE, MAX_BOOT_EPOCH, u32::MAX);
+    let record = forged(&bench, Liveness::Dead, MY_NONCE, MAX_BOOT_EPOCH, u32::MAX);
     bench.give(&stranger, Body::Delta, &[stranger.record.clone(), record]);
     for port in 1..5 {
         bench.member.announce(bench.now, port, None);
@@ -267,7 +283,7 @@ fn at_the_very_end_of_all_incarnations_everything_sent_can_still_be_read() {
 /// A forged packet to one process: it says that `subject` is dead since this incarnation.
 fn accuse(world: &mut World, told: usize, subject: usize, nonce: Option<u64>, claimed: (u32, u32)) {
     let mut record = world.member(subject).me().clone();
-    record.state = State::Dead;
+    record.state = Liveness::Dead;
     record.incarnation = incarnation(claimed.0, claimed.1);
     record.metadata.boot_nonce = nonce.unwrap_or(record.metadata.boot_nonce);
     let mut packet = Peer::new(9).packet(Body::Delta, &[record]);
@@ -351,7 +367,7 @@ fn a_member_that_is_forged_to_have_gone_to_another_cluster_comes_back() {
             let mut packet = liar.packet(Body::Delta, &[]);
             packet.header.target = None;
             world.inject(0, &packet);
-            let is_left = world.state(0, 2) == Some(State::Left);
+            let is_left = world.state(0, 2) == Some(Liveness::Left);
             assert_eq!(is_left, left, "seed {seed}, epoch {epoch}");
             assert!(
                 world.run_until_settled(10 * SECOND).is_some(),

@@ -6,7 +6,7 @@ mod bench;
 mod world;
 
 use bench::{Bench, MINUTE, MS, Peer, SECOND};
-use member_core::{Body, ClusterId, Event, State};
+use member_core::{Body, ClusterId, Event, Liveness};
 use world::World;
 
 fn deltas(bench: &Bench) -> usize {
@@ -22,7 +22,7 @@ fn what_nobody_else_has_to_hear_is_not_gossiped() {
     let mut bench = Bench::new();
     bench.give(&peer, Body::Delta, std::slice::from_ref(&peer.record));
     bench.run_with(5 * SECOND, std::slice::from_ref(&peer));
-    assert_eq!(bench.state(peer.id()), Some(State::Alive));
+    assert_eq!(bench.state(peer.id()), Some(Liveness::Alive));
     bench.forget();
     bench.run_with(MINUTE, std::slice::from_ref(&peer));
     assert_eq!(deltas(&bench), 0);
@@ -35,7 +35,7 @@ fn what_nobody_else_has_to_hear_is_not_gossiped() {
     // Nobody is left to be told that the last other one is dead.
     let mut bench = Bench::knowing(None, std::slice::from_ref(&peer));
     bench.run(10 * SECOND);
-    assert_eq!(bench.state(peer.id()), Some(State::Dead));
+    assert_eq!(bench.state(peer.id()), Some(Liveness::Dead));
     bench.forget();
     bench.run(SECOND);
     assert_eq!(deltas(&bench), 0);
@@ -156,7 +156,7 @@ fn a_member_that_binds_to_another_cluster_has_left_and_is_not_dead() {
             assert!((1..count).all(|n| world.alive_in_view(n) == count));
             world.announce(0, Some(0xB));
             assert_eq!(world.alive_in_view(0), 1);
-            let gone = |w: &World| (1..count).all(|n| w.state(n, 0) == Some(State::Left));
+            let gone = |w: &World| (1..count).all(|n| w.state(n, 0) == Some(Liveness::Left));
             let time = world.run_until(10 * SECOND, gone);
             assert!(time.is_some(), "seed {seed}, {count} members");
             world.run(MINUTE);
@@ -184,7 +184,7 @@ fn old_news_does_not_bring_back_a_member_of_another_cluster() {
     other.record.metadata.cluster_id = Some(ClusterId(0xB));
     other.record.incarnation = bench::incarnation(1, 1);
     let mut bench = Bench::knowing(None, std::slice::from_ref(&other));
-    assert_eq!(bench.state(other.id()), Some(State::Alive));
+    assert_eq!(bench.state(other.id()), Some(Liveness::Alive));
     bench.member.announce(bench.now, 6004, Some(ClusterId(0xA)));
     bench.collect();
     assert_eq!(bench.state(other.id()), None);
@@ -195,7 +195,7 @@ fn old_news_does_not_bring_back_a_member_of_another_cluster() {
     let mut anew = unbound;
     anew.incarnation = bench::incarnation(2, 0);
     bench.give(&bound, Body::Delta, std::slice::from_ref(&anew));
-    assert_eq!(bench.state(other.id()), Some(State::Alive));
+    assert_eq!(bench.state(other.id()), Some(Liveness::Alive));
 }
 
 #[test]
@@ -204,7 +204,7 @@ fn at_binding_nothing_is_kept_of_members_of_other_clusters() {
     let peers = [other.clone(), unbound.clone()];
     let mut bench = Bench::knowing(None, &peers);
     let mut suspect = other.record.clone();
-    suspect.state = State::Suspect;
+    suspect.state = Liveness::Suspect;
     bench.give(&unbound, Body::Delta, &[suspect]);
     assert_eq!(bench.member.view(bench.now).suspicions.len(), 1);
     bench.member.announce(bench.now, 6004, Some(ClusterId(0xA)));

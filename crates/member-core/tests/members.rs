@@ -6,13 +6,13 @@ mod world;
 
 use std::time::Duration;
 
-use member_core::{Event, FORGET_TIMEOUT, State};
+use member_core::{Event, FORGET_TIMEOUT, Liveness};
 use world::{HOUR, MINUTE, MS, SECOND, World, address};
 
 const FAIL_TIMEOUT: Duration = Duration::from_secs(6);
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(12);
 
-fn all_show(world: &World, subject: usize, state: State) -> bool {
+fn all_show(world: &World, subject: usize, state: Liveness) -> bool {
     let observers = world.running().into_iter().filter(|n| *n != subject);
     observers
         .into_iter()
@@ -119,7 +119,7 @@ fn a_crash_is_found_everywhere_within_the_fail_timeout() {
             world.run(phase);
             let victim = world.dice.below(count as u64) as usize;
             world.crash(victim);
-            let time = world.run_until(20 * SECOND, |w| all_show(w, victim, State::Dead));
+            let time = world.run_until(20 * SECOND, |w| all_show(w, victim, Liveness::Dead));
             assert!(
                 time.is_some_and(|time| time <= FAIL_TIMEOUT),
                 "{count} members, seed {seed}: {time:?}"
@@ -141,7 +141,7 @@ fn a_crash_is_found_when_every_tenth_packet_is_lost() {
         world.loss_permille = 100;
         world.run(5 * SECOND);
         world.crash(2);
-        let time = world.run_until(20 * SECOND, |w| all_show(w, 2, State::Dead));
+        let time = world.run_until(20 * SECOND, |w| all_show(w, 2, Liveness::Dead));
         assert!(
             time.is_some_and(|time| time <= FAIL_TIMEOUT + SECOND),
             "seed {seed}: {time:?}"
@@ -158,7 +158,7 @@ fn members_that_crash_together_are_found_together() {
             world.crash(*victim);
         }
         let time = world.run_until(30 * SECOND, |w| {
-            victims.iter().all(|n| all_show(w, *n, State::Dead))
+            victims.iter().all(|n| all_show(w, *n, Liveness::Dead))
         });
         assert!(
             time.is_some_and(|time| time <= 3 * FAIL_TIMEOUT),
@@ -217,7 +217,7 @@ fn a_member_that_hears_nothing_is_found_though_it_speaks() {
         let time = world.run_until(60 * SECOND, |w| {
             [0, 1, 2, 4]
                 .iter()
-                .all(|n| w.state(*n, 3) == Some(State::Dead))
+                .all(|n| w.state(*n, 3) == Some(Liveness::Dead))
         });
         assert!(
             time.is_some_and(|time| time <= 2 * FAIL_TIMEOUT),
@@ -308,7 +308,7 @@ fn a_forgotten_member_comes_back_only_by_itself() {
 fn a_dead_member_is_shown_until_the_cleanup_timeout() {
     let mut world = World::settled(3, 3);
     world.crash(2);
-    let dead = world.run_until(10 * SECOND, |w| w.state(0, 2) == Some(State::Dead));
+    let dead = world.run_until(10 * SECOND, |w| w.state(0, 2) == Some(Liveness::Dead));
     assert!(dead.is_some());
     let shown = world
         .run_until(MINUTE, |w| w.state(0, 2).is_none())
@@ -413,7 +413,7 @@ fn a_member_that_lost_its_network_for_long_comes_back_at_another_address() {
         let mut world = World::settled(seed, 4);
         world.partition(&[3], &[0, 1, 2]);
         world.run(MINUTE);
-        assert!(all_show(&world, 3, State::Dead) || world.state(0, 3).is_none());
+        assert!(all_show(&world, 3, Liveness::Dead) || world.state(0, 3).is_none());
         world.heal();
         world.move_to(3, address(103));
         let time = world.run_until(10 * SECOND, |world| world.is_known_where_it_is(3));
@@ -449,7 +449,7 @@ fn a_leave_is_acknowledged_and_is_no_death() {
             let mut world = World::settled(seed, 5);
             world.loss_permille = loss_permille;
             world.leave(1);
-            let time = world.run_until(5 * SECOND, |w| all_show(w, 1, State::Left));
+            let time = world.run_until(5 * SECOND, |w| all_show(w, 1, Liveness::Left));
             assert!(
                 time.is_some_and(|time| time <= 2 * SECOND),
                 "seed {seed}: {time:?}"

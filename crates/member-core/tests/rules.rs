@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use bench::{Bench, ME, MS, Peer, SECOND, incarnation};
 use member_core::{
-    BUCKETS, Body, Event, FORGET_TIMEOUT, LEAVE_TIMEOUT, NodeId, Origin, Record, State, Update,
+    BUCKETS, Body, Event, FORGET_TIMEOUT, LEAVE_TIMEOUT, Liveness, NodeId, Origin, Record, Update,
 };
 
 /// What a timer may be late by: the beat of something else that is due in between.
@@ -35,7 +35,7 @@ fn run_until(
     bench.now - begin
 }
 
-fn with_state(record: &Record, state: State) -> Record {
+fn with_state(record: &Record, state: Liveness) -> Record {
     Record {
         state,
         ..record.clone()
@@ -57,14 +57,14 @@ fn was_told(bench: &Bench, peer: &Peer, subject: &Peer) -> bool {
 
 #[test]
 fn an_accusation_is_answered_at_once_by_a_higher_incarnation() {
-    for state in [State::Suspect, State::Dead, State::Left] {
+    for state in [Liveness::Suspect, Liveness::Dead, Liveness::Left] {
         let peer = Peer::new(1);
         let mut bench = Bench::knowing(None, std::slice::from_ref(&peer));
         let accused = with_state(bench.member.me(), state);
         bench.give(&peer, Body::Delta, std::slice::from_ref(&accused));
         bench.run(MS);
         let me = bench.member.me().clone();
-        assert!(me.incarnation > accused.incarnation && me.state == State::Alive);
+        assert!(me.incarnation > accused.incarnation && me.state == Liveness::Alive);
         let answered = bench.sent_to(peer.address()).any(|packet| {
             let mut updates = packet.updates.iter();
             updates.any(|update| update.record == me)
@@ -81,23 +81,23 @@ fn whoever_answers_is_not_declared_dead_before_its_refutation_arrives() {
     let peers = [Peer::new(1), Peer::new(2), Peer::new(3)];
     let mut bench = Bench::knowing(None, &peers);
     let accusation = Update {
-        record: with_state(&peers[0].record, State::Suspect),
+        record: with_state(&peers[0].record, Liveness::Suspect),
         accusers: BTreeSet::from([peers[1].id(), peers[2].id()]),
     };
     let mut packet = peers[1].packet(Body::Delta, &[]);
     packet.updates.push(accusation);
     bench.give_packet(peers[1].address(), &packet);
-    assert_eq!(bench.state(peers[0].id()), Some(State::Suspect));
+    assert_eq!(bench.state(peers[0].id()), Some(Liveness::Suspect));
     bench.run_with(20 * SECOND, &peers);
-    assert_eq!(bench.state(peers[0].id()), Some(State::Suspect));
+    assert_eq!(bench.state(peers[0].id()), Some(Liveness::Suspect));
     bench.run_with(5 * SECOND, &peers[1..]);
-    assert_eq!(bench.state(peers[0].id()), Some(State::Dead));
+    assert_eq!(bench.state(peers[0].id()), Some(Liveness::Dead));
 }
 
 #[test]
 fn the_accused_is_told_whoever_accuses_it_and_with_whatever_it_hears() {
     let peers = [Peer::new(1), Peer::new(2)];
-    for state in [State::Suspect, State::Dead] {
+    for state in [Liveness::Suspect, Liveness::Dead] {
         let mut bench = Bench::knowing(None, &peers);
         let record = with_state(&peers[0].record, state);
         bench.give(&peers[1], Body::Delta, &[record]);
@@ -120,7 +120,7 @@ fn the_accused_is_told_whoever_accuses_it_and_with_whatever_it_hears() {
 fn whoever_tells_of_the_dead_as_living_is_told_better() {
     let peers = [Peer::new(1), Peer::new(2), Peer::new(3)];
     let mut bench = Bench::knowing(None, &peers);
-    let dead = with_state(&peers[0].record, State::Dead);
+    let dead = with_state(&peers[0].record, Liveness::Dead);
     bench.give(&peers[1], Body::Delta, std::slice::from_ref(&dead));
     bench.run(SECOND);
     bench.forget();
@@ -225,7 +225,7 @@ fn in_the_end_digests_bring_everything_though_each_answer_is_bounded() {
 fn who_is_hidden_is_not_told_by_digest() {
     let peers = [Peer::new(1), Peer::new(2)];
     let mut bench = Bench::knowing(None, &peers);
-    let dead = with_state(&peers[1].record, State::Dead);
+    let dead = with_state(&peers[1].record, Liveness::Dead);
     bench.give(&peers[0], Body::Delta, &[dead]);
     bench.run_with(15 * SECOND, &peers[..1]);
     assert_eq!(bench.state(peers[1].id()), None);
@@ -256,11 +256,11 @@ fn an_unbound_member_passes_nothing_from_one_cluster_to_another() {
         bench.give(peer, Body::Join { stamp: 1 }, &[]);
     }
     // Not when the news is that somebody is gone, and not in answer to who has it wrong either.
-    bench.give(&a, Body::Delta, &[with_state(&a.record, State::Suspect)]);
-    bench.give(&b, Body::Delta, &[with_state(&a.record, State::Alive)]);
+    bench.give(&a, Body::Delta, &[with_state(&a.record, Liveness::Suspect)]);
+    bench.give(&b, Body::Delta, &[with_state(&a.record, Liveness::Alive)]);
     bench.run_with(SECOND, &peers[1..]);
-    bench.give(&b, Body::Delta, &[with_state(&a.record, State::Dead)]);
-    bench.give(&b, Body::Delta, &[with_state(&a.record, State::Alive)]);
+    bench.give(&b, Body::Delta, &[with_state(&a.record, Liveness::Dead)]);
+    bench.give(&b, Body::Delta, &[with_state(&a.record, Liveness::Alive)]);
     bench.run_with(20 * SECOND, &peers[1..]);
     for (to, of) in [(&b, &a), (&a, &b)] {
         for packet in bench.sent_to(to.address()) {
@@ -268,7 +268,7 @@ fn an_unbound_member_passes_nothing_from_one_cluster_to_another() {
             assert!(!tells, "{packet:?}");
         }
     }
-    assert_eq!(bench.state(b.id()), Some(State::Alive));
+    assert_eq!(bench.state(b.id()), Some(Liveness::Alive));
 }
 
 #[test]
@@ -286,7 +286,7 @@ fn a_bound_member_takes_nothing_of_another_cluster() {
     );
     assert_eq!(bench.state(other.id()), None);
     assert_eq!(bench.member.counters().refused_foreign_records, 1);
-    assert_eq!(bench.state(ours.id()), Some(State::Alive));
+    assert_eq!(bench.state(ours.id()), Some(Liveness::Alive));
 }
 
 #[test]
@@ -298,7 +298,7 @@ fn a_late_packet_from_another_cluster_moves_nobody_there() {
     peer.record.incarnation = incarnation(2, 2);
     let mut bench = Bench::knowing(Some(0xA), std::slice::from_ref(&peer));
     bench.give(&late, Body::Delta, &[]);
-    assert_eq!(bench.state(peer.id()), Some(State::Alive));
+    assert_eq!(bench.state(peer.id()), Some(Liveness::Alive));
     assert_eq!(bench.member.counters().refused_other_cluster, 1);
 }
 
@@ -350,12 +350,12 @@ fn a_silent_neighbour_is_probed_suspected_and_dead_at_the_stated_times() {
     });
     assert_close("probed", time, 2500 * MS);
     let time = run_until(&mut bench, &[], 9 * SECOND, |b| {
-        b.state(peer.id()) == Some(State::Suspect)
+        b.state(peer.id()) == Some(Liveness::Suspect)
     });
     assert_close("suspected", time, 1000 * MS);
     // There is nobody who could confirm.
     let time = run_until(&mut bench, &[], 9 * SECOND, |b| {
-        b.state(peer.id()) == Some(State::Dead)
+        b.state(peer.id()) == Some(Liveness::Dead)
     });
     assert_close("dead", time, 1500 * MS);
     let time = run_until(&mut bench, &[], 20 * SECOND, |b| {
@@ -382,7 +382,7 @@ fn the_times_follow_the_options() {
         let mut bench = Bench::with_options(options.clone());
         bench.give(&peer, Body::Delta, std::slice::from_ref(&peer.record));
         let time = run_until(&mut bench, &[], 9 * SECOND, |b| {
-            b.state(peer.id()) == Some(State::Dead)
+            b.state(peer.id()) == Some(Liveness::Dead)
         });
         assert_close("dead", time, SECOND);
         let time = run_until(&mut bench, &[], 9 * SECOND, |b| {
@@ -439,7 +439,7 @@ fn suspecting(others: &[Peer]) -> (Bench, Peer) {
     let all: Vec<Peer> = others.iter().chain([&peer]).cloned().collect();
     let mut bench = Bench::knowing(None, &all);
     run_until(&mut bench, others, 9 * SECOND, |b| {
-        b.state(peer.id()) == Some(State::Suspect)
+        b.state(peer.id()) == Some(Liveness::Suspect)
     });
     assert_eq!(bench.member.counters().accusations, 1);
     (bench, peer)
@@ -450,7 +450,7 @@ fn a_suspicion_that_nobody_confirms_waits_three_times_as_long() {
     let others = [Peer::new(2), Peer::new(3)];
     let is_dead = |peer: &Peer| {
         let id = peer.id();
-        move |b: &Bench| b.state(id) == Some(State::Dead)
+        move |b: &Bench| b.state(id) == Some(Liveness::Dead)
     };
     let (mut bench, peer) = suspecting(&others);
     let time = run_until(&mut bench, &others, 9 * SECOND, is_dead(&peer));
@@ -461,7 +461,7 @@ fn a_suspicion_that_nobody_confirms_waits_three_times_as_long() {
     bench.run_with(SECOND, &others);
     let mut packet = others[0].packet(Body::Delta, &[]);
     packet.updates.push(Update {
-        record: with_state(&peer.record, State::Suspect),
+        record: with_state(&peer.record, Liveness::Suspect),
         accusers: BTreeSet::from([others[0].id()]),
     });
     bench.forget();
@@ -511,7 +511,7 @@ fn members_that_nobody_here_watches_are_probed_now_and_then() {
 #[test]
 fn where_a_neighbour_is_suspected_the_next_one_is_asked_at_once() {
     let (mut bench, watched, unwatched) = with_unwatched();
-    let suspect = with_state(&watched[0].record, State::Suspect);
+    let suspect = with_state(&watched[0].record, Liveness::Suspect);
     bench.give(&watched[1], Body::Delta, &[suspect]);
     let is_ping = |body: &Body| matches!(body, Body::Ping { .. });
     let mut pings = unwatched

@@ -7,7 +7,7 @@ mod bench;
 mod world;
 
 use bench::Peer;
-use member_core::{Body, Event, Seal, State};
+use member_core::{Body, Event, Liveness, Seal};
 use world::{KEY, MINUTE, MS, SECOND, World, address};
 
 /// More than a member needs to count as dead, also if only one other can tell.
@@ -114,10 +114,10 @@ fn a_program_without_seals_is_outside_until_it_is_replaced() {
     for seed in 0..5 {
         let mut world = sealed(seed, 3);
         replace(&mut world, 2, false);
-        let is_dead = |world: &World| world.state(0, 2) == Some(State::Dead);
+        let is_dead = |world: &World| world.state(0, 2) == Some(Liveness::Dead);
         assert!(world.run_until(NOTICED, is_dead).is_some(), "seed {seed}");
         world.run(MINUTE);
-        assert_eq!(world.state(0, 1), Some(State::Alive), "seed {seed}");
+        assert_eq!(world.state(0, 1), Some(Liveness::Alive), "seed {seed}");
         replace(&mut world, 2, true);
         assert!(world.run_until_settled(NOTICED).is_some(), "seed {seed}");
     }
@@ -141,7 +141,7 @@ fn members_take_another_key_and_none_is_taken_for_dead() {
 
         // One was away, and has only the old key.
         refuse_plain(&mut world, 0);
-        let is_dead = |world: &World| world.state(1, 0) == Some(State::Dead);
+        let is_dead = |world: &World| world.state(1, 0) == Some(Liveness::Dead);
         assert!(world.run_until(NOTICED, is_dead).is_some(), "seed {seed}");
         world.processes[0].seal = Some(Seal::new(&[new], true));
         assert!(world.run_until_settled(MINUTE).is_some(), "seed {seed}");
@@ -168,7 +168,7 @@ fn datagrams_that_a_listener_sends_again_hide_no_death_and_cause_none() {
         };
         world.crash(3);
         let crashed = world.now;
-        while !(0..3).all(|n| world.state(n, 3) == Some(State::Dead)) {
+        while !(0..3).all(|n| world.state(n, 3) == Some(Liveness::Dead)) {
             repeat(&mut world);
             assert!(world.now < crashed + NOTICED, "seed {seed}");
         }

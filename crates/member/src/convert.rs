@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use member_core::{RING_BITS, Record, State};
+use member_core::{Liveness, RING_BITS, Record};
 use wire::member::{Finger, MemberNode, MemberState, SelfReply, Stranger, Suspicion};
 
 use crate::handle::Published;
@@ -63,10 +63,10 @@ fn member_node(record: &Record, heard_ms_ago: u64) -> MemberNode {
     let metadata = &record.metadata;
     let cluster_id = metadata.cluster_id.map(|id| wire::id_bytes(id.0));
     let state = match record.state {
-        State::Alive => MemberState::Alive,
-        State::Suspect => MemberState::Suspect,
-        State::Dead => MemberState::Dead,
-        State::Left => MemberState::Left,
+        Liveness::Alive => MemberState::Alive,
+        Liveness::Suspect => MemberState::Suspect,
+        Liveness::Dead => MemberState::Dead,
+        Liveness::Left => MemberState::Left,
     };
     MemberNode {
         pid: record.pid().0,

@@ -6,14 +6,14 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow};
 use config::Config;
-use member_core::{Identity, Member, Options, Record, State, View};
+use member_core::{Identity, Liveness, Member, Options, Record, View};
 use tokio::net::{TcpListener, UdpSocket};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tonic::service::Routes;
 use wire::cannot_listen;
 use wire::introducers::find_open_cluster;
-use wire::listen::{Door, Limits, Protocol, descriptors};
+use wire::listen::{Limits, Port, Protocol, descriptors};
 use wire::member::membership_server::MembershipServer;
 use wire::tls::newcomers::Secrets;
 use wire::web_pages::CalledNames;
@@ -107,9 +107,8 @@ impl Daemon {
             streams: MAX_CALLS_PER_CONNECTION,
             ..Limits::default()
         };
-        // A door counts and limits the connections of one port.
-        let rpc_door = Door::new("MemberRPCPort", Protocol::Grpc, limits);
-        let http_door = Door::new("MemberHTTPPort", Protocol::Web, limits);
+        let rpc_port = Port::new("MemberRPCPort", Protocol::Grpc, limits);
+        let http_port = Port::new("MemberHTTPPort", Protocol::Web, limits);
         let service = MembershipService {
             driver: self.driver.clone(),
             introducers: config.introducers.clone(),
@@ -118,16 +117,16 @@ impl Daemon {
             driver: self.driver.clone(),
             log_level,
             names: CalledNames::new(config.called_names()),
-            doors: [rpc_door.clone(), http_door.clone()],
+            ports: [rpc_port.clone(), http_port.clone()],
         };
         let calls = Routes::new(MembershipServer::new(service)).prepare();
-        for (door, listener, router) in [
-            (rpc_door, rpc, calls.into_axum_router()),
-            (http_door, web, http.router()),
+        for (port, listener, router) in [
+            (rpc_port, rpc, calls.into_axum_router()),
+            (http_port, web, http.router()),
         ] {
             let end = self.driver.shutdown.clone().cancelled_owned();
             self.tasks.spawn(async move {
-                door.serve(listener, router, end).await;
+                port.serve(listener, router, end).await;
                 Ok(())
             });
         }
@@ -252,7 +251,9 @@ async fn remember_members(home: Arc<Home>, mut driver: DriverHandle) -> anyhow::
 /// `before` and have disappeared without leaving. Those may only be cut off from us, and later be the only ones who
 /// know the other members.
 fn to_remember(before: &[KnownMember], view: &View) -> Vec<KnownMember> {
-    let present = view.others().filter(|record| record.state != State::Left);
+    let present = view
+        .others()
+        .filter(|record| record.state != Liveness::Left);
     let present = present.map(|record| KnownMember {
         address: record.metadata.address,
         name: record.metadata.name.clone(),
@@ -297,8 +298,8 @@ mod tests {
             shown.record.state = state;
             shown
         };
-        view.members.push(shown(2, State::Alive));
-        view.members.push(shown(3, State::Left));
+        view.members.push(shown(2, Liveness::Alive));
+        view.members.push(shown(3, Liveness::Left));
         // Node 2 has moved, 3 has left, 4 was not seen, and this node now has the old address of 5.
         assert_eq!(to_remember(&before, &view), [known(2, 2), known(4, 4)]);
     }

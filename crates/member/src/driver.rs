@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use config::Config;
-use member_core::{ClusterId, Event, Member, Output, Seal, State};
+use member_core::{ClusterId, Event, Liveness, Member, Output, Seal};
 use tokio::net::UdpSocket;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
@@ -264,7 +264,7 @@ impl Driver {
     /// A sentence for people, if this node tries to join and nobody has answered for [`ANSWER_PATIENCE`]: it names the
     /// introducers and former members that are being asked. Otherwise an empty text.
     fn waits_for(&mut self) -> String {
-        if !self.member.is_joining() || self.member.me().state != State::Alive {
+        if !self.member.is_joining() || self.member.me().state != Liveness::Alive {
             self.alone = None;
             return String::new();
         }

@@ -18,7 +18,7 @@ use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
 use prometheus_client::registry::Registry;
 use tokio::time::timeout;
 use wire::is_local;
-use wire::listen::Door;
+use wire::listen::Port;
 use wire::web_pages::CalledNames;
 
 use crate::handle::{DriverHandle, Published, Request};
@@ -34,7 +34,7 @@ pub(crate) struct Http {
     pub(crate) driver: DriverHandle,
     pub(crate) log_level: output::Level,
     pub(crate) names: CalledNames,
-    pub(crate) doors: [Arc<Door>; 2],
+    pub(crate) ports: [Arc<Port>; 2],
 }
 
 impl Http {
@@ -91,7 +91,7 @@ async fn metrics(State(http): State<Http>) -> Response {
         return StatusCode::SERVICE_UNAVAILABLE.into_response();
     };
     // The two ports count their connections themselves.
-    let [rpc, web] = &http.doors;
+    let [rpc, web] = &http.ports;
     let mut text = config::build_info("leeky_member");
     text += &wire::listen::exposition("leeky_member", &[&**rpc, &**web]);
     let mut registry = Registry::with_prefix("leeky_member");
@@ -109,10 +109,10 @@ fn register_members(registry: &mut Registry, published: &Published) {
     let view = &published.view;
     let members = Family::<[(&'static str, &'static str); 1], Gauge>::default();
     for (state, name) in [
-        (member_core::State::Alive, "alive"),
-        (member_core::State::Suspect, "suspect"),
-        (member_core::State::Dead, "dead"),
-        (member_core::State::Left, "left"),
+        (member_core::Liveness::Alive, "alive"),
+        (member_core::Liveness::Suspect, "suspect"),
+        (member_core::Liveness::Dead, "dead"),
+        (member_core::Liveness::Left, "left"),
     ] {
         let count = view.members.iter().filter(|m| m.record.state == state);
         let gauge = members.get_or_create(&[("state", name)]);

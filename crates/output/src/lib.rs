@@ -57,11 +57,11 @@ static ERRORS: Queue = Queue::new(
 );
 
 /// Why a program ends: its exit code, and the sentence for standard error.
-pub type Failure = (u8, String);
+pub type FatalError = (u8, String);
 
 /// Runs the `main` of a program, and returns its exit code. Its error, or a panic, is written to standard error. Both
 /// outputs are written by threads of their own, so this waits a moment for their last lines.
-pub fn run(program: impl FnOnce() -> Result<(), Failure>) -> ExitCode {
+pub fn run(program: impl FnOnce() -> Result<(), FatalError>) -> ExitCode {
     panic::set_hook(Box::new(say_panic));
     let result = panic::catch_unwind(AssertUnwindSafe(program));
     // The log first, so that the error is the last line if one file takes both.

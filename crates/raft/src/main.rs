@@ -52,7 +52,7 @@ fn main() -> ExitCode {
 }
 
 /// Runs the daemon. Unless it was told to stop, returns the exit code and a sentence that says why it ended.
-fn run(config: config::Config) -> Result<(), output::Failure> {
+fn run(config: config::Config) -> Result<(), output::FatalError> {
     Err(match raft::run(config) {
         Ok(Ending::Stopped) => return Ok(()),
         Ok(Ending::Retired(sentence)) => {

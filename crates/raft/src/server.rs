@@ -160,7 +160,7 @@ async fn run_until(
     daemon.serve_until(listeners, shutdown).await
 }
 
-/// Everything before the log is opened: takes the ports, locks the data directory, and, if the disk is empty, asks the daemon `new_id`
+/// Everything before the log is opened: takes the ports, locks the data directory, and, if the disk is empty, asks the daemon `member`
 /// for the id of this node. `Continue` has these three.
 ///
 /// `Break` says how the daemon must end instead. A node whose log is missing, or that a person took out of its cluster, does not start:

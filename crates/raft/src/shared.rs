@@ -30,7 +30,7 @@ use raft_core::{
 use raft_disk::recovery::Recovery;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
-use wire::listen::Door;
+use wire::listen::Port;
 use wire::raft::{self as pb, ErrorKind};
 use wire::tls::newcomers::Secrets;
 use wire::tls::{Identity, SECURED_FILE, Speaker, TlsError, heard_plain_text};
@@ -404,7 +404,7 @@ impl DaemonState {
     ///
     /// # Errors
     /// It cannot be read.
-    pub fn decode_agreement(&self, agreement: &Agreement) -> Result<pb::Agreement, ClientError> {
+    pub fn decode_agreement(&self, agreement: &Agreement) -> Result<pb::Agreement, CallError> {
         match (pb::Agreement::decode(&*agreement.content), self.identity()) {
             (Ok(agreement), Some(identity)) => {
                 Ok(under_authority(&identity.fingerprint, agreement))
@@ -423,7 +423,7 @@ impl DaemonState {
     ///
     /// # Errors
     /// It cannot be read.
-    pub fn committed_agreement(&self) -> Result<pb::Agreement, ClientError> {
+    pub fn committed_agreement(&self) -> Result<pb::Agreement, CallError> {
         self.decode_agreement(&self.core().committed.agreement)
     }
 
@@ -580,7 +580,7 @@ impl DaemonState {
         let alarms = locked(&self.alarms);
         let present = alarms.values().filter(|alarm| !alarm.is_over());
         let mut alarms: Vec<_> = present.map(|alarm| alarm.sentence.clone()).collect();
-        alarms.extend(self.ports.all().into_iter().filter_map(Door::shortage));
+        alarms.extend(self.ports.all().into_iter().filter_map(Port::shortage));
         alarms
     }
 
@@ -633,10 +633,10 @@ impl DaemonState {
 const MAX_ALARMS: usize = 64;
 
 /// An error for a client: its kind, and a sentence for people.
-pub type ClientError = (ErrorKind, String);
+pub type CallError = (ErrorKind, String);
 
 /// The error for a request that makes no sense.
-pub fn invalid(reason: impl ToString) -> ClientError {
+pub fn invalid(reason: impl ToString) -> CallError {
     (ErrorKind::Invalid, reason.to_string())
 }
 

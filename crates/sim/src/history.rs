@@ -12,7 +12,7 @@
 //!
 //! [`check`] first looks for a simple contradiction between two values (`zones`), and then searches for a
 //! possible order of the operations (`search`, the algorithm of Wing and Gong with Lowe's improvement). The
-//! search has a limit, [`CONFIGURATIONS_MAX`]. A history that needs more is [`Verdict::Undecided`], which
+//! search has a limit, [`CONFIGURATIONS_MAX`]. A history that needs more is [`Linearizability::Undecided`], which
 //! does not count as success.
 //!
 //! # What else is checked
@@ -81,7 +81,7 @@ pub enum Outcome {
 
 /// The result of [`check`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Verdict {
+pub enum Linearizability {
     /// One correct store could have given all the answers.
     Linearizable,
     /// No correct store could have.
@@ -108,7 +108,7 @@ pub struct Violation {
 }
 
 /// Checks whether a history is linearizable. At the beginning there are no keys.
-pub fn check(history: &[Operation]) -> Verdict {
+pub fn check(history: &[Operation]) -> Linearizability {
     check_within(history, CONFIGURATIONS_MAX)
 }
 
@@ -116,11 +116,11 @@ pub fn check(history: &[Operation]) -> Verdict {
 /// there are no keys. For each key a quick test looks for two values that the key must have held at the same
 /// time. Only if it finds none, the full search for an order of the operations runs. That gives up after
 /// `max_states` states; the key is then undecided.
-pub fn check_within(history: &[Operation], max_states: usize) -> Verdict {
+pub fn check_within(history: &[Operation], max_states: usize) -> Linearizability {
     let mut undecided = Vec::new();
     for (key, operations) in by_key(history) {
         if let Some(found) = zones::contradiction(&operations) {
-            return Verdict::Violated(Violation {
+            return Linearizability::Violated(Violation {
                 key: key.clone(),
                 contradiction: found.into_iter().cloned().collect(),
                 others: Vec::new(),
@@ -133,14 +133,14 @@ pub fn check_within(history: &[Operation], max_states: usize) -> Verdict {
             search::Found::Order => {}
             search::Found::Limit => undecided.push(key.clone()),
             search::Found::Nothing => {
-                return Verdict::Violated(explain::explain(key, &operations, max_states));
+                return Linearizability::Violated(explain::explain(key, &operations, max_states));
             }
         }
     }
     if undecided.is_empty() {
-        Verdict::Linearizable
+        Linearizability::Linearizable
     } else {
-        Verdict::Undecided(undecided)
+        Linearizability::Undecided(undecided)
     }
 }
 

@@ -18,7 +18,7 @@ use tokio::time::timeout;
 use tonic::service::Routes;
 use tracing::{debug, info, warn};
 use wire::is_local;
-use wire::listen::{self, Door, Ends, Listener, Protocol, descriptors};
+use wire::listen::{self, Ends, Listener, Port, Protocol, descriptors};
 use wire::state_machine::state_machine_server::StateMachineServer;
 
 use crate::limits::{
@@ -260,13 +260,13 @@ async fn start_server(
         windows: WINDOW_BYTES,
         ..listen::Limits::default()
     };
-    let door = Door::new("StateMachinePort", Protocol::Grpc, allowed);
+    let port = Port::new("StateMachinePort", Protocol::Grpc, allowed);
     Ok(match listen {
         Listen::Tcp(address) => {
             let listener = OfThisMachine(listen_locally(*address).await?);
-            tokio::spawn(door.serve(listener, routes, stop.map(drop)))
+            tokio::spawn(port.serve(listener, routes, stop.map(drop)))
         }
-        Listen::Unix(path) => tokio::spawn(door.serve(bind_unix(path)?, routes, stop.map(drop))),
+        Listen::Unix(path) => tokio::spawn(port.serve(bind_unix(path)?, routes, stop.map(drop))),
     })
 }
 

@@ -12,7 +12,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use hyper_util::rt::TokioIo;
 use member_core::{BUCKETS, Body as News, ClusterId, Header, Incarnation, Metadata, NodeId};
-use member_core::{Packet, Record, Seal, State, Update};
+use member_core::{Liveness, Packet, Record, Seal, Update};
 use raft_client::{Client, Credentials, Options, parse_endpoints};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpListener;
@@ -521,7 +521,12 @@ fn gossip_everything(cluster: &Cluster, seal: &Seal, ids: &[Bytes], cluster_id: 
         accusers: BTreeSet::new(),
     };
     let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
-    for state in [State::Alive, State::Suspect, State::Dead, State::Left] {
+    for state in [
+        Liveness::Alive,
+        Liveness::Suspect,
+        Liveness::Dead,
+        Liveness::Left,
+    ] {
         for body in successors(Some(News::Join { stamp: 1 }), next) {
             for (number, sender) in cluster
                 .numbers()

@@ -8,7 +8,7 @@ use std::process::{Command, Output};
 use std::sync::Once;
 use std::time::Duration;
 
-use defish_core::model::{Ask, Given, MayDelete, Part, Query};
+use defish_core::model::{MayDelete, Part, Query, Question, Reply};
 use wire::raft::QueryRequest;
 
 use crate::cluster::Cluster;
@@ -146,7 +146,7 @@ impl Files {
 // ---- what there is, beside what S3 says ----
 
 /// Asks the log, through any node that answers.
-fn ask(cluster: &Cluster, ask: &Ask) -> Result<Given, String> {
+fn ask(cluster: &Cluster, ask: &Question) -> Result<Reply, String> {
     let mut reason = "no node runs".to_owned();
     for node in running(cluster) {
         let request = QueryRequest {
@@ -157,7 +157,7 @@ fn ask(cluster: &Cluster, ask: &Ask) -> Result<Given, String> {
         let mut client = cluster.client(node);
         match cluster.block_on(client.query(request)) {
             Ok(reply) => {
-                return Given::open(&reply.into_inner().data).map_err(|refusal| refusal.sentence);
+                return Reply::open(&reply.into_inner().data).map_err(|refusal| refusal.sentence);
             }
             Err(status) => reason = status.to_string(),
         }
@@ -174,7 +174,7 @@ fn running(cluster: &Cluster) -> impl Iterator<Item = usize> {
 fn parts(cluster: &Cluster) -> Result<BTreeMap<u64, Part>, String> {
     let (mut parts, mut from) = (BTreeMap::new(), 0);
     loop {
-        let Given::Parts(page) = ask(cluster, &Ask::PartsFrom(from))? else {
+        let Reply::Parts(page) = ask(cluster, &Question::PartsFrom(from))? else {
             return Err("no parts".to_owned());
         };
         parts.extend(page.parts.into_iter().map(|of| (of.id, of.part)));
@@ -224,13 +224,13 @@ pub fn have_no_garbage(cluster: &Cluster) -> Result<(), String> {
         let ids: Vec<u64> = disk.into_iter().collect();
         for some in ids.chunks(1000) {
             let parts = some.to_vec();
-            let asked = Ask::MayDelete(MayDelete { store, parts });
-            let Given::Fates(fates) = ask(cluster, &asked)? else {
-                return Err("no fates".to_owned());
+            let asked = Question::MayDelete(MayDelete { store, parts });
+            let Reply::Disposals(disposals) = ask(cluster, &asked)? else {
+                return Err("no disposals".to_owned());
             };
             // What was deleted lately, and what has an open ticket, stays for a while.
-            let fates = some.iter().zip(fates.fates);
-            let garbage = fates.filter(|(_, fate)| fate.may_delete);
+            let disposals = some.iter().zip(disposals.disposals);
+            let garbage = disposals.filter(|(_, disposal)| disposal.may_delete);
             let garbage: Vec<_> = garbage.map(|(id, _)| format!("{id:x}")).collect();
             if !garbage.is_empty() {
                 return Err(format!(

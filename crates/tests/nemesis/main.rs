@@ -19,7 +19,7 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use clap::Parser;
-use sim::history::{self, Verdict};
+use sim::history::{self, Linearizability};
 
 use clients::{Clients, Record};
 use cluster::Cluster;
@@ -188,9 +188,11 @@ fn outcomes(record: &Record, outcome: &history::Outcome) -> usize {
 fn judged(record: &Record) -> Vec<String> {
     let mut wrong = record.wrong.clone();
     match history::check(&record.operations) {
-        Verdict::Linearizable => {}
-        Verdict::Violated(violation) => wrong.push(violation.to_string()),
-        Verdict::Undecided(keys) => wrong.push(format!("undecided within the limit: {keys:?}")),
+        Linearizability::Linearizable => {}
+        Linearizability::Violated(violation) => wrong.push(violation.to_string()),
+        Linearizability::Undecided(keys) => {
+            wrong.push(format!("undecided within the limit: {keys:?}"))
+        }
     }
     wrong.extend(history::plain::check(&record.operations));
     wrong.extend(history::plain::check_stale(

@@ -9,9 +9,9 @@
 //!   client gets in, even if all share one address.
 //! - **Kept connections.** Connections that the node needs, such as those of its peers, are never closed to make room
 //!   ([`Connection::keep`]).
-//! - **Secure ports.** If the port has an identity ([`Door::secured`]), callers speak TLS or plain text, and the port
+//! - **Secure ports.** If the port has an identity ([`Port::secured`]), callers speak TLS or plain text, and the port
 //!   finds out who they are ([`Connection::speaker`]). The service behind it decides what they may do. A port can get its
-//!   identity while it is open ([`Door::secure`]).
+//!   identity while it is open ([`Port::secure`]).
 //!   When the certificate of a caller ends, its connection ends within [`LAST_CALLS`].
 //! - **Deadlines.** [`GREETING_DEADLINE`], [`HEADER_DEADLINE`], [`BODY_DEADLINE`], [`KEEP_ALIVE`], [`READING_PAUSE`].
 //! - **Memory.** A message that announces 16 MiB and sends 5 bytes uses 5 bytes. The port counts the bytes of
@@ -20,7 +20,7 @@
 //!   longest.
 //!
 //! Closed connections and refused calls are counted ([`exposition`]), and written to the log, at most once in
-//! [`LOG_REPEAT_INTERVAL`] for each address and reason. While there is too little room, [`Door::shortage`] has a
+//! [`LOG_REPEAT_INTERVAL`] for each address and reason. While there is too little room, [`Port::shortage`] has a
 //! sentence that says so, and what to do.
 
 mod body;
@@ -55,7 +55,7 @@ use tonic::transport::server::TcpConnectInfo;
 use crate::gather::Gather;
 use crate::status::Reader;
 use body::{AnswerBody, RequestBody};
-pub use connections::{Call, Connection, Door, Ends, Held, exposition};
+pub use connections::{Call, Connection, Ends, Held, Port, exposition};
 use connections::{Reason, Slot};
 pub use opening::Socket;
 use opening::{Opened, may_speak, open, socket, without_certificate};
@@ -144,7 +144,7 @@ fn give_up_after(stream: &impl AsFd, time: Duration) {
     let _ = socket2::SockRef::from(stream).set_tcp_user_timeout(Some(time));
 }
 
-impl Door {
+impl Port {
     /// The accept loop of a port: gives each connection of `listener` a slot and a task, in which `routers` answer its requests. When
     /// `closing` resolves, it accepts no more, asks all connections to finish their open calls, and returns when they have ended. If
     /// this future is dropped, the connections end in the same way, but nobody waits for them.
@@ -227,9 +227,9 @@ async fn serve_connection(
     mut closing: Closing,
 ) {
     let connection = slot.connection.clone();
-    let (door, from) = (&connection.door, connection.ends.from);
-    let mut greeting = Box::pin(sleep(door.limits.greeting));
-    let (io, first) = match door.identity() {
+    let (port, from) = (&connection.port, connection.ends.from);
+    let mut greeting = Box::pin(sleep(port.limits.greeting));
+    let (io, first) = match port.identity() {
         None => {
             connection.introduce(without_certificate(connection.ends));
             (Either::Left(io), None)
@@ -239,7 +239,7 @@ async fn serve_connection(
                 Ok(opened) => opened,
                 Err(error) => return tracing::debug!("{from} did not begin: {error}"),
             },
-            () = &mut greeting => return door.close(&connection, Reason::Silent),
+            () = &mut greeting => return port.close(&connection, Reason::Silent),
             () = connection.given_up() => return,
             _ = closing.changed() => return,
         },
@@ -255,7 +255,7 @@ async fn serve_connection(
     }));
     let of_requests = connection.clone();
     let service = tower::service_fn(move |request| route(request, &of_requests, &mut routers));
-    let settings = door.http_settings();
+    let settings = port.http_settings();
     let mut served = pin!(settings.serve_connection(io, TowerToHyperService::new(service)));
     let (mut is_finishing, mut has_expired) = (false, false);
     loop {
@@ -299,8 +299,8 @@ impl CallerSocket {
     /// Called while a read finds no bytes. A new connection must send its *greeting*, the first bytes of its protocol, before a
     /// deadline. If it has not when the deadline passes, this closes the connection and returns an error. Else it stays pending.
     fn await_greeting(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let door = &self.connection.door;
-        let greeting_bytes = match door.protocol {
+        let port = &self.connection.port;
+        let greeting_bytes = match port.protocol {
             Protocol::Grpc | Protocol::Both => PREFACE_BYTES,
             Protocol::Web => 1,
         };
@@ -312,7 +312,7 @@ impl CallerSocket {
         };
         ready!(deadline.as_mut().poll(cx));
         self.greeting = None;
-        door.close(&self.connection, Reason::Silent);
+        port.close(&self.connection, Reason::Silent);
         Poll::Ready(Err(io::ErrorKind::TimedOut.into()))
     }
 }
@@ -337,7 +337,7 @@ impl AsyncRead for CallerSocket {
         let new = &buf.filled()[before..];
         // An HTTP/1 caller may stop reading for a while, so the kernel must not give it up as soon as other connections.
         if self.received == 0 && !HTTP_2.starts_with(&new[..new.len().min(HTTP_2.len())]) {
-            give_up_after(&socket(&self.io), self.connection.door.limits.reading_pause);
+            give_up_after(&socket(&self.io), self.connection.port.limits.reading_pause);
         }
         self.received = self.received.saturating_add(new.len());
         match read {
@@ -404,7 +404,7 @@ where
 {
     let call = Call::begin(connection.clone());
     let reader = Reader::of(request.headers());
-    let is_grpc = is_grpc(&request, connection.door.protocol);
+    let is_grpc = is_grpc(&request, connection.port.protocol);
     let mut request = request.map(|body| RequestBody::new(body, call.clone(), is_grpc));
     let Ends { from, to } = connection.ends;
     let extensions = request.extensions_mut();

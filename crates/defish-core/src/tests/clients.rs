@@ -99,19 +99,19 @@ impl Client {
             Stage::Name => {
                 self.sent = true;
                 let order = put_file(self.path.clone(), self.is_not(), tag, self.holders.clone());
-                let given = world.send(&Command::entry(self.ticket, order));
-                return self.hear(world, given);
+                let reply = world.send(&Command::entry(self.ticket, order));
+                return self.hear(world, reply);
             }
             Stage::Complete => {
                 self.sent = true;
                 let complete = complete(self.of(), self.is_not(), tag);
-                let given = world.send(&Command::entry(self.ticket, Order::Complete(complete)));
-                return self.hear(world, given);
+                let reply = world.send(&Command::entry(self.ticket, Order::Complete(complete)));
+                return self.hear(world, reply);
             }
             Stage::Close => {
                 let order = Order::CloseTicket(());
-                let given = world.send(&Command::entry(self.ticket, order));
-                return self.hear(world, given);
+                let reply = world.send(&Command::entry(self.ticket, order));
+                return self.hear(world, reply);
             }
         }
         None
@@ -142,25 +142,25 @@ impl Client {
         }
         let order = part_of(self.of(), tag, self.holders.clone());
         match world.send(&Command::entry(self.ticket, order))? {
-            Given::Named(_) => {
+            Reply::Named(_) => {
                 self.ticket = world.ticket();
                 self.stage = Stage::Complete;
                 None
             }
-            given => self.hear(world, Some(given)),
+            reply => self.hear(world, Some(reply)),
         }
     }
 
-    fn hear(&mut self, world: &mut World, given: Option<Given>) -> Option<End> {
-        match given? {
-            Given::Named(_) => {
+    fn hear(&mut self, world: &mut World, reply: Option<Reply>) -> Option<End> {
+        match reply? {
+            Reply::Named(_) => {
                 // The third copy comes later than the name.
                 if let (Some(target), Some(tag), 0) = (self.targets.pop(), self.tag, self.upload) {
                     world.write(target, self.ticket, tag);
                 }
                 Some(End::Done)
             }
-            Given::Refused(refusal) if refusal.why() == Why::TooFewHolders => {
+            Reply::Refused(refusal) if refusal.why() == Why::TooFewHolders => {
                 self.stage = if self.targets.is_empty() {
                     Stage::Close
                 } else {
@@ -168,7 +168,7 @@ impl Client {
                 };
                 None
             }
-            Given::Refused(refusal) if refusal.why() == Why::TicketEnded && self.sent => {
+            Reply::Refused(refusal) if refusal.why() == Why::TicketEnded && self.sent => {
                 Some(End::DoneOrNot)
             }
             _ => Some(End::Refused),

@@ -27,7 +27,7 @@ fn with_names(names: &[&str]) -> World {
     let mut world = World::new(2, 1);
     for name in names {
         assert!(
-            matches!(put(&mut world, name, "", File::default()), Given::Named(_)),
+            matches!(put(&mut world, name, "", File::default()), Reply::Named(_)),
             "{name}"
         );
     }
@@ -35,7 +35,7 @@ fn with_names(names: &[&str]) -> World {
 }
 
 /// Puts a file whose bytes are in the entry.
-fn put(world: &mut World, name: &str, is: &str, file: File) -> Given {
+fn put(world: &mut World, name: &str, is: &str, file: File) -> Reply {
     let (ticket, path) = (world.ticket(), world.path(name));
     let condition = Condition {
         is: is.to_owned(),
@@ -75,7 +75,7 @@ fn pages(world: &World, prefix: &str, delimiter: &str, most: u32) -> Vec<String>
     let mut names = Vec::new();
     let mut after = String::new();
     loop {
-        let Given::Listing(page) = world.ask(Ask::List(list(prefix, delimiter, &after, most)))
+        let Reply::Listing(page) = world.ask(Question::List(list(prefix, delimiter, &after, most)))
         else {
             panic!("no list");
         };
@@ -113,7 +113,7 @@ fn lists_are_in_the_order_of_bytes() {
         let folders = ["B", "a", "a b", "a/", "a0", "b/", "é", "\u{ffff}", "𝄞"];
         assert_eq!(pages(&world, "", "/", most), folders);
     }
-    let Given::Listing(page) = world.ask(Ask::List(list("", "/", "a/1", 9))) else {
+    let Reply::Listing(page) = world.ask(Question::List(list("", "/", "a/1", 9))) else {
         panic!()
     };
     assert_eq!(
@@ -155,7 +155,10 @@ fn a_list_jumps_over_common_prefixes() {
     let world = with_names(&names.iter().map(String::as_str).collect::<Vec<_>>());
     let keys = Counting(&world.state, Cell::new(0));
     Defish
-        .query(&keys, &Query::bytes(Ask::List(list("", "/", "", 1000))))
+        .query(
+            &keys,
+            &Query::bytes(Question::List(list("", "/", "", 1000))),
+        )
         .unwrap();
     assert_eq!(keys.1.get(), 3);
 }
@@ -183,7 +186,7 @@ fn uploads_are_listed_until_they_are_files() {
             after_upload,
             ..list("", "/", after, 9)
         };
-        let Given::Listing(page) = world.ask(Ask::List(question)) else {
+        let Reply::Listing(page) = world.ask(Question::List(question)) else {
             panic!()
         };
         let ids: Vec<u64> = page.files.iter().map(|listed| listed.file.id).collect();
@@ -218,7 +221,7 @@ fn an_address_has_one_store() {
         };
         world.order(0, Order::StoreStarted(started));
     }
-    let Given::Stores(stores) = world.ask(Ask::Stores(())) else {
+    let Reply::Stores(stores) = world.ask(Question::Stores(())) else {
         panic!("no stores");
     };
     let ids: Vec<u64> = stores.stores.iter().map(|store| store.id).collect();
@@ -229,7 +232,7 @@ fn an_address_has_one_store() {
 fn conditions_are_heeded() {
     let mut world = with_names(&["cat"]);
     let mut why = |name: &str, is: &str| match put(&mut world, name, is, File::default()) {
-        Given::Refused(refusal) => Some(refusal.why()),
+        Reply::Refused(refusal) => Some(refusal.why()),
         _ => None,
     };
     assert_eq!(why("cat", "e"), None);
@@ -253,7 +256,7 @@ fn a_file_is_described_anew_while_it_is_there() {
         };
         matches!(
             world.order(ticket, Order::ReplaceHeaders(describe)),
-            Given::Named(_)
+            Reply::Named(_)
         )
     };
     let first = found(&world);
@@ -275,7 +278,7 @@ fn the_first_over_a_limit_is_refused() {
             ..File::default()
         };
         match put(&mut world, &"k".repeat(key), "", file) {
-            Given::Refused(refusal) => Some(refusal.why()),
+            Reply::Refused(refusal) => Some(refusal.why()),
             _ => None,
         }
     };
@@ -295,8 +298,8 @@ fn the_first_over_a_limit_is_refused() {
         &"a".repeat(64),
     ] {
         let ticket = world.ticket();
-        let given = world.order(ticket, Order::MakeBucket(name.to_owned()));
-        assert!(matches!(given, Given::Refused(_)), "{name}");
+        let reply = world.order(ticket, Order::MakeBucket(name.to_owned()));
+        assert!(matches!(reply, Reply::Refused(_)), "{name}");
     }
 }
 
@@ -319,7 +322,7 @@ fn later_versions_are_understood_or_refused() {
     let mut known = Command::entry(0, Order::RevokeKey("k".to_owned()));
     known.extend([0xa2, 0x06, 0x00]);
     let done = Answer {
-        given: Some(Given::Done(())),
+        reply: Some(Reply::Done(())),
     };
     assert_eq!(execute(&known), Outcome::ok(done.encode_to_vec()));
 }

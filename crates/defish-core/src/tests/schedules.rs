@@ -20,9 +20,9 @@ fn check(holds: bool, otherwise: &str) -> Checked {
     }
 }
 
-fn why(given: &Given) -> Option<Why> {
-    match given {
-        Given::Refused(refusal) => Some(refusal.why()),
+fn why(reply: &Reply) -> Option<Why> {
+    match reply {
+        Reply::Refused(refusal) => Some(refusal.why()),
         _ => None,
     }
 }
@@ -86,8 +86,8 @@ fn open_tickets_keep_their_bytes() {
             world.pass(HOUR / 2, 1);
             world.order(0, Order::RenewTickets(Ids { ids: vec![ticket] }));
         }
-        let given = world.order(ticket, put_file(path, "", 7, holders));
-        check(matches!(given, Given::Named(_)), "the upload has failed")?;
+        let reply = world.order(ticket, put_file(path, "", 7, holders));
+        check(matches!(reply, Reply::Named(_)), "the upload has failed")?;
         all_read(&world, "cat", 7)
     });
 }
@@ -145,10 +145,10 @@ fn a_start_ends_earlier_answers() {
         world.crash(0);
         world.nodes[0].disk = world.nodes[0].monday.clone();
         world.start(0);
-        let given = world.order(ticket, put_file(path.clone(), "", 7, holders.clone()));
+        let reply = world.order(ticket, put_file(path.clone(), "", 7, holders.clone()));
         world.verdict()?;
         check(
-            why(&given) == Some(Why::TooFewHolders),
+            why(&reply) == Some(Why::TooFewHolders),
             "one copy was enough",
         )?;
         // The ticket is still open for a third store.
@@ -259,7 +259,7 @@ fn a_ticket_is_used_once() {
         // The answer is lost, and the gateway asks again.
         let again = world.log(&entry);
         check(
-            matches!(again, Given::Named(_)),
+            matches!(again, Reply::Named(_)),
             "the file is there, and its writer hears that it is not his",
         )?;
         // Somebody else removes the file. The entry comes a third time.
@@ -286,10 +286,10 @@ fn delete_names_what_it_found() {
         let late = delete(world.path("lock"), world.find("lock").file.unwrap().id);
         world.order(0, late.clone());
         world.put("lock", 2);
-        let given = world.order(0, late);
+        let reply = world.order(0, late);
         all_read(&world, "lock", 2)?;
         check(
-            given == Given::Deleted(Ids { ids: vec![0] }),
+            reply == Reply::Deleted(Ids { ids: vec![0] }),
             "the answer does not say that it stays",
         )
     });
@@ -329,9 +329,9 @@ fn two_holders_are_needed() {
     prove(Rule::TwoHolders, || {
         // Five stores start, and the first is alone for a moment.
         let mut world = World::new(1, 13);
-        let given = world.put("cat", 7);
+        let reply = world.put("cat", 7);
         check(
-            why(&given) == Some(Why::TooFewHolders),
+            why(&reply) == Some(Why::TooFewHolders),
             "a file has one copy",
         )?;
         world.join();
@@ -343,7 +343,7 @@ fn two_holders_are_needed() {
     world.join();
     world.make_bucket("photos");
     assert!(
-        matches!(world.put("cat", 7), Given::Named(_)),
+        matches!(world.put("cat", 7), Reply::Named(_)),
         "a single node works"
     );
 }
@@ -360,14 +360,14 @@ fn upload(world: &mut World, key: &str, tag: u32) -> (UploadOf, Complete) {
             file,
         }),
     );
-    assert!(matches!(begun, Given::Named(_)), "{begun:?}");
+    assert!(matches!(begun, Reply::Named(_)), "{begun:?}");
     let of = UploadOf { path, upload };
     put_part(world, &of, tag);
     let complete = complete(of.clone(), "", tag);
     (of, complete)
 }
 
-fn put_part(world: &mut World, of: &UploadOf, tag: u32) -> Given {
+fn put_part(world: &mut World, of: &UploadOf, tag: u32) -> Reply {
     let ticket = world.ticket();
     let holders: Vec<_> = (0..3)
         .filter_map(|at| world.write(at, ticket, tag))
@@ -406,9 +406,9 @@ fn an_upload_is_what_its_client_sent() {
         // A part comes again with other bytes, late.
         put_part(&mut world, &of, 8);
         let ticket = world.ticket();
-        let given = world.order(ticket, Order::Complete(complete));
+        let reply = world.order(ticket, Order::Complete(complete));
         check(
-            why(&given) == Some(Why::InvalidPart),
+            why(&reply) == Some(Why::InvalidPart),
             "the file has bytes that nobody meant",
         )?;
         // Nobody completes it.
@@ -466,11 +466,11 @@ fn a_bucket_made_anew_is_another() {
             key: String::new(),
             ..path.clone()
         };
-        assert_eq!(world.order(0, Order::RemoveBucket(old)), Given::Done(()));
+        assert_eq!(world.order(0, Order::RemoveBucket(old)), Reply::Done(()));
         world.make_bucket("photos");
-        let given = world.order(ticket, put_file(path, "", 7, holders));
+        let reply = world.order(ticket, put_file(path, "", 7, holders));
         check(
-            why(&given) == Some(Why::Outdated),
+            why(&reply) == Some(Why::Outdated),
             "the file is said to be written, and is nowhere",
         )?;
         check(
@@ -500,9 +500,9 @@ fn ids_leap_after_a_restore() {
     prove(Rule::IdsLeap, || {
         let mut world = restored(19);
         // Without a leap this gets an id that is on the disks already.
-        let given = world.put("new", 9);
+        let reply = world.put("new", 9);
         check(
-            matches!(given, Given::Named(_)),
+            matches!(reply, Reply::Named(_)),
             "the new file meets an old one",
         )?;
         world.pass(HOUR, 3);
@@ -710,7 +710,7 @@ fn parts_that_a_client_does_not_want_go() {
         put.checksums = vec![number; 5];
         assert!(matches!(
             world.order(ticket, Order::PutPart(put)),
-            Given::Named(_)
+            Reply::Named(_)
         ));
     }
     let wanted = [1_u32, 3, 4].map(|number| UploadPart {
@@ -720,8 +720,8 @@ fn parts_that_a_client_does_not_want_go() {
     });
     complete.parts = wanted.iter().rev().cloned().collect();
     let ticket = world.ticket();
-    let given = world.order(ticket, Order::Complete(complete.clone()));
-    assert_eq!(why(&given), Some(Why::InvalidPartOrder));
+    let reply = world.order(ticket, Order::Complete(complete.clone()));
+    assert_eq!(why(&reply), Some(Why::InvalidPartOrder));
     complete.parts = wanted.to_vec();
     let ticket = world.ticket();
     world.order(ticket, Order::Complete(complete));

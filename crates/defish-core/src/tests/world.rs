@@ -146,7 +146,7 @@ impl World {
         if self.dice.per_mille(self.trouble) {
             self.late.push(entry.clone());
         }
-        let Given::Started(started) = self.log(&entry) else {
+        let Reply::Started(started) = self.log(&entry) else {
             panic!("a store cannot start");
         };
         let node = &mut self.nodes[at];
@@ -193,7 +193,7 @@ impl World {
     }
 
     /// Executes an entry, and looks whether it has told the truth.
-    pub fn log(&mut self, bytes: &[u8]) -> Given {
+    pub fn log(&mut self, bytes: &[u8]) -> Reply {
         self.tick();
         let touched = touched(bytes);
         let holders =
@@ -219,15 +219,15 @@ impl World {
                 self.breaks(format!("{bad} new holders of part {id} do not have it"));
             }
         }
-        Given::open(&answer).unwrap_or_else(Given::Refused)
+        Reply::open(&answer).unwrap_or_else(Reply::Refused)
     }
 
-    pub fn order(&mut self, ticket: u64, order: Order) -> Given {
+    pub fn order(&mut self, ticket: u64, order: Order) -> Reply {
         self.log(&Command::entry(ticket, order))
     }
 
     /// Sends an entry as a client does, who may never hear of it. `None`: nobody knows.
-    pub fn send(&mut self, bytes: &[u8]) -> Option<Given> {
+    pub fn send(&mut self, bytes: &[u8]) -> Option<Reply> {
         if !self.dice.per_mille(self.trouble) {
             return Some(self.log(bytes));
         }
@@ -245,11 +245,11 @@ impl World {
         None
     }
 
-    pub fn ask(&self, ask: Ask) -> Given {
+    pub fn ask(&self, ask: Question) -> Reply {
         let Outcome::Ok(answer) = Defish.query(&self.state, &Query::bytes(ask)).unwrap() else {
             panic!("a question of ours is unknown");
         };
-        Given::open(&answer).unwrap_or_else(Given::Refused)
+        Reply::open(&answer).unwrap_or_else(Reply::Refused)
     }
 
     pub fn breaks(&mut self, what: String) {
@@ -284,7 +284,7 @@ impl World {
     pub fn make_bucket(&mut self, name: &str) -> u64 {
         let ticket = self.ticket();
         match self.order(ticket, Order::MakeBucket(name.to_owned())) {
-            Given::Made(created) => created,
+            Reply::Made(created) => created,
             other => panic!("{other:?}"),
         }
     }
@@ -293,7 +293,7 @@ impl World {
         let at = (0..self.nodes.len()).find(|at| self.nodes[*at].up).unwrap();
         let by = self.holder(at);
         match self.order(0, Order::OpenTickets(by)) {
-            Given::Tickets(first) => first,
+            Reply::Tickets(first) => first,
             _ => {
                 // A late entry has ended this start.
                 self.start(at);
@@ -309,8 +309,8 @@ impl World {
     }
 
     pub fn find(&self, key: &str) -> Found {
-        match self.ask(Ask::Find(Path::new("photos", 0, key))) {
-            Given::Found(found) => found,
+        match self.ask(Question::Find(Path::new("photos", 0, key))) {
+            Reply::Found(found) => found,
             other => panic!("{other:?}"),
         }
     }
@@ -337,7 +337,7 @@ impl World {
     }
 
     /// PUT, with bytes on the first three nodes that take them.
-    pub fn put(&mut self, key: &str, tag: u32) -> Given {
+    pub fn put(&mut self, key: &str, tag: u32) -> Reply {
         let ticket = self.ticket();
         let path = self.path(key);
         let written: Vec<_> = (0..self.nodes.len())
@@ -372,7 +372,7 @@ impl World {
         }
     }
 
-    pub fn delete(&mut self, key: &str) -> Given {
+    pub fn delete(&mut self, key: &str) -> Reply {
         let id = self.find(key).file.map_or(0, |file| file.id);
         let order = delete(self.path(key), id);
         self.order(0, order)
@@ -418,7 +418,7 @@ impl World {
         let is_cut = self.nodes[at].cut;
         match task {
             Task::LookAround => {
-                let Given::Stores(Stores { stores }) = self.ask(Ask::Stores(())) else {
+                let Reply::Stores(Stores { stores }) = self.ask(Question::Stores(())) else {
                     panic!("no stores");
                 };
                 let mut up: BTreeSet<u64> = self.up().map(|node| node.disk.mark).collect();
@@ -510,8 +510,8 @@ impl World {
     /// Deletes a part from a disk, and looks whether somebody needs it there.
     fn remove(&mut self, at: usize, id: u64) -> bool {
         let store = self.nodes[at].disk.mark;
-        let found = self.ask(Ask::PartsFrom(id));
-        let Given::Parts(page) = found else {
+        let found = self.ask(Question::PartsFrom(id));
+        let Reply::Parts(page) = found else {
             panic!("no parts")
         };
         let needed = page

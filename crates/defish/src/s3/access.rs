@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use axum::http::{HeaderMap, Uri};
-use defish_core::model::{Ask, Key, Keys, Role};
+use defish_core::model::{Key, Keys, Question, Role};
 use s3s::auth::{S3Auth, SecretKey};
 use s3s::{S3Request, S3Result, s3_error};
 
@@ -19,7 +19,10 @@ impl S3Auth for Node {
 
 impl Node {
     async fn key(&self, id: &str) -> S3Result<Key> {
-        let Keys { mut keys } = self.index.query_stale(Ask::Keys(id.to_owned())).await?;
+        let Keys { mut keys } = self
+            .index
+            .query_stale(Question::Keys(id.to_owned()))
+            .await?;
         let missing = || {
             s3_error!(
                 InvalidAccessKeyId,

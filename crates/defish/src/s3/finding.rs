@@ -1,7 +1,7 @@
 //! Finds the bucket, the upload or the file that a request names, and answers GET and HEAD.
 
 use axum::http::{HeaderMap, Method, StatusCode};
-use defish_core::model::{Ask, Found, Path, UploadOf};
+use defish_core::model::{Found, Path, Question, UploadOf};
 use s3s::{Body, S3Response, S3Result, dto, s3_error};
 
 use super::checks::as_header;
@@ -19,7 +19,9 @@ impl Node {
     /// The same for a request that brings bytes. What this node knows is enough: if the bucket was made anew, the log refuses, and the
     /// client tries again.
     pub async fn known_path(&self, bucket: &str, key: &str) -> S3Result<Path> {
-        let known = self.index.query_stale(Ask::Find(Path::new(bucket, 0, key)));
+        let known = self
+            .index
+            .query_stale(Question::Find(Path::new(bucket, 0, key)));
         match known.await {
             Ok(Found { created, .. }) => Ok(Path::new(bucket, created, key)),
             Err(_) => self.path(bucket, key).await,

@@ -1,7 +1,7 @@
 //! Lists of buckets, files, uploads and parts, page by page.
 
 use defish_core::limits::PARTS;
-use defish_core::model::{Ask, Buckets, List, ListParts, Listed, Listing, Role, UploadParts};
+use defish_core::model::{Buckets, List, ListParts, Listed, Listing, Question, Role, UploadParts};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 use s3s::S3Result;
 
@@ -31,7 +31,7 @@ impl Node {
             Some(_) => Some(self.authorize(&request.http, Role::Reader, "").await?),
             None => None,
         };
-        let Buckets { mut buckets } = self.index.query(Ask::Buckets(())).await?;
+        let Buckets { mut buckets } = self.index.query(Question::Buckets(())).await?;
         let (prefix, after) = (request.param("prefix"), request.param("continuation-token"));
         let most = request.number_or("max-buckets", u32::MAX)? as usize;
         buckets.retain(|name, _| name.starts_with(prefix) && name.as_str() > after);
@@ -103,7 +103,7 @@ impl Node {
         let of = self.upload_of(request).await?;
         let (upload, after) = (of.upload, request.number_or("part-number-marker", 0)?);
         let most = request.number_or("max-parts", PAGE)?.min(PAGE);
-        let list = Ask::UploadParts(ListParts { of, after, most });
+        let list = Question::UploadParts(ListParts { of, after, most });
         let page: UploadParts = self.index.query(list).await?;
         let last = page.parts.last().map_or(after, |it| it.number);
         Xml::response("ListPartsResult", |xml| {
@@ -172,8 +172,8 @@ impl Node {
 
 /// Asks the index for the page of names that a request wants: at most `most`, which come after the name `marker`, or after the one in the
 /// request's `continuation-token`.
-fn page_query(request: &Request, marker: &str, most: u32) -> S3Result<Ask> {
-    Ok(Ask::List(List {
+fn page_query(request: &Request, marker: &str, most: u32) -> S3Result<Question> {
+    Ok(Question::List(List {
         bucket: request.bucket.clone(),
         prefix: request.param("prefix").to_owned(),
         delimiter: request.param("delimiter").to_owned(),

@@ -2,8 +2,8 @@
 
 use defish_core::limits::PARTS;
 use defish_core::model::{
-    Ask, BeginUpload, Complete, File, Headers, ListParts, Named, Order, UploadPart, UploadParts,
-    Why,
+    BeginUpload, Complete, File, Headers, ListParts, Named, Order, Question, UploadPart,
+    UploadParts, Why,
 };
 use md5::{Digest as _, Md5};
 use s3s::S3Result;
@@ -80,7 +80,7 @@ impl Node {
     /// headers. There is none if the parts have none. It is an error if the request expects another one.
     async fn add_checksum(&self, complete: &mut Complete, request: &Request) -> S3Result<()> {
         let (of, after, most) = (complete.of.clone(), 0, PARTS);
-        let all_parts = Ask::UploadParts(ListParts { of, after, most });
+        let all_parts = Question::UploadParts(ListParts { of, after, most });
         let UploadParts {
             file, mut parts, ..
         } = match self.index.query(all_parts).await {

@@ -5,7 +5,7 @@ use std::io::{Write as _, stdout};
 
 use anyhow::{Context as _, Result, bail};
 use defish_core::limits::RECORDS;
-use defish_core::model::{Ask, Buckets, List, Listed, Listing, Part};
+use defish_core::model::{Buckets, List, Listed, Listing, Part, Question};
 
 use super::remote::split_name;
 use crate::index::IndexClient;
@@ -62,12 +62,12 @@ pub async fn print_files(index: &IndexClient, node: &str) -> Result<()> {
         let known = Vec::from_iter(stores.iter().map(|it| &*it.node)).join(", ");
         bail!("no node {node:?} has a store. There are: {known}");
     }
-    let Buckets { buckets } = index.query(Ask::Buckets(())).await?;
+    let Buckets { buckets } = index.query(Question::Buckets(())).await?;
     for bucket in buckets.into_keys() {
         let mut list = List::default();
         (list.bucket, list.most) = (bucket, RECORDS as u32);
         loop {
-            let page: Listing = index.query(Ask::List(list.clone())).await?;
+            let page: Listing = index.query(Question::List(list.clone())).await?;
             print_held(index, &list.bucket, page.files, &of_node).await?;
             if !page.more {
                 break;

@@ -4,7 +4,7 @@ use std::io::{Write as _, stdout};
 use std::sync::Arc;
 
 use clap::{Subcommand, ValueEnum};
-use defish_core::model::{Ask, Key, Keys, Order, Role};
+use defish_core::model::{Key, Keys, Order, Question, Role};
 use rand::distr::{Alphanumeric, SampleString as _};
 
 use crate::index::IndexClient;
@@ -65,7 +65,11 @@ pub async fn run(index: IndexClient, verb: Verb) -> anyhow::Result<()> {
             writeln!(stdout(), "export AWS_SECRET_ACCESS_KEY={}", key.secret)?;
         }
         Verb::List => {
-            for key in index.query::<Keys>(Ask::Keys(String::new())).await?.keys {
+            for key in index
+                .query::<Keys>(Question::Keys(String::new()))
+                .await?
+                .keys
+            {
                 let role = format!("{:?}", key.role()).to_lowercase();
                 let scope = match &*key.bucket {
                     "" => "all buckets".to_owned(),
@@ -75,7 +79,7 @@ pub async fn run(index: IndexClient, verb: Verb) -> anyhow::Result<()> {
             }
         }
         Verb::Revoke { id } => {
-            let found: Keys = index.query(Ask::Keys(id.clone())).await?;
+            let found: Keys = index.query(Question::Keys(id.clone())).await?;
             // For an empty id, the answer has all keys.
             anyhow::ensure!(
                 !id.is_empty() && !found.keys.is_empty(),

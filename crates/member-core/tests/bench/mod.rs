@@ -7,8 +7,8 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use member_core::{
-    Body, ClusterId, Event, Header, Identity, Incarnation, Member, Metadata, NodeId, Options,
-    Output, Packet, Record, State, Update,
+    Body, ClusterId, Event, Header, Identity, Incarnation, Liveness, Member, Metadata, NodeId,
+    Options, Output, Packet, Record, Update,
 };
 
 pub const MS: Duration = Duration::from_millis(1);
@@ -51,7 +51,7 @@ impl Peer {
             record: Record {
                 node_id: NodeId(u128::from(id)),
                 incarnation: incarnation(1, 0),
-                state: State::Alive,
+                state: Liveness::Alive,
                 metadata,
             },
         }
@@ -260,7 +260,7 @@ impl Bench {
         members.into_iter().find(|record| record.node_id == node_id)
     }
 
-    pub fn state(&self, node_id: NodeId) -> Option<State> {
+    pub fn state(&self, node_id: NodeId) -> Option<Liveness> {
         self.shown(node_id).map(|record| record.state)
     }
 }

@@ -8,8 +8,8 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use member_core::{
-    ClusterId, Event, Identity, Incarnation, MAX_PACKET_BYTES, Member, NONCE_BYTES, NodeId,
-    Options, Output, Packet, Seal, State,
+    ClusterId, Event, Identity, Incarnation, Liveness, MAX_PACKET_BYTES, Member, NONCE_BYTES,
+    NodeId, Options, Output, Packet, Seal,
 };
 
 pub const MS: Duration = Duration::from_millis(1);
@@ -56,7 +56,7 @@ pub struct Process {
     ticks_now: u32,
     checked_version: u64,
     /// The greatest (incarnation, state) that this view ever showed of each member.
-    shown: BTreeMap<NodeId, (Incarnation, State)>,
+    shown: BTreeMap<NodeId, (Incarnation, Liveness)>,
 }
 
 pub struct World {
@@ -226,7 +226,7 @@ impl World {
             let mut records = view.members.iter().map(|member| &member.record);
             records.any(|record| {
                 record.node_id == process.node_id
-                    && record.state == State::Alive
+                    && record.state == Liveness::Alive
                     && record.metadata.address == process.address
             })
         })
@@ -293,7 +293,7 @@ impl World {
     }
 
     /// What `observer` shows of `subject`; `None` when it shows nothing.
-    pub fn state(&self, observer: usize, subject: usize) -> Option<State> {
+    pub fn state(&self, observer: usize, subject: usize) -> Option<Liveness> {
         let node_id = self.processes[subject].node_id;
         let view = self.member(observer).view(self.now);
         view.members
@@ -308,7 +308,7 @@ impl World {
         let hash = running.first().map(|n| self.member(*n).view_hash());
         running.iter().all(|n| {
             let member = self.member(*n);
-            member.me().state == State::Alive
+            member.me().state == Liveness::Alive
                 && Some(member.view_hash()) == hash
                 && self.alive_in_view(*n) == running.len()
         })
@@ -318,7 +318,7 @@ impl World {
         let view = self.member(number).view(self.now);
         view.members
             .iter()
-            .filter(|m| m.record.state == State::Alive)
+            .filter(|m| m.record.state == Liveness::Alive)
             .count()
     }
 
@@ -521,7 +521,7 @@ impl World {
         let suspects: BTreeSet<NodeId> = view
             .members
             .iter()
-            .filter(|m| m.record.state == State::Suspect)
+            .filter(|m| m.record.state == Liveness::Suspect)
             .map(|m| m.record.node_id)
             .collect();
         let suspicions: BTreeSet<NodeId> = view.suspicions.iter().map(|s| s.node_id).collect();

@@ -32,7 +32,7 @@ use crate::clients::tokens;
 use crate::convert;
 use crate::limits::{CERTIFY_DEADLINE, HELLO_DEADLINE};
 use crate::say;
-use crate::shared::{ClientError, DaemonState, invalid};
+use crate::shared::{CallError, DaemonState, invalid};
 
 pub struct CertificateService {
     pub shared: Arc<DaemonState>,
@@ -48,13 +48,13 @@ impl Certificates for CertificateService {
         let speaker = call.and_then(|call| call.connection().speaker().cloned());
         let from = request.remote_addr().map(|from| from.ip().to_canonical());
         let answer = self.answer(speaker, from, request.into_inner()).await;
-        let status = |(kind, sentence): ClientError| error_status(&self.shared, kind, &sentence, 0);
+        let status = |(kind, sentence): CallError| error_status(&self.shared, kind, &sentence, 0);
         answer.map(Response::new).map_err(status)
     }
 }
 
 /// Another node may be able to answer.
-fn behind() -> ClientError {
+fn behind() -> CallError {
     let sentence = "this node does not know yet what all have agreed on: ask again";
     (ErrorKind::NotLeader, sentence.to_owned())
 }
@@ -68,7 +68,7 @@ impl CertificateService {
         speaker: Option<Speaker>,
         from: Option<IpAddr>,
         request: CertifyRequest,
-    ) -> Result<CertifyReply, ClientError> {
+    ) -> Result<CertifyReply, CallError> {
         let shared = &self.shared;
         let node = convert::node_id("node_id", &request.node_id).map_err(invalid)?;
         let secrets = shared.secrets();
@@ -125,7 +125,7 @@ impl CertificateService {
         authority: &Authority,
         node: NodeId,
         secret: &[u8],
-    ) -> Result<CertifyReply, ClientError> {
+    ) -> Result<CertifyReply, CallError> {
         let (shared, keys) = (&self.shared, authority.gossip_keys());
         let agreement = shared.decode_agreement(&shared.core().latest.agreement)?;
         // If this node's keys are newer than its log, the log may not say yet who was taken out before the keys were made.
@@ -154,7 +154,7 @@ impl CertificateService {
     }
 
     /// Only a leader that is confirmed surely knows all nodes.
-    async fn check_new(&self, node: NodeId) -> Result<(), ClientError> {
+    async fn check_new(&self, node: NodeId) -> Result<(), CallError> {
         let deadline = Instant::now() + CERTIFY_DEADLINE;
         let confirmed = self.shared.read_index(deadline).await;
         if !self.shared.leads() || !matches!(confirmed, Some(Ok(_))) {

@@ -6,7 +6,7 @@ use wire::tls::{LOCAL_CLIENT, may_be_client};
 
 use crate::node::agreement;
 use crate::shared::credentials::update_list;
-use crate::shared::{ClientError, DaemonState};
+use crate::shared::{CallError, DaemonState};
 
 /// What is asked, for the log.
 pub fn order(changed: Option<&ListedCredential>) -> String {
@@ -23,7 +23,7 @@ pub async fn answer(
     shared: &DaemonState,
     changed: Option<ListedCredential>,
     deadline: Instant,
-) -> Result<pb::CredentialsReply, ClientError> {
+) -> Result<pb::CredentialsReply, CallError> {
     let credentials = match changed {
         // What is not committed may be taken back.
         None => shared.committed_agreement()?.credentials,

@@ -17,7 +17,7 @@ use wire::tls::gossip::{is_newer, new_number, numbers};
 use crate::clients::securing::running_nodes;
 use crate::limits::{CERTIFY_DEADLINE, GOSSIP_KEY_PATIENCE, GOSSIP_KEY_PAUSE, MAX_GOSSIP_KEYS};
 use crate::node::agreement;
-use crate::shared::{ClientError, DaemonState};
+use crate::shared::{CallError, DaemonState};
 
 /// Finishes the replacement of the key that encrypts gossip, while this node leads. Runs as long as the daemon.
 ///
@@ -61,16 +61,13 @@ pub async fn run(shared: Arc<DaemonState>) {
 
 /// A person orders a new key for encrypting gossip. Adds its number to the list in the agreement (settings that all nodes share through
 /// the log), and answers when that is committed. [`run`] takes the later steps. This node leads.
-pub async fn answer(
-    shared: &DaemonState,
-    deadline: Instant,
-) -> Result<pb::SecureReply, ClientError> {
+pub async fn answer(shared: &DaemonState, deadline: Instant) -> Result<pb::SecureReply, CallError> {
     let refuse = |sentence: &str| Err((ErrorKind::Unsupported, sentence.to_owned()));
     let own_keys = shared.secrets().map(|it| numbers(it.gossip_keys()));
     let own_keys = own_keys.unwrap_or_default();
     agreement::change(shared, deadline, |agreement| {
         // This is set only while an open cluster becomes secure.
-if !agreement.authority_key.is_empty() {
+        if !agreement.authority_key.is_empty() {
             return refuse(
                 "the cluster only becomes secure. First end plain text (raft-client secure close). Nothing was changed",
             );

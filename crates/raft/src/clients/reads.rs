@@ -19,7 +19,7 @@ use crate::limits::MAX_WAITING_READS;
 use crate::net;
 use crate::reports::readiness::Facts;
 use crate::shared::queries::Queries;
-use crate::shared::{ClientError, DaemonState};
+use crate::shared::{CallError, DaemonState};
 use crate::state_machine::connection::machine_in_use;
 
 /// The pause before a query is repeated.
@@ -46,7 +46,7 @@ impl Reads {
         query: Bytes,
         stale: bool,
         deadline: Instant,
-    ) -> Result<pb::QueryReply, ClientError> {
+    ) -> Result<pb::QueryReply, CallError> {
         let Ok(_permit) = self.permits.try_acquire() else {
             let sentence = "too many reads wait here: try again shortly";
             return Err((ErrorKind::Overloaded, sentence.to_owned()));
@@ -87,7 +87,7 @@ impl Reads {
 
     /// Asks the leader for an index that contains everything acknowledged before this call (rule: confirmed
     /// reads).
-    pub async fn read_index(&self, deadline: Instant) -> Result<Index, ClientError> {
+    pub async fn read_index(&self, deadline: Instant) -> Result<Index, CallError> {
         match self.shared.read_index(deadline).await {
             Some(Ok(index)) => Ok(index),
             Some(Err(refusal)) => Err(self.explain_refusal(&refusal).await),
@@ -97,7 +97,7 @@ impl Reads {
 
     /// Turns the core's refusal to confirm a read into an error for the client. "No majority" is said only if this node leads and really
     /// does not reach one. Otherwise the confirmation was just late.
-    async fn explain_refusal(&self, refusal: &Refusal) -> ClientError {
+    async fn explain_refusal(&self, refusal: &Refusal) -> CallError {
         let leader = self.shared.leader();
         match (refusal, leader) {
             (Refusal::Overloaded, _) => (ErrorKind::Overloaded, refusal.to_string()),
@@ -137,7 +137,7 @@ impl Reads {
         &self,
         index: Index,
         deadline: Instant,
-    ) -> Result<Option<Queries>, ClientError> {
+    ) -> Result<Option<Queries>, CallError> {
         let mut machine = machine_in_use(&self.shared, deadline).await?;
         let ready = machine.wait_for(|m| m.queries.is_none() || m.applied >= index || m.lacks_room);
         let sentence = match timeout_at(deadline, ready).await {
@@ -152,7 +152,7 @@ impl Reads {
     }
 }
 
-fn late() -> ClientError {
+fn late() -> CallError {
     let sentence = "the state machine did not answer in time";
     (ErrorKind::StateMachineDown, sentence.to_owned())
 }

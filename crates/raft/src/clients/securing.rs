@@ -24,14 +24,14 @@ use crate::locked;
 use crate::net;
 use crate::node::agreement;
 use crate::node::links::connect;
-use crate::shared::{ClientError, DaemonState, invalid};
+use crate::shared::{CallError, DaemonState, invalid};
 
 /// Carries out a request that a person or a node has made. This node leads.
 pub async fn answer(
     shared: &DaemonState,
     request: pb::SecureRequest,
     deadline: Instant,
-) -> Result<pb::SecureReply, ClientError> {
+) -> Result<pb::SecureReply, CallError> {
     match request.authority_key.is_empty() {
         true => close(shared, request.without_absent, deadline).await?,
         false => begin(shared, request, deadline).await?,
@@ -56,7 +56,7 @@ async fn begin(
     shared: &DaemonState,
     request: pb::SecureRequest,
     deadline: Instant,
-) -> Result<(), ClientError> {
+) -> Result<(), CallError> {
     let key = request.authority_key;
     let authority = fingerprint_of(&key).map_err(invalid)?;
     let holder = convert::node_id("key_holder", &request.key_holder).map_err(invalid)?;
@@ -86,7 +86,7 @@ async fn close(
     shared: &DaemonState,
     without_absent: bool,
     deadline: Instant,
-) -> Result<(), ClientError> {
+) -> Result<(), CallError> {
     // The authority's key is named only while the cluster becomes secure. Without it, the cluster is open, or secure already.
     if shared.agreement.borrow().authority_key.is_empty() {
         if shared.identity().is_none() {
@@ -145,7 +145,7 @@ pub async fn check_member(
     shared: &DaemonState,
     node: NodeId,
     public_key: &[u8],
-) -> Result<(), ClientError> {
+) -> Result<(), CallError> {
     let asked = async {
         if !shared.core().latest.contains(node) {
             return Err("it is no member of the cluster".to_owned());

@@ -31,7 +31,7 @@ use crate::say;
 use crate::shared::inbox::{Ask, kind_of};
 use crate::shared::stages::Stage;
 use crate::shared::waiters::{Answer, Waiting};
-use crate::shared::{ClientError, DaemonState};
+use crate::shared::{CallError, DaemonState};
 use crate::state_machine::sessions::has_room;
 use crate::state_machine::snapshots::{SavedParts, Saver, Snapshots};
 
@@ -122,7 +122,7 @@ impl ClientService {
     }
 
     /// The answer to a client.
-    fn answered<T>(&self, answer: Result<T, ClientError>) -> Reply<T> {
+    fn answered<T>(&self, answer: Result<T, CallError>) -> Reply<T> {
         let answer = answer.map(Response::new);
         answer.or_else(|(kind, sentence)| self.refuse(kind, &sentence))
     }
@@ -680,7 +680,7 @@ impl ClientService {
                 );
             };
             // In a secure cluster the node has secrets on its disk, so the person is told what to do if it was stolen.
-if removed && stay_out && self.shared.identity().is_some() {
+            if removed && stay_out && self.shared.identity().is_some() {
                 let advice = match is_voter {
                     true => {
                         "Its disk has the key of the whole cluster. If it was stolen, stop all nodes, and give them a new \

@@ -10,7 +10,7 @@ use wire::tls::newcomers::{FIRST_FILE, hash, token_name};
 
 use crate::limits::{CERTIFY_DEADLINE, MAX_TOKENS};
 use crate::node::agreement;
-use crate::shared::{ClientError, DaemonState, invalid};
+use crate::shared::{CallError, DaemonState, invalid};
 
 /// What is to be done if a node cannot join with the token that it has.
 const MAKE_ONE: &str = "Make a new join token on any node (raft-client secure token), and start this one again with that";
@@ -30,7 +30,7 @@ pub async fn answer(
     shared: &DaemonState,
     request: pb::TokensRequest,
     deadline: Instant,
-) -> Result<pb::TokensReply, ClientError> {
+) -> Result<pb::TokensReply, CallError> {
     let now_ms = log_time_ms(shared).await?;
     let present = match (&request.made, request.revoked.as_str()) {
         // Only a list is wanted. It is the committed one, because a newer one may be taken back.
@@ -57,7 +57,7 @@ pub async fn answer(
 
 /// Checks the `secret` of the join token that a new node shows, and counts this use of the token in the log. Returns when that is
 /// committed. The cluster must not know the node yet. This node leads.
-pub async fn redeem(shared: &DaemonState, node: NodeId, secret: &[u8]) -> Result<(), ClientError> {
+pub async fn redeem(shared: &DaemonState, node: NodeId, secret: &[u8]) -> Result<(), CallError> {
     let deadline = Instant::now() + CERTIFY_DEADLINE;
     // Without a token, it is a member that has lost its certificate, or a node whose certificate no longer counts.
     if secret.is_empty() {
@@ -82,7 +82,7 @@ pub async fn redeem(shared: &DaemonState, node: NodeId, secret: &[u8]) -> Result
 }
 
 /// Checks that the cluster does not know this node. This node leads.
-pub fn check_new(shared: &DaemonState, node: NodeId) -> Result<(), ClientError> {
+pub fn check_new(shared: &DaemonState, node: NodeId) -> Result<(), CallError> {
     let latest = shared.core().latest;
     if !latest.contains(node) && !latest.has_left(node) {
         return Ok(());
@@ -96,7 +96,7 @@ pub fn check_new(shared: &DaemonState, node: NodeId) -> Result<(), ClientError> 
     Err((ErrorKind::Denied, sentence))
 }
 
-async fn log_time_ms(shared: &DaemonState) -> Result<u64, ClientError> {
+async fn log_time_ms(shared: &DaemonState) -> Result<u64, CallError> {
     let now_ms = shared.read_core(|raft, _| raft.log_time_ms()).await;
     let now_ms = now_ms.flatten();
     now_ms.ok_or((ErrorKind::NotLeader, "this node does not lead".to_owned()))

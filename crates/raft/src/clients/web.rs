@@ -33,13 +33,14 @@ use percent_encoding::percent_decode_str;
 use serde::Serialize;
 use serde_json::{Value, json};
 use tonic::Status;
+use wire::hex;
 use wire::listen::Call;
 use wire::raft::raft_server::Raft;
 use wire::raft::{self as pb, ErrorKind, ResultKind};
 use wire::status::{detail_of, is_surely_unwritten, name_of};
 use wire::web_pages::CalledNames;
 
-use crate::reports::status::{as_json, hex};
+use crate::reports::status::as_json;
 
 /// The cluster that has answered; in a request, the only one that may answer.
 const CLUSTER_HEADER: &str = "leeky-cluster";

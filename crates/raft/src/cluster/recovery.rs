@@ -47,7 +47,7 @@ use crate::node::directory;
 use crate::node::driver::Driver;
 use crate::peers::discover::{DiskReport, discover_at, introducers, known_at};
 use crate::say;
-use crate::shared::{ClientError, DaemonState, Ending, invalid};
+use crate::shared::{CallError, DaemonState, Ending, invalid};
 use crate::state_machine::snapshots::Snapshots;
 
 /// Name of the alarm while this node takes no part in its cluster.
@@ -221,7 +221,7 @@ fn show(shared: &DaemonState, recovery: Option<&Recovery>) {
             describe_promise(shared, recovery)
         ),
         // `Begun`: this is the node with that log.
-_ => format!("cluster {} begins with the log of this node, as soon as its state machine has applied all of it and has \
+        _ => format!("cluster {} begins with the log of this node, as soon as its state machine has applied all of it and has \
              written down its state",
             recovery.successor
         ),
@@ -254,7 +254,7 @@ pub async fn answer(
     shared: &Arc<DaemonState>,
     snapshots: &Snapshots,
     request: pb::RecoverRequest,
-) -> Result<pb::RecoverReply, ClientError> {
+) -> Result<pb::RecoverReply, CallError> {
     let Some(cluster_id) = shared.cluster_id() else {
         let sentence = "this node belongs to no cluster: it has nothing to begin another with";
         return Err((ErrorKind::NoCluster, sentence.to_owned()));
@@ -315,7 +315,7 @@ async fn begin(
     snapshots: &Snapshots,
     mut promised: Recovery,
     note: String,
-) -> Result<(), ClientError> {
+) -> Result<(), CallError> {
     if promised.stage != Stage::Promised {
         return Ok(());
     }
@@ -345,7 +345,7 @@ fn recovery_in(node: NodeId, request: &pb::RecoverRequest) -> Result<Recovery, w
 }
 
 /// If a majority follows a leader there is nothing to recover, even if `raft-client` cannot reach that majority.
-async fn refuse_if_led(shared: &DaemonState) -> Result<(), ClientError> {
+async fn refuse_if_led(shared: &DaemonState) -> Result<(), CallError> {
     if shared.is_led(SAVE_CONFIRM).await {
         let sentence =
             "this node follows a leader, and a majority does: there is nothing to recover";
@@ -361,7 +361,7 @@ async fn refuse_if_it_exists(
     shared: &DaemonState,
     promised: &Recovery,
     is_gone: bool,
-) -> Result<(), ClientError> {
+) -> Result<(), CallError> {
     let refuse = |sentence: String| Err((ErrorKind::NoRecovery, sentence));
     if let Some((address, Recovery { successor, .. })) = successor(shared).await {
         return refuse(format!(
@@ -421,7 +421,7 @@ fn withdrawn(shared: &DaemonState, promised: &Recovery) -> Recovery {
 }
 
 /// Writes the promise to a recovery to the disk, or removes it. Then raises the alarm about it, or clears it.
-async fn store(shared: &DaemonState, recovery: Option<Recovery>) -> Result<(), ClientError> {
+async fn store(shared: &DaemonState, recovery: Option<Recovery>) -> Result<(), CallError> {
     let (data, written) = (shared.config.data_dir.clone(), recovery.clone());
     let write = move || {
         let data = RealDisk::open(data)?;
@@ -437,7 +437,7 @@ async fn store(shared: &DaemonState, recovery: Option<Recovery>) -> Result<(), C
     Ok(())
 }
 
-fn stopping() -> ClientError {
+fn stopping() -> CallError {
     (ErrorKind::NoRecovery, "this daemon is stopping".to_owned())
 }
 
@@ -446,7 +446,7 @@ fn stopping() -> ClientError {
 async fn describe(
     shared: &DaemonState,
     cluster_id: ClusterId,
-) -> Result<pb::RecoverReply, ClientError> {
+) -> Result<pb::RecoverReply, CallError> {
     // Only what the disk has: a power cut could take the rest, after the survivors have compared their logs.
     let stored = shared.read_core(|raft, _| {
         let index = raft.durable_index();

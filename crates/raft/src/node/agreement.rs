@@ -7,7 +7,7 @@ use wire::raft::{self as pb, ErrorKind};
 
 use crate::limits::AGREE_RETRY;
 use crate::shared::inbox::{Ask, kind_of};
-use crate::shared::{ClientError, DaemonState};
+use crate::shared::{CallError, DaemonState};
 
 /// A program that reads only older formats of the log would forget the keys of gossip.
 const FORMAT_WITH_GOSSIP_KEYS: Format = 6;
@@ -23,8 +23,8 @@ const FORMAT_WITH_GOSSIP_KEYS: Format = 6;
 pub async fn change<T>(
     shared: &DaemonState,
     deadline: Instant,
-    change: impl FnMut(&mut pb::Agreement) -> Result<T, ClientError>,
-) -> Result<T, ClientError> {
+    change: impl FnMut(&mut pb::Agreement) -> Result<T, CallError>,
+) -> Result<T, CallError> {
     if shared.identity().is_none() {
         let sentence = match shared.securing_progress() {
             None => {
@@ -47,8 +47,8 @@ pub async fn change<T>(
 pub async fn change_also_if_open<T>(
     shared: &DaemonState,
     deadline: Instant,
-    mut change: impl FnMut(&mut pb::Agreement) -> Result<T, ClientError>,
-) -> Result<T, ClientError> {
+    mut change: impl FnMut(&mut pb::Agreement) -> Result<T, CallError>,
+) -> Result<T, CallError> {
     let failed = |kind, sentence: &str| Err((kind, sentence.to_owned()));
     let began = Instant::now();
     loop {

@@ -449,8 +449,8 @@ mod tests {
             address: listener.local_addr().unwrap(),
             name: String::new(),
         };
-        let door = shared.ports.rpc.clone();
-        tokio::spawn(door.serve(listener, axum::Router::new(), std::future::pending()));
+        let port = shared.ports.rpc.clone();
+        tokio::spawn(port.serve(listener, axum::Router::new(), std::future::pending()));
         // Node 1 answers at the addresses of both.
         for node in [1, 2] {
             let members = Configuration::default();

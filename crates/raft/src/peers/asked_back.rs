@@ -6,7 +6,7 @@
 //! answer, each of the two shows the other what it has told before, so that a node notices if its disk has gone back (rule:
 //! receipts).
 //!
-//! [`DaemonState::word_for`]: crate::shared::Shared::word_for
+//! [`DaemonState::word_for`]: crate::shared::DaemonState::word_for
 
 use std::collections::HashMap;
 use std::net::SocketAddr;

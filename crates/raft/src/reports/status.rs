@@ -90,11 +90,6 @@ pub fn as_json(status: &pb::StatusReply) -> Value {
     page
 }
 
-/// An id as people see it.
-pub fn hex(id: &[u8]) -> String {
-    id.iter().map(|byte| format!("{byte:02x}")).collect()
-}
-
 /// One row of `status` for each member, and for each other node that gossip (`view`) knows and that was not removed. The progress of a
 /// node is known only on the leader, from `inspection`, and is 0 elsewhere.
 fn nodes(

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use wire::listen::{Door, Limits, Protocol, descriptors};
+use wire::listen::{Limits, Port, Protocol, descriptors};
 use wire::tls::Identity;
 
 use crate::limits::{
@@ -11,9 +11,9 @@ use crate::limits::{
 
 pub struct Ports {
     /// For clients and peers.
-    pub rpc: Arc<Door>,
+    pub rpc: Arc<Port>,
     /// For health and metrics. It has its own connections, so that clients cannot take them.
-    pub web: Arc<Door>,
+    pub web: Arc<Port>,
 }
 
 impl Ports {
@@ -35,12 +35,12 @@ impl Ports {
             ..Limits::default()
         };
         Ports {
-            rpc: Door::secured("RPCPort", Protocol::Both, rpc, identity),
-            web: Door::new("HTTPPort", Protocol::Web, web),
+            rpc: Port::secured("RPCPort", Protocol::Both, rpc, identity),
+            web: Port::new("HTTPPort", Protocol::Web, web),
         }
     }
 
-    pub fn all(&self) -> [&Door; 2] {
+    pub fn all(&self) -> [&Port; 2] {
         [&self.rpc, &self.web]
     }
 }

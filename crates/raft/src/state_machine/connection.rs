@@ -28,7 +28,7 @@ use crate::limits::{
 use crate::net;
 use crate::say;
 use crate::shared::queries::Queries;
-use crate::shared::{ClientError, DaemonState, MachineView};
+use crate::shared::{CallError, DaemonState, MachineView};
 
 /// The version of the protocol that this daemon speaks.
 const PROTOCOL: u32 = 1;
@@ -219,7 +219,7 @@ pub const MACHINE_PATIENCE: Duration = Duration::from_millis(1000);
 pub async fn machine_in_use(
     shared: &DaemonState,
     deadline: Instant,
-) -> Result<watch::Receiver<MachineView>, ClientError> {
+) -> Result<watch::Receiver<MachineView>, CallError> {
     let mut machine = shared.machine.subscribe();
     let patience = (Instant::now() + MACHINE_PATIENCE).min(deadline);
     let in_use = machine.wait_for(|machine| machine.queries.is_some());

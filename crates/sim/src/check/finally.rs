@@ -8,7 +8,7 @@ use raft_core::{Index, Payload};
 use super::model::Model;
 use super::{CheckResult, Checker, ensure, fail, sessions};
 use crate::client::{Client, StaleRead};
-use crate::history::{self, Action, Answer, Operation, Outcome, Verdict};
+use crate::history::{self, Action, Answer, Linearizability, Operation, Outcome};
 use crate::node::Server;
 
 /// How many partial orders of operations the check of linearizability may try for each key.
@@ -153,9 +153,9 @@ pub(super) fn check_writes(checker: &Checker, operations: &[Operation]) -> Check
 
 fn check_linearizable(operations: &[Operation]) -> CheckResult {
     match history::check_within(operations, CONFIGURATIONS) {
-        Verdict::Linearizable => Ok(()),
-        Verdict::Violated(violation) => fail("linearizability", violation.to_string()),
+        Linearizability::Linearizable => Ok(()),
+        Linearizability::Violated(violation) => fail("linearizability", violation.to_string()),
         // If the search gives up at its limit, that is an error, too.
-        Verdict::Undecided(keys) => fail("linearizability", format!("undecided: {keys:?}")),
+        Linearizability::Undecided(keys) => fail("linearizability", format!("undecided: {keys:?}")),
     }
 }

@@ -67,14 +67,14 @@ fn unknown(invoked: Time, action: Action) -> Operation {
 
 #[track_caller]
 fn is_good(history: &[Operation]) {
-    assert_eq!(check(history), Verdict::Linearizable);
+    assert_eq!(check(history), Linearizability::Linearizable);
     assert_eq!(plain::check(history), Vec::<String>::new());
 }
 
 #[track_caller]
 fn is_bad(history: &[Operation]) -> Violation {
     match check(history) {
-        Verdict::Violated(violation) => violation,
+        Linearizability::Violated(violation) => violation,
         other => panic!("{other:?}: {history:#?}"),
     }
 }
@@ -276,7 +276,7 @@ fn reads_do_not_go_back_in_the_log_even_on_other_keys() {
     let mut other = at_index(2, 3, Action::Get, NotFound, 6);
     other.key = bytes("other");
     let mut history = vec![at_index(0, 1, put("a"), Done, 7), other];
-    assert_eq!(check(&history), Verdict::Linearizable);
+    assert_eq!(check(&history), Linearizability::Linearizable);
     assert_eq!(plain::check(&history).len(), 1);
     history[1].invoked = 1;
     assert_eq!(plain::check(&history), Vec::<String>::new());
@@ -329,7 +329,7 @@ fn what_takes_too_long_is_undecided_and_not_fine() {
         .collect();
     history.push(done(0, 100, Action::Get, value("other")));
     let undecided = check_within(&history, 100);
-    assert_eq!(undecided, Verdict::Undecided(vec![bytes("k")]));
+    assert_eq!(undecided, Linearizability::Undecided(vec![bytes("k")]));
     assert_eq!(plain::check(&history).len(), 1);
 }
 
@@ -474,7 +474,7 @@ fn an_impossible_answer_is_found(seed: u64, shape: Shape) {
     if let Outcome::Done { answer, .. } = &mut history[number].outcome {
         *answer = value("what nobody wrote");
     }
-    let Verdict::Violated(violation) = check(&history) else {
+    let Linearizability::Violated(violation) = check(&history) else {
         panic!("not found");
     };
     let told = violation.contradiction.contains(&history[number]);
@@ -488,7 +488,7 @@ proptest! {
     fn what_was_really_executed_is_accepted(seed: u64, concurrent in 1u64..40, distinct: bool) {
         let shape = Shape { operations: 300, concurrent, unknown: 12, distinct };
         let history = made(seed, shape);
-        prop_assert_eq!(check(&history), Verdict::Linearizable);
+        prop_assert_eq!(check(&history), Linearizability::Linearizable);
         prop_assert_eq!(plain::check(&history), Vec::<String>::new());
     }
 
@@ -502,12 +502,12 @@ proptest! {
         }
         let expected = by_all_orders(&history, &None, &mut vec![false; operations]);
         let verdict = check(&history);
-        prop_assert_eq!(verdict == Verdict::Linearizable, expected, "{:#?}", history);
+        prop_assert_eq!(verdict == Linearizability::Linearizable, expected, "{:#?}", history);
         if expected {
             // They are only necessary.
             prop_assert_eq!(plain::check(&history), Vec::<String>::new());
         }
-        if let Verdict::Violated(violation) = verdict {
+        if let Linearizability::Violated(violation) = verdict {
             prop_assert!(!violation.contradiction.is_empty());
         }
     }
@@ -536,13 +536,13 @@ fn sizes_that_a_nemesis_makes_are_decided() {
         };
         let begun = Instant::now();
         let mut history = made(1, shape);
-        assert_eq!(check(&history), Verdict::Linearizable, "{shape:?}");
+        assert_eq!(check(&history), Linearizability::Linearizable, "{shape:?}");
         let good = begun.elapsed();
         read_late(&mut history, 3 * STEP * concurrent);
         let verdict = check(&history);
         let bad = begun.elapsed() - good;
         println!("{shape:?}: good {good:?}, bad {bad:?}");
-        let Verdict::Violated(violation) = verdict else {
+        let Linearizability::Violated(violation) = verdict else {
             panic!("{shape:?}: {verdict:?}");
         };
         println!("{violation}");

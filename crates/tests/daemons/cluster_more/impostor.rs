@@ -12,7 +12,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::metadata::MetadataValue;
 use tonic::service::Routes;
 use tonic::{Request, Response, Status, Streaming};
-use wire::listen::{Door, Limits, Protocol};
+use wire::listen::{Limits, Port, Protocol};
 use wire::raft::peer_server::{Peer, PeerServer};
 use wire::raft::{self as pb};
 use wire::tls::Authority;
@@ -68,7 +68,7 @@ impl Impostor {
         let id = wire::id_from_bytes("node_id", &hello.from).unwrap();
         let authority = Authority::read(&cluster.node(number).data).unwrap();
         let identity = authority.map(|authority| Arc::new(authority.node(id).unwrap()));
-        let door = Door::secured("RPCPort", Protocol::Grpc, Limits::default(), identity);
+        let port = Port::secured("RPCPort", Protocol::Grpc, Limits::default(), identity);
         let service = Service {
             hello: hello.clone(),
             refusal,
@@ -77,7 +77,7 @@ impl Impostor {
         runtime.block_on(async move {
             let listener = TcpListener::bind(address).await.unwrap();
             let calls = Routes::new(PeerServer::new(service)).prepare();
-            tokio::spawn(door.serve(listener, calls.into_axum_router(), pending()));
+            tokio::spawn(port.serve(listener, calls.into_axum_router(), pending()));
         });
         Impostor {
             hello,

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 
 use bytes::Bytes;
-use member_core::{Body as News, Header, Incarnation, Metadata, Packet, Record, State, Update};
+use member_core::{Body as News, Header, Incarnation, Liveness, Metadata, Packet, Record, Update};
 use wire::raft::peer_client::PeerClient;
 use wire::raft::peer_message::Body;
 use wire::raft::{self as pb, Position};
@@ -147,7 +147,7 @@ fn ghosts(cluster: &Cluster, cluster_id: u128, first: u64) -> Vec<u8> {
         record: Record {
             node_id: member_core::NodeId(u128::from(number) << 64 | 666),
             incarnation,
-            state: State::Alive,
+            state: Liveness::Alive,
             metadata: Metadata {
                 boot_nonce: 1,
                 address: SocketAddr::from((nobody, 6000)),

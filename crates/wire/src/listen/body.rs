@@ -124,7 +124,7 @@ impl<B> RequestBody<B> {
     /// Each message begins with a head of five bytes that announces its length. Fails if the incomplete messages of the connection announce
     /// too many bytes together.
     fn split_messages(&mut self, data: Bytes) -> Result<(), Status> {
-        let max_message_bytes = self.call.connection.door.limits.message_bytes;
+        let max_message_bytes = self.call.connection.port.limits.message_bytes;
         // How many bytes of `data` were looked at, and how many of them belong to complete messages.
         let (mut seen, mut complete) = (0, 0);
         while seen < data.len() {
@@ -198,7 +198,7 @@ impl<B> RequestBody<B> {
     fn refuse(&mut self, reason: Reason) -> Status {
         self.is_over = true;
         let connection = &self.call.connection;
-        connection.door.report(connection, reason);
+        connection.port.report(connection, reason);
         let (kind, sentence) = match reason {
             Reason::Announced => (
                 ErrorKind::Overloaded,
@@ -226,7 +226,7 @@ impl<B> RequestBody<B> {
             self.is_awaited = true;
             self.call.connection.hold(AWAITED_BYTES);
         }
-        let body = self.call.connection.door.limits.body;
+        let body = self.call.connection.port.limits.body;
         let deadline = self.deadline.get_or_insert_with(|| Box::pin(sleep(body)));
         ready!(deadline.as_mut().poll(cx));
         Poll::Ready(self.refuse(Reason::Body))

@@ -65,7 +65,7 @@ impl Reason {
 
 /// A port and its connections. See the module `listen`.
 #[derive(Debug)]
-pub struct Door {
+pub struct Port {
     key: &'static str,
     pub(super) protocol: Protocol,
     pub(super) limits: Limits,
@@ -104,16 +104,16 @@ pub struct Ends {
 /// An open connection.
 #[derive(Debug)]
 pub struct Connection {
-    pub(super) door: Arc<Door>,
+    pub(super) port: Arc<Port>,
     serial: u64,
     pub(super) ends: Ends,
     origin: IpAddr,
     speaker: OnceLock<Speaker>,
-    /// When the last request was complete, or the last answer read: milliseconds since the door was made.
+    /// When the last request was complete, or the last answer read: milliseconds since the port was made.
     used: AtomicU64,
     /// How many bytes of memory it uses.
     held: AtomicUsize,
-    /// The part of `held` that is in the door's sum.
+    /// The part of `held` that is in the port's sum.
     charged: AtomicUsize,
     /// Total length of the messages that are not complete.
     announced: AtomicUsize,
@@ -179,10 +179,10 @@ fn choose_to_close(
     idlest.cloned()
 }
 
-impl Door {
+impl Port {
     /// A port without connections. `key` is its name in the configuration.
-    pub fn new(key: &'static str, protocol: Protocol, limits: Limits) -> Arc<Door> {
-        Door::secured(key, protocol, limits, None)
+    pub fn new(key: &'static str, protocol: Protocol, limits: Limits) -> Arc<Port> {
+        Port::secured(key, protocol, limits, None)
     }
 
     /// A port without connections, on which callers may speak TLS if the node has an `identity` (its certificate). `key` is the name of
@@ -192,8 +192,8 @@ impl Door {
         protocol: Protocol,
         limits: Limits,
         identity: Option<Arc<Identity>>,
-    ) -> Arc<Door> {
-        Arc::new(Door {
+    ) -> Arc<Port> {
+        Arc::new(Port {
             key,
             protocol,
             limits,
@@ -247,7 +247,7 @@ impl Door {
         open.last_serial += 1;
         let serial = open.last_serial;
         let connection = Arc::new(Connection {
-            door: self.clone(),
+            port: self.clone(),
             serial,
             ends,
             origin: origin(ends.from.ip()),
@@ -319,7 +319,7 @@ impl Door {
 
     /// Counts a closed connection or a refused call for the metrics, and writes it to the log. The log gets the same reason for the
     /// same address only once in [`LOG_REPEAT_INTERVAL`], so that a client cannot flood it. If the reason is a lack of room, the sentence is
-    /// also kept for [`Door::shortage`].
+    /// also kept for [`Port::shortage`].
     pub(super) fn report(&self, connection: &Connection, reason: Reason) {
         self.ended[reason as usize].fetch_add(1, Relaxed);
         let event = (connection.origin, reason);
@@ -439,7 +439,7 @@ impl Door {
 
 impl Drop for Slot {
     fn drop(&mut self) {
-        let mut open = locked(&self.connection.door.open);
+        let mut open = locked(&self.connection.port.open);
         open.connections.remove(&self.connection.serial);
         let charged = self.connection.charged.swap(0, Relaxed);
         open.held = open.held.saturating_sub(charged);
@@ -448,7 +448,7 @@ impl Drop for Slot {
 
 impl Connection {
     /// The caller has asked for something on this connection, and did not only look at the state of the node. Until then
-    /// [`Door::callers`] leaves it out.
+    /// [`Port::callers`] leaves it out.
     pub fn note_caller(&self) {
         self.is_caller.store(true, Relaxed);
     }
@@ -456,10 +456,10 @@ impl Connection {
     /// The node needs this connection: from now on it is not closed to make room for another. At most half of
     /// the slots are kept in this way.
     pub fn keep(&self) {
-        let open = locked(&self.door.open);
+        let open = locked(&self.port.open);
         let all = open.connections.values();
         let kept = all.filter(|other| other.kept.load(Relaxed)).count();
-        if kept < self.door.limits.connections / 2 {
+        if kept < self.port.limits.connections / 2 {
             self.kept.store(true, Relaxed);
         }
     }
@@ -492,14 +492,14 @@ impl Connection {
 
     /// The caller has just used the connection, so another one is closed first if there is too little room.
     pub(super) fn note_use(&self) {
-        self.used.store(self.door.now(), Relaxed);
+        self.used.store(self.port.now(), Relaxed);
     }
 
     /// This connection uses so many bytes more.
     pub(super) fn hold(&self, bytes: usize) {
         let held = self.held.fetch_add(bytes, Relaxed) + bytes;
         if held >= self.charged.load(Relaxed) + STEP_BYTES {
-            self.door.charge(self);
+            self.port.charge(self);
         }
     }
 
@@ -507,7 +507,7 @@ impl Connection {
     pub(super) fn release(&self, bytes: usize) {
         let held = self.held.fetch_sub(bytes, Relaxed) - bytes;
         if held + STEP_BYTES <= self.charged.load(Relaxed) {
-            self.door.charge(self);
+            self.port.charge(self);
         }
     }
 
@@ -515,7 +515,7 @@ impl Connection {
     /// always is.
     pub(super) fn announce(&self, bytes: usize) -> bool {
         let before = self.announced.fetch_add(bytes, Relaxed);
-        before == 0 || before + bytes <= self.door.most_announced()
+        before == 0 || before + bytes <= self.port.most_announced()
     }
 
     /// A message is complete, or was given up.
@@ -543,13 +543,13 @@ impl Call {
     pub fn untaken(&self) -> Duration {
         match self.given.load(Relaxed) {
             0 => Duration::ZERO,
-            since => Duration::from_millis(self.connection.door.now().saturating_sub(since)),
+            since => Duration::from_millis(self.connection.port.now().saturating_sub(since)),
         }
     }
 
     /// The caller is sent a piece of the answer. From now on counts how long the caller does not take it.
     pub(super) fn piece_was_given(&self) {
-        self.given.store(self.connection.door.now(), Relaxed);
+        self.given.store(self.connection.port.now(), Relaxed);
     }
 
     /// The caller has room for more, so it has read the last part of its answer.
@@ -590,23 +590,23 @@ impl Drop for Call {
     }
 }
 
-/// The metrics of these ports (`doors`) in Prometheus' text format: how many connections each has open, and how many it has closed or
+/// The metrics of these ports in Prometheus' text format: how many connections each has open, and how many it has closed or
 /// refused for each reason. The names of the metrics begin with `prefix`.
-pub fn exposition(prefix: &str, doors: &[&Door]) -> String {
+pub fn exposition(prefix: &str, ports: &[&Port]) -> String {
     let mut text = format!(
         "# HELP {prefix}_connections Connections that are open.\n# TYPE {prefix}_connections gauge\n"
     );
-    for door in doors {
-        let (key, open) = (door.key, door.connections());
+    for port in ports {
+        let (key, open) = (port.key, port.connections());
         text += &format!("{prefix}_connections{{port=\"{key}\"}} {open}\n");
     }
     text += &format!(
         "# HELP {prefix}_refused Connections closed, and calls and newcomers refused.\n\
          # TYPE {prefix}_refused counter\n"
     );
-    for door in doors {
-        for ((_, reason), count) in Reason::ALL.iter().zip(&door.ended) {
-            let (key, count) = (door.key, count.load(Relaxed));
+    for port in ports {
+        for ((_, reason), count) in Reason::ALL.iter().zip(&port.ended) {
+            let (key, count) = (port.key, count.load(Relaxed));
             text +=
                 &format!("{prefix}_refused_total{{port=\"{key}\",reason=\"{reason}\"}} {count}\n");
         }

@@ -83,7 +83,7 @@ pub(super) async fn open(
             // Only an error of TLS is a refusal. With any other, the caller has just broken off, perhaps because its time was up.
             let cause = error.get_ref();
             if cause.is_some_and(|cause| cause.is::<rustls::Error>()) {
-                connection.door.report(connection, Reason::Untrusted);
+                connection.port.report(connection, Reason::Untrusted);
                 linger(io).await;
             }
             Err(error)

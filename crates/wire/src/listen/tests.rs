@@ -16,16 +16,16 @@ const SOON: Duration = Duration::from_secs(20);
 const LARGE: usize = 8 << 20;
 
 /// A web port on its own address.
-async fn web(limits: Limits) -> (Arc<Door>, SocketAddr) {
-    let door = Door::new("HTTPPort", Protocol::Web, limits);
+async fn web(limits: Limits) -> (Arc<Port>, SocketAddr) {
+    let port = Port::new("HTTPPort", Protocol::Web, limits);
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
     let address = listener.local_addr().unwrap();
     let router = Router::new()
         .route("/", get(async || "here"))
         .route("/", post(async |body: String| body))
         .route("/large", get(async || "x".repeat(LARGE)));
-    tokio::spawn(door.clone().serve(listener, router, std::future::pending()));
-    (door, address)
+    tokio::spawn(port.clone().serve(listener, router, std::future::pending()));
+    (port, address)
 }
 
 async fn dial(from: u8, to: SocketAddr) -> TcpStream {
@@ -58,7 +58,7 @@ fn few(connections: usize) -> Limits {
 
 #[tokio::test]
 async fn a_newcomer_takes_the_place_of_the_idlest_of_the_address_that_has_most() {
-    let (door, address) = web(few(4)).await;
+    let (port, address) = web(few(4)).await;
     let mut lone = dial(9, address).await;
     ask(&mut lone).await.unwrap();
     let mut leaked = Vec::new();
@@ -68,7 +68,7 @@ async fn a_newcomer_takes_the_place_of_the_idlest_of_the_address_that_has_most()
         leaked.push(stream);
         sleep(Duration::from_millis(5)).await;
     }
-    assert_eq!(door.shortage(), None);
+    assert_eq!(port.shortage(), None);
     ask(&mut leaked[0]).await.unwrap();
     // A new address and an old one: both get a place.
     for from in [3, 2] {
@@ -82,29 +82,29 @@ async fn a_newcomer_takes_the_place_of_the_idlest_of_the_address_that_has_most()
         open.push(ask(stream).await.is_ok());
     }
     assert_eq!(open, [true, false, false, true, true]);
-    assert_eq!(door.connections(), 4);
-    let shortage = door.shortage().unwrap();
+    assert_eq!(port.connections(), 4);
+    let shortage = port.shortage().unwrap();
     assert!(shortage.contains("127.0.0.2"), "{shortage}");
-    let counted = exposition("x", &[&door]);
+    let counted = exposition("x", &[&port]);
     let line = "x_refused_total{port=\"HTTPPort\",reason=\"places\"} 2\n";
     assert!(counted.contains(line), "{counted}");
 }
 
 #[tokio::test]
 async fn what_is_kept_stays_and_is_no_more_than_half() {
-    let door = Door::new("RPCPort", Protocol::Grpc, few(4));
+    let port = Port::new("RPCPort", Protocol::Grpc, few(4));
     let ends = Ends {
         from: ([10, 0, 0, 1], 1).into(),
         to: NOWHERE,
     };
     let mut slots = Vec::new();
     for _ in 0..4 {
-        let slot = door.enter(ends).await.unwrap();
+        let slot = port.enter(ends).await.unwrap();
         slot.connection.keep();
         slots.push(slot);
     }
     for _ in 0..2 {
-        let newcomer = door.clone();
+        let newcomer = port.clone();
         let entering = tokio::spawn(async move { newcomer.enter(ends).await });
         // The first two connections are kept.
         let gone = slots.remove(2);
@@ -140,7 +140,7 @@ async fn a_body_that_stops_is_given_up() {
         body: Duration::from_millis(50),
         ..Limits::default()
     };
-    let (door, address) = web(limits).await;
+    let (port, address) = web(limits).await;
     let mut stream = dial(2, address).await;
     let half = b"POST / HTTP/1.1\r\nHost: x\r\nContent-Length: 9\r\n\r\nhalf";
     stream.write_all(half).await.unwrap();
@@ -149,27 +149,27 @@ async fn a_body_that_stops_is_given_up() {
     read.await.unwrap().unwrap();
     let answer = String::from_utf8(answer).unwrap();
     assert!(answer.starts_with("HTTP/1.1 400"), "{answer}");
-    assert!(exposition("x", &[&door]).contains("reason=\"body\"} 1\n"));
+    assert!(exposition("x", &[&port]).contains("reason=\"body\"} 1\n"));
 }
 
 /// `curl` that was stopped with Ctrl-Z goes on where it was. One that never reads frees its memory.
 #[tokio::test]
 async fn a_reader_may_pause_but_not_for_ever() {
     let ask = async |limits| {
-        let (door, address) = web(limits).await;
+        let (port, address) = web(limits).await;
         let mut stream = dial(2, address).await;
         let request = b"GET /large HTTP/1.0\r\n\r\n";
         stream.write_all(request).await.unwrap();
-        (door, stream)
+        (port, stream)
     };
     let (_, mut pausing) = ask(Limits::default()).await;
     let short = Limits {
         reading_pause: Duration::from_secs(1),
         ..Limits::default()
     };
-    let (door, _silent) = ask(short).await;
+    let (port, _silent) = ask(short).await;
     sleep(UNACKNOWLEDGED * 2).await;
-    assert_eq!(door.connections(), 0);
+    assert_eq!(port.connections(), 0);
     let mut answer = Vec::new();
     let read = tokio::time::timeout(SOON, pausing.read_to_end(&mut answer));
     assert!(read.await.unwrap().unwrap() > LARGE);
@@ -195,9 +195,9 @@ impl Body for Parts {
 }
 
 async fn grpc_call(limits: Limits) -> Arc<Call> {
-    let door = Door::new("RPCPort", Protocol::Grpc, limits);
+    let port = Port::new("RPCPort", Protocol::Grpc, limits);
     let (from, to) = (NOWHERE, NOWHERE);
-    let slot = door.enter(Ends { from, to }).await.unwrap();
+    let slot = port.enter(Ends { from, to }).await.unwrap();
     let call = Call::begin(slot.connection.clone());
     // Keep the connection open.
     std::mem::forget(slot);
@@ -277,11 +277,11 @@ async fn who_holds_too_much_is_closed_and_the_idlest_first() {
         held_bytes: 1 << 20,
         ..few(9)
     };
-    let door = Door::new("RPCPort", Protocol::Grpc, limits);
+    let port = Port::new("RPCPort", Protocol::Grpc, limits);
     let mut slots = Vec::new();
     for from in [1, 1, 1, 2] {
         let from = ([10, 0, 0, from], 1).into();
-        slots.push(door.enter(Ends { from, to: NOWHERE }).await.unwrap());
+        slots.push(port.enter(Ends { from, to: NOWHERE }).await.unwrap());
         sleep(Duration::from_millis(5)).await;
     }
     let lost = |slots: &[Slot]| -> Vec<bool> {

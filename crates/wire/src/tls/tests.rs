@@ -9,7 +9,7 @@ use tokio::net::{TcpListener, TcpStream};
 
 use super::newcomers::{Applicant, JoinToken, NODE_FILE, Secrets, hash};
 use super::*;
-use crate::listen::{Call, Door, Ends, Limits, Listener, Protocol, exposition};
+use crate::listen::{Call, Ends, Limits, Listener, Port, Protocol, exposition};
 use crate::raft::CertifyReply;
 
 const SOON: Duration = Duration::from_secs(20);
@@ -84,13 +84,17 @@ impl Listener for FromAfar {
 }
 
 /// A port of the node [`ID`], which answers each request with the name of its caller.
-async fn port(authority: &Authority, limits: Limits, from_afar: bool) -> (Arc<Door>, SocketAddr) {
+async fn open_port(
+    authority: &Authority,
+    limits: Limits,
+    from_afar: bool,
+) -> (Arc<Port>, SocketAddr) {
     port_of(authority.node(ID).unwrap(), limits, from_afar).await
 }
 
-async fn port_of(identity: Identity, limits: Limits, from_afar: bool) -> (Arc<Door>, SocketAddr) {
+async fn port_of(identity: Identity, limits: Limits, from_afar: bool) -> (Arc<Port>, SocketAddr) {
     let identity = Some(Arc::new(identity));
-    let door = Door::secured("RPCPort", Protocol::Both, limits, identity);
+    let port = Port::secured("RPCPort", Protocol::Both, limits, identity);
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
     let address = listener.local_addr().unwrap();
     let name = async |Extension(call): Extension<Arc<Call>>| {
@@ -109,10 +113,10 @@ async fn port_of(identity: Identity, limits: Limits, from_afar: bool) -> (Arc<Do
         );
     let never = std::future::pending();
     match from_afar {
-        true => tokio::spawn(door.clone().serve(FromAfar(listener), router, never)),
-        false => tokio::spawn(door.clone().serve(listener, router, never)),
+        true => tokio::spawn(port.clone().serve(FromAfar(listener), router, never)),
+        false => tokio::spawn(port.clone().serve(listener, router, never)),
     };
-    (door, address)
+    (port, address)
 }
 
 /// The answer to a request on this connection.
@@ -138,8 +142,8 @@ async fn dial(
 #[tokio::test]
 async fn a_port_knows_who_calls() {
     let authority = authority();
-    let (_, near) = port(&authority, Limits::default(), false).await;
-    let (_, far) = port(&authority, Limits::default(), true).await;
+    let (_, near) = open_port(&authority, Limits::default(), false).await;
+    let (_, far) = open_port(&authority, Limits::default(), true).await;
     let text = authority.credential("shop", Role::Writer, HOUR).unwrap();
     let shop = Credential::parse(text.as_bytes()).unwrap();
     let node = authority.node(9).unwrap().credential;
@@ -156,14 +160,14 @@ async fn a_port_knows_who_calls() {
 
 #[tokio::test]
 async fn who_only_looks_is_no_caller() {
-    let (door, address) = port(&authority(), Limits::default(), true).await;
+    let (port, address) = open_port(&authority(), Limits::default(), true).await;
     let mut caller = TcpStream::connect(address).await.unwrap();
     for (path, callers) in [("/", vec![]), ("/used", vec![IpAddr::from([192, 0, 2, 7])])] {
         let request = format!("GET {path} HTTP/1.1\r\nHost: x\r\n\r\n");
         caller.write_all(request.as_bytes()).await.unwrap();
         assert!(caller.read(&mut [0; 1024]).await.unwrap() > 0);
         assert_eq!(
-            door.callers(|_| true),
+            port.callers(|_| true),
             callers.into_iter().collect(),
             "{path}"
         );
@@ -173,7 +177,7 @@ async fn who_only_looks_is_no_caller() {
 #[tokio::test]
 async fn who_is_refused_hears_why() {
     let (ours, theirs) = (authority(), authority());
-    let (_, address) = port(&ours, Limits::default(), false).await;
+    let (_, address) = open_port(&ours, Limits::default(), false).await;
     let refusal =
         async |credential: &Credential, node| dial(credential, node, address).await.unwrap_err();
     let text = theirs.credential("shop", Role::Writer, HOUR).unwrap();
@@ -215,7 +219,7 @@ async fn who_is_refused_hears_why() {
 #[tokio::test]
 async fn who_has_sent_a_request_already_still_hears_why() {
     let authority = authority();
-    let (door, address) = port(&authority, Limits::default(), false).await;
+    let (port, address) = open_port(&authority, Limits::default(), false).await;
     let ended = authority
         .credential_until("shop", Role::Writer, HOUR)
         .unwrap();
@@ -229,27 +233,27 @@ async fn who_has_sent_a_request_already_still_hears_why() {
     let error = stream.read_u8().await.unwrap_err();
     assert!(error.to_string().contains("CertificateExpired"), "{error}");
     drop(stream);
-    let counted = exposition("x", &[&door]);
+    let counted = exposition("x", &[&port]);
     assert!(counted.contains("reason=\"untrusted\"} 1\n"), "{counted}");
 }
 
 #[tokio::test]
 async fn who_breaks_off_is_not_called_untrusted() {
-    let (door, address) = port(&authority(), Limits::default(), false).await;
+    let (port, address) = open_port(&authority(), Limits::default(), false).await;
     let mut stream = TcpStream::connect(address).await.unwrap();
     stream.write_all(&[0x16, 3, 1]).await.unwrap();
     stream.shutdown().await.unwrap();
     let mut rest = Vec::new();
     let closed = tokio::time::timeout(SOON, stream.read_to_end(&mut rest));
     closed.await.unwrap().unwrap();
-    let counted = exposition("x", &[&door]);
+    let counted = exposition("x", &[&port]);
     assert!(counted.contains("reason=\"untrusted\"} 0\n"), "{counted}");
 }
 
 #[tokio::test]
 async fn no_session_is_resumed() {
     let authority = authority();
-    let (_, address) = port(&authority, Limits::default(), false).await;
+    let (_, address) = open_port(&authority, Limits::default(), false).await;
     let text = authority.credential("shop", Role::Writer, HOUR).unwrap();
     let mut shop = Credential::parse(text.as_bytes()).unwrap();
     let mut config = ClientConfig::clone(&shop.config);
@@ -270,7 +274,7 @@ async fn who_is_silent_before_in_or_after_the_handshake_goes() {
         greeting: Duration::from_millis(300),
         ..Limits::default()
     };
-    let (door, address) = port(&authority, limits, false).await;
+    let (port, address) = open_port(&authority, limits, false).await;
     let before = TcpStream::connect(address).await.unwrap();
     let mut inside = TcpStream::connect(address).await.unwrap();
     inside.write_all(&[0x16, 3, 1]).await.unwrap();
@@ -283,7 +287,7 @@ async fn who_is_silent_before_in_or_after_the_handshake_goes() {
         // A connection with unread bytes is reset.
         let _ = closed.await.unwrap();
     }
-    let counted = exposition("x", &[&door]);
+    let counted = exposition("x", &[&port]);
     assert!(counted.contains("reason=\"silent\"} 3\n"), "{counted}");
 }
 
@@ -294,7 +298,7 @@ async fn the_memory_of_handshakes_is_limited() {
         held_bytes: 200 << 10,
         ..Limits::default()
     };
-    let (door, address) = port(&authority(), limits, false).await;
+    let (port, address) = open_port(&authority(), limits, false).await;
     let mut strangers = Vec::new();
     for _ in 0..4 {
         let mut stream = TcpStream::connect(address).await.unwrap();
@@ -304,7 +308,7 @@ async fn the_memory_of_handshakes_is_limited() {
     // The first one has been idle for longest.
     let closed = tokio::time::timeout(SOON, strangers[0].read_u8());
     closed.await.unwrap().unwrap_err();
-    let counted = exposition("x", &[&door]);
+    let counted = exposition("x", &[&port]);
     assert!(counted.contains("reason=\"bytes\"} 1\n"), "{counted}");
 }
 
@@ -358,13 +362,13 @@ async fn a_node_joins_with_a_token_and_renews_its_certificate() {
         greeting: 10 * SOON,
         ..Limits::default()
     };
-    let (_, address) = port(&authority, patient, true).await;
+    let (_, address) = open_port(&authority, patient, true).await;
     let token = authority.token().unwrap();
     let applicant = Applicant::with_token(&token.to_string()).unwrap();
     assert_eq!(hash(&applicant.request.secret), token.hash());
     let newcomer = dial(&applicant.credential, None, address).await.unwrap();
     assert_eq!(ask(newcomer).await, "somebody without a certificate");
-    let (_, elsewhere) = port(&self::authority(), Limits::default(), true).await;
+    let (_, elsewhere) = open_port(&self::authority(), Limits::default(), true).await;
     let error = dial(&applicant.credential, None, elsewhere).await;
     let error = error.unwrap_err().to_string();
     assert!(error.contains("another authority"), "{error}");
@@ -396,7 +400,7 @@ async fn a_node_joins_with_a_token_and_renews_its_certificate() {
     assert!(identity.left().is_zero());
     let late = applicant.file(9, &answer);
     assert!(matches!(late, Err(TlsError::Clocks { .. })));
-    let (_, address) = port(&authority, patient, true).await;
+    let (_, address) = open_port(&authority, patient, true).await;
     let refused = dial(&identity.credential, None, address).await.unwrap_err();
     assert!(refused.to_string().contains("has ended"), "{refused}");
     let Secrets::Node(file) = secrets else {
@@ -496,7 +500,7 @@ async fn only_a_node_that_has_the_key_of_the_authority_is_asked_for_keys_of_goss
     };
     let (asker, other) = (joins(9), joins(ID).identity().unwrap());
     let shown = asker.identity().unwrap().credential;
-    let (_, signer) = port(&authority, Limits::default(), true).await;
+    let (_, signer) = open_port(&authority, Limits::default(), true).await;
     let (_, other) = port_of(other, Limits::default(), true).await;
     assert!(dial(&shown, None, other).await.is_ok());
     let refused = dial(&shown.to_signers(), None, other).await.unwrap_err();

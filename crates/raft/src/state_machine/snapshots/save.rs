@@ -22,7 +22,7 @@ use super::serve::send_parts;
 use crate::convert;
 use crate::limits::{MAX_SAVES, MAX_SNAPSHOT_STREAMS, SNAPSHOT_PARTS};
 use crate::locked;
-use crate::shared::ClientError;
+use crate::shared::CallError;
 use crate::state_machine::connection::machine_in_use;
 
 /// A client that could not read a snapshot asks again after a tenth of a second, or after it has tried the other nodes.
@@ -101,7 +101,7 @@ impl Snapshots {
         client: Saver,
         index: Index,
         deadline: Instant,
-    ) -> Result<SavedParts, ClientError> {
+    ) -> Result<SavedParts, CallError> {
         let permits = self.permits()?;
         let mut reader = loop {
             let position = self.wait_for_snapshot(index, deadline).await?;
@@ -122,7 +122,7 @@ impl Snapshots {
 
     /// Sends the present state of this node's state machine, without a confirmation by a leader. If the other nodes are
     /// lost, this is the best that is left.
-    pub async fn save_stale(&self, deadline: Instant) -> Result<SavedParts, ClientError> {
+    pub async fn save_stale(&self, deadline: Instant) -> Result<SavedParts, CallError> {
         let permits = self.permits()?;
         self.check_quarantine()?;
         // Any state with at least one entry will do, and the file needs no name.
@@ -139,7 +139,7 @@ impl Snapshots {
     }
 
     /// Takes the permits for one more client.
-    fn permits(&self) -> Result<Permits, ClientError> {
+    fn permits(&self) -> Result<Permits, CallError> {
         let overloaded = |most: usize, what: &str| {
             let sentence = format!("{most} snapshots are being {what} here: ask another node");
             move |_| (ErrorKind::Overloaded, sentence)
@@ -152,7 +152,7 @@ impl Snapshots {
     }
 
     /// A state that differs from that of the other nodes is not given to clients.
-    fn check_quarantine(&self) -> Result<(), ClientError> {
+    fn check_quarantine(&self) -> Result<(), CallError> {
         let reason = self.shared.machine.borrow().quarantine.clone();
         reason.map_or(Ok(()), |it| Err((ErrorKind::StateMachineDown, it)))
     }
@@ -163,7 +163,7 @@ impl Snapshots {
         &self,
         index: Index,
         deadline: Instant,
-    ) -> Result<Position, ClientError> {
+    ) -> Result<Position, CallError> {
         let mut attempts = self.state.attempts.subscribe();
         loop {
             self.check_quarantine()?;
@@ -186,7 +186,7 @@ impl Snapshots {
     }
 
     /// Checks that there is a state machine, and that it offers snapshots.
-    pub async fn check_machine(&self, deadline: Instant) -> Result<(), ClientError> {
+    pub async fn check_machine(&self, deadline: Instant) -> Result<(), CallError> {
         let machine = machine_in_use(&self.shared, deadline).await?;
         if machine.borrow().takes_snapshots {
             return Ok(());
@@ -198,10 +198,7 @@ impl Snapshots {
 
     /// Reads the whole snapshot once, to check it. None: it was removed, or is damaged and no longer counts. There will
     /// be another one.
-    async fn open_verified(
-        &self,
-        position: Position,
-    ) -> Result<Option<SnapshotReader>, ClientError> {
+    async fn open_verified(&self, position: Position) -> Result<Option<SnapshotReader>, CallError> {
         let store = self.store.clone();
         let read = spawn_blocking(move || {
             let reader = store.reader(position)?;
