@@ -324,11 +324,15 @@ impl Raft {
         self.succession.last_use = Some(self.now);
         let id = self.id;
         // How many nodes come before this one in the order of succession.
-        let heirs = self.succession.order.iter().filter(|heir| **heir != peer);
-        let place = heirs
+        let successors = self
+            .succession
+            .order
+            .iter()
+            .filter(|successor| **successor != peer);
+        let place = successors
             .clone()
-            .position(|heir| *heir == id)
-            .unwrap_or(heirs.count());
+            .position(|successor| *successor == id)
+            .unwrap_or(successors.count());
         let leader = peer;
         self.event(Event::LeaderLost { leader, place });
         if self.may_campaign() {

@@ -28,15 +28,15 @@ const PROGRAM_PATIENCE: Duration = Duration::from_millis(500);
 /// A disk whose syncs take less is fast enough: a hand-over would cost clients more time than it saves.
 const SLOW_SYNC: Duration = Duration::from_millis(100);
 
-/// A leader hands over for its slow disk only if the heir's syncs are at least so many times as fast.
+/// A leader hands over for its slow disk only if the successor's syncs are at least so many times as fast.
 const MUCH_FASTER: u32 = 4;
 
 /// The shortest and the longest pause between two hand-overs for the same trouble (rule: pause between
 /// hand-overs).
 const PAUSE: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(300));
 
-/// The pause after any attempt to hand over, in multiples of `elect_timeout_max`. Clients have to wait while an
-/// heir does not take over.
+/// The pause after any attempt to hand over, in multiples of `elect_timeout_max`. Clients have to wait while a
+/// successor does not take over.
 const ATTEMPTS_PAUSE: u32 = 2;
 
 /// The state machine of this node, as the driver last reported it.
@@ -194,14 +194,17 @@ impl Raft {
             self.look_again();
         }
         self.log_full = log_full;
-        if let Some((trouble, heir)) = self.due_hand_over() {
+        if let Some((trouble, successor)) = self.due_hand_over() {
             let pause = self.options.elect_timeout_max * ATTEMPTS_PAUSE;
             let until = self.now + pause;
             if let Some(leading) = self.leading() {
                 leading.no_hand_over_before = until;
             }
-            self.event(Event::CannotServe { trouble, heir });
-            self.transfer(Some(heir), Some(trouble));
+            self.event(Event::CannotServe {
+                trouble,
+                heir: successor,
+            });
+            self.transfer(Some(successor), Some(trouble));
         }
     }
 
@@ -233,7 +236,7 @@ impl Raft {
         // If the state machine is silent, clients get no answer at all, so no pause can help them.
         let is_silent = trouble == Trouble::Program && self.program.silent;
         let paused = self.now < self.hand_overs.next(trouble) && !mutant!(HandOverWithoutPause);
-        // While the voters change, the heir might need this node for every commit. So the change is finished
+        // While the voters change, the successor might need this node for every commit. So the change is finished
         // first.
         let (index, configuration) = self.configuration();
         let is_settled = index <= self.commit_index && !configuration.is_joint();
@@ -293,7 +296,7 @@ impl Raft {
             return Vec::new();
         };
         let configuration = self.configuration().1;
-        let mut heirs = Vec::new();
+        let mut successors = Vec::new();
         for voter in &configuration.voters {
             // Leave out a node that is about to stop or to leave (rule: graceful leave), and a node whose disk may
             // have lost entries (rule: rolled-back disk).
@@ -310,20 +313,20 @@ impl Raft {
                     report.sync >= SLOW_SYNC,
                     is_behind,
                 );
-                heirs.push((trouble, Reverse(peer.match_index), *voter));
+                successors.push((trouble, Reverse(peer.match_index), *voter));
             }
         }
-        heirs.sort_unstable();
-        heirs.into_iter().map(|(_, _, voter)| voter).collect()
+        successors.sort_unstable();
+        successors.into_iter().map(|(_, _, voter)| voter).collect()
     }
 
     /// Whether the first node in that order answers, and has a healthy disk and state machine.
-    pub(crate) fn has_sound_heir(&self) -> bool {
+    pub(crate) fn has_sound_successor(&self) -> bool {
         let Role::Leader(leading) = &self.role else {
             return false;
         };
         let first = self.order_of_succession().into_iter().next();
-        let peer = first.and_then(|heir| leading.progress.get(&heir));
+        let peer = first.and_then(|successor| leading.progress.get(&successor));
         peer.is_some_and(|peer| {
             let is_sick = peer.health.disk_sick || peer.health.state_machine_sick;
             !self.is_away(peer) && !is_sick
@@ -332,7 +335,7 @@ impl Raft {
 
     // ---- what is known of earlier hand-overs (rule: pause between hand-overs) ----
 
-    /// For the heir, and for all who may lead later.
+    /// For the successor, and for all who may lead later.
     pub(crate) fn recent_hand_overs(&self) -> Vec<HandOver> {
         self.hand_overs.recent(self.now).collect()
     }

@@ -9,7 +9,7 @@
 //!   leader ── Heartbeat ──▶ everyone          (a stream of its own; carries commit, succession, round)
 //!   leader ◀─ HeartbeatReply ── everyone
 //!   leader ── CommitNotice ──▶ follower       (when no AppendEntries is about to say it; not answered)
-//!   leader ── TimeoutNow ──▶ heir             (leadership transfer, §3.10)
+//!   leader ── TimeoutNow ──▶ successor        (leadership transfer, §3.10)
 //!   follower ── ReadIndex ──▶ leader          (§6.4)
 //!   follower ◀─ ReadIndexReply ── leader
 //!   anyone ── HigherTerm ──▶ a leader or candidate of an older term

@@ -171,7 +171,7 @@ mutants! {
         PreVoteLeftOut,
     }
     "order of succession" {
-        /// All heirs campaign at once.
+        /// All successors campaign at once.
         NoOrderOfSuccession,
         /// A voter campaigns right after it has granted a vote.
         VoterNotQuiet,
@@ -647,7 +647,7 @@ mutants! {
         NoticeForgotten,
     }
     "§3.10" {
-        /// The heir is told to take over before it has everything.
+        /// The successor is told to take over before it has everything.
         TransferBeforeCaughtUp,
         /// A leader takes entries while it hands over.
         TransferTakesEntries,

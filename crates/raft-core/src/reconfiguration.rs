@@ -284,7 +284,7 @@ impl Raft {
             Some(stop) if !stop.handed_over => stop.handed_over = true,
             _ => return false,
         }
-        if !self.has_sound_heir() {
+        if !self.has_sound_successor() {
             return false;
         }
         self.transfer(None, None);

@@ -9,15 +9,15 @@ use crate::raft::{Raft, Role};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Transfer {
     to: NodeId,
-    /// A person or program has named this heir, so no other node may take its place.
+    /// A person or program has named this successor, so no other node may take its place.
     named: bool,
     /// Why the leader hands over without an order (rule: fit successor). None if it was ordered to.
     trouble: Option<Trouble>,
     /// Voters grant their votes to a candidate with this token, although they hear a leader.
     token: u64,
-    /// The heir was told to take over.
+    /// The successor was told to take over.
     sent: bool,
-    /// If the heir has not taken over by then, the hand-over is given up.
+    /// If the successor has not taken over by then, the hand-over is given up.
     pub(crate) deadline: Time,
 }
 
@@ -26,7 +26,7 @@ impl Transfer {
         self.to
     }
 
-    /// The token that the heir shows to voters. None before the heir was told.
+    /// The token that the successor shows to voters. None before the successor was told.
     pub(crate) fn token(&self) -> Option<u64> {
         self.sent.then_some(self.token)
     }
@@ -41,26 +41,26 @@ impl Raft {
         if !matches!(self.role, Role::Leader(_)) {
             return;
         }
-        let Some(heir) = self.successor(to) else {
+        let Some(successor) = self.successor(to) else {
             return self.tell_transfer(to.unwrap_or(self.id), "no such voter");
         };
         let deadline = match self.transfer_under_way() {
-            // To begin anew would make the heir's token invalid.
-            Some(begun) if begun.to == heir => {
+            // To begin anew would make the successor's token invalid.
+            Some(begun) if begun.to == successor => {
                 let named = begun.named && to.is_some();
                 return self.set_transfer(Some(Transfer { named, ..begun }));
             }
             Some(begun) => begun.deadline,
             None => self.now + self.options.elect_timeout_max,
         };
-        self.begin_transfer(heir, to.is_some(), trouble, deadline);
+        self.begin_transfer(successor, to.is_some(), trouble, deadline);
         self.run_transfer();
     }
 
     /// The named voter, or the first node in the order of succession.
     fn successor(&self, named: Option<NodeId>) -> Option<NodeId> {
-        let mut heirs = self.order_of_succession().into_iter();
-        heirs.find(|heir| named.is_none_or(|named| named == *heir))
+        let mut successors = self.order_of_succession().into_iter();
+        successors.find(|successor| named.is_none_or(|named| named == *successor))
     }
 
     /// Begins to hand over to this node: draws the token that it will show to voters, and sends it the
@@ -86,8 +86,8 @@ impl Raft {
         self.append_entries_until_caught_up(to);
     }
 
-    /// Tells the heir (the node that shall lead next) to take over when it has all entries, and gives up at
-    /// the deadline. If the heir is leaving or stopping, the next node takes its place (rule: graceful
+    /// Tells the successor (the node that shall lead next) to take over when it has all entries, and gives up at
+    /// the deadline. If the successor is leaving or stopping, the next node takes its place (rule: graceful
     /// leave).
     pub(crate) fn run_transfer(&mut self) {
         let Some(transfer) = self.transfer_under_way() else {

@@ -374,7 +374,7 @@ fn the_dropped_hear_it_though_they_acknowledge_last() {
     assert_eq!(one.raft.role(), RoleName::Leader);
 }
 
-/// Rule: graceful leave. Who is about to end is no heir, takes nothing over, and does not campaign; it votes
+/// Rule: graceful leave. Who is about to end is no successor, takes nothing over, and does not campaign; it votes
 /// on.
 #[test]
 fn who_is_about_to_end_takes_nothing_over() {
@@ -488,7 +488,7 @@ fn a_suspect_is_not_voted_for() {
 
 /// Rule: rolled-back disk. Nor is leadership handed to it, though it once acknowledged everything.
 #[test]
-fn a_suspect_is_no_heir() {
+fn a_suspect_is_no_successor() {
     let mut leader = One::leader(1, &[1, 2, 3], &[1, 1]);
     let (term, last) = (leader.raft.term(), leader.raft.last().index);
     leader.settle(hello(3, 1, term, last - 1, false));

@@ -135,7 +135,7 @@ pub fn stopping_reply(term: Term) -> Message {
     health_reply(term, health)
 }
 
-/// The leader's word to its heir.
+/// The leader's word to its successor.
 pub fn take_over(term: Term, token: u64) -> Message {
     let hand_overs = Vec::new();
     Message::TimeoutNow {
@@ -157,7 +157,7 @@ pub fn told(effects: &[Effect]) -> Vec<(NodeId, u64)> {
 }
 
 /// Who was told to take over.
-pub fn heirs(effects: &[Effect]) -> Vec<NodeId> {
+pub fn successors(effects: &[Effect]) -> Vec<NodeId> {
     told(effects).into_iter().map(|(to, _)| to).collect()
 }
 

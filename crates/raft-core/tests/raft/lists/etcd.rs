@@ -132,18 +132,18 @@
 //! | LeaderTransferToUpToDateNode | `there_and_back_again` |
 //! | LeaderTransferToUpToDateNodeFromFollower | `a_follower_hands_nothing_over` |
 //! | LeaderTransferWithCheckQuorum | `there_and_back_again`, `a_leader_yields_to_its_own_token` |
-//! | LeaderTransferToSlowFollower | `a_slow_heir_gets_the_log_first` |
-//! | LeaderTransferAfterSnapshot | `an_heir_behind_the_log_gets_a_snapshot_first` |
-//! | LeaderTransferToSelf | `nobody_but_a_voter_is_an_heir` |
-//! | LeaderTransferToNonExistingNode | `nobody_but_a_voter_is_an_heir` |
-//! | LeaderTransferTimeout | `an_heir_that_does_not_take_over_is_given_up` |
-//! | LeaderTransferIgnoreProposal | `an_heir_that_does_not_take_over_is_given_up` |
+//! | LeaderTransferToSlowFollower | `a_slow_successor_gets_the_log_first` |
+//! | LeaderTransferAfterSnapshot | `a_successor_behind_the_log_gets_a_snapshot_first` |
+//! | LeaderTransferToSelf | `nobody_but_a_voter_is_a_successor` |
+//! | LeaderTransferToNonExistingNode | `nobody_but_a_voter_is_a_successor` |
+//! | LeaderTransferTimeout | `a_successor_that_does_not_take_over_is_given_up` |
+//! | LeaderTransferIgnoreProposal | `a_successor_that_does_not_take_over_is_given_up` |
 //! | LeaderTransferReceiveHigherTermVote | `a_higher_term_ends_a_hand_over` |
-//! | LeaderTransferRemoveNode | `no_change_begins_during_a_hand_over`, `nobody_but_a_voter_is_an_heir` |
-//! | LeaderTransferDemoteNode | `no_change_begins_during_a_hand_over`, `nobody_but_a_voter_is_an_heir` |
+//! | LeaderTransferRemoveNode | `no_change_begins_during_a_hand_over`, `nobody_but_a_voter_is_a_successor` |
+//! | LeaderTransferDemoteNode | `no_change_begins_during_a_hand_over`, `nobody_but_a_voter_is_a_successor` |
 //! | LeaderTransferBack | `there_and_back_again` |
-//! | LeaderTransferSecondTransferToAnotherNode | `a_second_order_to_another_heir_takes_the_first_ones_place`, `orders_in_turn_share_one_time` |
-//! | LeaderTransferSecondTransferToSameNode | `a_second_order_to_the_same_heir_changes_nothing` |
+//! | LeaderTransferSecondTransferToAnotherNode | `a_second_order_to_another_successor_takes_the_first_ones_place`, `orders_in_turn_share_one_time` |
+//! | LeaderTransferSecondTransferToSameNode | `a_second_order_to_the_same_successor_changes_nothing` |
 //! | TransferNonMember | `who_votes_and_who_campaigns` |
 //! | NodeWithSmallerTermCanCompleteElection | `a_node_of_a_smaller_term_does_not_block_the_election` |
 //! | PreVoteWithSplitVote | `a_split_vote_of_four_is_settled_in_a_later_term`, `succession_does_not_split_the_vote` |

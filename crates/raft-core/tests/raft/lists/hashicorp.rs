@@ -55,19 +55,19 @@
 //! | ProtocolVersion_Upgrade_1_2 | does not apply: there is one version of the protocol so far |
 //! | ProtocolVersion_Upgrade_2_3 | does not apply: there is one version of the protocol so far |
 //! | LeaderID_Propagated | `a_leader_leads_on_while_nothing_fails` |
-//! | LeadershipTransferInProgress | `an_heir_that_does_not_take_over_is_given_up`, `a_second_order_to_the_same_heir_changes_nothing` |
-//! | LeadershipTransferPickServer | `the_fittest_voter_is_the_heir` |
+//! | LeadershipTransferInProgress | `a_successor_that_does_not_take_over_is_given_up`, `a_second_order_to_the_same_successor_changes_nothing` |
+//! | LeadershipTransferPickServer | `the_fittest_voter_is_the_successor` |
 //! | LeadershipTransfer | `leadership_is_handed_over` |
-//! | LeadershipTransferWithOneNode | `nobody_but_a_voter_is_an_heir` |
+//! | LeadershipTransferWithOneNode | `nobody_but_a_voter_is_a_successor` |
 //! | LeadershipTransferWithWrites | `leadership_goes_round_while_clients_write` |
 //! | LeadershipTransferWithSevenNodes | `leadership_goes_round_while_clients_write` |
-//! | LeadershipTransferToInvalidID | `nobody_but_a_voter_is_an_heir` |
-//! | LeadershipTransferToInvalidAddress | does not apply: an heir is named by its id; who cannot be reached is `an_heir_that_does_not_take_over_is_given_up` |
-//! | LeadershipTransferToBehindServer | `a_slow_heir_gets_the_log_first` |
-//! | LeadershipTransferToItself | `nobody_but_a_voter_is_an_heir` |
-//! | LeadershipTransferLeaderRejectsClientRequests | `an_heir_that_does_not_take_over_is_given_up` |
-//! | LeadershipTransferLeaderReplicationTimeout | `an_heir_that_does_not_take_over_is_given_up` |
-//! | LeadershipTransferIgnoresNonvoters | `nobody_but_a_voter_is_an_heir` |
+//! | LeadershipTransferToInvalidID | `nobody_but_a_voter_is_a_successor` |
+//! | LeadershipTransferToInvalidAddress | does not apply: a successor is named by its id; who cannot be reached is `a_successor_that_does_not_take_over_is_given_up` |
+//! | LeadershipTransferToBehindServer | `a_slow_successor_gets_the_log_first` |
+//! | LeadershipTransferToItself | `nobody_but_a_voter_is_a_successor` |
+//! | LeadershipTransferLeaderRejectsClientRequests | `a_successor_that_does_not_take_over_is_given_up` |
+//! | LeadershipTransferLeaderReplicationTimeout | `a_successor_that_does_not_take_over_is_given_up` |
+//! | LeadershipTransferIgnoresNonvoters | `nobody_but_a_voter_is_a_successor` |
 //! | LeadershipTransferStopRightAway | `sigterm_hands_leadership_over_before_the_daemon_ends` |
 //! | GetConfigurationNoBootstrap | `a_node_of_no_cluster_waits` |
 //! | LogStoreIsMonotonic | does not apply: there is one kind of log |

@@ -39,7 +39,7 @@
 //! | §8 exactly once | `a_retry_is_not_run_again`, `every_sequence_is_run_at_most_once` |
 //! | §8 a no-op at the start of a term | `a_new_leader_appends_a_no_op` |
 //! | §8 reads exchange heartbeats first | `a_read_waits_for_a_round_of_heartbeats` |
-//! | Dissertation §3.10 leadership transfer | `there_and_back_again`, `a_slow_heir_gets_the_log_first`, `an_heir_that_does_not_take_over_is_given_up` |
+//! | Dissertation §3.10 leadership transfer | `there_and_back_again`, `a_slow_successor_gets_the_log_first`, `a_successor_that_does_not_take_over_is_given_up` |
 //! | Dissertation §4.1, the bug of 2015 | `a_new_leader_changes_nothing_before_its_no_op_is_committed`, `one_change_at_a_time` |
 //! | Dissertation §4.2.1 catching up | `no_promotion_without_own_acknowledgements`, `only_fit_learners_are_promoted` |
 //! | Dissertation §4.2.2 removing the leader | `a_leader_that_leaves_is_replaced_by_a_spare` |

@@ -15,8 +15,8 @@ fn outcomes(effects: &[Effect]) -> Vec<&'static str> {
     effects.iter().filter_map(outcome).collect()
 }
 
-fn transfer_to(one: &mut One, heir: u64) -> Vec<Effect> {
-    let to = Some(node(heir));
+fn transfer_to(one: &mut One, successor: u64) -> Vec<Effect> {
+    let to = Some(node(successor));
     one.settle(Input::Transfer { to })
 }
 
@@ -28,41 +28,44 @@ fn leader_with_2_behind() -> One {
     one
 }
 
-/// An heir that has everything is told at once, and leads without any timeout; handed back likewise.
+/// A successor that has everything is told at once, and leads without any timeout; handed back likewise.
 #[test]
 fn there_and_back_again() {
     let mut few = Few::led_by_1(3);
     let before: Vec<_> = (1..=3).map(|id| few.one(id).now).collect();
-    for heir in [2, 3, 1, 3] {
+    for successor in [2, 3, 1, 3] {
         let leader = (1..=3).find(|id| few.leads(*id)).unwrap();
         few.input(
             leader,
             Input::Transfer {
-                to: Some(node(heir)),
+                to: Some(node(successor)),
             },
         );
         few.deliver();
-        assert!(few.leads(heir) && !few.leads(leader), "{leader} to {heir}");
+        assert!(
+            few.leads(successor) && !few.leads(leader),
+            "{leader} to {successor}"
+        );
     }
     let after: Vec<_> = (1..=3).map(|id| few.one(id).now).collect();
     assert_eq!(before, after, "no clock had to move");
     assert_eq!(few.term(1), 6);
 }
 
-/// An heir that is behind gets the log first, and is told when it has acknowledged all of it.
+/// A successor that is behind gets the log first, and is told when it has acknowledged all of it.
 #[test]
-fn a_slow_heir_gets_the_log_first() {
+fn a_slow_successor_gets_the_log_first() {
     let mut one = leader_with_2_behind();
     let (term, last) = (one.raft.term(), one.raft.last().index);
-    assert_eq!(heirs(&transfer_to(&mut one, 2)), []);
-    assert_eq!(heirs(&one.hear(2, ack(term, last - 1))), []);
-    assert_eq!(heirs(&one.hear(2, ack(term, last))), [node(2)]);
-    assert_eq!(heirs(&one.hear(2, ack(term, last))), [], "told once");
+    assert_eq!(successors(&transfer_to(&mut one, 2)), []);
+    assert_eq!(successors(&one.hear(2, ack(term, last - 1))), []);
+    assert_eq!(successors(&one.hear(2, ack(term, last))), [node(2)]);
+    assert_eq!(successors(&one.hear(2, ack(term, last))), [], "told once");
 }
 
 /// One that is behind the leader's log gets a snapshot first, what stands behind that, and then the word.
 #[test]
-fn an_heir_behind_the_log_gets_a_snapshot_first() {
+fn a_successor_behind_the_log_gets_a_snapshot_first() {
     let mut one = snapshots::leader(snapshots::no_trail(), 10);
     one.snapshot_at(one.raft.commit_index(), Index::MAX);
     let position = one.raft.base();
@@ -75,36 +78,36 @@ fn an_heir_behind_the_log_gets_a_snapshot_first() {
     one.elect();
     let (term, last) = (one.raft.term(), one.raft.last().index);
     one.hear(2, ack(term, last));
-    assert_eq!(heirs(&transfer_to(&mut one, 3)), []);
+    assert_eq!(successors(&transfer_to(&mut one, 3)), []);
     let denial = conflict(term, position.index, Position::ZERO);
     let effects = one.hear(3, denial);
     let offered = |(to, message): &(NodeId, Message)| {
         *to == node(3) && matches!(message, Message::InstallSnapshot { .. })
     };
     assert!(sent(&effects).iter().any(offered));
-    assert_eq!(heirs(&effects), []);
-    assert_eq!(heirs(&one.hear(3, ack(term, position.index))), []);
-    assert_eq!(heirs(&one.hear(3, ack(term, last))), [node(3)]);
+    assert_eq!(successors(&effects), []);
+    assert_eq!(successors(&one.hear(3, ack(term, position.index))), []);
+    assert_eq!(successors(&one.hear(3, ack(term, last))), [node(3)]);
 }
 
-/// The leader itself, a stranger, a learner and a voter that is on its way out are no heirs: it leads on, and
+/// The leader itself, a stranger, a learner and a voter that is on its way out are no successors: it leads on, and
 /// takes entries.
 #[test]
-fn nobody_but_a_voter_is_an_heir() {
+fn nobody_but_a_voter_is_a_successor() {
     let base = Configuration {
         outgoing: voters(&[1, 2, 3]),
         learners: voters(&[4]),
         ..configuration(&[1, 2])
     };
-    for heir in [1, 9, 4, 3] {
+    for successor in [1, 9, 4, 3] {
         let mut one = One::with(1, base.clone(), &[1], Options::default());
         one.elect();
-        let effects = transfer_to(&mut one, heir);
+        let effects = transfer_to(&mut one, successor);
         assert_eq!(
             (outcomes(&effects), told(&effects)),
             (vec!["no such voter"], vec![])
         );
-        assert_eq!(refused(&one.put("x")), None, "{heir}");
+        assert_eq!(refused(&one.put("x")), None, "{successor}");
     }
     let mut alone = One::new(1, &[1], &[1]);
     alone.wait_for_campaign();
@@ -113,10 +116,10 @@ fn nobody_but_a_voter_is_an_heir() {
     assert_eq!(alone.raft.role(), RoleName::Leader);
 }
 
-/// While leadership is handed over nothing is taken. An heir that does not take over is given up after
+/// While leadership is handed over nothing is taken. A successor that does not take over is given up after
 /// ElectTimeoutMax, and the leader leads on.
 #[test]
-fn an_heir_that_does_not_take_over_is_given_up() {
+fn a_successor_that_does_not_take_over_is_given_up() {
     let mut one = leader_with_2_behind();
     let (term, last) = (one.raft.term(), one.raft.last().index);
     transfer_to(&mut one, 2);
@@ -133,13 +136,17 @@ fn an_heir_that_does_not_take_over_is_given_up() {
     let effects = keep(&mut one, 100);
     assert_eq!(outcomes(&effects), ["given up: the heir did not take over"]);
     assert_eq!(refused(&one.put("y")), None);
-    assert_eq!(heirs(&one.hear(2, ack(term, last))), [], "it is too late");
+    assert_eq!(
+        successors(&one.hear(2, ack(term, last))),
+        [],
+        "it is too late"
+    );
 }
 
 /// An order that is repeated does not begin anew: however often it is given, entries wait for no longer than
-/// ElectTimeoutMax, and the token that the heir has is good.
+/// ElectTimeoutMax, and the token that the successor has is good.
 #[test]
-fn a_second_order_to_the_same_heir_changes_nothing() {
+fn a_second_order_to_the_same_successor_changes_nothing() {
     let mut one = One::leader(1, &[1, 2, 3], &[1]);
     let term = one.raft.term();
     let first = told(&transfer_to(&mut one, 2));
@@ -172,15 +179,15 @@ fn a_second_order_to_the_same_heir_changes_nothing() {
     );
 }
 
-/// A second order, to another heir, takes the place of the first: the first heir is not told any more, and
+/// A second order, to another successor, takes the place of the first: the first successor is not told any more, and
 /// what it was told before does not depose the leader.
 #[test]
-fn a_second_order_to_another_heir_takes_the_first_ones_place() {
+fn a_second_order_to_another_successor_takes_the_first_ones_place() {
     let mut one = leader_with_2_behind();
     let (term, last) = (one.raft.term(), one.raft.last().index);
-    assert_eq!(heirs(&transfer_to(&mut one, 2)), []);
-    assert_eq!(heirs(&transfer_to(&mut one, 3)), [node(3)]);
-    assert_eq!(heirs(&one.hear(2, ack(term, last))), []);
+    assert_eq!(successors(&transfer_to(&mut one, 2)), []);
+    assert_eq!(successors(&transfer_to(&mut one, 3)), [node(3)]);
+    assert_eq!(successors(&one.hear(2, ack(term, last))), []);
     let mut one = One::leader(1, &[1, 2, 3], &[1]);
     let (_, token) = told(&transfer_to(&mut one, 2))[0];
     transfer_to(&mut one, 3);
@@ -197,7 +204,7 @@ fn a_second_order_to_another_heir_takes_the_first_ones_place() {
     assert_eq!(one.raft.role(), RoleName::Leader);
 }
 
-/// Orders that name one heir and the other in turn share the time of the first: entries wait for no longer.
+/// Orders that name one successor and the other in turn share the time of the first: entries wait for no longer.
 #[test]
 fn orders_in_turn_share_one_time() {
     let mut one = leader_with_2_behind();
@@ -221,11 +228,11 @@ fn a_higher_term_ends_a_hand_over() {
     assert_eq!(outcomes(&effects), ["this node leads no more"]);
     assert_eq!(one.raft.role(), RoleName::Follower);
     one.elect();
-    assert_eq!(heirs(&one.all_ack()), []);
+    assert_eq!(successors(&one.all_ack()), []);
     assert_eq!(refused(&one.put("y")), None);
 }
 
-/// No change of the configuration begins while leadership is handed over: neither is the heir removed under
+/// No change of the configuration begins while leadership is handed over: neither is the successor removed under
 /// its feet, nor does the successor find more than it must. It begins when the hand-over has failed.
 #[test]
 fn no_change_begins_during_a_hand_over() {
@@ -259,11 +266,14 @@ fn a_follower_hands_nothing_over() {
     assert_eq!(one.raft.leader(), Some(node(2)));
 }
 
-/// Without a name, the fittest is the heir: the one with the most of the log, if it is well.
+/// Without a name, the fittest is the successor: the one with the most of the log, if it is well.
 #[test]
-fn the_fittest_voter_is_the_heir() {
+fn the_fittest_voter_is_the_successor() {
     let mut one = leader_with_2_behind();
-    assert_eq!(heirs(&one.settle(Input::Transfer { to: None })), [node(3)]);
+    assert_eq!(
+        successors(&one.settle(Input::Transfer { to: None })),
+        [node(3)]
+    );
     let mut one = leader_with_2_behind();
     let health = Health {
         disk_sick: true,
@@ -271,8 +281,8 @@ fn the_fittest_voter_is_the_heir() {
     };
     let (term, last) = (one.raft.term(), one.raft.last().index);
     one.hear(3, health_reply(term, health));
-    assert_eq!(heirs(&one.settle(Input::Transfer { to: None })), []);
-    assert_eq!(heirs(&one.hear(2, ack(term, last))), [node(2)]);
+    assert_eq!(successors(&one.settle(Input::Transfer { to: None })), []);
+    assert_eq!(successors(&one.hear(2, ack(term, last))), [node(2)]);
 }
 
 /// Leadership goes round and round among seven voters while clients write: what is acknowledged stays, what
@@ -291,8 +301,13 @@ fn leadership_goes_round_while_clients_write() {
             let ids: Vec<_> = world.nodes.keys().copied().collect();
             let leader = world.leader().unwrap();
             leaders.insert(leader);
-            let heir = ids[world.dice.below(7) as usize];
-            world.input(leader, Input::Transfer { to: Some(heir) });
+            let successor = ids[world.dice.below(7) as usize];
+            world.input(
+                leader,
+                Input::Transfer {
+                    to: Some(successor),
+                },
+            );
             for number in 0..10 {
                 if let Some(leader) = world.leader() {
                     world.put(leader, &format!("{round}-{number}"));

@@ -160,7 +160,7 @@ fn the_sick_lead_when_nobody_else_can() {
 }
 
 /// Rule: sick disk. What a peer says of its boot is written down, but no promise rests on that: heartbeats of a
-/// leader whose disk hangs, and its word to the heir, still leave.
+/// leader whose disk hangs, and its word to the successor, still leave.
 #[test]
 fn a_greeting_holds_nothing_back() {
     let mut one = One::leader(1, &[1, 2, 3], &[1]);

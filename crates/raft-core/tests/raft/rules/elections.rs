@@ -35,9 +35,9 @@ fn lose_leader(one: &mut One) -> Vec<Effect> {
     })
 }
 
-/// Rule: order of succession. The heir at place k waits k x 20 ms and up to 5 ms more.
+/// Rule: order of succession. The successor at place k waits k x 20 ms and up to 5 ms more.
 #[test]
-fn heirs_follow_in_order() {
+fn successors_follow_in_order() {
     for (place, succession) in [&[1, 3, 4][..], &[3, 1, 4], &[3, 4, 1], &[3, 4, 5]]
         .iter()
         .enumerate()
@@ -95,7 +95,7 @@ fn a_failed_hinted_election_is_retried_three_times() {
     assert_eq!(tries, 4);
 }
 
-/// Rule: order of succession. The ordinary timer may run out while an heir waits for its turn. That its
+/// Rule: order of succession. The ordinary timer may run out while a successor waits for its turn. That its
 /// election fails does not bring the turn forward.
 #[test]
 fn another_election_that_fails_leaves_the_place() {

@@ -62,17 +62,21 @@ fn watch(
         }
         effects.extend(condition(one, applied, log_full));
         let now = one.now - begun;
-        found.extend(heirs(&effects).into_iter().map(|heir| (now, heir)));
+        found.extend(
+            successors(&effects)
+                .into_iter()
+                .map(|successor| (now, successor)),
+        );
     }
     found
 }
 
 fn who(found: &[(Duration, NodeId)]) -> Vec<NodeId> {
-    found.iter().map(|(_, heir)| *heir).collect()
+    found.iter().map(|(_, successor)| *successor).collect()
 }
 
 /// Rule: fit successor. The leader's program replays from the beginning, hangs or is gone, and so is one
-/// heir's: within a second it hands over to the other.
+/// successor's: within a second it hands over to the other.
 #[test]
 fn a_leader_whose_program_cannot_serve_hands_over_within_a_second() {
     for applied in [None, Some(0), Some(2)] {
@@ -130,7 +134,7 @@ fn without_a_better_one_it_leads_on() {
 /// Rule: fit successor. Older programs do not report what they have applied. One that does not call itself sick
 /// is better than a program that is gone, and no better than one that is slow.
 #[test]
-fn an_older_heir_is_better_than_a_program_that_is_gone() {
+fn an_older_successor_is_better_than_a_program_that_is_gone() {
     let sick = Health {
         state_machine_sick: true,
         ..Health::default()
@@ -162,7 +166,7 @@ fn an_older_heir_is_better_than_a_program_that_is_gone() {
                 };
                 one.hear_only(peer, Message::HeartbeatReply(reply));
             }
-            found.extend(heirs(&condition(&mut one, applied, false)));
+            found.extend(successors(&condition(&mut one, applied, false)));
         }
         assert_eq!(!found.is_empty(), told, "{applied:?} {format} {health:?}");
     }
@@ -200,9 +204,9 @@ fn under_load_the_sick_stand_last() {
     }
 }
 
-/// Rule: fit successor. An heir that keeps up with a program may still be more than a batch behind by now.
+/// Rule: fit successor. A successor that keeps up with a program may still be more than a batch behind by now.
 #[test]
-fn an_heir_lacks_no_more_than_the_last_batch() {
+fn a_successor_lacks_no_more_than_the_last_batch() {
     for (batch, told) in [(10, vec![node(2)]), (5, vec![])] {
         let options = Options {
             max_batch_entries: batch,
@@ -223,7 +227,7 @@ fn an_heir_lacks_no_more_than_the_last_batch() {
     }
 }
 
-/// A leader whose every sync takes so long, and whose heirs report this.
+/// A leader whose every sync takes so long, and whose successors report this.
 fn with_slow_disk(sync: u64, reports: [Health; 2]) -> Vec<NodeId> {
     let mut one = leader();
     slow_disk(&mut one, sync, 5, reports)
@@ -238,7 +242,7 @@ fn slow_disk(one: &mut One, sync: u64, writes: u32, reports: [Health; 2]) -> Vec
         found.extend(who(&watch(one, sync, Some(applied), false, reports)));
         let mut effects = one.sync();
         effects.extend(one.all_ack());
-        found.extend(heirs(&effects));
+        found.extend(successors(&effects));
     }
     found
 }
@@ -284,7 +288,7 @@ fn for_room_a_leader_hands_over_to_one_that_has_some() {
 /// Rule: fit successor. It hands over to nobody whose trouble is worse than its own: that one would only hand
 /// on.
 #[test]
-fn no_heir_is_worse_off() {
+fn no_successor_is_worse_off() {
     let full = Health {
         log_full: true,
         ..well(8)
@@ -356,7 +360,7 @@ fn last_one(trouble: Trouble, ago: Duration, times: u32) -> Vec<HandOver> {
 }
 
 /// Node 1 takes over from node 2, and is told why.
-fn heir_of_2(hand_overs: Vec<HandOver>) -> One {
+fn successor_of_2(hand_overs: Vec<HandOver>) -> One {
     let mut one = One::new(1, &[1, 2, 3], &[1]);
     // Its clock has run for long enough to look back.
     one.now = one.now + SECOND * 10_000;
@@ -380,7 +384,7 @@ fn heir_of_2(hand_overs: Vec<HandOver>) -> One {
 #[test]
 fn nobody_hands_back_soon() {
     for (times, pause) in [(1, 10), (2, 20), (4, 80), (6, 300), (u32::MAX, 300)] {
-        let mut one = heir_of_2(last_one(Trouble::Room, NOTHING, times));
+        let mut one = successor_of_2(last_one(Trouble::Room, NOTHING, times));
         let last = one.raft.commit_index();
         let before = SECOND * (pause - 1);
         let found = watch(&mut one, before, Some(last), true, [well(last); 2]);
@@ -390,10 +394,10 @@ fn nobody_hands_back_soon() {
     }
 }
 
-/// Rule: pause between hand-overs. An heir that cannot catch up in time costs the clients the same wait as one
+/// Rule: pause between hand-overs. A successor that cannot catch up in time costs the clients the same wait as one
 /// that takes over: the pause holds for it too.
 #[test]
-fn an_heir_that_does_not_catch_up_counts() {
+fn a_successor_that_does_not_catch_up_counts() {
     let mut one = leader();
     let last = one.raft.commit_index();
     one.put("nobody else has this");
@@ -416,12 +420,12 @@ fn an_heir_that_does_not_catch_up_counts() {
 /// at all waits for none.
 #[test]
 fn the_pause_is_for_the_same_reason() {
-    let mut one = heir_of_2(last_one(Trouble::Disk, NOTHING, 3));
+    let mut one = successor_of_2(last_one(Trouble::Disk, NOTHING, 3));
     let last = one.raft.commit_index();
     let found = watch(&mut one, SECOND, Some(last), true, [well(last); 2]);
     assert_eq!(who(&found), [node(2)]);
     for (applied, told) in [(Some(1), vec![]), (None, vec![node(2)])] {
-        let mut one = heir_of_2(last_one(Trouble::Program, NOTHING, 3));
+        let mut one = successor_of_2(last_one(Trouble::Program, NOTHING, 3));
         let found = watch(&mut one, SECOND, applied, false, [well(last); 2]);
         assert_eq!(who(&found), told, "{applied:?}");
     }
@@ -431,7 +435,7 @@ fn the_pause_is_for_the_same_reason() {
 /// with heartbeats; who only followed meanwhile knows it too when it leads.
 #[test]
 fn the_last_hand_over_is_told_on() {
-    let mut one = heir_of_2(last_one(Trouble::Room, SECOND * 2, 1));
+    let mut one = successor_of_2(last_one(Trouble::Room, SECOND * 2, 1));
     let last = one.raft.commit_index();
     let effects = one.wait(SECOND);
     let told = &heartbeats(&effects)[0].1.hand_overs;
@@ -473,7 +477,7 @@ fn the_last_hand_over_is_told_on() {
 #[test]
 fn an_old_hand_over_is_forgotten() {
     for (ago, times) in [(300, 5), (2_000, 1)] {
-        let mut one = heir_of_2(last_one(Trouble::Room, SECOND * ago, 4));
+        let mut one = successor_of_2(last_one(Trouble::Room, SECOND * ago, 4));
         let last = one.raft.commit_index();
         let mut told = Vec::new();
         for _ in 0..5 {

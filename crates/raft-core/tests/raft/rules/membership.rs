@@ -8,9 +8,9 @@ use raft_core::*;
 use crate::one::*;
 use crate::world::World;
 
-/// Rule: graceful leave. Leadership is not handed to a node that leaves, nor is it named an heir.
+/// Rule: graceful leave. Leadership is not handed to a node that leaves, nor is it named a successor.
 #[test]
-fn a_leaver_is_no_heir() {
+fn a_leaver_is_no_successor() {
     let mut one = One::leader(1, &[1, 2, 3], &[1]);
     one.step(Input::Leave {
         request: 1,
@@ -31,9 +31,9 @@ fn a_leaver_is_no_heir() {
     );
 }
 
-/// Rule: graceful leave. An heir that begins to leave before it was told is an heir no more.
+/// Rule: graceful leave. A successor that begins to leave before it was told is a successor no more.
 #[test]
-fn an_heir_that_begins_to_leave_is_not_told() {
+fn a_successor_that_begins_to_leave_is_not_told() {
     let mut one = One::leader(1, &[1, 2, 3], &[1]);
     one.put("x");
     let mut effects = one.settle(Input::Transfer { to: Some(node(2)) });
@@ -49,11 +49,11 @@ fn an_heir_that_begins_to_leave_is_not_told() {
     assert_eq!(refused(&one.put("y")), None, "entries are taken again");
 }
 
-/// Rule: graceful leave. No heir was named, and the first in the order begins to stop before it was told: the
+/// Rule: graceful leave. No successor was named, and the first in the order begins to stop before it was told: the
 /// next one takes over, in what is left of the time. A leader whose disk is sick needs that most (rule: sick
 /// disk).
 #[test]
-fn an_heir_that_stops_gives_way_to_the_next() {
+fn a_successor_that_stops_gives_way_to_the_next() {
     for sick in [false, true] {
         let mut one = One::leader(1, &[1, 2, 3], &[1]);
         let term = one.raft.term();
@@ -69,11 +69,11 @@ fn an_heir_that_stops_gives_way_to_the_next() {
             one.settle(Input::Transfer { to: None });
         }
         let begun = one.now;
-        assert_eq!(heirs(&one.hear_only(2, stopping_reply(term))), []);
+        assert_eq!(successors(&one.hear_only(2, stopping_reply(term))), []);
         let last = one.raft.last().index;
-        assert_eq!(heirs(&one.hear_only(2, ack(term, last))), []);
+        assert_eq!(successors(&one.hear_only(2, ack(term, last))), []);
         assert_eq!(
-            heirs(&one.hear_only(3, ack(term, last))),
+            successors(&one.hear_only(3, ack(term, last))),
             [node(3)],
             "sick: {sick}"
         );
@@ -89,9 +89,9 @@ fn an_heir_that_stops_gives_way_to_the_next() {
     }
 }
 
-/// Rule: graceful leave. The last heir begins to stop: a sound leader leads on, and takes entries.
+/// Rule: graceful leave. The last successor begins to stop: a sound leader leads on, and takes entries.
 #[test]
-fn without_any_heir_left_the_sound_lead_on() {
+fn without_any_successor_left_the_sound_lead_on() {
     let mut one = One::leader(1, &[1, 2], &[1]);
     let term = one.raft.term();
     one.put("x");
@@ -647,8 +647,8 @@ fn who_lacks_more_than_a_batch_is_no_spare() {
         }
         one.wait(milliseconds(500));
         let (_, next) = one.raft.configuration();
-        let heir = if entries > 4 { 5 } else { 4 };
-        assert_eq!(next.voters, voters(&[1, 3, heir]), "after {entries}");
+        let successor = if entries > 4 { 5 } else { 4 };
+        assert_eq!(next.voters, voters(&[1, 3, successor]), "after {entries}");
     }
 }
 
