@@ -103,6 +103,7 @@ pub const fn never() -> bool {
 
 pub mod agreement;
 pub mod apply_state;
+pub mod comparison;
 pub mod configuration;
 pub mod dates;
 pub mod dice;
@@ -125,7 +126,6 @@ pub mod recovery;
 pub mod repair;
 pub mod sessions;
 pub mod terms;
-pub mod verdict;
 pub mod waiters;
 
 #[cfg(all(test, feature = "mutants"))]
@@ -149,6 +149,7 @@ mod transfer;
 
 pub use agreement::Agreement;
 pub use canonical::Renamed;
+pub use comparison::{Majority, Mark, StateComparison, StateComparison as Verdict};
 pub use configuration::Configuration;
 pub use dates::Calendar;
 pub use dissolving::Ended;
@@ -163,4 +164,3 @@ pub use outcome_history::OutcomeHistory;
 pub use raft::Raft;
 pub use refusals::{IdRefusal, most};
 pub use sessions::SessionTable;
-pub use verdict::{Majority, Mark, Verdict};

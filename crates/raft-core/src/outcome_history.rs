@@ -9,10 +9,10 @@ use std::collections::VecDeque;
 
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
+use crate::comparison::Mark;
 use crate::entry::{Entry, Payload};
 use crate::ids::Index;
 use crate::sessions::{Chain, Outcome, OutcomeKind};
-use crate::verdict::Mark;
 
 /// The first entry of each so many milliseconds of log time is a *milestone*. While entries come, every node ends a batch
 /// there, so that the state machines can be compared as of the same entry.

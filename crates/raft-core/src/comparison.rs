@@ -1,6 +1,6 @@
 //! Whether replicas that applied the same entries had the same outcomes (rule: deviating state).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use crate::configuration::Configuration;
 use crate::ids::NodeId;
@@ -37,7 +37,7 @@ impl Mark {
 
 /// What a node learns when it compares its own [`Mark`] with those of the voters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Verdict {
+pub enum StateComparison {
     /// A majority of the voters says the same.
     Alike,
     /// A majority says something else, and this node belongs to it.
@@ -53,54 +53,48 @@ pub enum Verdict {
     Open,
 }
 
-impl Verdict {
-    /// The verdict on the node `own`, whose mark is among `marks`.
+impl StateComparison {
+    /// Decides whether the state machine of the node `own` agrees with those of the voters. `marks` has the answer of each
+    /// node, that of `own` included, as of the same entry. The four parts of a mark are compared separately.
     ///
     /// A node is wrong if it differs from a majority in any part. But one majority may decide about the outcomes, and another
-    /// one about the states. If the nodes that differ from no majority are too few to be one, nobody is wrong: a cluster in
-    /// which most nodes answer no clients would be worse.
+    /// one about the states. So a node is declared wrong only if the nodes that are wrong in no part are a majority: a cluster
+    /// in which most nodes answer no clients would be worse.
     pub fn of(
         configuration: &Configuration,
         own: NodeId,
         marks: &BTreeMap<NodeId, Mark>,
-    ) -> Verdict {
-        let Some(ours) = marks.get(&own) else {
-            return Verdict::Open;
+    ) -> StateComparison {
+        let Some(own_mark) = marks.get(&own) else {
+            return Self::Open;
         };
-        let parts = |mark: &Mark| {
-            let [state, timer_ms] = mark.said_as(&ours.program);
-            [mark.outcomes, mark.entries, state, timer_ms]
-        };
-        let mut verdict = Verdict::Open;
+        // The result, unless `own` turns out to be wrong.
+        let mut result = Self::Open;
         // The nodes that differ from a majority, each with a node of that majority.
         let mut wrong = BTreeMap::new();
-        for part in 0..4 {
-            let said = marks.iter();
-            let said = said.filter_map(|(node, mark)| Some((*node, parts(mark)[part]?)));
-            let said: BTreeMap<NodeId, u64> = said.collect();
-            let ours = said.get(&own);
-            let majority = Majority::of(configuration, &said);
+        for values in values_by_part(marks, &own_mark.program) {
+            let own_value = values.get(&own);
+            let majority = Majority::of(configuration, &values);
             if let Majority::Agreed(agreed) = majority {
-                let right = said.iter().find(|(_, hash)| **hash == agreed);
-                let differ = said.iter().filter(|(_, hash)| **hash != agreed);
+                let right = values.iter().find(|(_, value)| **value == agreed);
+                let differ = values.iter().filter(|(_, value)| **value != agreed);
                 wrong.extend(differ.filter_map(|(node, _)| Some((*node, *right?.0))));
-                if ours.is_some() && verdict == Verdict::Open {
-                    verdict = Verdict::Alike;
+                if own_value.is_some() && result == Self::Open {
+                    result = Self::Alike;
                 }
-            } else if let Some(ours) = ours
-                && let Some((other, _)) = said.iter().find(|(_, hash)| *hash != ours)
+            } else if let Some(own_value) = own_value
+                && let Some((&other, _)) = values.iter().find(|(_, value)| *value != own_value)
             {
-                verdict = Verdict::Torn {
-                    other: *other,
-                    is_final: majority == Majority::Torn,
-                };
+                let is_final = majority == Majority::Torn;
+                result = Self::Torn { other, is_final };
             }
         }
         let may_be_right = |node: NodeId| !wrong.contains_key(&node) || mutant!(MostAreAstray);
         if let Some((first, _)) = wrong.first_key_value()
             && !configuration.is_quorum(may_be_right)
         {
-            return Verdict::Torn {
+            // So many nodes are wrong in some part that no further answer can decide.
+            return Self::Torn {
                 other: *wrong.get(&own).unwrap_or(first),
                 is_final: true,
             };
@@ -108,14 +102,27 @@ impl Verdict {
         let has_answered = |node: NodeId| marks.get(&node).is_some_and(|mark| !mark.is_empty());
         let is_right = |node: NodeId| may_be_right(node) && has_answered(node);
         match wrong.get(&own) {
-            Some(other) if configuration.is_quorum(is_right) => Verdict::Astray(*other),
-            Some(other) => Verdict::Torn {
+            Some(other) if configuration.is_quorum(is_right) => Self::Astray(*other),
+            Some(other) => Self::Torn {
                 other: *other,
                 is_final: false,
             },
-            None => verdict,
+            None => result,
         }
     }
+}
+
+/// For each of the four parts of a mark: its value on each node that knows it, and that can be compared with `program`.
+fn values_by_part(marks: &BTreeMap<NodeId, Mark>, program: &str) -> [BTreeMap<NodeId, u64>; 4] {
+    let mut parts: [BTreeMap<NodeId, u64>; 4] = Default::default();
+    for (node, mark) in marks {
+        let [state, timer_ms] = mark.said_as(program);
+        let values = [mark.outcomes, mark.entries, state, timer_ms];
+        for (part, value) in parts.iter_mut().zip(values) {
+            part.extend(value.map(|value| (*node, value)));
+        }
+    }
+    parts
 }
 
 /// The result of comparing the nodes' hashes as of one index ([`crate::sessions::Chain`]).
@@ -131,44 +138,29 @@ pub enum Majority {
 }
 
 impl Majority {
-    /// Finds out whether a majority of the voters has the same hash. `said` has the hash of each node that
+    /// Finds out whether a majority of the voters has the same hash. `hashes` has the hash of each node that
     /// has answered. While the configuration is joint, the old voters need a majority of their own.
-    pub fn of(configuration: &Configuration, said: &BTreeMap<NodeId, u64>) -> Majority {
-        let halves = || {
-            let halves = [&configuration.voters, &configuration.outgoing];
-            halves.into_iter().filter(|half| !half.is_empty())
+    pub fn of(configuration: &Configuration, hashes: &BTreeMap<NodeId, u64>) -> Majority {
+        // Whether the answers of a majority pass `test`. It gets `None` for a voter that has not answered.
+        let most_answers = |test: &dyn Fn(Option<&u64>) -> bool| {
+            let groups = [&configuration.voters, &configuration.outgoing];
+            groups.iter().all(|voters| {
+                let passed = voters.iter().filter(|voter| test(hashes.get(voter)));
+                voters.is_empty() || passed.count() * 2 > voters.len()
+            })
         };
-        // For each group of voters: how many have said this hash (`None`: have not answered), and how large
-        // the group is.
-        let count = |hash: Option<u64>| {
-            halves()
-                .map(|half| {
-                    let said = half.iter().map(|voter| said.get(voter).copied());
-                    (said.filter(|said| *said == hash).count(), half.len())
-                })
-                .collect::<Vec<_>>()
-        };
-        let silent = count(None);
-        // Whether a majority can still come about, with the voters that have not answered yet.
-        let mut possible = silent.iter().all(|(silent, voters)| silent * 2 > *voters);
-        let mut hashes: Vec<u64> = said.values().copied().collect();
-        hashes.sort_unstable();
-        hashes.dedup();
-        for hash in &hashes {
-            let votes = count(Some(*hash));
-            let decides = |votes: usize, voters| votes * 2 > voters || mutant!(MinorityDecides);
-            if votes.iter().all(|(votes, voters)| decides(*votes, *voters)) {
+        let distinct: BTreeSet<u64> = hashes.values().copied().collect();
+        let mut may_be_agreed = distinct.len() < 2;
+        for hash in &distinct {
+            if most_answers(&|answer| answer == Some(hash)) || mutant!(MinorityDecides) {
                 return Majority::Agreed(*hash);
             }
-            possible |= votes
-                .iter()
-                .zip(&silent)
-                .all(|((votes, voters), (silent, _))| (votes + silent) * 2 > *voters);
+            // The voters that have not answered yet may still give this hash a majority.
+            may_be_agreed |= most_answers(&|answer| answer.is_none_or(|answer| answer == hash));
         }
-        if possible || hashes.len() < 2 {
-            Majority::Open
-        } else {
-            Majority::Torn
+        match may_be_agreed {
+            true => Majority::Open,
+            false => Majority::Torn,
         }
     }
 }

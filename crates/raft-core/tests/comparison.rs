@@ -9,10 +9,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use raft_core::outcome_history::Noted;
 use raft_core::sessions::{Chain, Outcome, OutcomeKind};
 use raft_core::{
-    Command, Configuration, Entry, Index, Majority, Mark, NodeId, OutcomeHistory, Payload, Verdict,
+    Command, Configuration, Entry, Index, Majority, Mark, NodeId, OutcomeHistory, Payload,
+    StateComparison,
 };
 
-use Verdict::{Alike, Astray, Open, Torn};
+use StateComparison::{Alike, Astray, Open, Torn};
 
 fn nodes(numbers: &[u128]) -> BTreeSet<NodeId> {
     numbers.iter().copied().map(NodeId).collect()
@@ -73,7 +74,7 @@ fn mark(outcomes: u64, entries: u64, state: u64) -> Mark {
 }
 
 /// The verdicts of the voters 1, 2 and so on, each on itself. An empty mark: the node does not answer.
-fn verdicts(marks: &[Mark]) -> Vec<Verdict> {
+fn verdicts(marks: &[Mark]) -> Vec<StateComparison> {
     let numbers: Vec<u128> = (1..=marks.len() as u128).collect();
     let configuration = Configuration {
         voters: nodes(&numbers),
@@ -81,7 +82,7 @@ fn verdicts(marks: &[Mark]) -> Vec<Verdict> {
     };
     let marks = numbers.iter().copied().map(NodeId).zip(marks.to_vec());
     let marks: BTreeMap<NodeId, Mark> = marks.collect();
-    let of = |own: &u128| Verdict::of(&configuration, NodeId(*own), &marks);
+    let of = |own: &u128| StateComparison::of(&configuration, NodeId(*own), &marks);
     numbers.iter().map(of).collect()
 }
 
@@ -120,12 +121,12 @@ fn each_node_judges_itself_by_outcomes_entries_state_and_timer() {
 #[test]
 fn nobody_is_wrong_if_most_would_be() {
     let told = verdicts(&[mark(2, 1, 1), mark(1, 1, 2), mark(1, 1, 1)]);
-    let torn = |verdict: &Verdict| matches!(verdict, Torn { is_final: true, .. });
+    let torn = |verdict: &StateComparison| matches!(verdict, Torn { is_final: true, .. });
     assert!(told.iter().all(torn), "{told:?}");
     // Of five nodes, two may be wrong.
     let right = || mark(1, 1, 1);
     let told = verdicts(&[mark(2, 1, 1), mark(1, 1, 2), right(), right(), right()]);
-    let astray = |verdict: &&Verdict| matches!(verdict, Astray(_));
+    let astray = |verdict: &&StateComparison| matches!(verdict, Astray(_));
     assert_eq!(told.iter().filter(astray).count(), 2, "{told:?}");
     // With one of the others away, nobody knows yet.
     let told = verdicts(&[
