@@ -11,7 +11,7 @@ use crate::configuration::Configuration;
 use crate::formats::Format;
 use crate::ids::NodeId;
 use crate::io::{Refusal, RequestId};
-use crate::raft::{Raft, Role};
+use crate::raft::Raft;
 
 /// The largest [`Agreement::content`], in bytes.
 pub const MAX_AGREEMENT_BYTES: usize = 64 << 10;
@@ -36,7 +36,7 @@ impl Raft {
     }
 
     fn next_agreement(&self, next: Agreement) -> Result<Configuration, Refusal> {
-        if !matches!(self.role, Role::Leader(_)) {
+        if !self.is_leader() {
             return Err(self.not_leader());
         }
         let (bytes, limit) = (next.content.len(), MAX_AGREEMENT_BYTES);
@@ -68,7 +68,7 @@ impl Raft {
     /// The nodes that may lack the present agreement, because they have not acknowledged it to this leader. Empty if this node
     /// does not lead.
     pub fn uninformed(&self) -> BTreeSet<NodeId> {
-        let Role::Leader(leading) = &self.role else {
+        let Some(leading) = self.leading() else {
             return BTreeSet::new();
         };
         let agreed_at = self.log.facts.configurations.agreed_at();

@@ -3,14 +3,14 @@
 use crate::ids::Index;
 use crate::io::Event;
 use crate::message::Message;
-use crate::raft::{Raft, Role};
+use crate::raft::Raft;
 
 impl Raft {
     /// Commits the highest entry that a majority of the voters has on disk, if it is of the present term, and
     /// with it all entries before it (§5.4.2, figure 8). The leader's own copy counts only when its own disk
     /// has it. Then informs the peers, and goes on with the reads and the change of configuration that waited for this.
     pub(crate) fn advance_commit_index(&mut self) {
-        let Role::Leader(leading) = &self.role else {
+        let Some(leading) = self.leading() else {
             return;
         };
         let own = if mutant!(OwnCopyBeforeDurable) {
@@ -33,7 +33,7 @@ impl Raft {
             return;
         }
         self.set_commit_index(index);
-        if let Some(leading) = self.leading() {
+        if let Some(leading) = self.leading_mut() {
             leading.committed_up_to(index);
         }
         self.start_read_round();
@@ -49,7 +49,7 @@ impl Raft {
         let (term, commit_index) = (self.term(), self.commit_index);
         let last = self.log.last().index;
         let configuration = self.configuration().1;
-        let Some(leading) = self.leading() else {
+        let Some(leading) = self.leading_mut() else {
             return;
         };
         let mut notices = Vec::new();

@@ -69,7 +69,7 @@ impl Raft {
     /// cannot change the calendar, which may still give the date of the last entry, perhaps of yesterday. Log time stands
     /// still meanwhile, because what would keep a session or a lock waits too. With a sick disk nobody waits.
     pub fn waits_for_date(&self) -> bool {
-        let Role::Leader(leading) = &self.role else {
+        let Some(leading) = self.leading() else {
             return false;
         };
         if self.commit_index >= leading.noop_index || self.disk.sick || mutant!(EntriesBeforeDate) {
@@ -99,9 +99,7 @@ impl Raft {
     /// The same configuration with a calendar by the clocks of most voters, if they differ from the present one (rule:
     /// dates). As with a version of the state machine, a cluster that takes no entries yet has no dates.
     pub(crate) fn redated(&self, configuration: &Configuration) -> Option<Configuration> {
-        let Role::Leader(leading) = &self.role else {
-            return None;
-        };
+        let leading = self.leading()?;
         if self.now < leading.next_calendar || !configuration.grown {
             return None;
         }
@@ -142,7 +140,7 @@ impl Raft {
     /// A new calendar was appended: the next one has time.
     pub(crate) fn note_calendar(&mut self) {
         let next = self.now + CALENDAR_PAUSE;
-        if let Some(leading) = self.leading() {
+        if let Some(leading) = self.leading_mut() {
             leading.next_calendar = next;
         }
     }
@@ -157,7 +155,7 @@ impl Raft {
     }
 
     fn dated_by_person(&self) -> Result<Configuration, Refusal> {
-        if !matches!(self.role, Role::Leader(_)) {
+        if !self.is_leader() {
             return Err(self.not_leader());
         }
         let configuration = self.configuration().1;

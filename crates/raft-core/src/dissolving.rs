@@ -101,7 +101,7 @@ impl Raft {
         let settled = self.configuration().0 <= self.commit_index;
         let next = self.log.last().index + 1;
         let may = self.log.may_end_at(next) || mutant!(ContentGivesWay);
-        if self.leading().is_none() || !may || !settled || self.is_dissolving() {
+        if !self.is_leader() || !may || !settled || self.is_dissolving() {
             return;
         }
         self.append_as_leader(Payload::Dissolve);

@@ -528,7 +528,7 @@ impl Raft {
         if mutant!(NoRefusalBesideLeader) {
             return false;
         }
-        if matches!(self.role, Role::Leader(_)) {
+        if self.is_leader() {
             return true;
         }
         if mutant!(StartHearsLeader) && self.following.heard.is_none() {
@@ -547,7 +547,8 @@ impl Raft {
         let token_counts = match &self.role {
             // The leader accepts only the token that it gave out itself.
             Role::Leader(leading) => {
-                leading.transfer_token() == Some(request.transfer_token)
+                leading.transfer.and_then(|transfer| transfer.token())
+                    == Some(request.transfer_token)
                     || mutant!(AnyTransferToken)
             }
             _ => request.transfer_token != 0 && request.term == current + 1,
@@ -620,7 +621,7 @@ impl Raft {
     pub(crate) fn on_request_vote_reply(&mut self, from: NodeId, reply: &RequestVoteReply) {
         if reply.term > self.term() {
             // Only a member of its configuration can depose a leader by a higher term, as in `on_message`.
-            if !matches!(self.role, Role::Leader(_)) || self.others().contains(&from) {
+            if !self.is_leader() || self.others().contains(&from) {
                 self.note_other_term(from, reply.term);
                 self.become_follower(reply.term, None);
             }

@@ -19,7 +19,7 @@ use crate::io::Event;
 use crate::leader::Leading;
 use crate::message::{HandOver, Health, Trouble};
 use crate::progress::Progress;
-use crate::raft::{Raft, Role};
+use crate::raft::Raft;
 
 /// A leader hands over if its state machine has not answered for this long. A process that is restarted at once
 /// needs less.
@@ -123,16 +123,12 @@ impl HandOvers {
 
     /// Another node has sent the hand-overs that it knows. Keeps the latest one for each trouble.
     fn hear(&mut self, theirs: &[HandOver], now: Time) {
-        for HandOver {
-            trouble,
-            ago,
-            times,
-        } in theirs
-        {
-            let ago = u64::try_from(ago.as_micros()).unwrap_or(u64::MAX);
+        for last in theirs {
+            let ago = u64::try_from(last.ago.as_micros()).unwrap_or(u64::MAX);
             let at = Time(now.0.saturating_sub(ago));
-            if self.0.get(trouble).is_none_or(|(known, _)| at > *known) {
-                self.0.insert(*trouble, (at, *times));
+            let known = self.0.get(&last.trouble);
+            if known.is_none_or(|(known_at, _)| at > *known_at) {
+                self.0.insert(last.trouble, (at, last.times));
             }
         }
     }
@@ -195,9 +191,8 @@ impl Raft {
         }
         self.log_full = log_full;
         if let Some((trouble, successor)) = self.due_hand_over() {
-            let pause = self.options.elect_timeout_max * ATTEMPTS_PAUSE;
-            let until = self.now + pause;
-            if let Some(leading) = self.leading() {
+            let until = self.now + self.options.elect_timeout_max * ATTEMPTS_PAUSE;
+            if let Some(leading) = self.leading_mut() {
                 leading.no_hand_over_before = until;
             }
             self.event(Event::CannotServe {
@@ -212,16 +207,13 @@ impl Raft {
     /// None if the leader has no trouble, if no other node is better off, or if the last hand-over for that
     /// trouble was not long enough ago (rule: pause between hand-overs).
     fn due_hand_over(&self) -> Option<(Trouble, NodeId)> {
-        let Role::Leader(leading) = &self.role else {
-            return None;
-        };
+        let leading = self.leading()?;
         let due = |trouble: &Trouble| {
             let suffers = self.suffers_from(*trouble) && !mutant!(UnfitLeadsOn);
             suffers && self.may_hand_over(leading, *trouble)
         };
-        let troubles = Trouble::ALL.into_iter().filter(due);
-        let mut ways = troubles.map(|trouble| Some((trouble, self.better_off(leading, trouble)?)));
-        ways.find_map(|way| way)
+        let mut troubles = Trouble::ALL.into_iter().filter(due);
+        troubles.find_map(|trouble| Some((trouble, self.better_off(leading, trouble)?)))
     }
 
     fn suffers_from(&self, trouble: Trouble) -> bool {
@@ -292,7 +284,7 @@ impl Raft {
     /// those that can serve, then those with a fast disk, then those whose state machine keeps up, and among
     /// equals the one with the newest log.
     pub(crate) fn order_of_succession(&self) -> Vec<NodeId> {
-        let Role::Leader(leading) = &self.role else {
+        let Some(leading) = self.leading() else {
             return Vec::new();
         };
         let configuration = self.configuration().1;
@@ -322,7 +314,7 @@ impl Raft {
 
     /// Whether the first node in that order answers, and has a healthy disk and state machine.
     pub(crate) fn has_sound_successor(&self) -> bool {
-        let Role::Leader(leading) = &self.role else {
+        let Some(leading) = self.leading() else {
             return false;
         };
         let first = self.order_of_succession().into_iter().next();

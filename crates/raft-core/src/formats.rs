@@ -30,7 +30,7 @@ use std::time::Duration;
 use crate::configuration::Configuration;
 use crate::dates::Calendar;
 use crate::progress::Progress;
-use crate::raft::{Raft, Role};
+use crate::raft::Raft;
 
 /// The number of a format.
 pub type Format = u32;
@@ -78,7 +78,7 @@ impl Raft {
     /// contact with the leader must have announced in this term that their programs read the format, and so
     /// must a majority of the voters. The leader does not wait for members that are away.
     pub fn everyone_reads(&self, format: Format) -> bool {
-        if !matches!(self.role, Role::Leader(_)) || self.options.format < format {
+        if !self.is_leader() || self.options.format < format {
             return false;
         }
         if mutant!(FormatsNotAsked) {
@@ -95,9 +95,7 @@ impl Raft {
     /// The leader waits longer for a member that is away than with formats, because a node that comes back with its old
     /// program could apply nothing any more. It also waits for the first report of a new member.
     pub(crate) fn newer_version(&self, configuration: &Configuration) -> Option<Version> {
-        let Role::Leader(leading) = &self.role else {
-            return None;
-        };
+        let leading = self.leading()?;
         let own = self.program.versions;
         let patience = self.options.dead_server_timeout.min(VERSION_PATIENCE);
         let patience = patience.max(self.options.elect_timeout_max);
@@ -142,7 +140,7 @@ impl Raft {
         counts: impl Fn(&Progress) -> bool,
         can: impl Fn(&Progress) -> bool,
     ) -> bool {
-        let Role::Leader(leading) = &self.role else {
+        let Some(leading) = self.leading() else {
             return false;
         };
         let mut counted = leading.progress.values().filter(|peer| counts(peer));

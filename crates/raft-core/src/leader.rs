@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use crate::entry::{Entry, Payload};
 use crate::ids::{Index, NodeId, Time};
-use crate::io::{Effect, PeerView, Proposal, Refusal};
+use crate::io::{Effect, Proposal, Refusal};
 use crate::message::{Heartbeat, Message};
 use crate::progress::Progress;
 use crate::raft::{Raft, Role};
@@ -48,13 +48,6 @@ pub(crate) struct Leading {
 }
 
 impl Leading {
-    pub(crate) fn peer_views(&self) -> BTreeMap<NodeId, PeerView> {
-        self.progress
-            .iter()
-            .map(|(node, progress)| (*node, progress.view()))
-            .collect()
-    }
-
     /// Log time by this leader's clock, as of the last step.
     pub(crate) fn log_time_ms(&self) -> u64 {
         u64::try_from(self.log_time.as_millis()).unwrap_or(u64::MAX)
@@ -85,10 +78,6 @@ impl Leading {
         transfer.for_each(|transfer| change(&mut transfer.deadline));
     }
 
-    pub(crate) fn transfer_token(&self) -> Option<u64> {
-        self.transfer.as_ref().and_then(Transfer::token)
-    }
-
     pub(crate) fn committed_up_to(&mut self, index: Index) {
         while let Some((_, bytes)) = self.uncommitted.pop_front_if(|(at, _)| *at <= index) {
             self.uncommitted_bytes -= bytes;
@@ -97,7 +86,19 @@ impl Leading {
 }
 
 impl Raft {
-    pub(crate) fn leading(&mut self) -> Option<&mut Leading> {
+    pub(crate) fn is_leader(&self) -> bool {
+        self.leading().is_some()
+    }
+
+    /// The state that only a leader has. None if this node does not lead.
+    pub(crate) fn leading(&self) -> Option<&Leading> {
+        match &self.role {
+            Role::Leader(leading) => Some(leading),
+            _ => None,
+        }
+    }
+
+    pub(crate) fn leading_mut(&mut self) -> Option<&mut Leading> {
         match &mut self.role {
             Role::Leader(leading) => Some(leading),
             _ => None,
@@ -106,22 +107,20 @@ impl Raft {
 
     /// How far one of the others has come. None if this node does not lead, or does not send the log to that one.
     pub(crate) fn progress_of(&mut self, peer: NodeId) -> Option<&mut Progress> {
-        self.leading()?.progress.get_mut(&peer)
+        self.leading_mut()?.progress.get_mut(&peer)
     }
 
     /// The nodes to which this leader sends the log: the others in the configuration, and those that the latest
     /// configuration removes, until it is committed.
     pub(crate) fn receivers(&self) -> Vec<NodeId> {
-        match &self.role {
-            Role::Leader(leading) => leading.progress.keys().copied().collect(),
-            _ => Vec::new(),
-        }
+        let peers = self.leading().map(|leading| leading.progress.keys());
+        peers.unwrap_or_default().copied().collect()
     }
 
     /// Counts log time from the last entry on, as if this leader had been elected just now (rule: idle sessions).
     pub(crate) fn restart_log_time(&mut self) {
         let last = Duration::from_millis(self.log.last_log_time_ms);
-        if let Some(leading) = self.leading() {
+        if let Some(leading) = self.leading_mut() {
             leading.log_time = last;
         }
     }
@@ -179,7 +178,7 @@ impl Raft {
             log_time_ms: self.log.last_log_time_ms,
             payload,
         };
-        if let Some(leading) = self.leading() {
+        if let Some(leading) = self.leading_mut() {
             entry.log_time_ms = match mutant!(LogTimeBeginsAnew) {
                 true => leading.log_time_ms(),
                 false => leading.log_time_ms().max(entry.log_time_ms),
@@ -235,7 +234,7 @@ impl Raft {
         if self.taken_whole && matches!(payload, Payload::Skip { .. }) {
             return None;
         }
-        let Role::Leader(leading) = &self.role else {
+        let Some(leading) = self.leading() else {
             return Some(self.not_leader());
         };
         if self.log.dissolved_at.is_some() && !mutant!(AcceptsAfterDissolve) {
@@ -311,7 +310,7 @@ impl Raft {
 
     /// Appends that empty entry when its time has come.
     fn tick(&mut self) {
-        if let Role::Leader(leading) = &self.role
+        if let Some(leading) = self.leading()
             && self.now >= self.tick_at(leading)
         {
             self.append_as_leader(Payload::Noop);
@@ -323,7 +322,7 @@ impl Raft {
         self.expire_leader_reads();
         self.run_transfer();
         self.tick();
-        let due = self.leading().map(|leading| leading.next_heartbeat);
+        let due = self.leading_mut().map(|leading| leading.next_heartbeat);
         if due.is_some_and(|due| self.now >= due) {
             if !self.hears_quorum() && !mutant!(NoCheckQuorum) {
                 return self.step_down("a majority has not answered for too long");
@@ -337,7 +336,7 @@ impl Raft {
     /// Whether a majority has answered of late. A leader that is cut off from the majority steps down, so that
     /// clients look for the new one.
     pub(crate) fn hears_quorum(&self) -> bool {
-        let Role::Leader(leading) = &self.role else {
+        let Some(leading) = self.leading() else {
             return false;
         };
         let patience = self.options.elect_timeout_max;
@@ -356,7 +355,7 @@ impl Raft {
     pub(crate) fn heartbeat(&mut self) {
         let interval = self.options.heartbeat_interval;
         let now = self.now;
-        if let Some(leading) = self.leading() {
+        if let Some(leading) = self.leading_mut() {
             leading.next_heartbeat = now + interval;
             leading.reconfiguring.look_again();
         }
@@ -371,7 +370,7 @@ impl Raft {
     pub(crate) fn send_heartbeat(&mut self, peer: NodeId, succession: Vec<NodeId>) {
         let hand_overs = self.recent_hand_overs();
         let (term, boot, commit_index) = (self.term(), self.boot, self.commit_index);
-        let Some(leading) = self.leading() else {
+        let Some(leading) = self.leading_mut() else {
             return;
         };
         let round = leading.reads.round_in_flight();
@@ -395,7 +394,7 @@ impl Raft {
     /// Whether the node is leaving the cluster or about to stop, as far as this leader knows (rule: graceful
     /// leave).
     pub(crate) fn is_leaving_or_stopping(&self, node: NodeId) -> bool {
-        let Role::Leader(leading) = &self.role else {
+        let Some(leading) = self.leading() else {
             return false;
         };
         let progress = leading.progress.get(&node);

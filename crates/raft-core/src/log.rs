@@ -231,18 +231,18 @@ impl Log {
             }
             _ => false,
         };
-        let recent = self.entries.iter().rev().take_while(|e| e.index >= from);
-        recent.filter(is_same).map(Entry::position).next()
+        self.newest_down_to(from).find(is_same).map(Entry::position)
     }
 
     /// The cost of the entries from `from` on, as far as they are in memory.
     pub(crate) fn cost_from(&self, from: Index) -> usize {
-        self.entries
-            .iter()
-            .rev()
-            .take_while(|e| e.index >= from)
-            .map(Entry::cost_bytes)
-            .sum()
+        self.newest_down_to(from).map(Entry::cost_bytes).sum()
+    }
+
+    /// The entries in memory from the last one back to the index `from`.
+    fn newest_down_to(&self, from: Index) -> impl Iterator<Item = &Entry> {
+        let newest_first = self.entries.iter().rev();
+        newest_first.take_while(move |entry| entry.index >= from)
     }
 }
 

@@ -76,7 +76,7 @@ pub struct Answered {
 }
 
 /// The newest entries, without a gap.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct OutcomeHistory {
     most: usize,
     /// The index of the first step. Of the entry there only the sums are known.
@@ -114,11 +114,8 @@ impl OutcomeHistory {
     pub fn new(most: usize) -> OutcomeHistory {
         OutcomeHistory {
             most,
-            first: 0,
             steps: VecDeque::with_capacity(most + 1),
-            milestones: VecDeque::new(),
-            beginnings: 0,
-            program: String::new(),
+            ..OutcomeHistory::default()
         }
     }
 

@@ -13,7 +13,7 @@ use crate::options::Options;
 const MAX_DOUBLINGS: u32 = 4;
 
 /// The leader's view of one peer.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct Progress {
     /// The next entry to send.
     pub(crate) next_index: Index,
@@ -67,13 +67,17 @@ pub(crate) enum Mode {
     Snapshot,
 }
 
-impl Mode {
-    /// Nothing was sent yet.
-    const UNASKED: Mode = Mode::Probe {
-        awaiting: None,
-        entries: None,
-    };
+impl Default for Mode {
+    /// A probe that was not sent yet.
+    fn default() -> Mode {
+        Mode::Probe {
+            awaiting: None,
+            entries: None,
+        }
+    }
+}
 
+impl Mode {
     /// An AppendEntries without entries was sent.
     pub(crate) fn asked(now: Time) -> Mode {
         Mode::Probe {
@@ -84,28 +88,19 @@ impl Mode {
 }
 
 impl Progress {
-    /// A new leader does not know yet what the peer has. It first asks about the entry before `next_index`.
+    /// What a leader knows of a peer when it begins to replicate to it: nothing. It will first ask whether the peer has the
+    /// entry before `next_index` (§5.3).
     pub(crate) fn new(next_index: Index, now: Time) -> Progress {
         Progress {
             next_index,
-            match_index: if mutant!(MatchAssumed) {
-                next_index - 1
-            } else {
-                0
+            match_index: match mutant!(MatchAssumed) {
+                true => next_index - 1,
+                false => 0,
             },
-            mode: Mode::UNASKED,
-            pulling: None,
-            fetching: None,
             last_contact: now,
-            answered: false,
             last_progress: now,
-            questions: 0,
-            health: Health::default(),
             format: OLDEST_FORMAT,
-            clock_at_zero_ms: 0,
-            round: 0,
-            commit_told: 0,
-            caught_up_since: None,
+            ..Progress::default()
         }
     }
 
@@ -143,7 +138,7 @@ impl Progress {
         if matches!(self.mode, Mode::Replicate { .. }) {
             self.next_index = self.match_index + 1;
         }
-        self.mode = Mode::UNASKED;
+        self.mode = Mode::default();
         self.last_progress = now;
         self.questions = 0;
         self.fetching = None;

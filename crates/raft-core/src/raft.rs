@@ -106,7 +106,7 @@ struct Suspect {
 }
 
 /// What is known of the disk.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct DiskState {
     next_sequence: u64,
     /// The last write that the disk has reported as durable.
@@ -189,15 +189,10 @@ impl Raft {
             hard,
             disk: DiskState {
                 next_sequence: 1,
-                persisted_sequence: 0,
-                hard_sequence: 0,
                 generation: 1,
                 durable_index: log.last().index,
-                outstanding: VecDeque::new(),
                 waiting_since: now,
-                sick: false,
-                syncs: [Duration::ZERO; 2],
-                pending: None,
+                ..DiskState::default()
             },
             log,
             role: Role::Follower,
@@ -235,7 +230,7 @@ impl Raft {
         self.now = self.now.max(now);
         let most = self.options.elect_timeout_min;
         if !self.waits_for_date()
-            && let Some(leading) = self.leading()
+            && let Some(leading) = self.leading_mut()
         {
             leading.pass(passed, most);
         }
@@ -498,10 +493,7 @@ impl Raft {
 
     /// Log time at the last step (rule: idle sessions). None unless this node leads: only the leader's clock counts.
     pub fn log_time_ms(&self) -> Option<u64> {
-        match &self.role {
-            Role::Leader(leading) => Some(leading.log_time_ms().max(self.log.last_log_time_ms)),
-            _ => None,
-        }
+        Some(self.leading()?.log_time_ms().max(self.log.last_log_time_ms))
     }
 
     /// Operators' orders to skip an entry, committed or not: the index of each order, and the index of the
@@ -550,10 +542,8 @@ impl Raft {
 
     /// What this leader knows of the others. Empty if this node does not lead.
     pub fn peers(&self) -> BTreeMap<NodeId, PeerView> {
-        match &self.role {
-            Role::Leader(leading) => leading.peer_views(),
-            _ => BTreeMap::new(),
-        }
+        let peers = self.leading().into_iter().flat_map(|it| &it.progress);
+        peers.map(|(node, peer)| (*node, peer.view())).collect()
     }
 
     /// The entries from `from` to `to`, or fewer if they have more than `max_bytes`, but at least one. None if
@@ -866,7 +856,7 @@ impl Raft {
     /// Becomes a follower of nobody in `term`, which is a higher term or the present one. If this node led until now, says
     /// for which reason it does so no more.
     pub(crate) fn enter_term(&mut self, term: Term, reason: &'static str) {
-        if matches!(self.role, Role::Leader(_)) {
+        if self.is_leader() {
             let term = self.term();
             self.event(Event::SteppedDown { term, reason });
         }
@@ -970,8 +960,7 @@ impl Raft {
         if term > self.hard.current_term {
             // A node that was removed may not know it yet, and have a higher term. Its answers must not make this
             // leader step down. Only a message of a newer leader does.
-            let is_stranger =
-                matches!(self.role, Role::Leader(_)) && !self.others().contains(&from);
+            let is_stranger = self.is_leader() && !self.others().contains(&from);
             let is_ignored = is_stranger && !message.is_from_leader() && !mutant!(StrangerDeposes);
             if is_ignored || mutant!(HigherTermIgnored) {
                 return;

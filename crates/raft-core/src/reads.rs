@@ -74,13 +74,8 @@ impl Reads {
     }
 
     fn take_all(&mut self) -> Vec<Read> {
-        let Reads {
-            mut waiting,
-            under_way,
-            ..
-        } = std::mem::take(self);
-        waiting.extend(under_way);
-        waiting
+        let all = std::mem::take(self);
+        all.waiting.into_iter().chain(all.under_way).collect()
     }
 
     fn for_each_time(&mut self, change: &mut dyn FnMut(&mut Time)) {
@@ -171,8 +166,8 @@ impl FollowerReads {
 }
 
 impl Raft {
-    /// A client of this node wants a linearizable read. A leader confirms it itself; a follower asks its
-    /// leader.
+    /// A client of this node wants a linearizable read (§6.4). The read waits in a queue, or is refused if that is full. A leader
+    /// then confirms by a round of heartbeats that it still leads; a follower asks its leader for the index to read at.
     pub(crate) fn read_index(&mut self, request: RequestId, deadline: Time) {
         let reader = Reader::Local(request);
         let reads = match &mut self.role {
@@ -184,14 +179,12 @@ impl Raft {
             return self.effect(Effect::ReadFailed { request, reason });
         }
         reads.push(reader, deadline);
-        if matches!(self.role, Role::Leader(_)) {
+        if self.is_leader() {
             return self.start_read_round();
         }
         if mutant!(ReadJoinsAsk) && self.follower_reads.asked.is_some() {
-            let Reads {
-                waiting, under_way, ..
-            } = &mut self.follower_reads.reads;
-            under_way.append(waiting);
+            let reads = &mut self.follower_reads.reads;
+            reads.under_way.append(&mut reads.waiting);
         }
         self.ask_for_reads();
     }
@@ -201,7 +194,7 @@ impl Raft {
     /// A follower asks.
     pub(crate) fn on_read_index(&mut self, from: NodeId, ask: u64) {
         let deadline = self.now + self.options.elect_timeout_max;
-        if let Some(leading) = self.leading()
+        if let Some(leading) = self.leading_mut()
             && leading.reads.reads.len() < MAX_WAITING_READS
         {
             let reader = Reader::Follower(from, ask);
@@ -210,40 +203,39 @@ impl Raft {
         }
     }
 
-    /// Begins a round for the waiting reads, unless one is under way, or this leader does not know yet what is
-    /// committed (rule: reads of a new leader).
+    /// Begins a round of heartbeats for the reads that wait (§6.4). When a majority has answered it, this node has still led after
+    /// the reads arrived, so they may be served at the present commit index. Does nothing while another round is under way, or
+    /// before this leader has committed the no-op of its term (rule: reads of a new leader).
     pub(crate) fn start_read_round(&mut self) {
         let index = self.commit_index;
-        let Some(leading) = self.leading() else {
+        let Some(leading) = self.leading_mut() else {
             return;
         };
-        let LeaderReads {
-            reads,
-            round,
-            rounds,
-        } = &mut leading.reads;
-        if mutant!(ReadJoinsRound) && round.is_some() {
-            reads.under_way.append(&mut reads.waiting);
+        let pending = &mut leading.reads;
+        if mutant!(ReadJoinsRound) && pending.round.is_some() {
+            pending.reads.under_way.append(&mut pending.reads.waiting);
         }
-        let idle = round.is_none() && !reads.waiting.is_empty();
-        if !idle || (index < leading.noop_index && !mutant!(ReadBeforeOwnTerm)) {
+        let is_due = pending.round.is_none() && !pending.reads.waiting.is_empty();
+        if !is_due || (index < leading.noop_index && !mutant!(ReadBeforeOwnTerm)) {
             return;
         }
-        *rounds += 1;
-        let number = *rounds;
-        *round = Some(Round { number, index });
-        reads.under_way = std::mem::take(&mut reads.waiting);
+        pending.rounds += 1;
+        let number = pending.rounds;
+        pending.round = Some(Round { number, index });
+        pending.reads.under_way = std::mem::take(&mut pending.reads.waiting);
         let succession = self.order_of_succession();
         for voter in self.other_voters() {
             self.send_heartbeat(voter, succession.clone());
         }
+        // A single voter is a majority by itself.
         self.confirm_reads();
     }
 
-    /// Answers the reads of the round when a majority of the voters of the latest configuration has answered
-    /// it, or both majorities while that is joint. Learners never count (rule: confirmed reads).
+    /// Ends the present round of heartbeats if a majority of the voters has answered it (both majorities while the configuration is
+    /// joint). Then this node still leads, so each read of the round gets the index at which it may be served, and the next round
+    /// begins. Learners never count (rule: confirmed reads), nor do voters whose disk may have lost data.
     pub(crate) fn confirm_reads(&mut self) {
-        let Role::Leader(leading) = &self.role else {
+        let Some(leading) = self.leading() else {
             return;
         };
         let Some(Round { number, index }) = leading.reads.round else {
@@ -257,7 +249,7 @@ impl Raft {
         if !confirmed && !mutant!(ReadWithoutRound) {
             return;
         }
-        let reads = self.leading().map(|leading| leading.reads.end_round());
+        let reads = self.leading_mut().map(|leading| leading.reads.end_round());
         let term = self.term();
         for read in reads.into_iter().flatten() {
             match read.reader {
@@ -272,7 +264,7 @@ impl Raft {
 
     pub(crate) fn expire_leader_reads(&mut self) {
         let now = self.now;
-        if let Some(leading) = self.leading() {
+        if let Some(leading) = self.leading_mut() {
             let expired = leading.reads.reads.take_expired(now);
             self.fail_reads(expired, &Refusal::Deadline);
         }
@@ -293,7 +285,7 @@ impl Raft {
         let reads = leading.reads.reads.take_all();
         self.fail_reads(reads, &Refusal::LeaderChanged);
         if let Some(transfer) = &leading.transfer {
-            self.tell_transfer(transfer.to(), "this node leads no more");
+            self.tell_transfer(transfer.to, "this node leads no more");
         }
         for request in leading.reconfiguring.waiting_requests() {
             self.refuse(request, Refusal::LeaderChanged);
@@ -302,27 +294,24 @@ impl Raft {
 
     // ---- follower ----
 
-    /// Asks the leader once for all waiting reads. No read is added to a question that was sent before.
+    /// A follower sends one ReadIndex request to its leader for all reads that wait (§6.4). Only one request is under way at a
+    /// time. Reads that arrive meanwhile wait for the next one, because the answer to this one may be too old for them.
     pub(crate) fn ask_for_reads(&mut self) {
         let (term, sent) = (self.term(), self.now);
         let leader = self.leader().filter(|leader| *leader != self.id);
-        let FollowerReads {
-            reads,
-            asked,
-            next_ask,
-        } = &mut self.follower_reads;
+        let pending = &mut self.follower_reads;
         if let Some(leader) = leader
-            && asked.is_none()
-            && !reads.waiting.is_empty()
+            && pending.asked.is_none()
+            && !pending.reads.waiting.is_empty()
         {
-            let number = *next_ask;
-            *next_ask += u64::from(!mutant!(ReadAsksReused));
-            *asked = Some(Ask {
+            let number = pending.next_ask;
+            pending.next_ask += u64::from(!mutant!(ReadAsksReused));
+            pending.asked = Some(Ask {
                 number,
                 leader,
                 sent,
             });
-            reads.under_way = std::mem::take(&mut reads.waiting);
+            pending.reads.under_way = std::mem::take(&mut pending.reads.waiting);
             self.send(leader, Message::ReadIndex { term, ask: number });
         }
     }

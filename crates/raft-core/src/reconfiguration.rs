@@ -112,7 +112,7 @@ impl Raft {
     /// A node asks to leave the cluster for good. The leader notes that, and answers when it is decided
     /// whether the node is removed or has to stay.
     pub(crate) fn leave(&mut self, request: RequestId, node: NodeId) {
-        if matches!(self.role, Role::Leader(_)) && !self.configuration().1.contains(node) {
+        if self.is_leader() && !self.configuration().1.contains(node) {
             let sentence = format!("{node} is not in the configuration");
             return self.decide_leaves(vec![request], true, &sentence);
         }
@@ -136,7 +136,9 @@ impl Raft {
     /// The leader's memory of changes, to note a request there. None if the request was refused, because this node does not
     /// lead, or because too many wait.
     fn changes_for(&mut self, request: RequestId) -> Option<&mut Reconfiguring> {
-        let waiting = self.leading().map(|it| it.reconfiguring.waiting_requests());
+        let waiting = self
+            .leading_mut()
+            .map(|it| it.reconfiguring.waiting_requests());
         let refusal = match waiting {
             None => Some(self.not_leader()),
             Some(waiting) => (waiting.len() >= MAX_WAITING_REQUESTS).then_some(Refusal::Overloaded),
@@ -149,7 +151,7 @@ impl Raft {
     }
 
     fn changes(&mut self) -> Option<&mut Reconfiguring> {
-        self.leading().map(|leading| &mut leading.reconfiguring)
+        self.leading_mut().map(|leading| &mut leading.reconfiguring)
     }
 
     /// Answers requests to leave.
@@ -189,7 +191,7 @@ impl Raft {
         let now = self.now;
         let is_void =
             has_begun_again(&self.boots, node, boot) || !self.configuration().1.contains(node);
-        if is_void && matches!(self.role, Role::Leader(_)) {
+        if is_void && self.is_leader() {
             let sentence = format!("nothing waits for start {boot} of {node}");
             return self.decide_stops(vec![request], &sentence);
         }
@@ -258,7 +260,7 @@ impl Raft {
     /// Tells the stopping nodes for which `is_settled` holds that they may end.
     fn answer_stops(&mut self, is_settled: impl Fn(NodeId) -> bool) {
         let configuration = self.configuration().1;
-        let Some(leading) = self.leading() else {
+        let Some(leading) = self.leading_mut() else {
             return;
         };
         let stops = leading.reconfiguring.stops.iter_mut();
@@ -288,7 +290,7 @@ impl Raft {
             return false;
         }
         self.transfer(None, None);
-        self.leading().is_none_or(|it| it.transfer.is_some())
+        self.leading_mut().is_none_or(|it| it.transfer.is_some())
     }
 
     /// A person takes a node out: it leaves, and does not come back by itself.
@@ -335,16 +337,16 @@ impl Raft {
 
     /// The reconciler is to be asked again, if this node leads: something has changed, or time has passed.
     pub(crate) fn look_again(&mut self) {
-        self.changes()
-            .into_iter()
-            .for_each(Reconfiguring::look_again);
+        if let Some(changes) = self.changes() {
+            changes.look_again();
+        }
     }
 
     /// Whether this leader may append a configuration now. Before it has committed an entry of its own term, it does not
     /// know whether the latest configuration is committed. Then, or while that one is not committed, there must be no other
     /// change.
     pub(crate) fn may_reconfigure(&self) -> bool {
-        let Role::Leader(leading) = &self.role else {
+        let Some(leading) = self.leading() else {
             return false;
         };
         let known = self.commit_index >= leading.noop_index || mutant!(ChangeBeforeOwnTerm);
@@ -355,12 +357,8 @@ impl Raft {
     /// Appends the next change of the configuration, if one is due.
     pub(crate) fn reconfigure(&mut self) {
         let now = self.now;
-        let Some(leading) = self.leading() else {
-            return;
-        };
-        let gathers_until = &mut leading.reconfiguring.gathers_until;
-        if gathers_until.is_some_and(|until| now >= until) {
-            *gathers_until = None;
+        if let Some(changes) = self.changes() {
+            changes.gathers_until.take_if(|until| now >= *until);
         }
         if !self.may_reconfigure() {
             return;
@@ -420,7 +418,7 @@ impl Raft {
         let joinable: BTreeSet<NodeId> = joinable.map(|hint| hint.node).collect();
         self.forget_void_requests();
         let kept_up = self.kept_up_index();
-        let leading = self.leading()?;
+        let leading = self.leading_mut()?;
         let nodes = leading.progress.iter();
         let nodes = nodes.map(|(node, peer)| (*node, node_view(peer, now, kept_up)));
         let nodes: BTreeMap<NodeId, NodeView> = nodes.collect();
@@ -552,7 +550,7 @@ impl Raft {
             learners: next.learners.len(),
         });
         let (now, peers) = (self.now, self.others());
-        if let Some(leading) = self.leading() {
+        if let Some(leading) = self.leading_mut() {
             for peer in peers {
                 let progress = leading.progress.entry(peer);
                 progress.or_insert_with(|| Progress::new(index, now));
@@ -574,7 +572,7 @@ impl Raft {
         self.answer_leaves();
         self.answer_stops(|node| !configuration.is_voter(node));
         let until = self.now + self.options.elect_timeout_max;
-        if let Some(leading) = self.leading() {
+        if let Some(leading) = self.leading_mut() {
             let departing = &mut leading.reconfiguring.departing;
             for peer in leading.progress.keys() {
                 if !configuration.contains(*peer) {
@@ -585,7 +583,7 @@ impl Raft {
         }
         // Rule: one change at a time. A leader that is no voter any more steps down.
         let outside = !configuration.is_voter(self.id) && !mutant!(OutsiderLeads);
-        if outside && matches!(self.role, Role::Leader(_)) {
+        if outside && self.is_leader() {
             self.step_down("it is no voter of the new configuration");
         }
     }
@@ -594,7 +592,7 @@ impl Raft {
     /// configuration without them is committed, even if a message was lost (rule: graceful leave).
     pub(crate) fn stop_feeding_removed(&mut self) {
         let now = self.now;
-        let Some(leading) = self.leading() else {
+        let Some(leading) = self.leading_mut() else {
             return;
         };
         let progress = &mut leading.progress;
@@ -610,7 +608,7 @@ impl Raft {
     /// stay a voter.
     fn answer_leaves(&mut self) {
         let configuration = self.configuration().1;
-        let Some(leading) = self.leading() else {
+        let Some(leading) = self.leading_mut() else {
             return;
         };
         let leaves = &mut leading.reconfiguring.leaves;

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use crate::durable::SnapshotMeta;
 use crate::ids::{Index, MAX_INDEX, NodeId, Position};
 use crate::io::{Effect, Event};
-use crate::raft::{Raft, Role};
+use crate::raft::Raft;
 
 impl Raft {
     /// This node's own snapshot is complete: the entries that it covers may be dropped.
@@ -51,7 +51,7 @@ impl Raft {
     /// The last entry that no peer in contact needs any more. A peer that is pulling a snapshot needs the
     /// entries after it. [`Index::MAX`] if no peer needs any entry of this node.
     fn least_needed(&self) -> Index {
-        let Role::Leader(leading) = &self.role else {
+        let Some(leading) = self.leading() else {
             return Index::MAX;
         };
         let fresh = self.options.elect_timeout_max;
@@ -100,7 +100,7 @@ impl Raft {
         let position = snapshot.position;
         let impossible = foreign || position.term > self.term() || position.index > MAX_INDEX;
         let older = position.index <= self.commit_index && !mutant!(OlderSnapshotInstalled);
-        if impossible || matches!(self.role, Role::Leader(_)) || older {
+        if impossible || self.is_leader() || older {
             return;
         }
         let stays = mutant!(ConflictingLogStays) && position.index <= self.log.last().index;

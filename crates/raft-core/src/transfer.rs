@@ -3,12 +3,13 @@
 use crate::ids::{NodeId, Time};
 use crate::io::Event;
 use crate::message::{Message, Trouble};
-use crate::raft::{Raft, Role};
+use crate::raft::Raft;
 
 /// A hand-over that is under way. Until it ends the leader takes no new entries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Transfer {
-    to: NodeId,
+    /// The successor.
+    pub(crate) to: NodeId,
     /// A person or program has named this successor, so no other node may take its place.
     named: bool,
     /// Why the leader hands over without an order (rule: fit successor). None if it was ordered to.
@@ -22,10 +23,6 @@ pub(crate) struct Transfer {
 }
 
 impl Transfer {
-    pub(crate) fn to(&self) -> NodeId {
-        self.to
-    }
-
     /// The token that the successor shows to voters. None before the successor was told.
     pub(crate) fn token(&self) -> Option<u64> {
         self.sent.then_some(self.token)
@@ -38,7 +35,7 @@ impl Raft {
     /// under way, the new one replaces it and keeps its deadline. So entries never wait longer than
     /// `elect_timeout_max`, and a leader with a sick disk steps down in time (rule: sick disk).
     pub(crate) fn transfer(&mut self, to: Option<NodeId>, trouble: Option<Trouble>) {
-        if !matches!(self.role, Role::Leader(_)) {
+        if !self.is_leader() {
             return;
         }
         let Some(successor) = self.successor(to) else {
@@ -151,14 +148,11 @@ impl Raft {
     }
 
     fn transfer_under_way(&self) -> Option<Transfer> {
-        match &self.role {
-            Role::Leader(leading) => leading.transfer,
-            _ => None,
-        }
+        self.leading()?.transfer
     }
 
     fn set_transfer(&mut self, transfer: Option<Transfer>) {
-        if let Some(leading) = self.leading() {
+        if let Some(leading) = self.leading_mut() {
             leading.transfer = transfer;
         }
     }
@@ -171,7 +165,7 @@ impl Raft {
     /// not.
     pub(crate) fn yield_leadership(&mut self, reason: &'static str) {
         self.transfer(None, Some(Trouble::Disk));
-        if matches!(self.role, Role::Leader(_)) && self.transfer_under_way().is_none() {
+        if self.is_leader() && self.transfer_under_way().is_none() {
             self.step_down(reason);
         }
     }
