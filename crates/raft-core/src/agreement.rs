@@ -35,6 +35,9 @@ impl Raft {
         self.change_for(request, next);
     }
 
+    /// The configuration that replaces the present agreement by `next`, or why this node refuses that. An agreement is a value that
+    /// is replicated as a part of the configuration, such as a list of revoked credentials. It is changed by compare-and-set: the
+    /// number of `next` must be that of the present one plus 1.
     fn next_agreement(&self, next: Agreement) -> Result<Configuration, Refusal> {
         if !self.is_leader() {
             return Err(self.not_leader());
@@ -51,18 +54,18 @@ impl Raft {
         if !self.may_reconfigure() || !self.hears_quorum() || present.is_joint() {
             return Err(Refusal::NotNow);
         }
-        let next = Configuration {
+        let changed = Configuration {
             agreement: next,
             reason: "the nodes agreed on something new".to_owned(),
             ..(*present).clone()
         };
-        // A follower that is far away may not have said yet what it reads.
-        let patience = self.options.elect_timeout_max;
-        let is_read = next.format() <= present.format() || self.may_begin(next.format(), patience);
-        match is_read {
-            true => Ok(next),
-            false => Err(Refusal::NotRead),
+        // If the entry needs a newer format, all members must have reported that they can read it. One that has been silent
+        // for longer than an election timeout is not waited for.
+        let (format, max_silence) = (changed.format(), self.options.elect_timeout_max);
+        if format > present.format() && !self.may_use_format(format, max_silence) {
+            return Err(Refusal::NotRead);
         }
+        Ok(changed)
     }
 
     /// The nodes that may lack the present agreement, because they have not acknowledged it to this leader. Empty if this node

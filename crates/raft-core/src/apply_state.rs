@@ -91,7 +91,7 @@ pub struct ApplyState {
     /// A snapshot covers the entries up to here, and the decisions about them are forgotten.
     base: Index,
     /// Entries that were admitted, and that the state machine has not answered yet.
-    admitted: BTreeMap<Index, (Admitted, Noted)>,
+    admitted: BTreeMap<Index, (Decision, Noted)>,
     /// The state machine has answered all entries up to here, and the outcomes are in the table.
     pub recorded: Index,
     /// What other nodes are told of the entry at `recorded` (rule: deviating state).
@@ -104,7 +104,7 @@ pub struct ApplyState {
     in_force: Configurations,
 }
 
-enum Admitted {
+enum Decision {
     /// Sent as a command. Its outcome is recorded in the session, unless that is 0.
     Command { session: Index, sequence: u64 },
     /// Skipped by an operator's order, and sent without a command (rule: skipped entry). If the state machine
@@ -115,7 +115,8 @@ enum Admitted {
 }
 
 impl ApplyState {
-    /// Begins after a snapshot. `table` is the session table in the snapshot, and `configuration` is in force after it.
+    /// The state of a node that goes on after a snapshot, as if it had applied all entries that the snapshot covers. `table`,
+    /// `log_time_ms` and `configuration` are the sessions, the log time and the configuration as of the snapshot's last entry.
     pub fn behind(
         table: SessionTable,
         log_time_ms: u64,
@@ -137,24 +138,24 @@ impl ApplyState {
     }
 
     /// Where the entry at `index` stands in `commands`, if it is there.
-    fn place(&self, index: Index) -> usize {
-        let place = index.checked_sub(self.base + 1);
-        place.map_or(usize::MAX, |place| place as usize)
+    fn offset_of(&self, index: Index) -> usize {
+        let offset = index.checked_sub(self.base + 1);
+        offset.map_or(usize::MAX, |offset| offset as usize)
     }
 
     /// Whether the entry at `index` was admitted and sent as a command.
     fn is_command(&self, index: Index) -> bool {
-        self.commands.get(self.place(index)) == Some(&true)
+        self.commands.get(self.offset_of(index)) == Some(&true)
     }
 
     /// The version of the state machine under which the entry at `index` runs: that of the last entry before it that put
     /// one into force (rule: version in force). Known for all entries from the base to the next one to be admitted.
     pub fn version_at(&self, index: Index) -> Version {
-        self.in_force_at(index).version()
+        self.configuration_at(index).version()
     }
 
     /// The configuration that says under which version and calendar the entry at `index` runs.
-    fn in_force_at(&self, index: Index) -> Arc<Configuration> {
+    fn configuration_at(&self, index: Index) -> Arc<Configuration> {
         self.in_force.as_of(index.saturating_sub(1)).1
     }
 
@@ -178,7 +179,7 @@ impl ApplyState {
     /// A snapshot covers the entries up to `index`, so the decisions about them may be forgotten.
     pub fn forget_up_to(&mut self, index: Index) {
         if index > self.base && index <= self.recorded {
-            self.commands.drain(..=self.place(index));
+            self.commands.drain(..=self.offset_of(index));
             self.in_force.forget_before(index);
             self.base = index;
         }
@@ -194,13 +195,13 @@ impl ApplyState {
     /// admitted already, that decision is changed, unless its outcome is recorded.
     pub fn skip(&mut self, index: Index) {
         self.table.skip(index);
-        let place = self.place(index);
+        let offset = self.offset_of(index);
         if let Some((admitted, _)) = self.admitted.get_mut(&index)
-            && let Admitted::Command { session, sequence } = *admitted
+            && let Decision::Command { session, sequence } = *admitted
         {
-            self.commands[place] = false;
+            self.commands[offset] = false;
             self.table.record_skipped(index, session, sequence);
-            *admitted = Admitted::Skipped { session, sequence };
+            *admitted = Decision::Skipped { session, sequence };
         }
     }
 
@@ -212,54 +213,58 @@ impl ApplyState {
         applied.min(self.recorded) + 1
     }
 
-    /// Decides about entries, and returns what to send. Also returns the entries that are left over: the first
-    /// one that must wait for an outcome of this batch, runs under another version, or comes after the last milestone
-    /// ([`is_milestone`]), and all after it.
+    /// Turns committed entries into the next batch for the state machine. Each entry is sent, but with its command only if that
+    /// is to be run: not for a retry, for example. Entries that were sent before, to a state machine that has lost them, get the
+    /// same decision as then.
+    ///
+    /// Returns the batch, and the entries that are left for the next one. The batch ends early
+    /// * before a retry of a command whose outcome is still open,
+    /// * after a configuration that puts another version of the state machine into force,
+    /// * after the last milestone, an entry at which all nodes compare their states ([`is_milestone`]).
     pub fn admit(&mut self, mut entries: Vec<Entry>) -> (Vec<Sent>, Vec<Entry>) {
-        let together = self.up_to_last_milestone(&entries);
-        let mut sent = Vec::with_capacity(together);
-        let first = entries.first().map_or(0, |first| first.index);
-        let mut in_force = self.in_force_at(first);
-        let version = in_force.version();
-        for entry in &entries[..together] {
-            if entry.index > self.table.applied_index() {
+        let max_count = self.count_to_last_milestone(&entries);
+        let mut batch = Vec::with_capacity(max_count);
+        let first_index = entries.first().map_or(0, |first| first.index);
+        let mut current = self.configuration_at(first_index);
+        let version = current.version();
+        for entry in &entries[..max_count] {
+            let is_new = entry.index > self.table.applied_index();
+            if is_new {
                 if self.table.must_wait(entry) {
                     break;
                 }
                 self.admit_new(entry);
             }
+            let is_run = self.is_command(entry.index) || mutant!(RetryIsSent);
             let command = match &entry.payload {
-                Payload::Command(command)
-                    if self.is_command(entry.index) || mutant!(RetryIsSent) =>
-                {
-                    Some(command.bytes.clone())
-                }
+                Payload::Command(command) if is_run => Some(command.bytes.clone()),
                 _ => None,
             };
-            sent.push(Sent {
+            batch.push(Sent {
                 position: entry.position(),
                 log_time_ms: entry.log_time_ms,
-                unix_time_ms: in_force.calendar.date_ms(entry.log_time_ms),
+                unix_time_ms: current.calendar.date_ms(entry.log_time_ms),
                 version,
                 command,
             });
+            // Another version or calendar holds from the next entry on.
             if let Payload::Configuration(next) = &entry.payload
-                && (next.version(), next.calendar) != (in_force.version(), in_force.calendar)
+                && (next.version(), next.calendar) != (current.version(), current.calendar)
             {
                 self.in_force.append(entry.index, next.clone());
-                in_force = next.clone();
+                current = next.clone();
                 if next.version() != version && !mutant!(VersionOfBatch) {
                     break;
                 }
             }
         }
-        let left = entries.split_off(sent.len());
-        (sent, left)
+        let left_over = entries.split_off(batch.len());
+        (batch, left_over)
     }
 
     /// How many of these entries come before the end of the last milestone among them; all, if there is none. A batch has
     /// one end, however many milestones it has: else a log in which entries are rare would be run one by one.
-    fn up_to_last_milestone(&self, entries: &[Entry]) -> usize {
+    fn count_to_last_milestone(&self, entries: &[Entry]) -> usize {
         let mut last = entries.len();
         let mut before_ms = self.log_time_ms;
         for (count, entry) in (1..).zip(entries) {
@@ -271,13 +276,16 @@ impl ApplyState {
         last
     }
 
-    /// Decides about an entry that was not seen before, and remembers the decision until the state machine
-    /// has answered.
+    /// Asks the session table about a committed entry that was not seen before: is it a command to run, or is the answer for its
+    /// client known already, as for a retry or the opening of a session? Remembers that decision until the state machine has
+    /// answered the entry ([`ApplyState::record`]).
     fn admit_new(&mut self, entry: &Entry) {
         let position = entry.position();
+        // The fingerprint serves to compare this node's outcomes with those of others.
         let is_milestone = is_milestone(self.log_time_ms, entry.log_time_ms);
-        let mut noted = Noted::new(entry, is_milestone);
+        let mut fingerprint = Noted::new(entry, is_milestone);
         self.log_time_ms = self.log_time_ms.max(entry.log_time_ms);
+        // An operator's order to skip an entry comes too late if this node has run that entry.
         if let Payload::Skip { index } = entry.payload
             && self.is_command(index)
         {
@@ -288,22 +296,22 @@ impl ApplyState {
             _ => (0, 0),
         };
         let admission = self.table.admit(entry);
-        noted.has_run = matches!(admission, Admission::Execute(_));
-        self.commands.push_back(noted.has_run);
-        let admitted = match admission {
-            Admission::Execute(_) => Admitted::Command { session, sequence },
+        fingerprint.has_run = matches!(admission, Admission::Execute(_));
+        self.commands.push_back(fingerprint.has_run);
+        let decision = match admission {
+            Admission::Execute(_) => Decision::Command { session, sequence },
             // This entry itself was skipped. (A retry of a skipped entry has the index of the first one in its
             // outcome.)
             Admission::Duplicate(outcome) if outcome == Outcome::skipped(entry.index) => {
-                Admitted::Skipped { session, sequence }
+                Decision::Skipped { session, sequence }
             }
-            Admission::Duplicate(outcome) => Admitted::Settled(Answer::Outcome(position, outcome)),
-            Admission::Refused(refusal) => Admitted::Settled(match refusal {
+            Admission::Duplicate(outcome) => Decision::Settled(Answer::Outcome(position, outcome)),
+            Admission::Refused(refusal) => Decision::Settled(match refusal {
                 SessionRefusal::Expired => Answer::SessionExpired,
                 SessionRefusal::Stale => Answer::Stale,
                 SessionRefusal::Taken => Answer::Refused(Refusal::NumberTaken),
             }),
-            Admission::Nothing(kind) => Admitted::Settled(match kind {
+            Admission::Nothing(kind) => Decision::Settled(match kind {
                 AppliedKind::Registered { .. } => Answer::Registered(position),
                 AppliedKind::KeptAlive => Answer::KeptAlive(position),
                 AppliedKind::KeepAliveExpired => Answer::SessionExpired,
@@ -316,35 +324,37 @@ impl ApplyState {
                 }
             }),
         };
-        self.admitted.insert(entry.index, (admitted, noted));
+        self.admitted.insert(entry.index, (decision, fingerprint));
     }
 
-    /// Records an outcome, and returns the answer for the client. None if it was recorded before.
+    /// Takes the outcome that the state machine has returned for the entry at `position`, keeps it in the session table for
+    /// retries, and returns the answer for the client. None if an outcome of this entry was recorded before: entries are sent
+    /// again to a state machine that has restarted.
     pub fn record(&mut self, position: Position, outcome: Outcome) -> Option<Answer> {
-        if position.index <= self.recorded {
+        let index = position.index;
+        if index <= self.recorded {
             return None;
         }
-        let index = position.index;
         self.recorded = index;
-        let (admitted, noted) = self.admitted.remove(&index)?;
-        self.latest = noted;
-        let (session, sequence) = match admitted {
-            Admitted::Settled(answer) => return Some(answer),
-            Admitted::Skipped { session, sequence } => {
-                // The state machine got this entry without its command. If it returns a result all the same, it has
-                // executed the command before the order to skip it came.
-                let nothing = outcome.kind == OutcomeKind::Ok && outcome.data.is_empty();
-                self.latest.has_run = !nothing && outcome.kind != OutcomeKind::AlreadyApplied;
+        let (decision, fingerprint) = self.admitted.remove(&index)?;
+        self.latest = fingerprint;
+        let (session, sequence) = match decision {
+            // The entry was no command to run, so the outcome says nothing.
+            Decision::Settled(answer) => return Some(answer),
+            Decision::Command { session, sequence } => (session, sequence),
+            Decision::Skipped { session, sequence } => {
+                // An operator has ordered to skip this entry, so it was sent without its command. If there is a result all
+                // the same, the state machine has run the command before the order came, and that result counts.
+                let is_empty = outcome.kind == OutcomeKind::Ok && outcome.data.is_empty();
+                self.latest.has_run = !is_empty && outcome.kind != OutcomeKind::AlreadyApplied;
                 if !self.latest.has_run {
                     return Some(Answer::Outcome(position, Outcome::skipped(index)));
                 }
                 self.contradicted.push(index);
                 (session, sequence)
             }
-            Admitted::Command { session, sequence } => (session, sequence),
         };
-        let table = &mut self.table;
-        table.record(index, session, sequence, outcome.clone());
+        self.table.record(index, session, sequence, outcome.clone());
         Some(Answer::Outcome(position, outcome))
     }
 }

@@ -16,8 +16,8 @@ pub struct Renamed {
 }
 
 impl Raft {
-    /// Changes this node so that all nodes which differ only in times, random numbers and numbers of writes
-    /// become equal. Its clock shows `now` afterwards.
+    /// For the simulator's exhaustive search, which must recognise a state that it has seen before: changes this node so that
+    /// all nodes which differ only in times, random numbers and numbers of writes become equal. Its clock shows `now` afterwards.
     ///
     /// A past time becomes either `now` or, if it was [`elect_timeout_max`] ago or more, 0. A future time
     /// becomes either one heartbeat's interval from now or, if it was later, a moment less than
@@ -26,15 +26,15 @@ impl Raft {
     ///
     /// [`elect_timeout_max`]: crate::Options::elect_timeout_max
     pub fn canonicalise(&mut self, now: Time) -> Renamed {
-        let (was, patience) = (self.now, self.options.elect_timeout_max);
+        let (old_now, timeout) = (self.now, self.options.elect_timeout_max);
         let soon = self.options.heartbeat_interval;
-        let late = patience.saturating_sub(std::time::Duration::from_micros(1));
+        let late = timeout.saturating_sub(std::time::Duration::from_micros(1));
         self.for_each_time(&mut |time| {
             *time = match *time {
                 Time::NEVER => Time::NEVER,
-                ahead if ahead > was && ahead - was <= soon => now + soon,
-                ahead if ahead > was => now + late,
-                behind if was - behind < patience => now,
+                future if future > old_now && future - old_now <= soon => now + soon,
+                future if future > old_now => now + late,
+                past if old_now - past < timeout => now,
                 _ => Time(0),
             }
         });
@@ -45,6 +45,6 @@ impl Raft {
         self.dice = Dice(seed);
         self.succession.forget_cold_start();
         self.restart_log_time();
-        self.rename_writes()
+        self.renumber_writes()
     }
 }

@@ -13,7 +13,7 @@ impl Raft {
         let Some(leading) = self.leading() else {
             return;
         };
-        let own = if mutant!(OwnCopyBeforeDurable) {
+        let own_durable = if mutant!(OwnCopyBeforeDurable) {
             self.log.last().index
         } else {
             self.disk.durable_index
@@ -21,8 +21,9 @@ impl Raft {
         let configuration = self.configuration().1;
         let index = configuration.quorum_index(|voter| {
             if voter == self.id {
-                own
+                own_durable
             } else if self.is_suspect(voter) {
+                // Its disk may have lost what it has acknowledged.
                 0
             } else {
                 leading.match_index(voter)
@@ -57,8 +58,8 @@ impl Raft {
             let committed = commit_index.min(peer.match_index);
             // A peer that this commit removes gets no more entries, so nothing else would tell it (rule: one
             // change at a time).
-            let leaves = peer.next_index > last && !configuration.contains(*id);
-            if peer.commit_told < committed && (peer.match_index == last || leaves) {
+            let is_removed = peer.next_index > last && !configuration.contains(*id);
+            if peer.commit_told < committed && (peer.match_index == last || is_removed) {
                 peer.commit_told = committed;
                 notices.push((*id, committed));
             }

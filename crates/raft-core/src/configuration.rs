@@ -153,25 +153,26 @@ impl Configuration {
     /// joint. `reached` gives the index of each voter. The indices are sorted, and the middle one is the answer
     /// (§5.3). The same is asked of the times that the voters' clocks show (rule: dates).
     pub fn quorum_index(&self, reached: impl Fn(NodeId) -> Index) -> Index {
-        let middle = |voters: &BTreeSet<NodeId>| {
+        let median = |voters: &BTreeSet<NodeId>| {
             let counted = voters.iter().chain(self.counted_learners());
             let mut indices: Vec<Index> = counted.map(|voter| reached(*voter)).collect();
             indices.sort_unstable_by(|a, b| b.cmp(a));
-            let middle = majority_of(voters.len()) - 1;
-            indices.get(middle).copied().unwrap_or(0)
+            // Highest first: the last one of the first majority is what all of that majority have reached.
+            let last_of_majority = majority_of(voters.len()) - 1;
+            indices.get(last_of_majority).copied().unwrap_or(0)
         };
         if mutant!(JointOldHalfOnly) && self.is_joint() {
-            return middle(&self.outgoing);
+            return median(&self.outgoing);
         }
-        let new = middle(&self.voters);
+        let new = median(&self.voters);
         if self.outgoing.is_empty() || mutant!(JointNewHalfOnly) {
             new
         } else {
-            new.min(middle(&self.outgoing))
+            new.min(median(&self.outgoing))
         }
     }
 
-    /// No learner counts.
+    /// Empty, because no learner counts for a majority. Only a mutant makes them count.
     fn counted_learners(&self) -> impl Iterator<Item = &NodeId> {
         let count = if mutant!(LearnersCount) {
             usize::MAX
@@ -203,14 +204,17 @@ impl Configuration {
         4 * 5 + 16 * nodes + 1 + self.reason.len() + newer.sum::<usize>()
     }
 
-    /// Appends the configuration's bytes, as in an entry and in a snapshot.
+    /// Appends the configuration's bytes, as in an entry and in a snapshot. The fields of the oldest format come first. Each later
+    /// format has added fields at the end. These are written only up to the lowest format that can express this configuration, so
+    /// that older programs can read it as long as no newer field is in use.
     pub fn encode(&self, out: &mut impl BufMut) {
         for set in [&self.voters, &self.outgoing, &self.learners, &self.removed] {
             put_ids(out, set.iter().map(|node| node.0));
         }
         let format = self.format();
-        let newer = FORMATS_WITH_FIELDS.filter(|added| *added <= format);
-        out.put_u8(u8::from(self.grown) + newer.map(flag_of).sum::<u8>());
+        // One byte of flags: the lowest bit is `grown`, and each added format whose fields follow has a bit.
+        let added_formats = FORMATS_WITH_FIELDS.filter(|added| *added <= format);
+        out.put_u8(u8::from(self.grown) + added_formats.map(flag_of).sum::<u8>());
         put_bytes(out, self.reason.as_bytes());
         if format >= 2 {
             put_ids(out, self.predecessors.iter().map(|cluster| cluster.0));
@@ -235,7 +239,9 @@ impl Configuration {
         }
     }
 
-    /// Reads a configuration back and takes its bytes off the front.
+    /// Reads what [`Configuration::encode`] has written, and takes those bytes off the front. The fields of the oldest format come
+    /// first. A byte of flags says which of the later formats (2 to 7) have added their fields at the end; missing ones keep their
+    /// defaults.
     ///
     /// # Errors
     /// [`BadPayload`]: the bytes end too early, name too many nodes, or need a newer program.
@@ -245,31 +251,32 @@ impl Configuration {
         let learners = take_nodes(bytes)?;
         let removed = take_nodes(bytes)?;
         let flags = bytes.try_get_u8()?;
-        let has = |format| flags & flag_of(format) != 0;
+        let has_format = |format| flags & flag_of(format) != 0;
         let reason = String::from_utf8_lossy(&take_bytes(bytes)?).into_owned();
         let mut configuration = Configuration {
             voters,
             outgoing,
             learners,
             removed,
+            // The bits that are no flag of a format.
             grown: flags & 0b1000_0001 != 0,
             reason,
             ..Configuration::default()
         };
-        if has(2) {
+        if has_format(2) {
             configuration.predecessors = take_ids(bytes)?.into_iter().map(ClusterId).collect();
             configuration.expelled = take_nodes(bytes)?;
         }
-        if has(3) {
+        if has_format(3) {
             configuration.newer_version = bytes.try_get_u32()?;
         }
-        if has(4) {
+        if has_format(4) {
             configuration.calendar = Calendar {
                 begins_ms: bytes.try_get_u64()?,
                 earliest_ms: bytes.try_get_u64()?,
             };
         }
-        if has(5) {
+        if has_format(5) {
             configuration.agreement = Agreement {
                 number: bytes.try_get_u64()?,
                 // A slice would keep the whole receive buffer in memory.
@@ -277,16 +284,16 @@ impl Configuration {
                 format: 0,
             };
         }
-        if has(6) {
+        if has_format(6) {
             let format = bytes.try_get_u32()?;
-            // Since format 7, this stands here also for an agreement without a format of its own.
-            let is_none = format == 0 && has(7);
-            if !(6..=FORMAT).contains(&format) && !is_none {
+            // The format that the agreement needs. Format 7 always writes this field, and 0 if the agreement needs none.
+            let is_unset = format == 0 && has_format(7);
+            if !(6..=FORMAT).contains(&format) && !is_unset {
                 return Err(BadPayload::Format(format));
             }
             configuration.agreement.format = format;
         }
-        if has(7) {
+        if has_format(7) {
             configuration.read_by_all = bytes.try_get_u32()?;
             if configuration.read_by_all > FORMAT {
                 return Err(BadPayload::Format(configuration.read_by_all));

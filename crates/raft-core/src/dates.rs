@@ -96,35 +96,46 @@ impl Raft {
         }
     }
 
-    /// The same configuration with a calendar by the clocks of most voters, if they differ from the present one (rule:
-    /// dates). As with a version of the state machine, a cluster that takes no entries yet has no dates.
-    pub(crate) fn redated(&self, configuration: &Configuration) -> Option<Configuration> {
-        let leading = self.leading()?;
-        if self.now < leading.next_calendar || !configuration.grown {
+    /// `configuration` with a corrected calendar, if the leader should append that now (rule: dates). The calendar turns the log
+    /// time of an entry into a date. It is corrected when the wall clocks of a majority of the voters are ahead of it, or those of
+    /// a majority are behind it, by more than [`DATE_TOLERANCE_MS`].
+    pub(crate) fn with_corrected_date(
+        &self,
+        configuration: &Configuration,
+    ) -> Option<Configuration> {
+        // Corrections are limited in rate, and a new cluster that takes no entries yet needs no dates.
+        if self.now < self.leading()?.next_calendar || !configuration.grown {
             return None;
         }
-        let shown_ms = configuration.calendar.by_clocks_ms(self.log_time_ms()?);
-        let later = shown_ms.saturating_add(DATE_TOLERANCE_MS);
-        let earlier = shown_ms.saturating_sub(DATE_TOLERANCE_MS);
-        let is_late = configuration.is_quorum(|voter| self.clock_ms(voter) > later);
-        let is_early =
-            configuration.is_quorum(|voter| (1..earlier).contains(&self.clock_ms(voter)));
-        if !(is_late || is_early) || !self.hears_quorum() {
+        let calendar_ms = configuration.calendar.by_clocks_ms(self.log_time_ms()?);
+        let latest_ms = calendar_ms.saturating_add(DATE_TOLERANCE_MS);
+        let earliest_ms = calendar_ms.saturating_sub(DATE_TOLERANCE_MS);
+        let is_ahead = |voter| self.clock_ms(voter) > latest_ms;
+        // A clock of 0 is not known, and so is not behind.
+        let is_behind = |voter| (1..earliest_ms).contains(&self.clock_ms(voter));
+        let is_wrong = configuration.is_quorum(is_ahead) || configuration.is_quorum(is_behind);
+        if !is_wrong || !self.hears_quorum() {
             return None;
         }
         let next = self.dated_by_clocks(configuration)?;
-        let is_read = next.format() == configuration.format()
-            || self.may_begin(next.format(), FORMAT_PATIENCE);
-        is_read.then_some(next)
+        // The first calendar needs a newer format of the log, which all members must be able to read.
+        let all_can_read = next.format() == configuration.format()
+            || self.may_use_format(next.format(), FORMAT_PATIENCE);
+        all_can_read.then_some(next)
     }
 
-    /// The same configuration with a new calendar. Its date is the latest that the clocks of a majority of the voters have
-    /// reached. None if the clocks of fewer voters are known, or if this node does not lead.
+    /// `configuration` with a new calendar, which turns the log time of an entry into a date. By the new one, the present date is
+    /// the median of the voters' wall clocks, as they were reported to this leader. None if the clocks of no majority are known, or
+    /// if this node does not lead.
     fn dated_by_clocks(&self, configuration: &Configuration) -> Option<Configuration> {
         let log_time_ms = self.log_time_ms()?;
-        let reached = configuration.quorum_index(|voter| self.clock_ms(voter));
+        let median_clock_ms = configuration.quorum_index(|voter| self.clock_ms(voter));
         let calendar = Calendar {
-            begins_ms: reached.checked_sub(log_time_ms).filter(|at| *at > 0)?,
+            // The date at log time 0. The value 0 would mean "no dates".
+            begins_ms: median_clock_ms
+                .checked_sub(log_time_ms)
+                .filter(|ms| *ms > 0)?,
+            // Dates never go back: the present date by the old calendar is the lower limit.
             earliest_ms: match mutant!(DateGoesBack) {
                 true => 0,
                 false => configuration.calendar.date_ms(log_time_ms),

@@ -10,8 +10,6 @@
 //! where its cluster ended ([`Ended`]), and tells that when it is asked. The late node leaves when a majority
 //! of the voters in its last configuration have said the same.
 
-use std::collections::BTreeSet;
-
 use crate::entry::Payload;
 use crate::ids::{ClusterId, Index, NodeId, Position};
 use crate::io::Effect;
@@ -108,29 +106,25 @@ impl Raft {
         self.replicate_to_all();
     }
 
-    /// Former nodes of this cluster say that it has ended, and this node may have missed it. It leaves if a
-    /// majority says so, and its log has no entry of a client that would be lost (rule: when a cluster may
-    /// dissolve).
-    pub(crate) fn on_ended(&mut self, said: &[Ended]) {
-        let Some(cluster) = self.cluster_id() else {
-            return;
+    /// This node was away, and former members of its cluster report that the cluster was dissolved meanwhile, each with the
+    /// position of the Dissolve entry. This node retires if a majority of the voters names the same position, and its own log
+    /// has no entry of a client before it, which would be lost (rule: when a cluster may dissolve).
+    pub(crate) fn on_ended(&mut self, reports: &[Ended]) {
+        let cluster = self.cluster_id();
+        let ours = || reports.iter().filter(|it| Some(it.cluster) == cluster);
+        let is_confirmed = |end: &Position| {
+            let has_reported = |node| ours().any(|it| it.node == node && it.at == *end);
+            // This node counts, too, if it has that Dissolve entry on its disk.
+            let is_stored = self.log.dissolved_at == Some(end.index)
+                && self.log.matches(*end)
+                && self.disk.durable_index >= end.index;
+            let confirms = |node| has_reported(node) || (node == self.id && is_stored);
+            let is_majority = self.majority_of(confirms) || mutant!(EndedByOneWord);
+            is_majority && self.log.may_end_at(end.index)
         };
-        let said = || said.iter().filter(|ended| ended.cluster == cluster);
-        let confirmed = said().map(|ended| ended.at).find(|at| {
-            let who: BTreeSet<NodeId> = said()
-                .filter(|ended| ended.at == *at)
-                .map(|ended| ended.node)
-                .collect();
-            // If this node has the Dissolve entry itself, it counts, too.
-            let stored = self.log.dissolved_at == Some(at.index)
-                && self.log.matches(*at)
-                && self.disk.durable_index >= at.index;
-            let confirms = |node| who.contains(&node) || (node == self.id && stored);
-            let enough = self.majority_of(confirms) || mutant!(EndedByOneWord);
-            enough && self.log.may_end_at(at.index)
-        });
-        if let Some(at) = confirmed {
-            self.retire(Some(at));
+        let confirmed = ours().map(|report| report.at).find(is_confirmed);
+        if confirmed.is_some() {
+            self.retire(confirmed);
         }
     }
 

@@ -15,10 +15,10 @@ use crate::io::{Effect, Event};
 use crate::message::{Message, RequestVote, RequestVoteReply};
 use crate::raft::{Raft, Role};
 
-/// Between two places in the order of succession (rule: order of succession).
-const PLACE_DELAY: Duration = Duration::from_millis(20);
+/// Between the turns of two nodes in the order of succession (rule: order of succession).
+const TURN_DELAY: Duration = Duration::from_millis(20);
 /// A random time up to this is added.
-const PLACE_SPREAD: Duration = Duration::from_millis(5);
+const TURN_SPREAD: Duration = Duration::from_millis(5);
 /// A voter that granted a vote or a pre-vote does not campaign for this long (rule: order of succession).
 const QUIET_AFTER_GRANT: Duration = Duration::from_millis(50);
 /// A hinted election that failed is tried again after a random time between these two.
@@ -60,7 +60,7 @@ pub(crate) struct Following {
     leader: Option<NodeId>,
     pub(crate) since: Time,
     /// The last leader heard in any term.
-    heard: Option<Heard>,
+    heard: Option<LeaderContact>,
     /// This log matches that of the current term's leader up to here.
     pub(crate) verified_index: Index,
     /// Not everything of the last AppendEntries is acknowledged yet.
@@ -71,7 +71,7 @@ pub(crate) struct Following {
 
 /// The last message of a leader.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-struct Heard {
+struct LeaderContact {
     leader: NodeId,
     /// The number of the leader's start.
     boot: Boot,
@@ -94,7 +94,7 @@ pub(crate) struct Succession {
     /// leader, start, term, and the deadline for the answer.
     probe: Option<(NodeId, Boot, Term, Time)>,
     /// When a leader was last found to be lost.
-    last_use: Option<Time>,
+    last_loss: Option<Time>,
     /// Set after a leader was lost, until there is a new one.
     hinted: Option<Hinted>,
     /// This node has granted a vote, and starts no hinted election before this time.
@@ -140,7 +140,7 @@ impl Succession {
         let probe = self.probe.iter_mut().map(|(.., deadline)| deadline);
         let hinted = self.hinted.iter_mut().map(|it| &mut it.next_at);
         probe
-            .chain(&mut self.last_use)
+            .chain(&mut self.last_loss)
             .chain(hinted)
             .for_each(change);
     }
@@ -217,17 +217,19 @@ impl Raft {
         before.is_some_and(|before| before.is_joint() && before.is_voter(self.id))
     }
 
-    /// Does what is due: gives up a leader that has not answered, repeats a hinted election, or campaigns
-    /// because no leader was heard in time.
+    /// Runs the three timers of a node that does not lead, as far as they are due.
     pub(crate) fn run_election_timers(&mut self) {
+        // 1. The leader was asked whether it still leads, and has not answered in time. That counts as "no".
         if let Some((leader, boot, term, deadline)) = self.succession.probe
             && self.now >= deadline
         {
             self.on_probed(leader, boot, term, false);
         }
+        // 2. The leader's process is known to be gone, and it is this node's turn to campaign early.
         if self.now >= self.succession.hinted_at() {
             self.run_hinted_election();
         }
+        // 3. The election timeout (§5.2).
         if self.now < self.succession.election_deadline {
             return;
         }
@@ -239,19 +241,22 @@ impl Raft {
             // A client that asks this node should hear that nobody leads, not be sent to a silent leader.
             self.following.set_leader(None, self.now);
         } else {
-            let left = &mut self.succession.cold_attempts_left;
-            *left = left.saturating_sub(1);
+            // A node that has just started uses a shorter timeout for its first attempts.
+            let attempts = &mut self.succession.cold_attempts_left;
+            *attempts = attempts.saturating_sub(1);
             self.pre_campaign(false);
         }
     }
 
-    /// A message from the leader of the current term has arrived: there is no need to campaign for a while.
+    /// A message from the leader of the current term has arrived. This node follows it, restarts its election timer, and cancels
+    /// every early election that it has planned. `boot` is the number of the leader's start. Only heartbeats have it, so the last
+    /// known one is kept for other messages; 0 means unknown.
     pub(crate) fn hear_leader(&mut self, leader: NodeId, boot: Option<Boot>) {
         let term = self.term();
-        let known = self.following.heard.as_ref();
-        let known = known.filter(|heard| (heard.leader, heard.term) == (leader, term));
-        let boot = boot.or(known.map(|heard| heard.boot)).unwrap_or(0);
-        self.following.heard = Some(Heard {
+        let previous = self.following.heard.as_ref();
+        let previous = previous.filter(|heard| (heard.leader, heard.term) == (leader, term));
+        let boot = boot.or(previous.map(|heard| heard.boot)).unwrap_or(0);
+        self.following.heard = Some(LeaderContact {
             leader,
             boot,
             term,
@@ -277,20 +282,22 @@ impl Raft {
 
     // ---- a lost leader (rule: lost leader) ----
 
-    /// The stream from a peer has ended. If that is the leader, asks whether its process still lives. The conditions
-    /// keep a bad network from causing one election after another.
+    /// The stream from a peer has ended. If that is this node's leader, its process may have died. So this node asks it on a new
+    /// connection whether it still leads (a *probe*), and need not wait for the election timeout if it does not.
     pub(crate) fn on_stream_ended(&mut self, peer: NodeId) {
         let Some(heard) = &self.following.heard else {
             return;
         };
-        let follows = self.following.leader == Some(peer)
+        let is_our_leader = self.following.leader == Some(peer)
             && heard.leader == peer
             && heard.term == self.term()
             && matches!(self.role, Role::Follower);
-        let is_recent = |at| self.now.since(at) < self.options.elect_timeout_max;
-        let used = self.succession.last_use.is_some_and(is_recent);
-        let limited = (is_recent(self.following.since) || used) && !mutant!(LostWithoutLimit);
-        if !follows || heard.lost || limited || self.succession.probe.is_some() {
+        // A bad network must not cause one election after another: no probe soon after a new leader, or a lost one.
+        let is_recent = |time| self.now.since(time) < self.options.elect_timeout_max;
+        let lost_one_lately = self.succession.last_loss.is_some_and(is_recent);
+        let too_soon =
+            (is_recent(self.following.since) || lost_one_lately) && !mutant!(LostWithoutLimit);
+        if !is_our_leader || heard.lost || too_soon || self.succession.probe.is_some() {
             return;
         }
         let (boot, term) = (heard.boot, heard.term);
@@ -301,56 +308,52 @@ impl Raft {
         self.effect(Effect::Probe { peer, boot, term });
     }
 
-    /// The answer whether the leader's process still leads, or no answer in time. If it does not lead, this node
-    /// begins a hinted election when its turn in the order of succession comes.
+    /// This node has lost the stream from its leader, and has asked whether that process still leads (a *probe*). `leads` is the
+    /// answer; false also if none came in time. `peer`, `boot` (the number of its start) and `term` identify the process that was
+    /// asked. If it does not lead, and no other leader was heard meanwhile, the leader counts as lost.
     pub(crate) fn on_probed(&mut self, peer: NodeId, boot: Boot, term: Term, leads: bool) {
-        let Some((asked, asked_boot, asked_term, _)) = self.succession.probe else {
+        let Some((leader, leader_boot, leader_term, _deadline)) = self.succession.probe else {
             return;
         };
-        // Only the answer to the latest question counts.
-        let other = (asked, asked_boot, asked_term) != (peer, boot, term);
-        if other && !mutant!(AnyAnswerToProbe) {
+        // Only the answer to the latest probe counts.
+        let probed = (leader, leader_boot, leader_term);
+        if probed != (peer, boot, term) && !mutant!(AnyAnswerToProbe) {
             return;
         }
-        let (peer, boot, term) = (asked, asked_boot, asked_term);
         self.succession.probe = None;
-        let Some(heard) = &mut self.following.heard else {
-            return;
-        };
-        if leads || (heard.leader, heard.boot, heard.term) != (peer, boot, term) {
-            return;
+        if let Some(heard) = &mut self.following.heard
+            && (heard.leader, heard.boot, heard.term) == probed
+            && !leads
+        {
+            heard.lost = true;
+            self.on_leader_lost(leader);
         }
-        heard.lost = true;
-        self.succession.last_use = Some(self.now);
-        let id = self.id;
-        // How many nodes come before this one in the order of succession.
-        let successors = self
-            .succession
-            .order
-            .iter()
-            .filter(|successor| **successor != peer);
-        let place = successors
-            .clone()
-            .position(|successor| *successor == id)
-            .unwrap_or(successors.count());
-        let leader = peer;
+    }
+
+    /// The leader's process is gone. Plans an early election, which does not wait for the election timeout. The followers take
+    /// turns in the order that the leader's heartbeats have named, so that they do not split the vote (rule: order of succession).
+    fn on_leader_lost(&mut self, leader: NodeId) {
+        self.succession.last_loss = Some(self.now);
+        // How many nodes have their turn before this one. If the order does not name it, all of them.
+        let successors = self.succession.order.iter().filter(|node| **node != leader);
+        let place = successors.take_while(|node| **node != self.id).count();
         self.event(Event::LeaderLost { leader, place });
         if self.may_campaign() {
-            let spread = self.dice.between(Duration::ZERO, PLACE_SPREAD);
-            let place = match mutant!(NoOrderOfSuccession) {
+            let jitter = self.dice.between(Duration::ZERO, TURN_SPREAD);
+            let turns = match mutant!(NoOrderOfSuccession) {
                 true => 0,
                 false => u32::try_from(place).unwrap_or(u32::MAX),
             };
-            let delay = PLACE_DELAY * place + spread;
             self.succession.hinted = Some(Hinted {
                 attempts_left: HINTED_ATTEMPTS,
-                next_at: self.now + delay,
+                next_at: self.now + (TURN_DELAY * turns + jitter),
             });
         }
     }
 
-    /// Begins or repeats a hinted election, unless the attempts are used up. If this node has just granted a
-    /// vote, it waits a little first.
+    /// Begins or repeats a *hinted* election: one that does not wait for the election timeout, because the leader's process is known
+    /// to be gone. Gives up when the attempts are used up. If this node has just granted a vote to another candidate, it waits until
+    /// `quiet_until`, so that the other one can win.
     fn run_hinted_election(&mut self) {
         let (quiet_until, may_campaign) = (self.succession.quiet_until, self.may_campaign());
         let Some(hinted) = &mut self.succession.hinted else {
@@ -369,11 +372,10 @@ impl Raft {
         self.pre_campaign(true);
     }
 
-    fn retry_hinted_election(&mut self) {
-        let wait = self.dice.between(RETRY_MIN, RETRY_MAX);
-        let now = self.now;
+    /// Sets the time of the next attempt, if a hinted election is under way.
+    fn repeat_hinted_election_in(&mut self, wait: Duration) {
         if let Some(hinted) = &mut self.succession.hinted {
-            hinted.next_at = now + wait;
+            hinted.next_at = self.now + wait;
         }
     }
 
@@ -409,8 +411,11 @@ impl Raft {
         self.request_votes(false, hinted, transfer_token);
     }
 
-    /// Becomes a candidate, and asks all other voters for their votes; with `pre_vote`, whether they would grant them.
+    /// Becomes a candidate, and asks all other voters for their votes (§5.2). With `pre_vote` it only asks whether they would grant
+    /// them in the next term (§9.6). `hinted`: the election is early, because the leader's process is known to be gone.
+    /// `transfer_token`: what the leader gave this node when it handed over to it; 0 in every other election.
     fn request_votes(&mut self, pre_vote: bool, hinted: bool, transfer_token: u64) {
+        // A pre-vote is about the next term, which this node has not entered yet.
         let term = self.term() + Term::from(pre_vote);
         self.event(Event::Election {
             term,
@@ -445,7 +450,8 @@ impl Raft {
         }
     }
 
-    /// Counts an answer to this node's request for votes, and ends the campaign if that decides it.
+    /// Notes a voter's answer to this node's request for a vote or a pre-vote, reports the count so far, and ends the campaign if
+    /// that decides it. A pre-vote is about the next term, which this node has not entered yet.
     fn count_vote(&mut self, from: NodeId, granted: bool) {
         let configuration = self.configuration().1;
         let (campaign, pre_vote) = match &mut self.role {
@@ -468,8 +474,11 @@ impl Raft {
         self.decide_campaign();
     }
 
-    /// Ends the campaign if the votes that have arrived decide it. The vote of a suspect does not count yet
-    /// (rule: rolled-back disk).
+    /// Ends the campaign if the votes that have arrived decide it. After a won pre-vote the real election begins, and after a won
+    /// election this node leads. If it cannot win any more, it becomes a follower. The vote of a *suspect*, a node whose disk may
+    /// have lost data, does not count (rule: rolled-back disk).
+    ///
+    /// A *hinted* campaign is an early one, after the leader's process was lost. It is repeated on a short timer of its own.
     pub(crate) fn decide_campaign(&mut self) {
         let configuration = self.configuration().1;
         let (campaign, pre_vote) = match &self.role {
@@ -489,10 +498,8 @@ impl Raft {
         let lost = !configuration.is_quorum(|voter| votes.get(&voter) != Some(&false));
         let term = self.term() + Term::from(pre_vote);
         if won && pre_vote {
-            let now = self.now;
-            if let Some(hinted) = &mut self.succession.hinted {
-                hinted.next_at = now + HINTED_PATIENCE;
-            }
+            // The real election gets its full time before the next attempt.
+            self.repeat_hinted_election_in(HINTED_PATIENCE);
             self.campaign(hinted, token);
         } else if won {
             self.become_leader();
@@ -505,7 +512,8 @@ impl Raft {
             self.role = Role::Follower;
             // An election that the ordinary timer began changes nothing about the hinted one.
             if hinted {
-                self.retry_hinted_election();
+                let wait = self.dice.between(RETRY_MIN, RETRY_MAX);
+                self.repeat_hinted_election_in(wait);
             }
         }
     }
@@ -539,23 +547,50 @@ impl Raft {
         })
     }
 
-    /// Answers a request for a vote or a pre-vote (§5.2, §5.4.1). A request that is refused because a leader
-    /// is heard, or because the candidate's disk may have lost data, changes nothing here, not even the term
-    /// (rule: leader still heard). The same holds for each pre-vote.
+    /// Answers a request for a vote or a pre-vote (§5.2, §5.4.1). A real request makes this node enter the candidate's term, and
+    /// it grants at most one vote in a term.
     pub(crate) fn on_request_vote(&mut self, from: NodeId, request: &RequestVote) {
-        let current = self.term();
-        let token_counts = match &self.role {
-            // The leader accepts only the token that it gave out itself.
-            Role::Leader(leading) => {
-                leading.transfer.and_then(|transfer| transfer.token())
-                    == Some(request.transfer_token)
-                    || mutant!(AnyTransferToken)
+        let mut refusal = self.objection_to_candidate(from, request);
+        if mutant!(TermBeforeRefusal) && request.term > self.term() {
+            self.become_follower(request.term, None);
+        }
+        // A pre-vote changes nothing here, not even the term. Nor does a request that is refused because a leader is heard, or
+        // because the candidate's disk may have lost data: it must not depose a healthy leader (rule: leader still heard).
+        if request.pre_vote || matches!(refusal, Some(HEARS_LEADER | SUSPECT)) {
+            return self.answer_vote(from, request, refusal);
+        }
+        if request.term > self.term() {
+            // A leader gets here only if it has asked the candidate to take over.
+            self.enter_term(request.term, "leadership handed over");
+        }
+        if refusal.is_none() {
+            match self.hard_state().voted_for {
+                None => self.change_hard_state(|hard| hard.voted_for = Some(from)),
+                Some(voted) if voted == from || mutant!(VoteTwice) => {}
+                Some(_) => refusal = Some("voted for another"),
             }
-            _ => request.transfer_token != 0 && request.term == current + 1,
+        }
+        self.answer_vote(from, request, refusal);
+    }
+
+    /// Why this node refuses the candidate `from`, even if it has not voted yet. None if nothing speaks against it.
+    ///
+    /// While this node hears a leader it refuses all candidates, except one that the leader has asked to take over (§3.10). That
+    /// one shows a token of the leader, and asks for no pre-vote.
+    fn objection_to_candidate(&self, from: NodeId, request: &RequestVote) -> Option<&'static str> {
+        let current = self.term();
+        let has_token = match self.leading() {
+            // The leader accepts only the token that it gave out itself.
+            Some(leading) => {
+                let given = leading.transfer.and_then(|transfer| transfer.token());
+                given == Some(request.transfer_token) || mutant!(AnyTransferToken)
+            }
+            // Others cannot check it, and accept any for the very next term. 0 is no token.
+            None => request.transfer_token != 0 && request.term == current + 1,
         };
-        let refusal = if request.term < current || (request.pre_vote && request.term == current) {
+        if request.term < current || (request.pre_vote && request.term == current) {
             Some("its term is behind")
-        } else if self.hears_leader() && (request.pre_vote || !token_counts) {
+        } else if self.hears_leader() && (request.pre_vote || !has_token) {
             Some(HEARS_LEADER)
         } else if self.is_suspect(from) {
             Some(SUSPECT)
@@ -565,32 +600,12 @@ impl Raft {
             Some("it is no voter here")
         } else {
             None
-        };
-        if mutant!(TermBeforeRefusal) && request.term > current {
-            self.become_follower(request.term, None);
         }
-        // This refusal, and every answer to a pre-vote, leaves the term as it is.
-        if matches!(refusal, Some(HEARS_LEADER | SUSPECT)) || request.pre_vote {
-            return self.answer_vote(from, request, refusal);
-        }
-        if request.term > self.term() {
-            self.enter_term(request.term, "leadership handed over");
-        }
-        let voted_for = self.hard_state().voted_for;
-        let refusal = match refusal {
-            None if voted_for.is_some_and(|voted| voted != from) && !mutant!(VoteTwice) => {
-                Some("voted for another")
-            }
-            other => other,
-        };
-        if refusal.is_none() && voted_for.is_none() {
-            self.change_hard_state(|hard| hard.voted_for = Some(from));
-        }
-        self.answer_vote(from, request, refusal);
     }
 
-    /// Sends the answer to a request for a vote. After a granted vote this node does not campaign for a
-    /// moment, so that the candidate can win (rule: order of succession).
+    /// Sends the answer to a request for a vote or a pre-vote: granted, unless there is a reason for a `refusal`. After a grant this
+    /// node starts no early election for a moment, so that the candidate can win (rule: order of succession). A real vote also
+    /// restarts its election timer (§5.2).
     fn answer_vote(&mut self, from: NodeId, request: &RequestVote, refusal: Option<&'static str>) {
         let granted = refusal.is_none();
         if granted && !mutant!(VoterNotQuiet) {
@@ -627,7 +642,7 @@ impl Raft {
             }
             return;
         }
-        let mine = match &self.role {
+        let is_for_this_campaign = match &self.role {
             Role::PreCandidate(_) => reply.pre_vote && reply.request_term == self.term() + 1,
             Role::Candidate(_) => {
                 (!reply.pre_vote || mutant!(PreVoteCounts))
@@ -635,7 +650,7 @@ impl Raft {
             }
             _ => false,
         };
-        if mine {
+        if is_for_this_campaign {
             self.count_vote(from, reply.granted);
         }
     }

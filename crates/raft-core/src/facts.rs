@@ -26,7 +26,8 @@ pub struct Facts {
 }
 
 impl Facts {
-    /// An entry was appended.
+    /// Takes note of what an appended entry says about the log as a whole, so that nobody has to read the entry again: the first
+    /// entry with data of a client, the cluster's id, a configuration and the format that it needs, or an order to skip an entry.
     pub fn note(&mut self, entry: &Entry) {
         if entry.payload.is_content() {
             self.client_entry.get_or_insert(entry.index);

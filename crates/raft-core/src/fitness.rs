@@ -61,7 +61,7 @@ pub(crate) struct Program {
 impl Program {
     /// The driver reports what the running instance has applied; none if it does not answer. `committed`: the
     /// last entry that it could apply by now.
-    pub(crate) fn told(&mut self, applied: Option<Index>, committed: Index, now: Time) {
+    pub(crate) fn update(&mut self, applied: Option<Index>, committed: Index, now: Time) {
         let keeps_up = applied.is_some_and(|applied| applied >= self.owed);
         let has_died = applied.is_none() && !self.is_behind;
         if keeps_up || has_died {
@@ -73,7 +73,7 @@ impl Program {
     }
 
     /// For how long the state machine has been behind, or silent.
-    fn owes_for(&self, now: Time) -> Duration {
+    fn behind_for(&self, now: Time) -> Duration {
         match self.is_behind {
             true => now.since(self.since),
             false => Duration::ZERO,
@@ -143,7 +143,7 @@ impl HandOvers {
 impl Raft {
     /// What this node reports of itself in its answers to heartbeats.
     pub fn health(&self) -> Health {
-        let owes_long = self.program.owes_for(self.now) >= self.options.elect_timeout_max;
+        let owes_long = self.program.behind_for(self.now) >= self.options.elect_timeout_max;
         Health {
             disk_sick: self.disk.sick,
             state_machine_sick: self.program.silent || owes_long,
@@ -176,21 +176,26 @@ impl Raft {
         (one.min(other), one.max(other))
     }
 
-    /// The driver reports how well this node can serve.
+    /// The driver reports how well this node can serve clients: the last entry that its state machine has `applied` (none if that
+    /// does not answer), the log time at which it wants to be called next, the versions that it can run, and whether the log is
+    /// full. A leader that cannot serve begins to hand over, if another voter is in a better condition (rule: fit successor).
     pub(crate) fn on_condition(
         &mut self,
         applied: Option<Index>,
         (timer_ms, versions): (Option<u64>, Versions),
         log_full: bool,
     ) {
-        self.program.told(applied, self.committed_told, self.now);
+        self.program
+            .update(applied, self.reported_commit_index, self.now);
         self.program.timer_ms = timer_ms;
-        let known = std::mem::replace(&mut self.program.versions, versions);
-        if known != versions {
+        let previous = std::mem::replace(&mut self.program.versions, versions);
+        if previous != versions {
+            // Perhaps the cluster can go on to a newer version now.
             self.look_again();
         }
         self.log_full = log_full;
         if let Some((trouble, successor)) = self.due_hand_over() {
+            // If this attempt fails, the next one must not follow at once: clients wait during each.
             let until = self.now + self.options.elect_timeout_max * ATTEMPTS_PAUSE;
             if let Some(leading) = self.leading_mut() {
                 leading.no_hand_over_before = until;
@@ -213,12 +218,12 @@ impl Raft {
             suffers && self.may_hand_over(leading, *trouble)
         };
         let mut troubles = Trouble::ALL.into_iter().filter(due);
-        troubles.find_map(|trouble| Some((trouble, self.better_off(leading, trouble)?)))
+        troubles.find_map(|trouble| Some((trouble, self.healthier_successor(leading, trouble)?)))
     }
 
     fn suffers_from(&self, trouble: Trouble) -> bool {
         match trouble {
-            Trouble::Program => self.program.owes_for(self.now) >= PROGRAM_PATIENCE,
+            Trouble::Program => self.program.behind_for(self.now) >= PROGRAM_PATIENCE,
             Trouble::Room => self.log_full,
             Trouble::Disk => self.syncs().0 >= SLOW_SYNC,
         }
@@ -238,34 +243,33 @@ impl Raft {
             && (is_silent || !paused)
     }
 
-    /// The first node in the order of succession that has neither this trouble nor a worse one, by its own
-    /// report in this term. A node without a report is not better off. One exception: older programs never
-    /// report what they have applied, and such a node, if it does not call itself sick, is better than a leader
-    /// whose state machine is silent.
-    fn better_off(&self, leading: &Leading, trouble: Trouble) -> Option<NodeId> {
+    /// The voter to which this leader should hand over because of its `trouble`: the first in the order of succession that has
+    /// neither this trouble nor a worse one, by the report in its last answer to a heartbeat. From worst to mildest, the troubles
+    /// are: the state machine is behind or silent, the log has no room, the disk is slow.
+    fn healthier_successor(&self, leading: &Leading, trouble: Trouble) -> Option<NodeId> {
         let (own_sync, _) = self.syncs();
-        let is_better = |voter: &NodeId| {
-            let Some(peer) = leading.progress.get(voter) else {
-                return false;
-            };
+        let is_healthier = |peer: &Progress| {
             let report = peer.health;
-            let reports = report.applied_index > 0;
-            let applies = !report.state_machine_sick && !self.is_behind(&report);
-            let applied_more = report.applied_index >= self.program.owed;
-            let has_room = !report.log_full;
+            if report.applied_index == 0 {
+                // No report. An older program never sends one, and is better only than a state machine that is silent.
+                let own_is_silent = trouble == Trouble::Program && self.program.silent;
+                return own_is_silent && peer.format == OLDEST_FORMAT && !report.state_machine_sick;
+            }
+            let keeps_up = !report.state_machine_sick && !self.is_behind(&report);
             let syncs_faster = !report.sync.is_zero() && report.sync * MUCH_FASTER <= own_sync;
-            let better = match trouble {
-                Trouble::Program => applies && applied_more,
-                Trouble::Room => applies && has_room,
-                Trouble::Disk => applies && has_room && syncs_faster,
-            };
-            let is_older = peer.format == OLDEST_FORMAT && !reports;
-            let from_the_dead = trouble == Trouble::Program && self.program.silent;
-            let older_is_better = is_older && from_the_dead && !report.state_machine_sick;
-            let is_better = !report.disk_sick && (reports && better || older_is_better);
-            !self.is_away(peer) && (is_better || mutant!(AnyHeirTakesOver))
+            match trouble {
+                // It has applied the entry for which the leader's own state machine is late.
+                Trouble::Program => keeps_up && report.applied_index >= self.program.owed,
+                Trouble::Room => keeps_up && !report.log_full,
+                Trouble::Disk => keeps_up && !report.log_full && syncs_faster,
+            }
         };
-        self.order_of_succession().into_iter().find(is_better)
+        let may_succeed = |peer: &Progress| {
+            let is_fit = !peer.health.disk_sick && is_healthier(peer);
+            !self.is_away(peer) && (is_fit || mutant!(AnyHeirTakesOver))
+        };
+        let mut order = self.order_of_succession().into_iter();
+        order.find(|voter| leading.progress.get(voter).is_some_and(may_succeed))
     }
 
     /// Whether the state machine of the reporting node lacks more than one batch of committed entries.
@@ -298,14 +302,12 @@ impl Raft {
             {
                 let report = &peer.health;
                 let is_sick = report.disk_sick || report.state_machine_sick || report.log_full;
-                // Older programs do not report this, and are not put last for it.
+                // Older programs report 0 as their applied index, and are not put last for it.
                 let is_behind = report.applied_index > 0 && self.is_behind(report);
-                let trouble = (
-                    self.is_away(peer) || is_sick,
-                    report.sync >= SLOW_SYNC,
-                    is_behind,
-                );
-                successors.push((trouble, Reverse(peer.match_index), *voter));
+                let cannot_serve = self.is_away(peer) || is_sick;
+                // The sort key: `false` comes before `true`.
+                let handicaps = (cannot_serve, report.sync >= SLOW_SYNC, is_behind);
+                successors.push((handicaps, Reverse(peer.match_index), *voter));
             }
         }
         successors.sort_unstable();
@@ -336,9 +338,9 @@ impl Raft {
         self.hand_overs.note(trouble, self.now);
     }
 
-    pub(crate) fn hear_of_hand_overs(&mut self, told: &[HandOver]) {
+    pub(crate) fn hear_of_hand_overs(&mut self, theirs: &[HandOver]) {
         if !mutant!(HandOverForgotten) {
-            self.hand_overs.hear(told, self.now);
+            self.hand_overs.hear(theirs, self.now);
         }
     }
 }

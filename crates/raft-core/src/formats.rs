@@ -85,31 +85,33 @@ impl Raft {
             return true;
         }
         let patience = self.options.elect_timeout_max;
-        self.all_report(
+        self.all_members_can(
             |peer| peer.answered && self.now.since(peer.last_contact) < patience,
             |peer| peer.format >= format,
         )
     }
 
-    /// The newer version of the state machine that can come into force now, if there is one (rule: version in force).
-    /// The leader waits longer for a member that is away than with formats, because a node that comes back with its old
-    /// program could apply nothing any more. It also waits for the first report of a new member.
+    /// The version of the state machine's behaviour to which this leader can upgrade the cluster now: the highest one that it and
+    /// all its peers can run, if that is higher than the version in `configuration` (rule: version in force).
+    ///
+    /// A peer that fell silent only a short while ago still counts, because it could apply nothing if it came back with its old
+    /// program. A peer that has not reported its versions yet prevents the upgrade, too.
     pub(crate) fn newer_version(&self, configuration: &Configuration) -> Option<Version> {
         let leading = self.leading()?;
         let own = self.program.versions;
-        let patience = self.options.dead_server_timeout.min(VERSION_PATIENCE);
-        let patience = patience.max(self.options.elect_timeout_max);
-        let may_be_there = |peer: &Progress| self.now.since(peer.last_contact) < patience;
-        let there = leading.progress.values().filter(|peer| may_be_there(peer));
-        let highest = there.map(|peer| peer.health.versions.highest).min();
-        let version = match highest {
+        let max_silence = self.options.dead_server_timeout.min(VERSION_PATIENCE);
+        let max_silence = max_silence.max(self.options.elect_timeout_max);
+        let counts = |peer: &Progress| self.now.since(peer.last_contact) < max_silence;
+        let peers = leading.progress.values().filter(|peer| counts(peer));
+        let highest_of_all_peers = peers.map(|peer| peer.health.versions.highest).min();
+        let version = match highest_of_all_peers {
             Some(highest) if !mutant!(VersionsNotAsked) => highest.min(own.highest),
             _ => own.highest,
         };
         let can_run =
             |peer: &Progress| peer.health.versions.include(version) || mutant!(VersionsNotAsked);
         let is_newer = version > configuration.version() && own.include(version);
-        (is_newer && self.all_report(may_be_there, can_run)).then_some(version)
+        (is_newer && self.all_members_can(counts, can_run)).then_some(version)
     }
 
     /// The same configuration, and it says that all programs read the format of this one, if that is news. This comes after the
@@ -118,8 +120,8 @@ impl Raft {
         let format = self.options.format;
         let is_news = format >= COMMAND_HASHES && configuration.read_by_all < format;
         let has_dates = configuration.calendar != Calendar::default();
-        let may_begin = is_news && has_dates && self.may_begin(format, FORMAT_PATIENCE);
-        may_begin.then(|| Configuration {
+        let is_due = is_news && has_dates && self.may_use_format(format, FORMAT_PATIENCE);
+        is_due.then(|| Configuration {
             read_by_all: format,
             reason: format!("all programs read format {format}"),
             ..configuration.clone()
@@ -128,14 +130,15 @@ impl Raft {
 
     /// Whether this leader may begin to write something of a newer format. Unlike [`Raft::everyone_reads`], it also waits for
     /// the first report of each member, and for those that are away: so long after it last heard them.
-    pub(crate) fn may_begin(&self, format: Format, patience: Duration) -> bool {
-        let may_be_there = |peer: &Progress| self.now.since(peer.last_contact) < patience;
-        self.options.format >= format && self.all_report(may_be_there, |peer| peer.format >= format)
+    pub(crate) fn may_use_format(&self, format: Format, max_silence: Duration) -> bool {
+        let may_be_there = |peer: &Progress| self.now.since(peer.last_contact) < max_silence;
+        self.options.format >= format
+            && self.all_members_can(may_be_there, |peer| peer.format >= format)
     }
 
     /// Whether all members that count, and a majority of the voters, `can` do something by their reports in this term.
     /// This node can.
-    fn all_report(
+    fn all_members_can(
         &self,
         counts: impl Fn(&Progress) -> bool,
         can: impl Fn(&Progress) -> bool,

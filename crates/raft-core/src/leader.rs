@@ -19,7 +19,7 @@ const MIN_SOUGHT_BYTES: usize = 16 << 10;
 
 /// The shortest log time between two empty entries for the same timer, in milliseconds. A state machine that has more to
 /// do than it can do at once gets several.
-const TICK_PAUSE_MS: u64 = 10;
+const TIMER_PAUSE_MS: u64 = 10;
 
 /// The longest log time without an entry while a state machine wants to be called, in milliseconds. The next leader counts
 /// from the last entry on, so a change of leader costs a timer no more than this.
@@ -132,18 +132,20 @@ impl Raft {
         // Nodes that an uncommitted configuration removes still need the log (rule: one change at a time).
         let mut peers = self.others();
         peers.extend(self.committed_configuration().1.members());
-        let before = self.configuration_in_doubt().unwrap_or_default();
-        peers.extend(before.members());
+        let previous = self.configuration_in_doubt().unwrap_or_default();
+        peers.extend(previous.members());
         peers.remove(&self.id);
         let progress = peers
             .into_iter()
             .map(|peer| (peer, Progress::new(last.index + 1, self.now)));
+        // The bytes of uncommitted entries are limited. Those of earlier terms count, too, as one item.
         let mut uncommitted = VecDeque::new();
-        let inherited = self.log.cost_from(self.commit_index + 1);
-        if inherited > 0 {
-            uncommitted.push_back((last.index, inherited));
+        let uncommitted_bytes = self.log.cost_from(self.commit_index + 1);
+        if uncommitted_bytes > 0 {
+            uncommitted.push_back((last.index, uncommitted_bytes));
         }
         self.role = Role::Leader(Box::new(Leading {
+            // Log time, the clock that entries carry, goes on from the last entry.
             log_time: match mutant!(LogTimeBeginsAnew) {
                 true => Duration::ZERO,
                 false => Duration::from_millis(self.log.last_log_time_ms),
@@ -157,7 +159,7 @@ impl Raft {
             reconfiguring: Reconfiguring::default(),
             next_calendar: self.now,
             uncommitted,
-            uncommitted_bytes: inherited,
+            uncommitted_bytes,
         }));
         // Nothing of an earlier term counts as committed before this entry is (§8; rule: reads of a new leader).
         if !mutant!(NoopLeftOut) {
@@ -168,7 +170,8 @@ impl Raft {
         self.take_over_reads();
     }
 
-    /// Appends an entry of the present term to the leader's own log (§5.3), and returns its index.
+    /// Appends an entry of the present term to the leader's own log (§5.3), and returns its index. The entry is stamped with log
+    /// time, a clock that never goes back along the log, and counts for the limit of uncommitted bytes.
     pub(crate) fn append_as_leader(&mut self, payload: Payload) -> Index {
         let index = self.log.last().index + 1;
         let term = self.term();
@@ -191,8 +194,9 @@ impl Raft {
         index
     }
 
-    /// `digest_entries`: appends all waiting requests in one batch, and sends them to every peer while the
-    /// leader's own disk writes them.
+    /// Appends the requests of clients to the log as one batch (`digest_entries`), and sends them to every peer while the leader's
+    /// own disk writes them. Each request is answered with a refusal, or with the position of its entry. A retry whose first
+    /// attempt is still uncommitted may get the position of that one, and is not appended again.
     pub(crate) fn put_entries(&mut self, proposals: Vec<Proposal>) {
         let mut appended = false;
         for Proposal { request, payload } in proposals {
@@ -208,8 +212,9 @@ impl Raft {
                 }
             }
         }
-        if appended && self.taken_whole {
-            self.take_whole();
+        if appended && self.is_recovery_source {
+            // A new cluster begins with this log, and there are no peers: what is appended counts as committed.
+            self.commit_whole_log();
         } else if appended {
             self.replicate_to_all();
         }
@@ -228,10 +233,11 @@ impl Raft {
         self.log.find(command, self.commit_index + 1)
     }
 
-    /// Why this node does not append an entry with this payload. `None` if it does.
+    /// Why this node does not append a client's entry with this payload. `None` if it does.
     fn refusal_of(&self, payload: &Payload) -> Option<Refusal> {
-        // A node with whose log a new cluster begins takes these orders, although nobody leads (rule: skipped entry).
-        if self.taken_whole && matches!(payload, Payload::Skip { .. }) {
+        // In a recovery a new cluster begins with this node's log, and nobody leads. An operator must still be able to skip an
+        // entry at which the state machine fails (rule: skipped entry).
+        if self.is_recovery_source && matches!(payload, Payload::Skip { .. }) {
             return None;
         }
         let Some(leading) = self.leading() else {
@@ -246,6 +252,7 @@ impl Raft {
         if leading.transfer.is_some() && !mutant!(TransferTakesEntries) {
             return Some(Refusal::Transferring);
         }
+        // A new cluster waits for its second node.
         if !self.configuration().1.grown && !mutant!(AloneTakesEntries) {
             return Some(Refusal::Founding);
         }
@@ -279,39 +286,38 @@ impl Raft {
             .min(transfer.unwrap_or(Time::NEVER))
             .min(leading.reconfiguring.next_deadline())
             .min(leading.reads.next_deadline())
-            .min(self.tick_at(leading))
+            .min(self.timer_entry_due(leading))
     }
 
-    /// When this leader appends an empty entry, because the state machines want to be called then or later, and nobody may
-    /// write until then (rule: timers). Its own state machine knows the time, since all of them have the same state.
-    fn tick_at(&self, leading: &Leading) -> Time {
-        let Some(timer) = self.program.timer_ms else {
+    /// When this leader must append an empty entry, so that a timer of the state machine fires (rule: timers). State machines
+    /// know the time only from the *log time* of the entries that they apply, so without entries no timer would ever fire. The
+    /// leader's own state machine says when the next timer is due; all others have the same state.
+    fn timer_entry_due(&self, leading: &Leading) -> Time {
+        let Some(timer_ms) = self.program.timer_ms else {
             return Time::NEVER;
         };
-        let (last, last_ms) = (self.log.last().index, self.log.last_log_time_ms);
-        let is_under_way = timer <= last_ms && self.program.applied < last;
-        if is_under_way
-            || leading.transfer.is_some()
-            || self.log.dissolved_at.is_some()
-            || self.log_full
-            || mutant!(NobodyTicks)
-        {
+        let (last_index, last_entry_ms) = (self.log.last().index, self.log.last_log_time_ms);
+        // The log has an entry that will fire the timer as soon as it is applied.
+        let is_under_way = timer_ms <= last_entry_ms && self.program.applied < last_index;
+        let may_append = leading.transfer.is_none() && !self.is_dissolving() && !self.log_full;
+        if is_under_way || !may_append || mutant!(NobodyTicks) {
             return Time::NEVER;
         }
-        let Some(earliest) = last_ms.checked_add(TICK_PAUSE_MS) else {
+        let Some(earliest_ms) = last_entry_ms.checked_add(TIMER_PAUSE_MS) else {
             return Time::NEVER; // Log time cannot grow further.
         };
-        let mut due = timer.max(earliest);
+        let mut due_ms = timer_ms.max(earliest_ms);
         if !mutant!(IdleTimeForgotten) {
-            due = due.min(last_ms.saturating_add(IDLE_MAX_MS));
+            // The next leader counts from the last entry on, so the time that has passed is written down now and then.
+            due_ms = due_ms.min(last_entry_ms.saturating_add(IDLE_MAX_MS));
         }
-        self.now + Duration::from_millis(due).saturating_sub(leading.log_time)
+        self.now + Duration::from_millis(due_ms).saturating_sub(leading.log_time)
     }
 
     /// Appends that empty entry when its time has come.
-    fn tick(&mut self) {
+    fn append_timer_entry(&mut self) {
         if let Some(leading) = self.leading()
-            && self.now >= self.tick_at(leading)
+            && self.now >= self.timer_entry_due(leading)
         {
             self.append_as_leader(Payload::Noop);
             self.replicate_to_all();
@@ -321,7 +327,7 @@ impl Raft {
     pub(crate) fn run_leader_timers(&mut self) {
         self.expire_leader_reads();
         self.run_transfer();
-        self.tick();
+        self.append_timer_entry();
         let due = self.leading_mut().map(|leading| leading.next_heartbeat);
         if due.is_some_and(|due| self.now >= due) {
             if !self.hears_quorum() && !mutant!(NoCheckQuorum) {
@@ -365,8 +371,9 @@ impl Raft {
         }
     }
 
-    /// Sends a heartbeat to one peer. It has the commit index, the order of succession, and the
-    /// present round of reads.
+    /// Sends a heartbeat to one peer, if this node leads. Besides the commit index it has the number of the round that waiting reads
+    /// need an answer to (§6.4), the order in which the voters should succeed this leader, and the recent transfers of leadership,
+    /// so that the next leader does not hand back at once.
     pub(crate) fn send_heartbeat(&mut self, peer: NodeId, succession: Vec<NodeId>) {
         let hand_overs = self.recent_hand_overs();
         let (term, boot, commit_index) = (self.term(), self.boot, self.commit_index);

@@ -32,13 +32,15 @@ pub(crate) struct Log {
 }
 
 impl Log {
-    /// The log as the disk held it when the node started.
+    /// Builds the log in memory from what the disk held when the node started.
     pub(crate) fn new(recovered: &Recovered) -> Log {
+        // The first entry with data of a client. If the beginning of the log was compacted, that part may have had one.
         let client_entry = match recovered.base.index {
             0 => recovered.client_entry,
             base => Some(base),
         };
-        let ended = recovered.dissolved_at;
+        // An entry that dissolves the cluster is valid only if no data of a client come before it.
+        let is_valid = |dissolve: &Index| may_end_at(client_entry, *dissolve);
         Log {
             terms: Terms {
                 base: recovered.base,
@@ -57,7 +59,7 @@ impl Log {
                 client_entry,
                 skips: recovered.skips.iter().copied().collect(),
             },
-            dissolved_at: ended.filter(|at| may_end_at(client_entry, *at)),
+            dissolved_at: recovered.dissolved_at.filter(is_valid),
             last_log_time_ms: recovered.last_log_time_ms,
         }
     }
@@ -163,19 +165,21 @@ impl Log {
         facts.client_entry = Some(facts.client_entry.map_or(index, |at| at.min(index)));
     }
 
-    /// A snapshot replaces the whole log, which goes on after it (§7; rule: installed snapshot).
+    /// A snapshot replaces the whole log, which goes on after it (§7; rule: installed snapshot). All entries are dropped, and what
+    /// was known of them is replaced by what the snapshot says.
     pub(crate) fn install(&mut self, snapshot: Arc<SnapshotMeta>) {
-        let in_force = (snapshot.configuration_index, snapshot.configuration.clone());
-        let before = std::mem::take(&mut self.facts);
+        let configuration = (snapshot.configuration_index, snapshot.configuration.clone());
+        let old_facts = std::mem::take(&mut self.facts);
         self.facts = Facts {
             cluster_id: Some(snapshot.cluster_id),
-            format: before.format.max(snapshot.configuration.format()),
+            format: old_facts.format.max(snapshot.configuration.format()),
             configurations: match mutant!(ConfigurationSurvivesInstall) {
-                true => before.configurations,
+                true => old_facts.configurations,
                 false => Configurations {
-                    by_index: BTreeMap::from([in_force]),
+                    by_index: BTreeMap::from([configuration]),
                 },
             },
+            // Nobody knows whether the covered entries had data of a client, so the last one counts as such.
             client_entry: Some(snapshot.position.index),
             skips: BTreeMap::new(),
         };

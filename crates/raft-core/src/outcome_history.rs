@@ -160,24 +160,28 @@ impl OutcomeHistory {
         self.beginnings
     }
 
-    /// The entry at `index` has this outcome, and `chain` contains it. If there is a gap, or the outcome is unknown, the
-    /// history begins anew.
+    /// Adds the entry at `index` and its outcome to the history, by which nodes check that their state machines give the same
+    /// results. Each step of the history keeps a running sum of hashes, so that two nodes can compare any range of entries with one
+    /// number, and the first bytes of the answer, to show a difference to a person. The oldest step is dropped when there are too many.
+    ///
+    /// `noted` has the hash of the entry itself, and `chain` the hash of all outcomes up to this one. After a gap, or if the state
+    /// machine no longer knows the outcome, nothing can be compared across this entry, and the history begins anew.
     pub fn note(&mut self, index: Index, noted: Noted, outcome: Option<&Outcome>, chain: Chain) {
         let outcome = outcome.filter(|_| noted.has_run);
         let kind = outcome.map(|outcome| outcome.kind);
         let data = outcome.map_or(&[][..], |outcome| &outcome.data);
-        let last = self.steps.back().map_or(0, |last| last.sum);
+        let previous_sum = self.steps.back().map_or(0, |previous_sum| previous_sum.sum);
         let is_next = self.newest().is_some_and(|newest| newest + 1 == index);
         if !is_next || kind == Some(OutcomeKind::AlreadyApplied) {
             return self.begin(index, chain);
         }
-        // Sentences are for people, and may differ between programs.
+        // Only results are hashed. The text of an error may differ between programs.
         let is_result = kind == Some(OutcomeKind::Ok);
         let result = if is_result { data } else { &[] };
         let kind = kind.map_or(0, OutcomeKind::code);
         let hash = xxh3_64_with_seed(result, noted.hash ^ u64::from(kind));
         let mut step = Step {
-            sum: last.wrapping_add(hash),
+            sum: previous_sum.wrapping_add(hash),
             outcomes: if chain.is_broken { 0 } else { chain.hash },
             entry: noted.hash,
             kind,
@@ -191,6 +195,7 @@ impl OutcomeHistory {
             self.steps.pop_front();
             self.first += 1;
         }
+        // At a milestone, about one in a second, all nodes end a batch, so that their states can be compared there.
         if noted.is_milestone {
             self.milestones.push_back(index);
             if self.milestones.len() > MILESTONES {
@@ -210,8 +215,8 @@ impl OutcomeHistory {
     }
 
     fn step(&self, index: Index) -> Option<&Step> {
-        let place = usize::try_from(index.checked_sub(self.first)?).ok()?;
-        self.steps.get(place)
+        let offset = usize::try_from(index.checked_sub(self.first)?).ok()?;
+        self.steps.get(offset)
     }
 
     /// Whether the entry at `index` can still be compared: it is not forgotten, and the history has begun only so many times.

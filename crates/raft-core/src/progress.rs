@@ -166,7 +166,8 @@ impl Progress {
             }
     }
 
-    /// Notes that an AppendEntries was sent, whose last entry has the index `last`.
+    /// Notes that an AppendEntries with so many `bytes` was sent to the peer, and that its last entry has the index `last`. A probe
+    /// now waits for its answer. In the pipelined mode the message counts as in flight, and the next one goes on after it.
     pub(crate) fn sent(&mut self, last: Index, bytes: usize, now: Time) {
         match &mut self.mode {
             Mode::Probe { awaiting, entries } => {
@@ -178,6 +179,7 @@ impl Progress {
                 inflight,
                 bytes: total,
             } => {
+                // The peer owed no answer until now, so the wait for one begins here.
                 if inflight.is_empty() {
                     self.last_progress = now;
                     self.questions = 0;
@@ -189,8 +191,9 @@ impl Progress {
         }
     }
 
-    /// The peer has all entries up to `index` on its disk. If it was probed or offered a snapshot, that is over, and it
-    /// gets the entries after `index` from now on.
+    /// The peer has all entries up to `index` on its disk. If the leader was still searching where the two logs agree (a probe), or
+    /// had offered a snapshot, it now begins to send entries without waiting for answers. Otherwise the acknowledged messages no
+    /// longer count as in flight.
     pub(crate) fn acknowledged(&mut self, index: Index, now: Time) {
         self.match_index = self.match_index.max(index);
         self.next_index = self.next_index.max(self.match_index + 1);
@@ -199,18 +202,17 @@ impl Progress {
         self.pulling = None;
         match &mut self.mode {
             Mode::Probe { .. } | Mode::Snapshot => {
-                // The logs agree up to here. So the peer has taken the entries that came with the question, though it may
-                // still be writing them.
-                let entries = match self.mode {
+                // The logs agree, so the peer has accepted the entries that came with the probe. Those that it is still writing
+                // are not sent again: they count as the first message in flight.
+                let probed = match self.mode {
                     Mode::Probe { entries, .. } => entries,
                     _ => None,
                 };
-                let entries = entries.filter(|(last, _)| *last > self.match_index);
-                self.next_index = entries.map_or(self.match_index, |(last, _)| last) + 1;
-                self.mode = Mode::Replicate {
-                    bytes: entries.map_or(0, |(_, bytes)| bytes),
-                    inflight: entries.into_iter().collect(),
-                };
+                let in_flight = probed.filter(|(last, _)| *last > self.match_index);
+                let (last_sent, bytes) = in_flight.unwrap_or((self.match_index, 0));
+                self.next_index = last_sent + 1;
+                let inflight = in_flight.into_iter().collect();
+                self.mode = Mode::Replicate { inflight, bytes };
             }
             Mode::Replicate { inflight, bytes } => {
                 while let Some((_, size)) = inflight.pop_front_if(|(last, _)| *last <= index) {

@@ -44,7 +44,7 @@ pub struct Raft {
     pub(crate) role: Role,
     pub(crate) commit_index: Index,
     /// The driver has heard that everything up to here is committed ([`Effect::Committed`]).
-    pub(crate) committed_told: Index,
+    pub(crate) reported_commit_index: Index,
     pub(crate) applied_index: Index,
     pub(crate) disk: DiskState,
     /// Messages that wait until the newest term and vote are durable ([`Raft::send`]).
@@ -77,7 +77,7 @@ pub struct Raft {
     /// See [`Input::StandAside`].
     pub(crate) aside: bool,
     /// See [`Input::TakeWhole`].
-    pub(crate) taken_whole: bool,
+    pub(crate) is_recovery_source: bool,
     effects: Vec<Effect>,
 }
 
@@ -90,9 +90,25 @@ pub(crate) enum Role {
     Leader(Box<Leading>),
 }
 
-/// The highest (boot, term) that a peer ever reported, and the index that it acknowledged to this
-/// leader, with the leader's term.
-type Reported = ((Boot, Term), (Term, Index));
+/// What the disk of a peer must have at least, by what the peer has told this node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+struct Reported {
+    /// The highest number of starts, and the highest term.
+    boot: Boot,
+    term: Term,
+    /// The last entry that it has acknowledged to this leader, with the leader's term. (0, 0) if this node does not lead.
+    acknowledged: (Term, Index),
+}
+
+impl Reported {
+    /// Whether a disk with so many starts, this term and a log up to `durable_index` has less than that.
+    fn is_more_than(&self, boot: Boot, term: Term, durable_index: Index) -> bool {
+        // A peer that has acknowledged an entry in a term has that term on its disk, whatever an earlier Hello said.
+        let (_, acknowledged_index) = self.acknowledged;
+        let lacks_entries = acknowledged_index > 0 && (term, durable_index) < self.acknowledged;
+        (boot < self.boot || term < self.term || lacks_entries) && !mutant!(RollbackUnnoticed)
+    }
+}
 
 /// A peer that reported less than it had before.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -100,7 +116,7 @@ struct Suspect {
     /// What it had reported when it was first asked.
     known: Reported,
     /// The number of the first question. An answer to an earlier question does not count.
-    first: u64,
+    first_challenge: u64,
     /// When it was last asked.
     asked: Time,
 }
@@ -150,8 +166,8 @@ impl DiskState {
 }
 
 impl Raft {
-    /// A node with what its disk held. `boot` counts the starts of this node, and `seed` decides its random
-    /// numbers.
+    /// A node that starts as a follower, with what its disk held (`recovered`). `boot` counts the starts of this node, and `seed`
+    /// decides its random numbers. The `mutant!` branches are faults for tests, and are never taken in what is shipped.
     pub fn new(
         id: NodeId,
         boot: Boot,
@@ -178,8 +194,8 @@ impl Raft {
             hard.peers.clear();
         }
         // What a snapshot covers is committed (§7).
-        let covered = log.snapshot().map_or(0, |snapshot| snapshot.position.index);
-        let covered = covered.min(log.last().index);
+        let snapshot_index = log.snapshot().map_or(0, |snapshot| snapshot.position.index);
+        let snapshot_index = snapshot_index.min(log.last().index);
         let mut raft = Raft {
             id,
             boot,
@@ -196,9 +212,9 @@ impl Raft {
             },
             log,
             role: Role::Follower,
-            commit_index: covered,
-            committed_told: 0,
-            applied_index: covered,
+            commit_index: snapshot_index,
+            reported_commit_index: 0,
+            applied_index: snapshot_index,
             held: VecDeque::new(),
             suspects: BTreeMap::new(),
             boots: BTreeMap::new(),
@@ -216,25 +232,18 @@ impl Raft {
             retired: false,
             ended_at: None,
             aside: false,
-            taken_whole: false,
+            is_recovery_source: false,
             effects: Vec::new(),
         };
         raft.arm_cold_start();
         raft
     }
 
-    /// Takes one input at time `now` and returns what is to be done. Never panics on what a peer, a
-    /// client or a disk says; a panic here is a broken invariant of this node itself.
+    /// Takes one input at time `now`, passes it to its handler, runs the timers that are due, and returns what the caller must do.
+    /// Never panics on what a peer, a client or a disk says; a panic here is a broken invariant of this node itself.
     pub fn step(&mut self, now: Time, input: Input) -> Vec<Effect> {
-        let passed = now.since(self.now);
-        self.now = self.now.max(now);
-        let most = self.options.elect_timeout_min;
-        if !self.waits_for_date()
-            && let Some(leading) = self.leading_mut()
-        {
-            leading.pass(passed, most);
-        }
-        let of_others = matches!(
+        self.advance_clocks(now);
+        let is_from_peer = matches!(
             input,
             Input::Message { .. }
                 | Input::Hello { .. }
@@ -242,7 +251,8 @@ impl Raft {
                 | Input::SnapshotReceived { .. }
         );
         match input {
-            _ if of_others && self.is_aside() => {}
+            // During a recovery this node takes no part in its cluster.
+            _ if is_from_peer && self.is_aside() => {}
             Input::Tick => {}
             Input::Found { cluster_id, alone } => self.found(cluster_id, alone),
             Input::Message { from, message } => self.on_message(from, message),
@@ -261,9 +271,7 @@ impl Raft {
                 term,
                 durable_index,
                 challenged,
-            } => {
-                self.on_hello(peer, (boot, term), durable_index, challenged);
-            }
+            } => self.on_hello(peer, (boot, term), durable_index, challenged),
             Input::Refused { by, verdict } => self.on_refused(by, verdict),
             Input::StreamEnded { peer } => self.on_stream_ended(peer),
             Input::Probed {
@@ -301,7 +309,7 @@ impl Raft {
             }
             Input::Stopping => self.stopping = true,
             Input::StandAside(aside) => self.stand_aside(aside),
-            Input::TakeWhole => self.take_whole(),
+            Input::TakeWhole => self.commit_whole_log(),
             Input::Members(members) => {
                 self.members = members;
                 self.look_again();
@@ -316,10 +324,21 @@ impl Raft {
             Input::Expel { request, node } => self.expel(request, node),
             Input::Transfer { to } => self.transfer(to, None),
             Input::GiveWay => self.give_way(),
-            Input::Ended(said) => self.on_ended(&said),
+            Input::Ended(reports) => self.on_ended(&reports),
         }
         self.run_timers();
         self.finish()
+    }
+
+    /// Sets this node's clock, which never goes back. A leader adds the time that has passed to log time.
+    fn advance_clocks(&mut self, now: Time) {
+        let (passed, most) = (now.since(self.now), self.options.elect_timeout_min);
+        self.now = self.now.max(now);
+        if !self.waits_for_date()
+            && let Some(leading) = self.leading_mut()
+        {
+            leading.pass(passed, most);
+        }
     }
 
     /// When [`Input::Tick`] is due, if no other input comes before.
@@ -416,9 +435,9 @@ impl Raft {
         }
     }
 
-    pub(crate) fn take_whole(&mut self) {
+    pub(crate) fn commit_whole_log(&mut self) {
         if self.aside {
-            self.taken_whole = true;
+            self.is_recovery_source = true;
             self.set_commit_index(self.log.last().index);
         }
     }
@@ -699,19 +718,49 @@ impl Raft {
         }
     }
 
-    /// The disk reports that all writes up to one are durable: updates the health of the disk and the durable index,
-    /// sends the messages that waited, and counts what became durable for commits or votes.
+    /// The disk reports that all writes up to `report.sequence` are durable. Raises the durable index, sends the messages that
+    /// waited for the disk, and counts what became durable: for the commit index, the own vote, or an acknowledgement.
     fn on_persisted(&mut self, report: Persisted) {
         if report.sequence >= self.disk.next_sequence {
             return; // This core never asked for such a write.
         }
         self.disk.persisted_sequence = self.disk.persisted_sequence.max(report.sequence);
-        let usual = self.options.max_batch_bytes;
-        let synced_in = self.disk.syncing_for(self.now, usual);
-        let is_durable = |write: &mut Outstanding| write.sequence <= report.sequence;
-        let mut is_news = false;
-        while let Some(write) = self.disk.outstanding.pop_front_if(is_durable) {
-            is_news = true;
+        self.note_disk_speed(report.sequence);
+        // Each truncation begins a new generation of the log. A report from before it is about entries that may be gone (rule:
+        // late reports of the disk).
+        let is_current = report.generation == self.disk.generation && self.log.matches(report.last);
+        if is_current || mutant!(LateReportCounts) {
+            let was_installing = self.is_installing();
+            self.disk.durable_index = self.disk.durable_index.max(report.last.index);
+            if was_installing && let Some(snapshot) = self.log.snapshot().cloned() {
+                self.effect(Effect::SnapshotInstalled { snapshot });
+            }
+        }
+        // Messages are held until term, vote and an installed snapshot are all durable. Otherwise this node could later report
+        // an older term than one that it has sent, and its peers would take that for lost data (rule: rolled-back disk).
+        if self.durable_claim().is_some() {
+            for (to, message) in self.held.drain(..) {
+                self.effects.push(Effect::Send { to, message });
+            }
+        }
+        match self.role {
+            Role::Leader(_) => self.advance_commit_index(),
+            Role::Candidate(_) => self.count_own_vote(),
+            _ => self.acknowledge_durable(),
+        }
+    }
+
+    /// The writes up to `sequence` are done. Remembers how long the disk took, which decides whether this node is fit to lead. A
+    /// disk that was found to be too slow (`sick`) is healthy again after one quick write (rule: sick disk).
+    fn note_disk_speed(&mut self, sequence: u64) {
+        let max_usual_bytes = self.options.max_batch_bytes;
+        let mut sync_time = self.disk.syncing_for(self.now, max_usual_bytes);
+        let is_done = |write: &mut Outstanding| write.sequence <= sequence;
+        while let Some(write) = self.disk.outstanding.pop_front_if(is_done) {
+            // All writes of one report have shared a sync, so it counts once.
+            if let Some(newest) = sync_time.take() {
+                self.disk.syncs = [newest, self.disk.syncs[0]];
+            }
             let is_quick = self.now.since(write.since) < self.options.elect_timeout_min / 2;
             if is_quick && self.disk.sick && !mutant!(SickNeverHeals) {
                 self.disk.sick = false;
@@ -719,31 +768,6 @@ impl Raft {
             }
         }
         self.disk.waiting_since = self.now;
-        if let Some(synced_in) = synced_in.filter(|_| is_news) {
-            self.disk.syncs = [synced_in, self.disk.syncs[0]];
-        }
-        // Rule: late reports of the disk. The report counts for the log if it is of this generation, and its
-        // last entry is still in the log.
-        let ours = report.generation == self.disk.generation && self.log.matches(report.last);
-        if ours || mutant!(LateReportCounts) {
-            let installing = self.is_installing();
-            self.disk.durable_index = self.disk.durable_index.max(report.last.index);
-            if installing && let Some(snapshot) = self.log.snapshot().cloned() {
-                self.effect(Effect::SnapshotInstalled { snapshot });
-            }
-        }
-        // All of them wait until term and log are durable. A Hello would otherwise name an older term than an acknowledgement
-        // that has left, and the leader would take that for lost data (rule: rolled-back disk).
-        if self.durable_claim().is_some() {
-            let held = self.held.drain(..);
-            self.effects
-                .extend(held.map(|(to, message)| Effect::Send { to, message }));
-        }
-        match self.role {
-            Role::Leader(_) => self.advance_commit_index(),
-            Role::Candidate(_) => self.count_own_vote(),
-            _ => self.acknowledge_durable(),
-        }
     }
 
     /// Gives up leadership if the disk has been busy with a write of usual size for too long (rule: sick disk).
@@ -787,15 +811,16 @@ impl Raft {
     fn finish(&mut self) -> Vec<Effect> {
         self.flush_write();
         // Rule: durable before applied.
-        let ready = if mutant!(AppliedBeforeDurable) {
+        let may_apply = if mutant!(AppliedBeforeDurable) {
             self.commit_index
         } else {
             self.commit_index.min(self.disk.durable_index)
         };
-        if ready > self.committed_told {
-            self.committed_told = ready;
-            self.effects.push(Effect::Committed { index: ready });
-            self.check_retirement(ready);
+        if may_apply > self.reported_commit_index {
+            self.reported_commit_index = may_apply;
+            self.effects.push(Effect::Committed { index: may_apply });
+            // These entries may remove this node, or end its cluster.
+            self.check_retirement(may_apply);
         }
         self.log
             .evict(self.options.log_cache_bytes, self.disk.durable_index);
@@ -841,8 +866,8 @@ impl Raft {
         } else if mutant!(VoteForgottenByStepDown) {
             self.change_hard_state(|hard| hard.voted_for = None);
         }
-        let was = std::mem::replace(&mut self.role, Role::Follower);
-        if let Role::Leader(leading) = was {
+        let old_role = std::mem::replace(&mut self.role, Role::Follower);
+        if let Role::Leader(leading) = old_role {
             self.effects.push(Effect::SteppedDown);
             self.fail_leader_requests(*leading);
             self.arm_election_timer();
@@ -886,7 +911,7 @@ impl Raft {
     /// Renumbers the writes so that two nodes are equal if they differ only in how much their disks have
     /// written so far. The last durable write becomes number 0, and the present generation number 1.
     /// `canonicalise` uses this for the simulator's explorer.
-    pub(crate) fn rename_writes(&mut self) -> Renamed {
+    pub(crate) fn renumber_writes(&mut self) -> Renamed {
         let disk = &mut self.disk;
         disk.syncs = [Duration::ZERO; 2];
         let renamed = Renamed {
@@ -939,7 +964,7 @@ impl Raft {
     /// message of a newer term makes this node a follower (§5.1), unless the sender is not in the leader's
     /// configuration.
     fn on_message(&mut self, from: NodeId, message: Message) {
-        // If `from` is a suspect, it is alive, so it can answer the question now.
+        // If the sender still owes an answer to the question whether its disk has lost data, ask again: it is alive.
         self.repeat_challenge(from, self.options.elect_timeout_min);
         if from == self.id {
             return self.nonsense(from, "a message from itself");
@@ -947,7 +972,8 @@ impl Raft {
         if message.term() > self.hard.current_term.saturating_add(MAX_LEAP) {
             return self.nonsense(from, "a term that nobody can reach");
         }
-        // Elections have rules of their own for terms (rule: leader still heard).
+        // Elections have rules of their own for terms: a request for a vote may be refused without entering its term (rule:
+        // leader still heard).
         let message = match message {
             Message::RequestVote(request) => return self.on_request_vote(from, &request),
             Message::RequestVoteReply(reply) => return self.on_request_vote_reply(from, &reply),
@@ -960,8 +986,8 @@ impl Raft {
         if term > self.hard.current_term {
             // A node that was removed may not know it yet, and have a higher term. Its answers must not make this
             // leader step down. Only a message of a newer leader does.
-            let is_stranger = self.is_leader() && !self.others().contains(&from);
-            let is_ignored = is_stranger && !message.is_from_leader() && !mutant!(StrangerDeposes);
+            let is_outsider = self.is_leader() && !self.others().contains(&from);
+            let is_ignored = is_outsider && !message.is_from_leader() && !mutant!(StrangerDeposes);
             if is_ignored || mutant!(HigherTermIgnored) {
                 return;
             }
@@ -985,6 +1011,7 @@ impl Raft {
             Message::ReadIndexReply { ask, index, .. } => {
                 self.on_read_index_reply(from, ask, index);
             }
+            // These were handled above.
             Message::HigherTerm { .. } | Message::RequestVote(_) | Message::RequestVoteReply(_) => {
             }
         }
@@ -1001,10 +1028,10 @@ impl Raft {
         }
     }
 
-    /// A peer opens a stream and reports what its disk has. If that is less than it reported before, there are two
-    /// possible reasons: the disk has lost promises (votes or acknowledgements), or this report is old and arrives
-    /// after a newer one. So the peer becomes a suspect, and is asked. A Hello with the number of the question
-    /// (`challenged`) is the answer (rule: rolled-back disk).
+    /// A peer opens a stream and reports what its disk has: how often it has started (`boot`), its term, and the end of its log.
+    /// If that is less than it reported before, its disk may have lost votes or acknowledgements; or this report is just old, and
+    /// was overtaken. So the peer becomes a *suspect*, whose votes and acknowledgements do not count, and gets a numbered question.
+    /// A Hello with that number (`challenged`) is certainly new, and decides (rule: rolled-back disk).
     fn on_hello(
         &mut self,
         peer: NodeId,
@@ -1012,61 +1039,59 @@ impl Raft {
         durable_index: Index,
         challenged: Option<u64>,
     ) {
-        let known = self.hard.peers.get(&peer).copied().unwrap_or_default();
-        let (known_boot, known_term) = known;
-        let leap = |from: u64, to: u64| to > from.saturating_add(MAX_LEAP);
-        if leap(known_boot, boot) || leap(self.hard.current_term, term) {
+        let known = self.reported_by(peer);
+        let is_absurd = |old: u64, new: u64| new > old.saturating_add(MAX_LEAP);
+        if is_absurd(known.boot, boot) || is_absurd(self.term(), term) {
             return self.nonsense(peer, "a hello from a term or start that nobody can reach");
         }
         self.note_boot(peer, boot);
-        // Only a leader knows what its peers have acknowledged.
-        let acknowledged = match &self.role {
-            Role::Leader(leading) => (self.hard.current_term, leading.match_index(peer)),
-            _ => (0, 0),
-        };
         let suspect = self.suspects.get(&peer).copied();
-        let is_answer = match (suspect, challenged) {
-            (Some(suspect), Some(number)) => number >= suspect.first,
-            _ => false,
-        };
+        let answered =
+            suspect.filter(|it| challenged.is_some_and(|number| number >= it.first_challenge));
         // Compare an answer with what was known when the question was asked: acknowledgements that the peer
         // sent after its answer may have arrived before it.
-        let reported = match suspect {
-            Some(suspect) if is_answer => suspect.known,
-            _ => (known, acknowledged),
+        let expected = answered.map_or(known, |suspect| suspect.known);
+        let has_less = expected.is_more_than(boot, term, durable_index);
+        if answered.is_some() && has_less {
+            // The disk has lost data. The peer stays a suspect.
+            return self.effect(Effect::RolledBack { peer });
+        } else if answered.is_some() {
+            self.trust_again(peer);
+        } else if suspect.is_some() {
+            self.challenge(peer);
+        } else if has_less {
+            return self.suspect(peer, known);
+        }
+        // Remember the highest numbers of each voter, on the disk.
+        let is_news = boot > known.boot || term > known.term;
+        if is_news && !has_less && self.configuration().1.is_voter(peer) {
+            let highest = (boot.max(known.boot), term.max(known.term));
+            self.change_hard_state(|hard| _ = hard.peers.insert(peer, highest));
+        }
+    }
+
+    fn reported_by(&self, peer: NodeId) -> Reported {
+        let (boot, term) = self.hard.peers.get(&peer).copied().unwrap_or_default();
+        let acknowledged = self.leading().map(|it| (self.term(), it.match_index(peer)));
+        Reported {
+            boot,
+            term,
+            acknowledged: acknowledged.unwrap_or_default(),
+        }
+    }
+
+    /// Makes a suspect of a peer that reports less than is `known` of it, and asks it what its disk holds now.
+    fn suspect(&mut self, peer: NodeId, known: Reported) {
+        let suspect = Suspect {
+            known,
+            first_challenge: self.challenges + 1,
+            asked: self.now,
         };
-        let ((reported_boot, reported_term), acknowledged) = reported;
-        // A peer that has acknowledged an entry in a term has that term on its disk, whatever an earlier Hello
-        // said.
-        let lacks_entries = acknowledged.1 > 0 && (term, durable_index) < acknowledged;
-        let has_less = boot < reported_boot || term < reported_term || lacks_entries;
-        let has_less = has_less && !mutant!(RollbackUnnoticed);
-        match suspect {
-            // The disk has lost promises. The peer stays a suspect, so its votes and acknowledgements do not count.
-            Some(_) if is_answer && has_less => return self.effect(Effect::RolledBack { peer }),
-            Some(_) if is_answer => self.trust_again(peer),
-            // This Hello does not answer the question: the peer is asked again.
-            Some(_) => self.challenge(peer),
-            None if has_less => {
-                let suspect = Suspect {
-                    known: reported,
-                    first: self.challenges + 1,
-                    asked: self.now,
-                };
-                self.suspects.insert(peer, suspect);
-                if mutant!(CondemnedUnasked) {
-                    self.effect(Effect::RolledBack { peer });
-                }
-                return self.challenge(peer);
-            }
-            None => {}
+        self.suspects.insert(peer, suspect);
+        if mutant!(CondemnedUnasked) {
+            self.effect(Effect::RolledBack { peer });
         }
-        let highest = (boot.max(known_boot), term.max(known_term));
-        if highest != known && !has_less && self.configuration().1.is_voter(peer) {
-            self.change_hard_state(|hard| {
-                hard.peers.insert(peer, highest);
-            });
-        }
+        self.challenge(peer);
     }
 
     /// Asks all suspects again from time to time, also those whose answer has condemned them. Perhaps somebody else
