@@ -302,10 +302,10 @@ impl ApplyState {
             Admission::Execute(_) => Decision::Command { session, sequence },
             // This entry itself was skipped. (A retry of a skipped entry has the index of the first one in its
             // outcome.)
-            Admission::Duplicate(outcome) if outcome == Outcome::skipped(entry.index) => {
+            Admission::Known(outcome) if outcome == Outcome::skipped(entry.index) => {
                 Decision::Skipped { session, sequence }
             }
-            Admission::Duplicate(outcome) => Decision::Settled(Answer::Outcome(position, outcome)),
+            Admission::Known(outcome) => Decision::Settled(Answer::Outcome(position, outcome)),
             Admission::Refused(refusal) => Decision::Settled(match refusal {
                 SessionRefusal::Expired => Answer::SessionExpired,
                 SessionRefusal::Stale => Answer::Stale,

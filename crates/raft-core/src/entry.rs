@@ -139,9 +139,9 @@ const DISSOLVE: u8 = 7;
 const SKIP: u8 = 8;
 /// The kind of a configuration that only programs since format 2 can read is the number of its format and this. So older programs
 /// report it as unknown instead of misreading it. A new kind of entry needs a place far above.
-const ABOVE_FORMAT: u32 = 7;
-const OLDEST_NEWER: u8 = 2 + ABOVE_FORMAT as u8;
-const NEWEST: u8 = (FORMAT + ABOVE_FORMAT) as u8;
+const KIND_OFFSET: u32 = 7;
+const CONFIGURATION_FORMAT_2: u8 = 2 + KIND_OFFSET as u8;
+const CONFIGURATION_NEWEST_FORMAT: u8 = (FORMAT + KIND_OFFSET) as u8;
 
 impl Payload {
     /// Whether a cluster with this entry must not dissolve, because something would be lost (rule: when a cluster may
@@ -192,9 +192,10 @@ impl Payload {
                 out.put_u8(u8::from(*alone));
             }
             Payload::Configuration(configuration) => {
+                // Each newer format has a kind of its own, so that an older program refuses the entry and does not misread it.
                 out.put_u8(match configuration.format() {
                     OLDEST_FORMAT => CONFIGURATION,
-                    format => u8::try_from(format.saturating_add(ABOVE_FORMAT)).unwrap_or(u8::MAX),
+                    format => u8::try_from(format.saturating_add(KIND_OFFSET)).unwrap_or(u8::MAX),
                 });
                 configuration.encode(out);
             }
@@ -250,7 +251,7 @@ impl Payload {
                 founder: NodeId(bytes.try_get_u128()?),
                 alone: bytes.try_get_u8()? != 0,
             },
-            CONFIGURATION | OLDEST_NEWER..=NEWEST => {
+            CONFIGURATION | CONFIGURATION_FORMAT_2..=CONFIGURATION_NEWEST_FORMAT => {
                 Payload::Configuration(Arc::new(Configuration::decode(&mut bytes)?))
             }
             COMMAND => Payload::Command(Command {

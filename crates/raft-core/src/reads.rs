@@ -285,7 +285,7 @@ impl Raft {
         let reads = leading.reads.reads.take_all();
         self.fail_reads(reads, &Refusal::LeaderChanged);
         if let Some(transfer) = &leading.transfer {
-            self.tell_transfer(transfer.to, "this node leads no more");
+            self.report_transfer(transfer.to, "this node leads no more");
         }
         for request in leading.reconfiguring.waiting_requests() {
             self.refuse(request, Refusal::LeaderChanged);

@@ -83,9 +83,12 @@ impl Secret {
         }
     }
 
-    /// The receipt that goes with a message to another node: for what it acknowledges, or for the log of the leader that
-    /// sends it. `claim` is what the disk holds now, as in [`Secret::of_start`].
-    pub fn of_message(self, message: &Message, claim: (Term, Index)) -> Receipts {
+    /// The receipt that this node sends along with `message`: a term and an index that its disk has for certain, signed with this
+    /// secret. A peer that shows it later can prove to this node that its disk has lost data. Only two kinds of messages have one:
+    /// a follower's acknowledgement, and the messages of a leader, whose own log counts for a majority. `durable` is this node's
+    /// term and last index on the disk.
+    pub fn of_message(self, message: &Message, durable: (Term, Index)) -> Receipts {
+        let (durable_term, _) = durable;
         let says = match message {
             Message::AppendEntriesReply(reply) => match reply.outcome {
                 AppendOutcome::Durable { index } => (reply.term, index),
@@ -94,9 +97,9 @@ impl Secret {
             Message::AppendEntries(AppendEntries { term, .. })
             | Message::CommitNotice { term, .. }
             | Message::Heartbeat(Heartbeat { term, .. })
-                if *term == claim.0 && !mutant!(LeaderWithoutReceipts) =>
+                if *term == durable_term && !mutant!(LeaderWithoutReceipts) =>
             {
-                claim
+                durable
             }
             _ => return Receipts::default(),
         };
@@ -106,21 +109,24 @@ impl Secret {
         }
     }
 
-    /// Those of the receipts that this node itself has sealed, and that say more than its disk has now. None: nothing is
-    /// missing. `boot` and `claim` are what the disk holds now, as in [`Secret::of_start`].
-    pub fn lost(self, told: &Receipts, boot: Boot, claim: (Term, Index)) -> Option<Receipts> {
-        let is_ours = |kind, receipt: Receipt| {
+    /// Checks whether this node's disk has lost data. A peer has `shown` receipts: numbers that this node once sent to it, signed
+    /// (*sealed*) with this secret. One has the number of a start and a term, the other a term and an acknowledged index. Returns
+    /// those whose seal is valid and that say more than the disk has now; none if nothing is missing. `boot` is the number of this
+    /// start, and `durable` the term and the last index on the disk.
+    pub fn lost(self, shown: &Receipts, boot: Boot, durable: (Term, Index)) -> Option<Receipts> {
+        let is_genuine = |kind, receipt: Receipt| {
             receipt.seal == self.seal(kind, receipt.says) || mutant!(ForeignReceiptBelieved)
         };
-        let (boot_told, term_told) = told.start.says;
-        let lacks_start = boot < boot_told || claim.0 < term_told;
-        let lacks_entry = claim < told.entry.says;
+        let (shown_boot, shown_term) = shown.start.says;
+        let (durable_term, _) = durable;
+        let lacks_start = boot < shown_boot || durable_term < shown_term;
+        let lacks_entry = durable < shown.entry.says;
         let mut lost = Receipts::default();
-        if lacks_start && is_ours(START, told.start) {
-            lost.start = told.start;
+        if lacks_start && is_genuine(START, shown.start) {
+            lost.start = shown.start;
         }
-        if lacks_entry && is_ours(ENTRY, told.entry) {
-            lost.entry = told.entry;
+        if lacks_entry && is_genuine(ENTRY, shown.entry) {
+            lost.entry = shown.entry;
         }
         (lost != Receipts::default() && !mutant!(RollbackUnnoticed)).then_some(lost)
     }
@@ -133,19 +139,21 @@ pub struct Book {
 }
 
 impl Book {
-    /// Keeps what is newer in these receipts of `node`, and returns whether the book must be written down now, or is full and
-    /// must be cleaned ([`Book::keep_only`]). Whoever calls this must be sure that the node itself has sent them (rule: asked
-    /// back).
+    /// Stores the receipts that `node` has just sent, as far as they are newer than the stored ones. A receipt is a pair of numbers
+    /// that the node has signed: how often it has started and its term (`start`), or a term and an acknowledged index (`entry`).
+    /// They are shown to it later, so that it notices if its disk has lost data. The caller must be sure that the node itself has
+    /// sent them (rule: asked back). `own_term` is the term of the node that keeps this book.
     ///
-    /// `term` is the one of the node that keeps the book. The core does not believe a start or a term that nobody can
-    /// reach. Such numbers are not kept either, because all true ones would look older.
-    pub fn keep(&mut self, node: NodeId, new: Receipts, term: Term) -> bool {
+    /// Returns true if the caller has to act: write the book to the disk, because a receipt of a start has changed, or make room
+    /// ([`Book::keep_only`]), because it is full and the receipts were not stored.
+    pub fn keep(&mut self, node: NodeId, new: Receipts, own_term: Term) -> bool {
         let is_full = self.by_node.len() >= MAX_NODES && !self.by_node.contains_key(&node);
         let (known_boot, _) = self.of(node).start.says;
         let (boot, start_term) = new.start.says;
         let (entry_term, _) = new.entry.says;
+        // Numbers that nobody can reach are not stored, because all true ones would look older afterwards.
         let is_absurd = boot > known_boot.saturating_add(MAX_LEAP)
-            || start_term.max(entry_term) > term.saturating_add(MAX_LEAP);
+            || start_term.max(entry_term) > own_term.saturating_add(MAX_LEAP);
         if is_full || is_absurd || new == Receipts::default() {
             return is_full;
         }
@@ -189,23 +197,22 @@ impl Book {
         text
     }
 
-    /// Reads what [`Book::to_text`] has written. Lines that make no sense are left out.
+    /// Reads what [`Book::to_text`] has written: a line for each node, with its id and one or two receipts. A receipt is three
+    /// words: two numbers and a seal. Lines that cannot be read are left out.
     pub fn parse(text: &str) -> Book {
         let by_node = text.lines().take(MAX_NODES).filter_map(|line| {
             let mut words = line.split(' ');
-            let node = u128::from_str_radix(words.next()?, 16).ok()?;
-            let mut receipt = || {
-                Some(Receipt {
-                    says: (words.next()?.parse().ok()?, words.next()?.parse().ok()?),
-                    seal: u128::from_str_radix(words.next()?, 16).ok()?,
-                })
+            let node: NodeId = words.next()?.parse().ok()?;
+            let mut next_receipt = || {
+                let says = (words.next()?.parse().ok()?, words.next()?.parse().ok()?);
+                let seal = u128::from_str_radix(words.next()?, 16).ok()?;
+                Some(Receipt { says, seal })
             };
-            let start = receipt()?;
-            let entry = receipt().unwrap_or_default();
-            Some((NodeId(node), Receipts { start, entry }))
+            let start = next_receipt()?;
+            let entry = next_receipt().unwrap_or_default();
+            Some((node, Receipts { start, entry }))
         });
-        Book {
-            by_node: by_node.collect(),
-        }
+        let by_node = by_node.collect();
+        Book { by_node }
     }
 }

@@ -111,8 +111,9 @@ pub struct Plan {
     pub automatic: bool,
 }
 
-/// The next change, if one is due. A change that is not safe now does not stop the others: one of them may make
-/// it safe.
+/// The next change of the membership that the leader should make, if one is due. Each planning function proposes at most one
+/// change, and the first one in the list that is allowed and safe wins. A change is safe if a majority of the old voters and one
+/// of the new voters answer the leader. Automatic changes are not allowed when there were too many in the last hour.
 pub fn reconcile(view: &View<'_>) -> Option<Plan> {
     let plans: [fn(&View<'_>) -> Option<Plan>; 6] = [
         plan_leaves,
@@ -133,7 +134,7 @@ pub fn reconcile(view: &View<'_>) -> Option<Plan> {
 
 /// A plan that changes nothing yet. The planning functions decide about its voters, newcomers and removed nodes.
 /// [`reconcile`] makes learners of the voters that are neither.
-fn plan_from(view: &View<'_>, reason: String) -> Plan {
+fn unchanged_plan(view: &View<'_>, reason: String) -> Plan {
     Plan {
         voters: view.configuration.voters.clone(),
         learners: view.configuration.learners.clone(),
@@ -158,7 +159,7 @@ fn is_safe(view: &View<'_>, plan: &Plan) -> bool {
 
 /// Learners that could vote: they are healthy and in contact, have kept up for long enough, and are not about
 /// to leave or stop.
-fn spares(view: &View<'_>) -> Vec<NodeId> {
+fn ready_learners(view: &View<'_>) -> Vec<NodeId> {
     let fit = |node: &NodeId| {
         !view.is_leaving_or_stopping(*node)
             && view.nodes.get(node).is_some_and(|measured| {
@@ -173,42 +174,43 @@ fn spares(view: &View<'_>) -> Vec<NodeId> {
     learners.filter(fit).collect()
 }
 
-/// All gathered leaves as one change (rule: graceful leave). Spares replace the leaving voters. If there are
-/// too few, the voters become fewer, in pairs and never below `min_voters`. `None` if no member leaves.
+/// One change of the membership for all nodes that have asked to leave (rule: graceful leave). Learners that have caught up
+/// replace the leaving voters. If there are too few of them, the voters become fewer, but stay an odd number and at least
+/// `min_voters`: for that, some nodes may have to stay although they asked to leave (`kept`). `None` if no member leaves.
 fn plan_leaves(view: &View<'_>) -> Option<Plan> {
-    let present = |node: &&NodeId| view.configuration.contains(**node);
-    let leavers: BTreeSet<NodeId> = view.leaving.iter().filter(present).copied().collect();
+    let is_member = |node: &&NodeId| view.configuration.contains(**node);
+    let leavers: BTreeSet<NodeId> = view.leaving.iter().filter(is_member).copied().collect();
     if leavers.is_empty() {
         return None;
     }
-    let before = view.configuration.voters.len();
-    let floor = match mutant!(LeavesBelowMinVoters) {
+    let voters_before = view.configuration.voters.len();
+    let fewest_voters = match mutant!(LeavesBelowMinVoters) {
         true => 1,
-        false => view.options.min_voters.min(before),
+        false => view.options.min_voters.min(voters_before),
     };
-    let mut plan = plan_from(view, format!("{} node(s) asked to leave", leavers.len()));
+    let mut plan = unchanged_plan(view, format!("{} node(s) asked to leave", leavers.len()));
     plan.automatic = false;
     plan.voters.retain(|voter| !leavers.contains(voter));
-    for spare in spares(view) {
-        if plan.voters.len() < before {
-            plan.voters.insert(spare);
+    for learner in ready_learners(view) {
+        if plan.voters.len() < voters_before {
+            plan.voters.insert(learner);
         }
     }
     // If some that asked to leave must stay, the leader is the last of them.
     let voters = &view.configuration.voters;
-    let mut keepable: Vec<NodeId> = leavers.intersection(voters).copied().collect();
-    keepable.sort_unstable_by_key(|node| (*node == view.leader, *node));
-    let mut keepable = keepable.into_iter();
-    while plan.voters.len() < floor {
-        plan.voters.insert(keepable.next()?);
+    let mut may_be_kept: Vec<NodeId> = leavers.intersection(voters).copied().collect();
+    may_be_kept.sort_unstable_by_key(|node| (*node == view.leader, *node));
+    let mut may_be_kept = may_be_kept.into_iter();
+    while plan.voters.len() < fewest_voters {
+        plan.voters.insert(may_be_kept.next()?);
     }
     // An even number of voters survives no more losses than one voter less.
     if plan.voters.len().is_multiple_of(2) && !mutant!(EvenVoters) {
-        if plan.voters.len() > floor {
-            let quietest = quietest_voter(view, &plan.voters)?;
+        if plan.voters.len() > fewest_voters {
+            let quietest = longest_silent_voter(view, &plan.voters)?;
             plan.voters.remove(&quietest);
         } else {
-            plan.voters.insert(keepable.next()?);
+            plan.voters.insert(may_be_kept.next()?);
         }
     }
     plan.kept = &leavers & &plan.voters;
@@ -216,65 +218,61 @@ fn plan_leaves(view: &View<'_>) -> Option<Plan> {
     Some(plan)
 }
 
-/// The change that the stopping nodes make useful, whether it is safe now or not (rule: stops that shrink the
-/// voters). The nodes that stay are those that answer the leader and do not stop. If they could survive more
-/// further losses on their own than with the old voters, they become the voters: the largest odd number of
-/// them, with learners that have kept up. The others become learners, keep their ids, and are promoted again
-/// when they are back (rule: a stop removes nobody). This helps when three of five stay, or one of three; it
-/// does not when four of five stay, or two of three.
+/// Some voters are shutting down, and will come back. Proposes a smaller set of voters without them, if the cluster can then
+/// survive the loss of more nodes than with the present set (rule: stops that shrink the voters). This is so when three of five
+/// stay, or one of three; it is not when four of five stay, or two of three.
+///
+/// The new voters are those that answer the leader and do not stop, and learners that have caught up, in an odd number. The
+/// others become learners, and are promoted again when they are back (rule: a stop removes nobody). The caller checks whether
+/// the change is safe now.
 pub fn plan_stops(view: &View<'_>) -> Option<Plan> {
-    let before = &view.configuration.voters;
-    let stop = before.intersection(view.stopping).count();
+    let old_voters = &view.configuration.voters;
+    let stopping = old_voters.intersection(view.stopping).count();
+    if stopping == 0 {
+        return None;
+    }
     let stays = |voter: &NodeId| !view.is_leaving_or_stopping(*voter) && view.hears(*voter);
-    let mut voters: BTreeSet<NodeId> = before.iter().copied().filter(stays).collect();
-    if stop == 0 {
+    let mut voters: BTreeSet<NodeId> = old_voters.iter().copied().filter(stays).collect();
+    // How many running voters may be lost, so that a majority of all voters remains. `None`, which is less than
+    // `Some(0)`: there is no majority even now.
+    let tolerance = |running: usize, all: usize| running.checked_sub(all / 2 + 1);
+    let old_tolerance = tolerance(voters.len(), old_voters.len());
+    let mut promoted = ready_learners(view);
+    promoted.truncate(old_voters.len() - voters.len());
+    // Make the number odd: promote one learner less, or else drop a voter.
+    let is_even = (voters.len() + promoted.len()).is_multiple_of(2);
+    if is_even && !mutant!(EvenVoters) && promoted.pop().is_none() {
+        voters.remove(&longest_silent_voter(view, &voters)?);
+    }
+    voters.extend(promoted);
+    let count = voters.len();
+    let new_tolerance = tolerance(count, count);
+    let helps = new_tolerance > old_tolerance || (mutant!(ShrinksForNothing) && count > 0);
+    if !helps || mutant!(StopsChangeNothing) {
         return None;
     }
-    // How many of the staying nodes may be lost now: a majority of the old voters must remain.
-    let spare_now = voters.len().checked_sub(before.len() / 2 + 1);
-    let mut newcomers = spares(view);
-    newcomers.truncate(before.len() - voters.len());
-    let even = (voters.len() + newcomers.len()).is_multiple_of(2);
-    if even && !mutant!(EvenVoters) && newcomers.pop().is_none() {
-        let quietest = quietest_voter(view, &voters)?;
-        voters.remove(&quietest);
-    }
-    voters.extend(newcomers);
-    // How many of the new voters could be lost.
-    let spare_then = voters.len().checked_sub(voters.len() / 2 + 1);
-    let gains = spare_then > spare_now || (mutant!(ShrinksForNothing) && spare_then.is_some());
-    if !gains || mutant!(StopsChangeNothing) {
-        return None;
-    }
-    let reason = format!(
-        "{stop} voter(s) stop: {} vote until they are back",
-        voters.len()
-    );
-    let mut plan = plan_from(view, reason);
+    let reason = format!("{stopping} voter(s) stop: {count} vote until they are back");
+    let mut plan = unchanged_plan(view, reason);
     plan.automatic = false;
     plan.voters = voters;
     if mutant!(StopRemoves) {
-        plan.removed = before & view.stopping;
+        plan.removed = old_voters & view.stopping;
     }
     Some(plan)
 }
 
-/// How long stopping nodes should wait for another node that could go on without them (rule: stops that shrink
-/// the voters).
-///
-/// If one voter would remain alone, they wait for a voter that has just ended or fallen silent. That node may
-/// be restarting, and then its disk counts, too, besides that of the last voter.
-///
-/// If no voter remains, the reason may be a command that starts one new node and stops all others. So they wait
-/// as long as they can for a node that is about to join, or has not kept up yet. For a silent node they wait as
-/// long as a node takes to start. Zero if all nodes are in `wait`, the set of those that wait to end.
-pub fn patience_of_stops(view: &View<'_>, wait: &BTreeSet<NodeId>) -> Duration {
+/// How long the leader lets nodes wait that have asked to shut down (`waiting`), in the hope that another node comes up which
+/// can keep the cluster going without them (rule: stops that shrink the voters). Zero: there is no reason to wait.
+pub fn patience_of_stops(view: &View<'_>, waiting: &BTreeSet<NodeId>) -> Duration {
     if let Some(plan) = plan_stops(view) {
-        let fresh = |node: &NodeView| node.silent_for < STARTING_TIME;
-        let may_start = |node: &NodeId| view.nodes.get(node).is_some_and(fresh);
-        let mut missed = view.configuration.voters.difference(&plan.voters);
-        let is_missed = missed.any(|node| !wait.contains(node) && may_start(node));
-        return match plan.voters.len() == 1 && is_missed && !mutant!(AloneWhileAnotherRestarts) {
+        // The voters will become fewer. If only one would remain, wait for a voter that was heard a moment ago. It may be
+        // restarting, and then the data would be on two disks.
+        let was_just_heard = |node: &NodeView| node.silent_for < STARTING_TIME;
+        let may_restart = |node| view.nodes.get(node).is_some_and(was_just_heard);
+        let mut dropped = view.configuration.voters.difference(&plan.voters);
+        let one_may_return = dropped.any(|node| !waiting.contains(node) && may_restart(node));
+        return match plan.voters.len() == 1 && one_may_return && !mutant!(AloneWhileAnotherRestarts)
+        {
             true => STARTING_TIME,
             false => Duration::ZERO,
         };
@@ -284,19 +282,22 @@ pub fn patience_of_stops(view: &View<'_>, wait: &BTreeSet<NodeId>) -> Duration {
     if voters.any(|voter| stays(voter) && view.hears(*voter)) {
         return Duration::ZERO;
     }
-    let joins = |node: &NodeId| stays(node) && !view.configuration.removed.contains(node);
-    if view.joinable.iter().any(joins) {
+    // No voter remains. Perhaps one command starts a new node and stops all others. So wait as long as possible for a node
+    // that is about to join or is still catching up. For any other member, wait as long as a node takes to start.
+    let may_join = |node: &NodeId| stays(node) && !view.configuration.removed.contains(node);
+    if view.joinable.iter().any(may_join) {
         return MAX_STOP_GRACE;
     }
+    let wait_for = |node: &NodeId| match stays(node) && view.hears(*node) {
+        true => MAX_STOP_GRACE,
+        false => STARTING_TIME,
+    };
     let members = view.configuration.members();
-    let missed = members.difference(wait).map(|node| match stays(node) {
-        true if view.hears(*node) => MAX_STOP_GRACE,
-        _ => STARTING_TIME,
-    });
-    missed.max().unwrap_or_default()
+    let longest = members.difference(waiting).map(wait_for).max();
+    longest.unwrap_or_default()
 }
 
-fn quietest_voter(view: &View<'_>, voters: &BTreeSet<NodeId>) -> Option<NodeId> {
+fn longest_silent_voter(view: &View<'_>, voters: &BTreeSet<NodeId>) -> Option<NodeId> {
     let silence = |node: &NodeId| view.nodes.get(node).map(|measured| measured.silent_for);
     let others = voters.iter().copied().filter(|node| *node != view.leader);
     others.max_by_key(silence)
@@ -308,38 +309,38 @@ fn silent_voters(view: &View<'_>, limit: Duration) -> Vec<NodeId> {
     voters.filter(silent).collect()
 }
 
-/// A spare replaces a dead voter, which becomes a learner (rule: dead voter). `None` if no voter is dead, or there is
-/// no spare.
+/// Replaces each voter that has been silent for `dead_server_timeout` by a learner that has caught up, as far as there are such
+/// learners (rule: dead voter). The silent voter is not removed: the caller makes it a learner. `None` if nobody can be replaced.
 fn plan_replacement(view: &View<'_>) -> Option<Plan> {
     let limit = match mutant!(VoterDeadAtOnce) {
         true => view.options.elect_timeout_max,
         false => view.options.dead_server_timeout,
     };
     let dead = silent_voters(view, limit);
-    let swaps: Vec<_> = dead.into_iter().zip(spares(view)).collect();
+    let swaps: Vec<_> = dead.into_iter().zip(ready_learners(view)).collect();
     let (first, _) = swaps.first()?;
     let seconds = view.options.dead_server_timeout.as_secs_f32();
     let reason = format!(
         "{} silent voter(s) replaced, {first} first: no contact for {seconds} s",
         swaps.len()
     );
-    let mut plan = plan_from(view, reason);
-    for (dead, spare) in swaps {
+    let mut plan = unchanged_plan(view, reason);
+    for (dead, learner) in swaps {
         plan.voters.remove(&dead);
         if mutant!(ReplacedIsRemoved) {
             plan.removed.insert(dead);
         }
-        plan.voters.insert(spare);
+        plan.voters.insert(learner);
     }
     Some(plan)
 }
 
-/// Removes nodes that have been silent for days; voters in pairs, and never below `min_voters`. `None` if there are no
-/// such nodes.
+/// Removes nodes for good that have been silent for `remove_server_timeout`, which is days: all such learners, and voters only
+/// in pairs, so that their number stays odd, and never below `min_voters`. `None` if no node is removed.
 fn plan_removal(view: &View<'_>) -> Option<Plan> {
     let limit = view.options.remove_server_timeout;
     let hours = limit.as_secs() / 3600;
-    let mut plan = plan_from(view, format!("removed after {hours} h without contact"));
+    let mut plan = unchanged_plan(view, format!("removed after {hours} h without contact"));
     let gone = |node: &&NodeId| view.nodes.get(node).is_some_and(|n| n.silent_for >= limit);
     let learners = view.configuration.learners.iter();
     plan.removed = learners.filter(gone).copied().collect();
@@ -353,36 +354,37 @@ fn plan_removal(view: &View<'_>) -> Option<Plan> {
             plan.voters.remove(second);
             plan.removed.insert(*second);
         } else {
-            let quietest = quietest_voter(view, &plan.voters)?;
-            plan.voters.remove(&quietest);
+            // There is no second one to remove, so another voter becomes a learner.
+            let demoted = longest_silent_voter(view, &plan.voters)?;
+            plan.voters.remove(&demoted);
         }
     }
     (!plan.removed.is_empty()).then_some(plan)
 }
 
-/// Spares become voters, in pairs, up to `voters` (rule: odd number of voters). Below `min_voters` an absent
-/// learner may complete a pair. Then two nodes that are left of three still store each write on two disks
-/// (rule: a stop removes nobody).
+/// Learners that have caught up become voters, until there are as many as the option `voters` says. They are promoted in pairs,
+/// so that the number stays odd (rule: odd number of voters). Below `min_voters` a learner that is away may complete a pair:
+/// then two nodes that are left of three still store each write on two disks (rule: a stop removes nobody).
 fn plan_promotion(view: &View<'_>) -> Option<Plan> {
-    let mut new = spares(view);
-    let now = view.configuration.voters.len();
-    new.truncate(view.options.voters.saturating_sub(now));
-    let target = now + new.len();
+    let mut promoted = ready_learners(view);
+    let before = view.configuration.voters.len();
+    promoted.truncate(view.options.voters.saturating_sub(before));
+    let target = before + promoted.len();
     if target.is_multiple_of(2) && !mutant!(EvenVoters) {
         let absent = absent_learner(view).filter(|_| target < view.options.min_voters);
         match absent {
-            Some(absent) if !mutant!(TwoGoOnWithOneVote) => new.push(absent),
-            _ => _ = new.pop(),
+            Some(absent) if !mutant!(TwoGoOnWithOneVote) => promoted.push(absent),
+            _ => _ = promoted.pop(),
         }
     }
-    if new.is_empty() {
+    if promoted.is_empty() {
         return None;
     }
-    let target = now + new.len();
-    let mut plan = plan_from(view, format!("voters grow from {now} to {target}"));
-    // There are so few voters only after stops, which are no automatic changes either.
-    plan.automatic = now >= view.options.min_voters;
-    plan.voters.extend(new);
+    let target = before + promoted.len();
+    let mut plan = unchanged_plan(view, format!("voters grow from {before} to {target}"));
+    // Automatic changes are limited per hour. Growing back to `min_voters` after nodes were stopped must not wait for that.
+    plan.automatic = before >= view.options.min_voters;
+    plan.voters.extend(promoted);
     Some(plan)
 }
 
@@ -395,16 +397,21 @@ fn absent_learner(view: &View<'_>) -> Option<NodeId> {
     absent.min().map(|(_, node)| node)
 }
 
-/// New nodes become learners. A removed id is never added again (rule: removed for good). `None` if no node is new.
+/// Nodes that gossip shows as ready to join become learners. A removed id is never added again (rule: removed for good). If the
+/// learners become too many, silent ones are removed first, and then fewer nodes join. `None` if no node joins.
 fn plan_joins(view: &View<'_>) -> Option<Plan> {
-    let new = |node: &&NodeId| {
+    let is_new = |node: &&NodeId| {
         !view.configuration.contains(**node)
             && (!view.configuration.removed.contains(node) || mutant!(RemovedReturns))
             && !view.is_leaving_or_stopping(**node)
     };
-    let joining = view.joinable.iter().filter(new).take(MAX_JOINS_PER_CHANGE);
+    let joining = view
+        .joinable
+        .iter()
+        .filter(is_new)
+        .take(MAX_JOINS_PER_CHANGE);
     let mut joining: Vec<NodeId> = joining.copied().collect();
-    let mut plan = plan_from(view, String::new());
+    let mut plan = unchanged_plan(view, String::new());
     plan.learners.extend(&joining);
     make_room(view, &mut plan);
     while plan.learners.len() > MAX_LEARNERS

@@ -47,7 +47,7 @@ pub(crate) struct Reconfiguring {
     /// When the automatic changes of the last hour were made.
     automatic: VecDeque<Time>,
     /// Something has changed since the reconciler was last asked.
-    look_now: bool,
+    needs_plan: bool,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
@@ -82,6 +82,12 @@ impl Reconfiguring {
         self.leaves.contains_key(&node) || self.stops.contains_key(&node)
     }
 
+    /// The nodes that wait for permission to end, and since when.
+    fn unanswered_stops(&self) -> impl Iterator<Item = (NodeId, Time)> {
+        let waiting = self.stops.iter().filter(|(_, it)| !it.requests.is_empty());
+        waiting.map(|(node, stop)| (*node, stop.since))
+    }
+
     pub(crate) fn waiting_requests(&self) -> Vec<RequestId> {
         let leaves = self.leaves.values().flat_map(|leaving| &leaving.requests);
         let stops = self.stops.values().flat_map(|stop| &stop.requests);
@@ -104,23 +110,24 @@ impl Reconfiguring {
 
     /// The reconciler is to be asked again: something has changed, or time has passed.
     pub(crate) fn look_again(&mut self) {
-        self.look_now = true;
+        self.needs_plan = true;
     }
 }
 
 impl Raft {
-    /// A node asks to leave the cluster for good. The leader notes that, and answers when it is decided
-    /// whether the node is removed or has to stay.
+    /// A node asks to leave the cluster for good. The leader only notes the request, with the number of the node's present start.
+    /// It answers later, when a change of the configuration has removed the node, or has found that it must stay. A node that is no
+    /// member gets its answer at once; a node that does not lead refuses.
     pub(crate) fn leave(&mut self, request: RequestId, node: NodeId) {
         if self.is_leader() && !self.configuration().1.contains(node) {
             let sentence = format!("{node} is not in the configuration");
             return self.decide_leaves(vec![request], true, &sentence);
         }
         let (since, boot) = (self.now, self.boots.get(&node).copied());
-        let Some(changes) = self.changes_for(request) else {
+        let Some(changes) = self.changes_or_refuse(request) else {
             return;
         };
-        let begins = changes.leaves.is_empty();
+        let is_first_leave = changes.leaves.is_empty();
         let leaving = changes.leaves.entry(node).or_insert_with(|| Leaving {
             since,
             boot,
@@ -128,14 +135,14 @@ impl Raft {
         });
         leaving.requests.push(request);
         changes.look_again();
-        if begins {
-            self.heartbeat(); // The answers show which nodes are still there.
+        if is_first_leave {
+            self.heartbeat(); // The change may count only on nodes that answer from now on.
         }
     }
 
     /// The leader's memory of changes, to note a request there. None if the request was refused, because this node does not
     /// lead, or because too many wait.
-    fn changes_for(&mut self, request: RequestId) -> Option<&mut Reconfiguring> {
+    fn changes_or_refuse(&mut self, request: RequestId) -> Option<&mut Reconfiguring> {
         let waiting = self
             .leading_mut()
             .map(|it| it.reconfiguring.waiting_requests());
@@ -186,16 +193,19 @@ impl Raft {
         }
     }
 
-    /// A node announces that it is about to end, and that it will come back (rule: a stop removes nobody).
+    /// A node tells the leader that it is about to shut down, and will come back (rule: a stop removes nobody). The leader notes
+    /// that, and answers later, when it has taken the node's vote away or has found that this is not needed. `boot` is the number of
+    /// the node's start that ends, and `grace` how long it can wait for the answer.
     pub(crate) fn stop(&mut self, request: RequestId, node: NodeId, boot: Boot, grace: Duration) {
         let now = self.now;
+        // The request is out of date if the node has restarted since, or is no member.
         let is_void =
             has_begun_again(&self.boots, node, boot) || !self.configuration().1.contains(node);
         if is_void && self.is_leader() {
             let sentence = format!("nothing waits for start {boot} of {node}");
             return self.decide_stops(vec![request], &sentence);
         }
-        let Some(changes) = self.changes_for(request) else {
+        let Some(changes) = self.changes_or_refuse(request) else {
             return;
         };
         let fresh = Stop {
@@ -206,7 +216,7 @@ impl Raft {
         };
         let stop = changes.stops.entry(node).or_insert_with(|| fresh.clone());
         if stop.boot < boot {
-            *stop = fresh;
+            *stop = fresh; // What was noted is about an earlier start.
         } else if stop.requests.is_empty() {
             // The node was answered, and asks again because the answer was lost. Others may have begun to stop since.
             stop.since = now;
@@ -226,8 +236,8 @@ impl Raft {
         }
     }
 
-    /// Forgets the stops and leaves of nodes that have started again, stops whose time is over, and leaves that were not
-    /// possible in time (rule: late news of a stop).
+    /// Drops the waiting requests to shut down (`stops`) or to leave the cluster (`leaves`) that are out of date, and answers them:
+    /// the node has restarted since it asked, or the time for the request is over (rule: late news of a stop).
     fn forget_void_requests(&mut self) {
         let (now, boots) = (self.now, &self.boots);
         let Role::Leader(leading) = &mut self.role else {
@@ -257,7 +267,8 @@ impl Raft {
         }
     }
 
-    /// Tells the stopping nodes for which `is_settled` holds that they may end.
+    /// Answers nodes that have asked to shut down and wait for permission: those for which `is_settled` holds may end now. The
+    /// answer says whether the node is still a voter. The leader keeps remembering that these nodes stop.
     fn answer_stops(&mut self, is_settled: impl Fn(NodeId) -> bool) {
         let configuration = self.configuration().1;
         let Some(leading) = self.leading_mut() else {
@@ -354,9 +365,16 @@ impl Raft {
         settled && leading.transfer.is_none() && self.log.dissolved_at.is_none()
     }
 
-    /// Appends the next change of the configuration, if one is due.
+    /// The leader appends the next configuration, if one is due and the last one is committed. It makes one change at a time, the
+    /// first of these that applies:
+    ///
+    /// 1. the end of a joint configuration, C_new (§6);
+    /// 2. a corrected date, or the announcement that all programs read a newer format;
+    /// 3. a newer version of the state machine;
+    /// 4. a change of the membership.
     pub(crate) fn reconfigure(&mut self) {
         let now = self.now;
+        // Clear the timer for gathering requests to shut down when it has run out.
         if let Some(changes) = self.changes() {
             changes.gathers_until.take_if(|until| now >= *until);
         }
@@ -367,11 +385,12 @@ impl Raft {
         if configuration.is_joint() && mutant!(JointNotEnded) {
             return;
         }
-        let dated = self.redated(&configuration);
+        let dated = self.with_corrected_date(&configuration);
         if dated.is_some() {
             self.note_calendar();
         }
         if configuration.is_joint() {
+            // A corrected date need not wait for an entry of its own.
             let configuration = dated.as_ref().unwrap_or(&configuration);
             self.append_configuration(configuration.leave_joint());
             return;
@@ -380,11 +399,12 @@ impl Raft {
             self.append_configuration(next);
             return;
         }
-        let looks = self.changes().map(|it| std::mem::take(&mut it.look_now));
-        if looks != Some(true) {
+        // The rest is costly, and is looked at only after something has changed, or once per heartbeat.
+        let needs_plan = self.changes().map(|it| std::mem::take(&mut it.needs_plan));
+        if needs_plan != Some(true) {
             return;
         }
-        if let Some(next) = self.activation(&configuration) {
+        if let Some(next) = self.with_newer_version(&configuration) {
             self.append_configuration(next);
             return;
         }
@@ -392,7 +412,7 @@ impl Raft {
             if plan.automatic
                 && let Some(changes) = self.changes()
             {
-                changes.automatic.push_back(now);
+                changes.automatic.push_back(now); // Counts for the limit per hour.
             }
             self.carry_out(&configuration, plan);
         }
@@ -400,7 +420,7 @@ impl Raft {
 
     /// The same configuration with a newer version of the state machine, if one can come into force now (rule: version in
     /// force). A cluster that takes no entries yet waits for its second member, whose program may be older.
-    fn activation(&self, configuration: &Configuration) -> Option<Configuration> {
+    fn with_newer_version(&self, configuration: &Configuration) -> Option<Configuration> {
         let version = self.newer_version(configuration)?;
         let next = Configuration {
             newer_version: version,
@@ -410,28 +430,28 @@ impl Raft {
         (configuration.grown && self.everyone_reads(next.format())).then_some(next)
     }
 
-    /// Asks the reconciler for the next change. Returns `None` if there is none, or if it must wait for nodes that leave
-    /// or stop. Also forgets requests that are void.
+    /// Collects what the leader knows of all nodes in a [`View`], and asks [`reconcile`] for the next change of the membership.
+    /// `None` if there is none, or if the leader still waits for more nodes that leave or shut down, to make one change for all.
     fn next_plan(&mut self, configuration: &Configuration) -> Option<Plan> {
         let (now, options, leader) = (self.now, self.options.clone(), self.id);
         let joinable = self.members.iter().filter(|hint| hint.joinable);
         let joinable: BTreeSet<NodeId> = joinable.map(|hint| hint.node).collect();
         self.forget_void_requests();
-        let kept_up = self.kept_up_index();
+        let caught_up_index = self.kept_up_index();
         let leading = self.leading_mut()?;
         let nodes = leading.progress.iter();
-        let nodes = nodes.map(|(node, peer)| (*node, node_view(peer, now, kept_up)));
+        let nodes = nodes.map(|(node, peer)| (*node, node_view(peer, now, caught_up_index)));
         let nodes: BTreeMap<NodeId, NodeView> = nodes.collect();
         let changes = &mut leading.reconfiguring;
+        // Automatic changes are limited per hour, so only those of the last hour count.
         let is_old = |at: &mut Time| now.since(*at) >= BUDGET_PERIOD;
         while changes.automatic.pop_front_if(is_old).is_some() {}
-        let waiting = changes.leaves.values().filter(|leaving| !leaving.kept);
-        let first_leave = waiting.map(|leaving| leaving.since).min();
-        // A node that was last heard before somebody began to leave may be dead. No plan may count on it.
-        let contact = first_leave.map_or(Duration::MAX, |since| now.since(since));
+        let undecided = changes.leaves.values().filter(|leaving| !leaving.kept);
+        let first_leave = undecided.map(|leaving| leaving.since).min();
+        let since_first_leave = first_leave.map_or(Duration::MAX, |since| now.since(since));
         // Rule: graceful leave. No other change is made while leaves are gathered.
-        if contact < options.leave_gathering_time && !mutant!(LeavesNotGathered) {
-            changes.look_now = true;
+        if since_first_leave < options.leave_gathering_time && !mutant!(LeavesNotGathered) {
+            changes.needs_plan = true;
             return None;
         }
         let view = View {
@@ -441,63 +461,72 @@ impl Raft {
             joinable: &joinable,
             leaving: &changes.leaves.keys().copied().collect(),
             stopping: &changes.stops.keys().copied().collect(),
-            contact,
+            // A node that was last heard before somebody began to leave may be dead. No plan may count on it.
+            contact: since_first_leave,
             options: &options,
             automation: changes.automatic.len() < options.automatic_changes_per_hour as usize
                 || mutant!(ChangesWithoutBudget),
         };
-        match self.settle_stops(&view) {
-            true => reconcile(&view),
-            false => None,
+        if self.gathers_stops(&view) || self.hands_over_before_stop() || self.holds_stops(&view) {
+            return None;
         }
+        reconcile(&view)
     }
 
-    /// Answers the nodes that stop, if nothing has to change before they end. Returns whether a change may be made now. It
-    /// may not while more stops are expected that should be part of it, before the answers show which nodes are still
-    /// there, and before a leader that stops has tried to hand over (rule: stops that shrink the voters).
-    fn settle_stops(&mut self, view: &View<'_>) -> bool {
-        let (now, leader, options) = (self.now, self.id, view.options);
+    /// Whether the leader must wait before it decides about nodes that have asked to shut down (rule: stops that shrink the
+    /// voters). It waits a moment for further requests, so that one change covers all of them, and until each of the future
+    /// voters has been heard since the first request: a node that was last heard before may have stopped, too.
+    fn gathers_stops(&mut self, view: &View<'_>) -> bool {
+        let (now, options) = (self.now, view.options);
         let Some(changes) = self.changes() else {
-            return false;
+            return true;
         };
-        let unanswered = changes.stops.iter().filter(|(_, s)| !s.requests.is_empty());
-        let first_stop = unanswered.clone().map(|(_, stop)| stop.since).min();
-        let unanswered: BTreeSet<NodeId> = unanswered.map(|(node, _)| *node).collect();
-        let leader_stops = changes.stops.get(&leader).is_some_and(|s| !s.handed_over);
-        let by_stops = plan_stops(view);
-        let votes_change = by_stops.is_some();
-        let waits = |time| first_stop.filter(|since| now < *since + time);
-        // A node that was last heard before the first stop may have stopped, too. No plan may count on it.
-        let heard_since = first_stop.map_or(options.elect_timeout_min, |since| now.since(since));
-        let unsure = by_stops.iter().flat_map(|plan| &plan.voters).any(|voter| {
-            let silent = view.nodes.get(voter).map(|node| node.silent_for);
-            silent.is_some_and(|silent| silent >= heard_since) && !mutant!(StaleContactCounts)
+        let first_stop = changes.unanswered_stops().map(|(_, since)| since).min();
+        let plan = plan_stops(view);
+        let max_silence = first_stop.map_or(options.elect_timeout_min, |since| now.since(since));
+        let a_voter_is_unheard = plan.iter().flat_map(|plan| &plan.voters).any(|voter| {
+            let silence = view.nodes.get(voter).map(|node| node.silent_for);
+            silence.is_some_and(|silence| silence >= max_silence) && !mutant!(StaleContactCounts)
         });
-        let gathering = waits(options.leave_gathering_time)
-            .filter(|_| (votes_change || leader_stops) && !mutant!(StopsNotGathered));
-        let begins = gathering.is_some() && changes.gathers_until.is_none();
-        changes.gathers_until = gathering.map(|since| since + options.leave_gathering_time);
-        if gathering.is_some() || unsure {
-            changes.look_now = true;
-            if begins {
-                self.heartbeat(); // The answers show which nodes are still there.
-            }
-            return false;
+        // Further requests matter only if the voters will change, or if the leader itself stops and must choose a successor.
+        let own_stop = changes.stops.get(&view.leader);
+        let is_useful = plan.is_some() || own_stop.is_some_and(|stop| !stop.handed_over);
+        let until = first_stop.map(|since| since + options.leave_gathering_time);
+        let until = until.filter(|until| now < *until && is_useful && !mutant!(StopsNotGathered));
+        let begins_now = until.is_some() && changes.gathers_until.is_none();
+        changes.gathers_until = until;
+        let waits = until.is_some() || a_voter_is_unheard;
+        changes.needs_plan |= waits;
+        if begins_now {
+            self.heartbeat(); // The answers show which nodes are still there.
         }
-        if self.hands_over_before_stop() {
-            return false;
-        }
-        let is_patient = waits(patience_of_stops(view, &unanswered)).is_some();
-        if !votes_change && !is_patient {
+        waits
+    }
+
+    /// Lets the nodes that stop end now, unless the voters must change first, or another node may still come up in time
+    /// ([`patience_of_stops`]). Returns whether a change of the voters must wait for such a node.
+    fn holds_stops(&mut self, view: &View<'_>) -> bool {
+        let changes = self.leading().map(|leading| &leading.reconfiguring);
+        let stops = || {
+            changes
+                .into_iter()
+                .flat_map(Reconfiguring::unanswered_stops)
+        };
+        let patience = patience_of_stops(view, &stops().map(|(node, _)| node).collect());
+        let first_stop = stops().map(|(_, since)| since).min();
+        let awaits_another = first_stop.is_some_and(|since| self.now < since + patience);
+        let voters_change = plan_stops(view).is_some();
+        if !voters_change && !awaits_another {
             self.answer_stops(|_| true);
         }
-        !(votes_change && is_patient)
+        voters_change && awaits_another
     }
 
     /// Makes the plan the next configuration of the log. If voters change, this is a joint configuration
     /// (§6). If the plan changes nothing, only answers the nodes that asked to leave. If it names more nodes than a
     /// configuration may have, nothing is changed.
     fn carry_out(&mut self, current: &Configuration, plan: Plan) {
+        // Some nodes that asked to leave may have to stay, so that enough voters remain.
         if let Some(changes) = self.changes() {
             for (node, leaving) in &mut changes.leaves {
                 leaving.kept |= plan.kept.contains(node);
@@ -526,6 +555,7 @@ impl Raft {
                 true => plan.removed,
                 false => &current.removed | &plan.removed,
             },
+            // A new cluster takes entries of clients once it has had a second node.
             grown: current.grown || nodes > 1,
             reason,
             agreement: match mutant!(AgreementForgotten) {
@@ -563,7 +593,8 @@ impl Raft {
         index
     }
 
-    /// To be called when entries were committed: answers requests if the latest configuration is among them.
+    /// The leader calls this whenever the commit index has grown. If the latest configuration is committed and not joint, the change
+    /// is complete: nodes that asked to leave or to shut down get their answers, and the leader steps down if it is no voter any more.
     pub(crate) fn on_configuration_committed(&mut self) {
         let (index, configuration) = self.configuration();
         if index > self.commit_index || configuration.is_joint() || index == 0 {
@@ -571,6 +602,7 @@ impl Raft {
         }
         self.answer_leaves();
         self.answer_stops(|node| !configuration.is_voter(node));
+        // Removed nodes still get the log for a while, so that they hear of their removal.
         let until = self.now + self.options.elect_timeout_max;
         if let Some(leading) = self.leading_mut() {
             let departing = &mut leading.reconfiguring.departing;
@@ -582,8 +614,8 @@ impl Raft {
             leading.reconfiguring.look_again();
         }
         // Rule: one change at a time. A leader that is no voter any more steps down.
-        let outside = !configuration.is_voter(self.id) && !mutant!(OutsiderLeads);
-        if outside && self.is_leader() {
+        let is_no_voter = !configuration.is_voter(self.id) && !mutant!(OutsiderLeads);
+        if is_no_voter && self.is_leader() {
             self.step_down("it is no voter of the new configuration");
         }
     }
@@ -604,8 +636,8 @@ impl Raft {
         });
     }
 
-    /// Answers the requests to leave that are decided: the node is no longer in the configuration, or it must
-    /// stay a voter.
+    /// Answers the requests to leave the cluster that are decided: the node is no longer in the configuration, or it must stay a
+    /// voter (`kept`), because too few would remain. `expelled` nodes were taken out by an operator, and do not join again by themselves.
     fn answer_leaves(&mut self) {
         let configuration = self.configuration().1;
         let Some(leading) = self.leading_mut() else {

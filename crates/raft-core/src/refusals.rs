@@ -50,7 +50,7 @@ impl Refusals {
     }
 
     /// Those of `voters` who refuse this node, if they are most of them.
-    fn most_of(&self, voters: &BTreeSet<NodeId>) -> Option<Vec<NodeId>> {
+    fn majority_among(&self, voters: &BTreeSet<NodeId>) -> Option<Vec<NodeId>> {
         let counts = |node: &NodeId| voters.contains(node) || mutant!(AnybodyRefuses);
         let refusing: Vec<NodeId> = self.by.keys().copied().filter(counts).collect();
         (refusing.len() * 2 > voters.len()).then_some(refusing)
@@ -66,8 +66,8 @@ impl Raft {
 
     /// The voters, as those who refuse this node name them. The driver asks them, too, because they can confirm it.
     pub fn named_by_refusals(&self) -> impl Iterator<Item = NodeId> {
-        let verdicts = self.refusals.by.values();
-        let named = verdicts.filter_map(|(_, verdict)| verdict.voters.as_ref());
+        let refusals = self.refusals.by.values();
+        let named = refusals.filter_map(|(_, refusal)| refusal.voters.as_ref());
         named.flatten().copied()
     }
 
@@ -85,58 +85,67 @@ impl Raft {
         }
     }
 
-    /// Another node says that this one may not go on under its id. This node gives up its id when most of the other voters
-    /// of its last committed configuration say so.
-    ///
-    /// Some of these voters may have been replaced while this node was away. So when it has heard no leader for
-    /// [`crate::Options::dead_server_timeout`], it believes each member that refuses it who votes now, and it is enough if
-    /// most of those refuse it, and at least two. Nobody else counts: a stranger can have any number of ids. While this node
-    /// hears a leader, it has not left the cluster, whoever says so.
-    ///
-    /// The word of the leader is enough if it cannot prove that this node has lost something, because one of the two did not
-    /// keep receipts until now (rule: receipts).
-    pub(crate) fn on_refused(&mut self, by: NodeId, mut verdict: IdRefusal) {
+    /// The node `by` says that this node may not go on under its id: it was removed for good, or its disk has lost data. One node
+    /// may be wrong, so the refusals are collected. When enough nodes agree, this node is told to give up its id (rule: word of one
+    /// peer).
+    pub(crate) fn on_refused(&mut self, by: NodeId, mut refusal: IdRefusal) {
         let (now, leader) = (self.now, self.leader());
-        let is_led = leader.is_some();
-        let settled = self.settled_configuration();
-        let mut others = settled.voters.clone();
-        others.remove(&self.id);
-        // After a restart, this node does not know yet that its latest configuration is committed.
-        let (_, latest) = self.configuration();
-        let is_member = |node| settled.contains(node) || latest.contains(node);
-        let is_older = verdict.voters.is_none() && !mutant!(OlderNotBelieved);
-        if let Some(voters) = &mut verdict.voters {
+        // An older program names no voters.
+        let is_older_program = refusal.voters.is_none() && !mutant!(OlderNotBelieved);
+        if let Some(voters) = &mut refusal.voters {
             voters.remove(&self.id);
         }
-        let refusals = &mut self.refusals;
-        refusals.forget_old(now);
-        if refusals.by.is_empty() || is_led {
-            refusals.alone_since = now;
+        self.refusals.forget_old(now);
+        if self.refusals.is_empty() || leader.is_some() {
+            self.refusals.alone_since = now;
         }
-        refusals.by.insert(by, (now, verdict));
-        let refusals = &self.refusals;
-        let one_is_enough = (is_older || self.options.trusts_one) && leader == Some(by);
-        let is_alone = now.since(refusals.alone_since) >= self.options.dead_server_timeout;
-        let by = if one_is_enough || mutant!(OneRefusalIsEnough) {
+        self.refusals.by.insert(by, (now, refusal));
+        // Usually a leader can prove to this node that its disk has lost data (rule: receipts). If one of the two has not kept
+        // such proofs until now, the leader's word is enough.
+        let leader_is_believed =
+            leader == Some(by) && (is_older_program || self.options.trusts_one);
+        let convincing = if leader_is_believed || mutant!(OneRefusalIsEnough) {
             Some(vec![by])
-        } else if is_led {
-            None
+        } else if leader.is_some() {
+            None // While this node hears a leader, it has not left the cluster, whoever says so.
         } else {
-            let believed = refusals.by.iter();
-            let believed = believed.filter(|(node, _)| is_alone && is_member(**node));
-            let mut named = believed.filter_map(|(_, (_, verdict))| verdict.voters.as_ref());
-            // A member that went wrong could name itself alone.
-            let confirmed = |voters| refusals.most_of(voters).filter(|by| by.len() > 1);
-            refusals
-                .most_of(&others)
-                .or_else(|| named.find_map(confirmed))
+            self.refusing_majority()
         };
-        if let Some(by) = by {
-            let said = by.iter().filter_map(|node| refusals.by.get(node));
-            let said: Vec<bool> = said.map(|(_, verdict)| verdict.stay_out).collect();
-            let stay_out = most(&said, |stay_out| *stay_out);
+        if let Some(by) = convincing {
+            // Whether most of them say that an operator has taken this node out. Then it does not join again with a new id.
+            let says_stay_out = |node: &NodeId| {
+                self.refusals
+                    .by
+                    .get(node)
+                    .is_some_and(|(_, it)| it.stay_out)
+            };
+            let stay_out = most(&by, says_stay_out);
             self.effect(Effect::Disowned { by, stay_out });
         }
+    }
+
+    /// The voters that refuse this node's id, if they are most of the other voters of its last committed configuration.
+    ///
+    /// Some of these may have been replaced while this node was away. Each refusal names the present voters. So when this node
+    /// has heard no leader for [`crate::Options::dead_server_timeout`], it is enough if most of the voters that a member names
+    /// refuse it. What others name does not count: a stranger can have any number of ids.
+    fn refusing_majority(&self) -> Option<Vec<NodeId>> {
+        let refusals = &self.refusals;
+        let committed = self.settled_configuration();
+        let mut other_voters = committed.voters.clone();
+        other_voters.remove(&self.id);
+        let majority = refusals.majority_among(&other_voters);
+        let alone_for = self.now.since(refusals.alone_since);
+        if majority.is_some() || alone_for < self.options.dead_server_timeout {
+            return majority;
+        }
+        // After a restart, this node does not know yet that its latest configuration is committed.
+        let (_, latest) = self.configuration();
+        let is_member = |node| committed.contains(node) || latest.contains(node);
+        let of_members = refusals.by.iter().filter(|(node, _)| is_member(**node));
+        let mut named = of_members.filter_map(|(_, (_, refusal))| refusal.voters.as_ref());
+        // At least two, because a member that went wrong could name itself alone.
+        named.find_map(|voters| refusals.majority_among(voters).filter(|by| by.len() > 1))
     }
 
     /// The last configuration that is committed for certain. If it is joint, its `voters` are those who will vote: the

@@ -68,13 +68,14 @@ pub struct Answer {
 }
 
 impl Raft {
-    /// Answers a node whose log is damaged. `entries` were read from this node's disk after
-    /// `question.previous`. Those that are still in the log are sent.
+    /// Answers a peer whose log is damaged in its middle, and that asks for the entries after `question.previous` (rule: damaged
+    /// log). The *anchor* is an entry after the damage whose index and term the peer knows. If this log has it too, the entries
+    /// before it are the same in both logs (Log Matching, §5.3). `entries` were read from this node's disk for the answer.
     pub fn answer(&self, question: &Question, entries: Vec<Entry>) -> Answer {
         let Question { previous, anchor } = *question;
         let holds_previous = self.log.matches(previous);
         // The log may have changed since the entries were read.
-        let present = (previous.index.saturating_add(1)..=anchor.index)
+        let still_in_log = (previous.index.saturating_add(1)..=anchor.index)
             .zip(entries)
             .take_while(|(index, entry)| {
                 entry.index == *index && self.log.matches(entry.position())
@@ -84,7 +85,7 @@ impl Raft {
             holds_previous,
             hint: self.log.last_possible_match(previous),
             entries: match holds_previous {
-                true => present.map(|(_, entry)| entry).collect(),
+                true => still_in_log.map(|(_, entry)| entry).collect(),
                 false => Vec::new(),
             },
             commit_index: self.commit_index(),
@@ -152,8 +153,12 @@ impl Repair {
         }
     }
 
-    /// Takes a peer's answer to [`Repair::question`], and says what to do next. Its entries are used only if
-    /// its log has the anchor, or if it knows them as committed.
+    /// This node's log is damaged in its middle, and it has asked a peer for the missing entries ([`Repair::question`]). Takes the
+    /// answer, and says what to do next.
+    ///
+    /// The *anchor* is an entry at or after the damage whose index and term are known. If the peer has it, its entries are
+    /// the missing ones (Log Matching, §5.3), and are collected until the gap is filled. Otherwise only its committed entries are
+    /// collected, until one of them proves that the missing entries were never committed, and may be replaced.
     pub fn take(&mut self, answer: Answer) -> Step {
         let previous = self.question().previous;
         if previous.index < answer.base.index {
@@ -166,7 +171,7 @@ impl Repair {
         if holds_anchor && previous.index == self.lost.last {
             return self.mend();
         }
-        let mut grown = false;
+        let collected_before = self.entries.len();
         let mut last = previous;
         for entry in answer.entries {
             if entry.index != last.index + 1 || entry.term < last.term {
@@ -184,16 +189,15 @@ impl Repair {
                 );
             }
             self.entries.push(entry);
-            grown = true;
             if holds_anchor && last.index == self.lost.last {
-                return self.mend();
+                return self.mend(); // That was the last missing entry.
             }
             if !holds_anchor && self.contradicts(last) {
                 let (intact, entries) = (self.intact, std::mem::take(&mut self.entries));
                 return Step::Truncate { intact, entries };
             }
         }
-        match grown {
+        match self.entries.len() > collected_before {
             true => Step::Ask,
             false if holds_anchor => Step::Useless("it cannot read what is missing"),
             false => Step::Useless(
@@ -231,8 +235,9 @@ impl Repair {
         Step::Useless("it has what is missing in a snapshot only")
     }
 
-    /// The peer does not have the entry `previous`. The next question is about an earlier entry, the last one
-    /// that both logs may have.
+    /// This node repairs its damaged log, and has asked a peer for the entries after `previous`, which the peer does not have. As
+    /// in §5.3, the next question begins at an earlier entry: the last intact one of this log that the peer may have, too. `hint` is
+    /// the last entry of the peer's log that can match.
     fn look_further_back(&mut self, previous: Position, hint: Position) -> Step {
         if !self.entries.is_empty() {
             return Step::Useless("its log has changed meanwhile");

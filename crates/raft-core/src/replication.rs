@@ -24,8 +24,8 @@ impl Raft {
     /// are first read from the disk; for those that are no longer in the log, a snapshot is offered. Each answer of the
     /// peer calls this function again (`appendEntriesUntilSuccess` in the Go original).
     pub(crate) fn append_entries_until_caught_up(&mut self, peer: NodeId) {
-        let (max_bytes, max_entries) =
-            (self.options.max_batch_bytes, self.options.max_batch_entries);
+        let max_bytes = self.options.max_batch_bytes;
+        let max_entries = self.options.max_batch_entries;
         loop {
             let last = self.log.last().index;
             let Role::Leader(leading) = &mut self.role else {
@@ -40,6 +40,7 @@ impl Raft {
                 return;
             }
             let from = progress.next_index;
+            // The entries up to the base were compacted.
             if from <= self.log.base().index {
                 return self.offer_snapshot(peer);
             }
@@ -105,8 +106,8 @@ impl Raft {
         self.send(peer, Message::AppendEntries(append));
     }
 
-    /// Older entries were read from the disk for a peer. They are sent only if they are still in this leader's
-    /// log.
+    /// The leader has asked its disk for entries from the index `from` on, which a peer needs and which are no longer in memory.
+    /// Here they are. They are sent if the peer still needs them, and if the log has not changed meanwhile.
     pub(crate) fn on_fetched(&mut self, peer: NodeId, from: Index, entries: Vec<Entry>) {
         let now = self.now;
         let progress = self.progress_of(peer);
@@ -118,14 +119,15 @@ impl Raft {
             // The peer has acknowledged these entries meanwhile: go on with the next ones.
             return self.append_entries_until_caught_up(peer);
         }
-        let is_ours = |(entry, index): (&Entry, Index)| {
+        let is_in_log = |(entry, index): (&Entry, Index)| {
             entry.index == index && self.log.matches(entry.position())
         };
-        if !entries.is_empty() && entries.iter().zip(from..).all(is_ours) {
+        if !entries.is_empty() && entries.iter().zip(from..).all(is_in_log) {
             self.send_entries(peer, from, entries);
             self.append_entries_until_caught_up(peer);
         } else if let Some(progress) = self.progress_of(peer) {
-            // The disk could not read them now. The answer to a later heartbeat tries again.
+            // The disk could not read them now. Pretend that a probe is under way: so nothing is sent until that times out,
+            // and then the leader tries again.
             progress.mode = Mode::asked(now);
         }
     }
@@ -148,8 +150,8 @@ impl Raft {
                 progress.asked(now);
                 self.send_append(peer, last_sent, Vec::new());
             }
-            // An offer of a snapshot is small, so it is simply repeated. The same if the last entry that was
-            // sent is in the log no more.
+            // The peer needs a snapshot, or the last entry that was sent is compacted by now. Begin again with a probe: then
+            // the offer of the snapshot, which is small, is repeated.
             _ => progress.probe(now),
         }
     }
@@ -165,8 +167,8 @@ impl Raft {
         }
     }
 
-    /// Takes a follower's answer to an AppendEntries: notes what it has stored, or looks for the place where
-    /// the two logs differ. Then sends the next entries.
+    /// The leader takes a follower's answer to an AppendEntries (§5.3). An acknowledgement may commit entries; after a conflict
+    /// the leader looks further back for the entry where the two logs agree. Then it sends the next entries.
     pub(crate) fn on_append_entries_reply(&mut self, from: NodeId, reply: &AppendEntriesReply) {
         let (now, last) = (self.now, self.log.last().index);
         let Some(progress) = self.progress_of(from) else {
@@ -191,6 +193,7 @@ impl Raft {
             }
         }
         self.append_entries_until_caught_up(from);
+        // A transfer of leadership may have waited for this follower to catch up.
         self.run_transfer();
     }
 
@@ -222,6 +225,7 @@ impl Raft {
             return;
         }
         progress.probe(now);
+        // Go on after the last entry that may match, but before the refused one, and never before what is acknowledged.
         progress.next_index = (common.index + 1)
             .min(refused)
             .max(progress.match_index + 1);
@@ -229,8 +233,8 @@ impl Raft {
         self.event(Event::RetryAppendEntries { peer, next_index });
     }
 
-    /// Takes the answer to a heartbeat: notes how the peer is, asks again if it has not acknowledged entries
-    /// for long, and counts the answer for waiting reads.
+    /// The leader takes a follower's answer to a heartbeat. It notes the follower's health, clock and readable format, asks again if
+    /// entries have not been acknowledged for long, and counts the answer for the reads that wait for a round of heartbeats (§6.4).
     pub(crate) fn on_heartbeat_reply(&mut self, from: NodeId, reply: &HeartbeatReply) {
         let now = self.now;
         let Role::Leader(leading) = &mut self.role else {
@@ -243,6 +247,7 @@ impl Raft {
         progress.health = reply.health;
         progress.format = reply.format;
         progress.clock_at_zero_ms = at_zero_ms(reply.health.clock_ms, now);
+        // A round that this leader has not begun yet cannot be confirmed.
         if reply.round <= leading.reads.rounds() {
             progress.round = progress.round.max(reply.round);
         }
@@ -256,8 +261,9 @@ impl Raft {
 
     // ---- follower ----
 
-    /// Answers a heartbeat of the leader. The heartbeat resets the election timer, and says which entries are committed
-    /// and who may succeed the leader.
+    /// A follower takes a heartbeat of the leader: restarts its election timer, and notes the commit index, the order in which the
+    /// voters should succeed the leader, and recent transfers of leadership. It answers with its own health. A second leader in the
+    /// same term is ignored.
     pub(crate) fn on_heartbeat(&mut self, from: NodeId, heartbeat: &Heartbeat) {
         if self.is_rival(from) {
             return;
@@ -273,6 +279,7 @@ impl Raft {
             format: self.options.format,
         };
         self.send(from, Message::HeartbeatReply(reply));
+        // Reads may have waited until a leader is known.
         self.ask_for_reads();
     }
 
@@ -300,8 +307,9 @@ impl Raft {
         rival
     }
 
-    /// The five rules of figure 2, "AppendEntries RPC, receiver implementation". Rule 1, the term,
-    /// was checked before.
+    /// A follower takes entries of the leader, by the five rules of figure 2 ("AppendEntries RPC, receiver implementation"). Rule 1,
+    /// the term, was checked before. What no correct leader sends is reported as nonsense, and dropped. The acknowledgement
+    /// is sent when the entries are durable.
     pub(crate) fn on_append_entries(&mut self, from: NodeId, append: AppendEntries) {
         if self.is_rival(from) {
             return;
@@ -311,22 +319,18 @@ impl Raft {
         if !mutant!(RefusedAppendIsNoWord) || self.log.matches(append.previous) {
             self.hear_leader(from, None);
         }
-        let AppendEntries {
-            previous,
-            entries,
-            commit_index,
-            ..
-        } = append;
-        if !is_well_formed(previous, &entries, self.term()) {
+        if !is_well_formed(append.previous, &append.entries, self.term()) {
             return self.nonsense(from, "an AppendEntries with gaps or impossible terms");
         }
         let contradiction = "an AppendEntries that contradicts what is settled";
-        let Some((previous, entries)) = self.behind_base(previous, entries) else {
+        let Some((previous, entries)) = self.without_compacted(append.previous, append.entries)
+        else {
             return self.nonsense(from, contradiction);
         };
         // Rule 2: refuse if the entry before the first one is not here with that term.
-        let joins = mutant!(LogMatchingByIndex) && previous.index <= self.log.last().index;
-        if !self.log.matches(previous) && !joins {
+        let logs_match = self.log.matches(previous)
+            || (mutant!(LogMatchingByIndex) && previous.index <= self.log.last().index);
+        if !logs_match {
             let outcome = AppendOutcome::Conflict {
                 refused: previous.index,
                 hint: self.log.last_possible_match(previous),
@@ -338,18 +342,14 @@ impl Raft {
         }
         let last_sent = previous.index + entries.len() as Index;
         for entry in entries {
-            let known = self.log.matches(entry.position()) && !mutant!(TruncateWithoutConflict);
-            let kept = mutant!(ConflictKept) && entry.index <= self.log.last().index;
-            if known || kept {
+            let is_here = self.log.matches(entry.position()) && !mutant!(TruncateWithoutConflict);
+            let index_is_taken = entry.index <= self.log.last().index;
+            if is_here || (index_is_taken && mutant!(ConflictKept)) {
                 continue; // The message was repeated or overtaken.
             }
             // Rule 3: an entry of another term at the same index is dropped, with all that follow it.
-            if entry.index <= self.log.last().index {
-                // The founding entry is never replaced (rule: bound to a cluster).
-                let founded = self.cluster_id().is_some() && !mutant!(FoundingReplaced);
-                let settled = self.commit_index.max(self.following.verified_index);
-                let settled = settled.max(Index::from(founded));
-                if entry.index <= settled && !mutant!(TruncateWithoutConflict) {
+            if index_is_taken {
+                if entry.index <= self.last_settled_index() && !mutant!(TruncateWithoutConflict) {
                     return self.nonsense(from, contradiction);
                 }
                 let (from, to) = (entry.index, self.log.last().index);
@@ -362,14 +362,22 @@ impl Raft {
         self.following.verified_index = self.following.verified_index.max(last_sent);
         self.following.owes_acknowledgement = true;
         // Rule 5: commit what the leader has committed, as far as this log is known to match the leader's.
-        self.follow_commit_index(commit_index);
+        self.follow_commit_index(append.commit_index);
         self.acknowledge_durable();
         self.ask_for_reads();
     }
 
+    /// No correct leader replaces the entries up to here. They are committed, or known to match the present leader's log, or
+    /// the founding entry at index 1 (rule: bound to a cluster).
+    fn last_settled_index(&self) -> Index {
+        let is_founded = self.cluster_id().is_some() && !mutant!(FoundingReplaced);
+        let settled = self.commit_index.max(self.following.verified_index);
+        settled.max(Index::from(is_founded))
+    }
+
     /// Leaves out of an AppendEntries what a snapshot of this node covers: those entries are committed, so the
     /// leader's log has the same (§5.4.3). None if the message says otherwise.
-    fn behind_base(
+    fn without_compacted(
         &self,
         previous: Position,
         mut entries: Vec<Entry>,
@@ -385,8 +393,9 @@ impl Raft {
         (!last_covered.is_some_and(contradicts)).then_some((base, entries))
     }
 
-    /// Tells the leader how far this log is durable and matches the leader's: whenever that grows, and once for
-    /// every AppendEntries that brought nothing new.
+    /// A follower tells the leader up to which index its log is on the disk and is known to match the leader's (`verified_index`).
+    /// It does so whenever that index grows. An AppendEntries that brought nothing new is owed one answer, too, as soon as all that
+    /// it covers is durable.
     pub(crate) fn acknowledge_durable(&mut self) {
         let following = &mut self.following;
         let Some(leader) = following.leader() else {
@@ -399,13 +408,13 @@ impl Raft {
         } else {
             following.verified_index.min(self.disk.durable_index)
         };
-        let complete = index >= following.verified_index;
-        let grown = index > following.acknowledged;
-        if leader == self.id || !(grown || (complete && following.owes_acknowledgement)) {
+        let all_is_durable = index >= following.verified_index;
+        let has_grown = index > following.acknowledged;
+        if leader == self.id || !(has_grown || (all_is_durable && following.owes_acknowledgement)) {
             return;
         }
         following.acknowledged = following.acknowledged.max(index);
-        following.owes_acknowledgement = !complete;
+        following.owes_acknowledgement = !all_is_durable;
         self.answer_append(leader, AppendOutcome::Durable { index });
     }
 

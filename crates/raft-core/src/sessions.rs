@@ -148,8 +148,8 @@ pub enum SessionRefusal {
 pub enum Admission {
     /// Hand these bytes to the state machine, then [`SessionTable::record`] what it said.
     Execute(Bytes),
-    /// It was executed at an earlier index, or skipped, with this outcome.
-    Duplicate(Outcome),
+    /// It is not executed, and its outcome is known: that of its first attempt, or that an operator has skipped it.
+    Known(Outcome),
     /// It is not executed.
     Refused(SessionRefusal),
     /// Nothing for the state machine.
@@ -258,7 +258,7 @@ impl CommandHash {
     }
 
     /// As in a snapshot. 0: there is none.
-    fn told(self) -> u64 {
+    fn in_snapshot(self) -> u64 {
         let hash = self.hash.filter(|_| self.in_snapshots);
         hash.map_or(0, NonZeroU64::get)
     }
@@ -266,7 +266,7 @@ impl CommandHash {
 
 impl PartialEq for CommandHash {
     fn eq(&self, other: &CommandHash) -> bool {
-        self.told() == other.told()
+        self.in_snapshot() == other.in_snapshot()
     }
 }
 
@@ -274,7 +274,7 @@ impl Eq for CommandHash {}
 
 impl std::hash::Hash for CommandHash {
     fn hash<H: std::hash::Hasher>(&self, state: &mut H) {
-        self.told().hash(state);
+        self.in_snapshot().hash(state);
     }
 }
 
@@ -402,8 +402,9 @@ impl SessionTable {
         Some(pushed_out.all(is_applied) || mutant!(OpenNumbersPushedOut))
     }
 
-    /// Decides what to do with the next entry. To be called once for every index, in order, and never while
-    /// [`SessionTable::must_wait`] is true for the entry.
+    /// Decides what to do with the next committed entry, and updates the sessions (§6.3): a command is run unless it is a retry;
+    /// other entries open a session, keep it alive or end it, and have nothing for the state machine. To be called once for every
+    /// index, in order, and never while [`SessionTable::must_wait`] is true for the entry.
     pub fn admit(&mut self, entry: &Entry) -> Admission {
         assert_eq!(
             entry.index,
@@ -418,14 +419,13 @@ impl SessionTable {
             }
             Payload::RegisterSession => {
                 self.register(entry);
-                Admission::Nothing(AppliedKind::Registered {
-                    session: entry.index,
-                })
+                let session = entry.index;
+                Admission::Nothing(AppliedKind::Registered { session })
             }
             Payload::KeepAlive {
                 session,
                 acked_below,
-            } => Admission::Nothing(match self.touch(*session, *acked_below, entry) {
+            } => Admission::Nothing(match self.note_use(*session, *acked_below, entry) {
                 true => AppliedKind::KeptAlive,
                 false => AppliedKind::KeepAliveExpired,
             }),
@@ -443,6 +443,7 @@ impl SessionTable {
                 Admission::Nothing(AppliedKind::Other)
             }
             Payload::Configuration(configuration) => {
+                // From here on all programs can read hashes of commands, so snapshots of this table have them.
                 self.with_hashes |= configuration.read_by_all >= COMMAND_HASHES;
                 Admission::Nothing(AppliedKind::Other)
             }
@@ -463,33 +464,33 @@ impl SessionTable {
         }
     }
 
-    /// Decides about a command of a client: run it, answer a retry with the outcome of the first attempt, or
-    /// refuse it. `skipped`: an operator has ordered to skip this entry. Then its outcome is known without running it, so
-    /// it is answered in the same way as a retry.
+    /// Decides about a command of a client, so that it runs exactly once (§6.3). A command is identified by its session and its
+    /// sequence number. The first attempt is run, and a retry gets the outcome of the first attempt. `skipped`: an operator has
+    /// ordered not to run this entry, so its outcome is a fixed error.
     fn admit_command(&mut self, command: &Command, entry: &Entry, skipped: bool) -> Admission {
         let outcome = skipped.then(|| Outcome::skipped(entry.index));
-        let admission = match &outcome {
-            Some(outcome) => Admission::Duplicate(outcome.clone()),
+        // The decision, unless the session shows that this is not the first attempt.
+        let first_attempt = match &outcome {
+            Some(outcome) => Admission::Known(outcome.clone()),
             None => Admission::Execute(command.bytes.clone()),
         };
         if command.session == 0 {
-            return admission;
+            return first_attempt; // Without a session, no retry can be recognised.
         }
-        if !self.touch(command.session, command.acked_below, entry) {
-            if mutant!(ExpiredRuns) {
-                return admission;
-            }
-            return Admission::Refused(SessionRefusal::Expired);
-        }
+        self.note_use(command.session, command.acked_below, entry);
         let Some(session) = self.sessions.get_mut(&command.session) else {
-            return Admission::Refused(SessionRefusal::Expired);
+            return match mutant!(ExpiredRuns) {
+                true => first_attempt,
+                false => Admission::Refused(SessionRefusal::Expired),
+            };
         };
+        // The client has said that it got the answers to all commands below this number.
         if command.sequence < session.acked_below && !mutant!(StaleSequenceRuns) {
             return Admission::Refused(SessionRefusal::Stale);
         }
         let last = session.outcomes.last_key_value();
         if mutant!(LastSequenceOnly) && last.is_some_and(|(last, _)| command.sequence < *last) {
-            return Admission::Duplicate(Outcome::forgotten());
+            return Admission::Known(Outcome::forgotten());
         }
         let kept = Kept {
             outcome,
@@ -501,11 +502,12 @@ impl SessionTable {
         if let Some(known) = session.outcomes.get(&command.sequence)
             && !mutant!(RetryRuns)
         {
+            // The hashes show whether this is a retry, or another command under the same number.
             if known.command.differs(kept.command) {
                 return Admission::Refused(SessionRefusal::Taken);
             }
             let outcome = known.outcome.clone();
-            return Admission::Duplicate(outcome.unwrap_or_else(Outcome::forgotten));
+            return Admission::Known(outcome.unwrap_or_else(Outcome::forgotten));
         }
         self.outcome_bytes += kept.bytes();
         session.outcomes.insert(command.sequence, kept);
@@ -518,7 +520,7 @@ impl SessionTable {
                 }
             }
         }
-        admission
+        first_attempt
     }
 
     /// Records the outcome of the entry at `index`, which was to be executed. To be called once for each such
@@ -547,16 +549,17 @@ impl SessionTable {
         }
     }
 
-    /// Forgets outcomes of the idlest sessions until no more than `most` bytes are left. This changes only the
-    /// answers to retries, so replicas may do it at different moments.
-    fn forget_outcomes(&mut self, most: u64) {
+    /// Frees memory: forgets the outcomes that are kept for retries, those of the least recently used sessions first, until no more
+    /// than `max_bytes` are left. A retry then hears only that its command was applied. No command is run twice for it, so replicas
+    /// may do this at different moments.
+    fn forget_outcomes(&mut self, max_bytes: u64) {
         for (_, id) in &self.by_activity {
             let Some(session) = self.sessions.get_mut(id) else {
                 continue;
             };
             let outcomes = session.outcomes.values_mut();
             for outcome in outcomes.filter_map(|kept| kept.outcome.as_mut()) {
-                if self.outcome_bytes <= most {
+                if self.outcome_bytes <= max_bytes {
                     return;
                 }
                 if !outcome.data.is_empty() {
@@ -583,42 +586,41 @@ impl SessionTable {
         idlest.map(|(activity, id)| (*id, *activity)).collect()
     }
 
-    /// At most `most` sessions that a leader should end at the log time `now_ms` because there are more than
-    /// [`SESSIONS_EASY`], each with the index of its last use.
+    /// The sessions that a leader should propose to end because more than [`SESSIONS_EASY`] are open: at most `max_count`, each as
+    /// its id and the index of its last use. `now_ms` is the log time.
     ///
     /// First come sessions that were never used, except the [`SESSIONS_NEW`] newest. So a client that opens
     /// many and uses none loses its own. Then come sessions that were not used for [`SESSION_IN_USE_MS`], those
     /// with the fewest entries first. Of equals the newer one ends, so that older clients keep theirs.
-    pub fn surplus(&self, now_ms: u64, most: usize) -> Vec<(Index, Index)> {
-        let most = most.min(self.sessions.len().saturating_sub(SESSIONS_EASY));
-        if most == 0 {
+    pub fn surplus(&self, now_ms: u64, max_count: usize) -> Vec<(Index, Index)> {
+        let wanted = max_count.min(self.sessions.len().saturating_sub(SESSIONS_EASY));
+        if wanted == 0 {
             return Vec::new();
         }
-        let ended = |id: &Index, session: &Session| (*id, session.last_activity);
+        // The id of a session is the index of the entry that opened it. If that is its last activity, it was never used.
         let newest_first = self.sessions.iter().rev();
-        let unused = newest_first.filter(|(id, session)| session.last_activity == **id);
-        let unused = unused.skip(SESSIONS_NEW).take(most);
-        let mut surplus: Vec<_> = unused.map(|(id, session)| ended(id, session)).collect();
-        if surplus.len() < most {
+        let never_used = newest_first.filter(|(id, session)| session.last_activity == **id);
+        let never_used = never_used.skip(SESSIONS_NEW).take(wanted);
+        let mut surplus: Vec<_> = never_used.map(|(id, _)| (*id, *id)).collect();
+        if surplus.len() < wanted {
             let chosen: BTreeSet<Index> = surplus.iter().map(|(id, _)| *id).collect();
-            let idle = |session: &Session| {
-                session.last_active_ms.saturating_add(SESSION_IN_USE_MS) <= now_ms
-            };
-            let mut idle: Vec<_> = self
-                .sessions
-                .iter()
-                .filter(|(id, session)| idle(session) && !chosen.contains(id))
-                .map(|(id, session)| (session.entries(), Reverse(*id), session.last_activity))
-                .collect();
+            let mut idle = Vec::new();
+            for (id, session) in &self.sessions {
+                let is_idle = session.last_active_ms.saturating_add(SESSION_IN_USE_MS) <= now_ms;
+                if is_idle && !chosen.contains(id) {
+                    idle.push((session.entries(), Reverse(*id), session.last_activity));
+                }
+            }
             idle.sort_unstable();
-            let idle = idle.into_iter().take(most - surplus.len());
+            let idle = idle.into_iter().take(wanted - surplus.len());
             surplus.extend(idle.map(|(_, Reverse(id), activity)| (id, activity)));
         }
         surplus
     }
 
-    /// The table as bytes, for a snapshot (rule: one index per snapshot). Equal tables give equal bytes. All
-    /// admitted entries should be recorded: an outcome that is missing counts as forgotten.
+    /// The table as bytes, for a snapshot (rule: one index per snapshot): the layout's version, the applied index, the hash of all
+    /// outcomes so far, and then each session with the outcomes that it keeps for retries. Equal tables give equal bytes. The
+    /// outcome of a command that is still running is written as forgotten.
     pub fn encode(&self) -> Bytes {
         let mut out = BytesMut::new();
         out.put_u8(match self.with_hashes {
@@ -628,10 +630,10 @@ impl SessionTable {
         out.put_u64(self.applied_index);
         out.put_u64(self.chain.hash);
         out.put_u8(u8::from(self.chain.is_broken));
-        let none = mutant!(SnapshotWithoutSessions);
-        let kept = if none { 0 } else { self.sessions.len() };
-        out.put_u32(u32::try_from(kept).unwrap_or(u32::MAX));
-        for (id, session) in self.sessions.iter().take(kept) {
+        let leave_out = mutant!(SnapshotWithoutSessions);
+        let count = if leave_out { 0 } else { self.sessions.len() };
+        out.put_u32(u32::try_from(count).unwrap_or(u32::MAX));
+        for (id, session) in self.sessions.iter().take(count) {
             out.put_u64(*id);
             out.put_u64(session.last_activity);
             out.put_u64(session.last_active_ms);
@@ -647,14 +649,15 @@ impl SessionTable {
                 out.put_u32(u32::try_from(data.len()).unwrap_or(u32::MAX));
                 out.put_slice(data);
                 if self.with_hashes {
-                    out.put_u64(kept.command.told());
+                    out.put_u64(kept.command.in_snapshot());
                 }
             }
         }
         out.freeze()
     }
 
-    /// Reads a table back.
+    /// Reads what [`SessionTable::encode`] has written: the layout's version, the applied index, the hash of all outcomes so far
+    /// (`chain`), and the sessions in the order of their ids.
     ///
     /// # Errors
     /// [`BadTable`] for anything that [`SessionTable::encode`] would not have written.
@@ -683,47 +686,8 @@ impl SessionTable {
         }
         for _ in 0..count {
             let id = bytes.try_get_u64()?;
-            let mut session = Session {
-                last_activity: bytes.try_get_u64()?,
-                last_active_ms: bytes.try_get_u64()?,
-                acked_below: bytes.try_get_u64()?,
-                outcomes: BTreeMap::new(),
-            };
-            let known = (1..=table.applied_index).contains(&id);
-            if !known || !(id..=table.applied_index).contains(&session.last_activity) {
-                return Err(BadTable::Contradiction);
-            }
-            let outcomes = bytes.try_get_u32()?;
-            if outcomes as usize > SESSION_WINDOW {
-                return Err(BadTable::TooMany);
-            }
-            for _ in 0..outcomes {
-                let sequence = bytes.try_get_u64()?;
-                let kind =
-                    OutcomeKind::from_code(bytes.try_get_u8()?).ok_or(BadTable::Contradiction)?;
-                let length = bytes.try_get_u32()? as usize;
-                if bytes.len() < length {
-                    return Err(BadTable::Length);
-                }
-                // Copied, because a slice would keep the whole head of the snapshot in memory.
-                let data = Bytes::copy_from_slice(&bytes.split_to(length));
-                table.outcome_bytes += length as u64;
-                let kept = Kept {
-                    outcome: Some(Outcome { kind, data }),
-                    command: CommandHash {
-                        hash: match table.with_hashes {
-                            true => NonZeroU64::new(bytes.try_get_u64()?),
-                            false => None,
-                        },
-                        in_snapshots: table.with_hashes,
-                    },
-                };
-                let last = session.outcomes.last_key_value();
-                if last.is_some_and(|(last, _)| *last >= sequence) {
-                    return Err(BadTable::Contradiction);
-                }
-                session.outcomes.insert(sequence, kept);
-            }
+            let session = table.decode_session(id, bytes)?;
+            table.outcome_bytes += session.outcomes.values().map(Kept::bytes).sum::<u64>();
             // Sessions are written in order, so another order is an error.
             let last = table.sessions.last_key_value();
             if last.is_some_and(|(last, _)| *last >= id) {
@@ -736,6 +700,47 @@ impl SessionTable {
             true => Ok(table),
             false => Err(BadTable::Length),
         }
+    }
+
+    /// Reads the session `id` of this table from the front of `bytes`: its last use, and the outcomes that it keeps for retries,
+    /// in the order of their sequence numbers. The id is the index of the entry that opened the session, so neither it nor the
+    /// last use can lie after the table's applied index.
+    fn decode_session(&self, id: Index, bytes: &mut Bytes) -> Result<Session, BadTable> {
+        let mut session = Session {
+            last_activity: bytes.try_get_u64()?,
+            last_active_ms: bytes.try_get_u64()?,
+            acked_below: bytes.try_get_u64()?,
+            outcomes: BTreeMap::new(),
+        };
+        if id == 0 || !(id..=self.applied_index).contains(&session.last_activity) {
+            return Err(BadTable::Contradiction);
+        }
+        let count = bytes.try_get_u32()?;
+        if count as usize > SESSION_WINDOW {
+            return Err(BadTable::TooMany);
+        }
+        for _ in 0..count {
+            let sequence = bytes.try_get_u64()?;
+            let kind =
+                OutcomeKind::from_code(bytes.try_get_u8()?).ok_or(BadTable::Contradiction)?;
+            let length = bytes.try_get_u32()? as usize;
+            // Copied, because a slice would keep the whole head of the snapshot in memory.
+            let data = Bytes::copy_from_slice(bytes.get(..length).ok_or(BadTable::Length)?);
+            bytes.advance(length);
+            // The newer layout has a hash of the command, which tells a retry from another command with the same number.
+            let mut command = CommandHash::default();
+            if self.with_hashes {
+                command.hash = NonZeroU64::new(bytes.try_get_u64()?);
+                command.in_snapshots = true;
+            }
+            let last = session.outcomes.last_key_value();
+            if last.is_some_and(|(last, _)| *last >= sequence) {
+                return Err(BadTable::Contradiction);
+            }
+            let outcome = Some(Outcome { kind, data });
+            session.outcomes.insert(sequence, Kept { outcome, command });
+        }
+        Ok(session)
     }
 
     /// Opens a session whose id is the index of this entry. If the table is full, the session that was idle
@@ -756,9 +761,9 @@ impl SessionTable {
         self.by_activity.insert((index, index));
     }
 
-    /// Notes that a session is in use, and forgets the outcomes that its client has acknowledged. Returns
-    /// whether the session exists.
-    fn touch(&mut self, id: Index, acked_below: u64, entry: &Entry) -> bool {
+    /// Notes that `entry` has used the session `id`, and forgets the outcomes of its commands with a sequence number below
+    /// `acked_below`: the client has got those, and will not retry them. Returns whether the session exists.
+    fn note_use(&mut self, id: Index, acked_below: u64, entry: &Entry) -> bool {
         let Some(session) = self.sessions.get_mut(&id) else {
             return false;
         };

@@ -27,25 +27,26 @@ impl Raft {
         self.compact(keep_from);
     }
 
-    /// Drops entries that the snapshot covers, but keeps some that a peer may need soon.
+    /// Drops entries from the beginning of the log that the newest snapshot covers (§7). Some of them are kept, so that a peer that
+    /// is a little behind needs no snapshot. But the log has no room for entries before `keep_from`: those are dropped anyway.
     fn compact(&mut self, keep_from: Index) {
         let Some(snapshot) = self.log.snapshot() else {
             return;
         };
         let covered = snapshot.position.index;
         let trailing = self.options.snapshot_trailing_entries;
-        let wanted = covered.saturating_sub(trailing).min(self.least_needed());
-        let most = match mutant!(CutBeyondSnapshot) {
+        let unneeded_up_to = covered.saturating_sub(trailing).min(self.least_needed());
+        let no_room_up_to = match mutant!(CutBeyondSnapshot) {
             true => self.commit_index,
             false => keep_from.saturating_sub(1).min(covered),
         };
-        let index = wanted.max(most).min(self.disk.durable_index);
-        if index <= self.log.base().index {
-            return;
+        let index = unneeded_up_to.max(no_room_up_to);
+        let index = index.min(self.disk.durable_index);
+        if index > self.log.base().index {
+            self.log.compact(index);
+            self.pending_write().compact_to = Some(index);
+            self.event(Event::Compacted { index });
         }
-        self.log.compact(index);
-        self.pending_write().compact_to = Some(index);
-        self.event(Event::Compacted { index });
     }
 
     /// The last entry that no peer in contact needs any more. A peer that is pulling a snapshot needs the
@@ -64,7 +65,8 @@ impl Raft {
             .unwrap_or(Index::MAX)
     }
 
-    /// The leader offers a snapshot, because this node needs entries that are no longer in the leader's log.
+    /// The leader offers the snapshot that ends at `position`, because this node needs entries that are no longer in the leader's
+    /// log (§7). If this node has all that the snapshot covers, it just acknowledges that. Otherwise it orders to fetch the bytes.
     pub(crate) fn on_install_snapshot(&mut self, from: NodeId, position: Position) {
         if self.is_rival(from) {
             return;
@@ -95,16 +97,16 @@ impl Raft {
     /// (rule: installed snapshot). If the log has the snapshot's last entry, the log stays (§7); otherwise the
     /// snapshot replaces the log.
     pub(crate) fn on_snapshot_received(&mut self, snapshot: Arc<SnapshotMeta>) {
-        let ours = self.cluster_id();
-        let foreign = ours.is_some_and(|ours| ours != snapshot.cluster_id);
+        let our_cluster = self.cluster_id();
+        let foreign = our_cluster.is_some_and(|our_cluster| our_cluster != snapshot.cluster_id);
         let position = snapshot.position;
         let impossible = foreign || position.term > self.term() || position.index > MAX_INDEX;
         let older = position.index <= self.commit_index && !mutant!(OlderSnapshotInstalled);
         if impossible || self.is_leader() || older {
             return;
         }
-        let stays = mutant!(ConflictingLogStays) && position.index <= self.log.last().index;
-        if self.log.matches(position) || stays {
+        let keeps_log = mutant!(ConflictingLogStays) && position.index <= self.log.last().index;
+        if self.log.matches(position) || keeps_log {
             self.log.set_snapshot(snapshot);
         } else if position.index <= self.following.verified_index {
             // Up to this index the log matches the leader's, which has all committed entries. So the snapshot

@@ -61,8 +61,8 @@ impl Terms {
     pub fn known_from(&self, index: Index) -> Option<Position> {
         let later = self.runs.iter().map(|(first, _)| *first);
         let later = later.filter(|first| *first > index);
-        let mut places = std::iter::once(index).chain(later);
-        places.find_map(|index| self.known_at(index))
+        let mut candidates = std::iter::once(index).chain(later);
+        candidates.find_map(|index| self.known_at(index))
     }
 
     /// Whether an entry with this index and term is here, or is the base. An unknown term is the same as no other.

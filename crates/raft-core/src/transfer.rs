@@ -17,7 +17,7 @@ pub(crate) struct Transfer {
     /// Voters grant their votes to a candidate with this token, although they hear a leader.
     token: u64,
     /// The successor was told to take over.
-    sent: bool,
+    is_told: bool,
     /// If the successor has not taken over by then, the hand-over is given up.
     pub(crate) deadline: Time,
 }
@@ -25,24 +25,24 @@ pub(crate) struct Transfer {
 impl Transfer {
     /// The token that the successor shows to voters. None before the successor was told.
     pub(crate) fn token(&self) -> Option<u64> {
-        self.sent.then_some(self.token)
+        self.is_told.then_some(self.token)
     }
 }
 
 impl Raft {
-    /// Begins to hand over to `to`, or to the first node in the order of succession. `trouble` is the reason if
-    /// nobody ordered it. If a hand-over to the same node is under way, it goes on. If one to another node is
-    /// under way, the new one replaces it and keeps its deadline. So entries never wait longer than
-    /// `elect_timeout_max`, and a leader with a sick disk steps down in time (rule: sick disk).
+    /// Begins a transfer of leadership (§3.10) to `to`, or to the first node in the order of succession. `trouble` is the leader's
+    /// own reason, if nobody has ordered it. A transfer to the same node that is under way goes on. One to another node is replaced,
+    /// and its deadline is kept: the leader takes no entries meanwhile, and they must not wait longer than `elect_timeout_max`.
     pub(crate) fn transfer(&mut self, to: Option<NodeId>, trouble: Option<Trouble>) {
         if !self.is_leader() {
             return;
         }
         let Some(successor) = self.successor(to) else {
-            return self.tell_transfer(to.unwrap_or(self.id), "no such voter");
+            return self.report_transfer(to.unwrap_or(self.id), "no such voter");
         };
         let deadline = match self.transfer_under_way() {
-            // To begin anew would make the successor's token invalid.
+            // To begin anew would make the token invalid that the successor shows to voters. `named`: no other node may
+            // take its place, which holds only if both requests have named it.
             Some(begun) if begun.to == successor => {
                 let named = begun.named && to.is_some();
                 return self.set_transfer(Some(Transfer { named, ..begun }));
@@ -60,8 +60,9 @@ impl Raft {
         successors.find(|successor| named.is_none_or(|named| named == *successor))
     }
 
-    /// Begins to hand over to this node: draws the token that it will show to voters, and sends it the
-    /// entries that it lacks.
+    /// Begins a transfer of leadership to the node `to` (§3.10): draws the token by which voters will know that the leader has asked
+    /// for its election, and sends it the entries that it lacks. `named`: the node was asked for by name, so no other may take its
+    /// place. `trouble`: the leader's own reason, if nobody has ordered the transfer. It is given up at the `deadline`.
     fn begin_transfer(
         &mut self,
         to: NodeId,
@@ -76,75 +77,76 @@ impl Raft {
             named,
             trouble,
             token,
-            sent: false,
+            is_told: false,
             deadline,
         }));
-        self.tell_transfer(to, "begun");
+        self.report_transfer(to, "begun");
         self.append_entries_until_caught_up(to);
     }
 
-    /// Tells the successor (the node that shall lead next) to take over when it has all entries, and gives up at
-    /// the deadline. If the successor is leaving or stopping, the next node takes its place (rule: graceful
-    /// leave).
+    /// Takes the next step of a transfer of leadership, if one is under way (§3.10). When the successor has all entries, it is told
+    /// to campaign at once. The transfer is given up at its deadline, or if the successor leaves or shuts down before it was told
+    /// and no other node may take its place (rule: graceful leave).
     pub(crate) fn run_transfer(&mut self) {
         let Some(transfer) = self.transfer_under_way() else {
             return;
         };
-        let Transfer {
-            to,
-            trouble,
-            token,
-            sent,
-            deadline,
-            ..
-        } = transfer;
-        let is_over = self.now >= deadline;
-        let goes = !sent && self.is_leaving_or_stopping(to);
-        if goes
-            && !is_over
-            && (!transfer.named || self.disk.sick)
+        let to = transfer.to;
+        let is_late = self.now >= transfer.deadline;
+        let successor_goes = !transfer.is_told && self.is_leaving_or_stopping(to);
+        // A successor that was asked for by name is replaced only if the leader cannot go on itself.
+        let may_replace = !is_late && (!transfer.named || self.disk.sick);
+        if successor_goes
+            && may_replace
             && let Some(next) = self.successor(None)
         {
-            self.tell_transfer(to, "the heir is about to go: the next one is tried");
-            self.begin_transfer(next, false, trouble, deadline);
+            self.report_transfer(to, "the heir is about to go: the next one is tried");
+            self.begin_transfer(next, false, transfer.trouble, transfer.deadline);
             return self.run_transfer();
         }
-        if is_over || goes {
-            self.set_transfer(None);
-            let outcome = match goes {
-                true => "given up: the heir is about to go",
-                false => "given up: the heir did not take over",
-            };
-            self.tell_transfer(to, outcome);
+        if is_late || successor_goes {
+            return self.give_up_transfer(transfer, successor_goes);
+        }
+        let match_index = self.progress_of(to).map(|peer| peer.match_index);
+        let has_all = match_index == Some(self.log.last().index) || mutant!(TransferBeforeCaughtUp);
+        // A suspect's disk may have lost entries that it has acknowledged.
+        if has_all && !transfer.is_told && !self.is_suspect(to) {
+            self.send_timeout_now(transfer);
+        }
+    }
+
+    /// Ends a transfer that has failed: because the successor leaves or stops, or else because the time is over.
+    fn give_up_transfer(&mut self, transfer: Transfer, successor_goes: bool) {
+        self.set_transfer(None);
+        if successor_goes {
+            self.report_transfer(transfer.to, "given up: the heir is about to go");
+        } else {
+            self.report_transfer(transfer.to, "given up: the heir did not take over");
             // Clients have waited as long as for a hand-over, so the same pause follows (rule: pause between
-            // hand-overs).
-            if let Some(trouble) = trouble.filter(|_| !sent && !goes) {
+            // hand-overs). If the successor was told, that is noted already.
+            if let Some(trouble) = transfer.trouble.filter(|_| !transfer.is_told) {
                 self.note_hand_over(trouble);
             }
-            if self.disk.sick {
-                self.step_down("its disk is sick, and nobody took over");
-            }
-            return;
         }
-        let last = self.log.last().index;
-        let has_all = self
-            .progress_of(to)
-            .is_some_and(|it| it.match_index == last);
-        if sent || self.is_suspect(to) || !(has_all || mutant!(TransferBeforeCaughtUp)) {
-            return;
+        if self.disk.sick {
+            self.step_down("its disk is sick, and nobody took over");
         }
-        let sent = true;
-        self.set_transfer(Some(Transfer { sent, ..transfer }));
-        self.tell_transfer(to, "the heir was told");
-        if let Some(trouble) = trouble {
+    }
+
+    /// Tells the successor to campaign at once.
+    fn send_timeout_now(&mut self, mut transfer: Transfer) {
+        transfer.is_told = true;
+        self.set_transfer(Some(transfer));
+        self.report_transfer(transfer.to, "the heir was told");
+        if let Some(trouble) = transfer.trouble {
             self.note_hand_over(trouble);
         }
-        let word = Message::TimeoutNow {
+        let message = Message::TimeoutNow {
             term: self.term(),
-            token,
+            token: transfer.token,
             hand_overs: self.recent_hand_overs(),
         };
-        self.send(to, word);
+        self.send(transfer.to, message);
     }
 
     fn transfer_under_way(&self) -> Option<Transfer> {
@@ -157,7 +159,7 @@ impl Raft {
         }
     }
 
-    pub(crate) fn tell_transfer(&mut self, to: NodeId, outcome: &'static str) {
+    pub(crate) fn report_transfer(&mut self, to: NodeId, outcome: &'static str) {
         self.event(Event::Transfer { to, outcome });
     }
 

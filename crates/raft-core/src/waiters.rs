@@ -66,32 +66,33 @@ impl<Reply> Waiters<Reply> {
         self.by_position.insert(key, waiter);
     }
 
-    /// The entry at `position` was applied, with this answer. Tells the requests that wait for it, and tells
-    /// those that wait for another entry at or before its index that theirs was replaced.
+    /// The entry at `position` was applied. Answers all requests that wait for an entry up to its index, through `tell`. Those that
+    /// wait for this very entry get its `answer`. Any other one waits for an entry that was replaced, and hears that.
     pub fn wake(
         &mut self,
         position: Position,
         answer: impl FnOnce() -> Answer,
         mut tell: impl FnMut(Reply, Answer),
     ) {
-        let mut answer = Some(answer);
-        let mut again = None;
+        // The answer is made only if somebody waits for it, and copied only if several do: a request and its retries.
+        let mut make_answer = Some(answer);
+        let mut copy_for_next = None;
         while let Some(first) = self.by_position.first_entry()
             && first.key().0 <= position.index
         {
             let ((index, term, _), waiter) = first.remove_entry();
             let same_term = term == position.term || mutant!(WokenByIndex);
-            let waited_for = index == position.index && same_term;
-            let word = match answer.take_if(|_| waited_for) {
-                Some(answer) => answer(),
-                None if waited_for => again.take().unwrap_or(Answer::Replaced),
-                None => Answer::Replaced,
-            };
-            let next = self.by_position.first_key_value();
-            if waited_for && next.is_some_and(|(next, _)| (next.0, next.1) == (index, term)) {
-                again = Some(word.clone());
+            if index != position.index || !same_term {
+                tell(waiter.reply, Answer::Replaced);
+                continue;
             }
-            tell(waiter.reply, word);
+            let made = make_answer.take().map(|make| make());
+            let answer = made.or(copy_for_next.take()).unwrap_or(Answer::Replaced);
+            let next = self.by_position.first_key_value();
+            if next.is_some_and(|(key, _)| (key.0, key.1) == (index, term)) {
+                copy_for_next = Some(answer.clone());
+            }
+            tell(waiter.reply, answer);
         }
     }
 

@@ -116,10 +116,7 @@ fn a_retry_is_not_run_again() {
     let first = table.table.applied_index();
     assert!(is_run(&table.run(session, 2, 0)));
     for _ in 0..3 {
-        assert_eq!(
-            table.run(session, 1, 0),
-            Admission::Duplicate(outcome(first))
-        );
+        assert_eq!(table.run(session, 1, 0), Admission::Known(outcome(first)));
     }
 }
 
@@ -137,10 +134,7 @@ fn another_command_under_a_used_number_is_no_retry() {
     without.run(session, 1, 0);
     assert_eq!(table.table, without.table);
     assert_eq!(table.table.encode(), without.table.encode());
-    assert_eq!(
-        table.run(session, 1, 0),
-        Admission::Duplicate(outcome(first))
-    );
+    assert_eq!(table.run(session, 1, 0), Admission::Known(outcome(first)));
 }
 
 /// Rules: one command for each number; programs of different versions. Snapshots have the hashes of commands only when all
@@ -169,7 +163,7 @@ fn hashes_are_in_snapshots_when_all_programs_read_them() {
     assert_eq!(table.table, late.table);
     assert!(matches!(
         table.admit(other_command(session, 1)),
-        Admission::Duplicate(_)
+        Admission::Known(_)
     ));
     assert_eq!(table.admit(other_command(session, 2)), TAKEN);
 }
@@ -181,8 +175,8 @@ fn sequences_may_commit_out_of_order() {
     let session = table.register();
     assert!(is_run(&table.run(session, 7, 6)));
     assert!(is_run(&table.run(session, 6, 6)));
-    assert!(matches!(table.run(session, 7, 6), Admission::Duplicate(_)));
-    assert!(matches!(table.run(session, 6, 6), Admission::Duplicate(_)));
+    assert!(matches!(table.run(session, 7, 6), Admission::Known(_)));
+    assert!(matches!(table.run(session, 6, 6), Admission::Known(_)));
 }
 
 /// Rule: exactly once. What the client has acknowledged is forgotten, and stale from then on.
@@ -198,7 +192,7 @@ fn what_is_acknowledged_is_stale() {
         acked_below: 4,
     });
     assert_eq!(table.run(session, 3, 0), STALE);
-    assert!(matches!(table.run(session, 4, 0), Admission::Duplicate(_)));
+    assert!(matches!(table.run(session, 4, 0), Admission::Known(_)));
     assert!(is_run(&table.run(session, 6, 6)));
     assert_eq!(
         table.run(session, 5, 4),
@@ -221,7 +215,7 @@ fn the_window_is_bounded() {
     }
     for sequence in 11..=window + 10 {
         assert!(
-            matches!(table.run(session, sequence, 0), Admission::Duplicate(_)),
+            matches!(table.run(session, sequence, 0), Admission::Known(_)),
             "{sequence}"
         );
     }
@@ -229,7 +223,7 @@ fn the_window_is_bounded() {
     assert!(is_run(&table.run(session, u64::MAX, 0)));
     assert!(matches!(
         table.run(session, u64::MAX, 0),
-        Admission::Duplicate(_)
+        Admission::Known(_)
     ));
     table.admit(Payload::KeepAlive {
         session,
@@ -237,7 +231,7 @@ fn the_window_is_bounded() {
     });
     assert!(matches!(
         table.run(session, u64::MAX, 0),
-        Admission::Duplicate(_)
+        Admission::Known(_)
     ));
 }
 
@@ -283,7 +277,7 @@ fn a_retry_in_the_same_batch_waits() {
     assert!(table.table.must_wait(&table.entry(command(session, 1, 0))));
     assert!(!table.table.must_wait(&table.entry(command(session, 2, 0))));
     table.table.record(2, session, 1, outcome(77));
-    assert_eq!(table.run(session, 1, 0), Admission::Duplicate(outcome(77)));
+    assert_eq!(table.run(session, 1, 0), Admission::Known(outcome(77)));
 }
 
 /// Rule: idle sessions. An expiry is void if the session was active after the leader looked; any use is
@@ -386,7 +380,7 @@ fn who_opens_many_sessions_and_uses_none_loses_his_own() {
     }
     assert_eq!(leader.refused, 0);
     let retry = leader.table.run(old[0], 1, 1);
-    assert_eq!(retry, Admission::Duplicate(outcome(first)));
+    assert_eq!(retry, Admission::Known(outcome(first)));
     assert!(is_run(&leader.table.run(old[1], 1, 1)), "it was never used");
     let open = leader.table.table.len();
     assert!((SESSIONS_NEW..MAX_SESSIONS).contains(&open), "{open}");
@@ -411,14 +405,14 @@ fn a_session_in_use_never_ends_for_want_of_room() {
     assert!(leader.refused > 0);
     assert_eq!(leader.room.register(), Err(Refusal::NoSessionFree));
     let retry = leader.table.run(worker, 2, 2);
-    assert_eq!(retry, Admission::Duplicate(outcome(last)));
+    assert_eq!(retry, Admission::Known(outcome(last)));
     // All of them were idle for a minute. Those with the fewest entries go first.
     leader.table.log_time_ms = SESSION_IN_USE_MS;
     leader.open(0);
     leader.refused = 0;
     assert_eq!(leader.open(512).len(), 512);
     let retry = leader.table.run(worker, 2, 2);
-    assert_eq!(retry, Admission::Duplicate(outcome(last)));
+    assert_eq!(retry, Admission::Known(outcome(last)));
 }
 
 /// A leader counts what is not applied yet, and takes every entry that it found in its log for a session.
@@ -460,10 +454,7 @@ fn outcomes_are_kept_up_to_a_limit_of_bytes() {
     }
     let told = |table: &mut Table, session| table.admit(command(session, 1, 0));
     for session in &sessions[..8] {
-        assert_eq!(
-            told(&mut table, *session),
-            Admission::Duplicate(large.clone())
-        );
+        assert_eq!(told(&mut table, *session), Admission::Known(large.clone()));
     }
     assert!(is_run(&table.admit(command(sessions[8], 1, 0))));
     let index = table.table.applied_index();
@@ -472,7 +463,7 @@ fn outcomes_are_kept_up_to_a_limit_of_bytes() {
     assert!(encoded.len() as u64 <= MAX_OUTCOME_BYTES / 2 + 1000);
     assert_eq!(SessionTable::decode(encoded).unwrap(), table.table);
     for (number, session) in sessions[..9].iter().enumerate() {
-        let Admission::Duplicate(known) = told(&mut table, *session) else {
+        let Admission::Known(known) = told(&mut table, *session) else {
             panic!("it is run again");
         };
         let forgotten = known.kind == OutcomeKind::AlreadyApplied;
@@ -495,7 +486,7 @@ fn outcomes_are_kept_up_to_a_limit_of_bytes() {
         };
         table.table.record(index, *session, 3, outcome);
     }
-    let Admission::Duplicate(known) = table.admit(command(sessions[0], 3, 0)) else {
+    let Admission::Known(known) = table.admit(command(sessions[0], 3, 0)) else {
         panic!("it is run again");
     };
     assert_eq!(
@@ -584,7 +575,7 @@ fn a_skipped_entry_is_not_run() {
     let poison = table.table.applied_index() + 1;
     table.table.skip(poison);
     let first = table.run(session, 1, 0);
-    let Admission::Duplicate(told) = &first else {
+    let Admission::Known(told) = &first else {
         panic!("{first:?}");
     };
     assert_eq!(told.kind, OutcomeKind::Rejected);

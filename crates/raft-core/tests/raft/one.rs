@@ -157,7 +157,7 @@ pub fn told(effects: &[Effect]) -> Vec<(NodeId, u64)> {
 }
 
 /// Who was told to take over.
-pub fn successors(effects: &[Effect]) -> Vec<NodeId> {
+pub fn targets(effects: &[Effect]) -> Vec<NodeId> {
     told(effects).into_iter().map(|(to, _)| to).collect()
 }
 

@@ -15,8 +15,8 @@ fn outcomes(effects: &[Effect]) -> Vec<&'static str> {
     effects.iter().filter_map(outcome).collect()
 }
 
-fn transfer_to(one: &mut One, successor: u64) -> Vec<Effect> {
-    let to = Some(node(successor));
+fn transfer_to(one: &mut One, target: u64) -> Vec<Effect> {
+    let to = Some(node(target));
     one.settle(Input::Transfer { to })
 }
 
@@ -33,18 +33,18 @@ fn leader_with_2_behind() -> One {
 fn there_and_back_again() {
     let mut few = Few::led_by_1(3);
     let before: Vec<_> = (1..=3).map(|id| few.one(id).now).collect();
-    for successor in [2, 3, 1, 3] {
+    for target in [2, 3, 1, 3] {
         let leader = (1..=3).find(|id| few.leads(*id)).unwrap();
         few.input(
             leader,
             Input::Transfer {
-                to: Some(node(successor)),
+                to: Some(node(target)),
             },
         );
         few.deliver();
         assert!(
-            few.leads(successor) && !few.leads(leader),
-            "{leader} to {successor}"
+            few.leads(target) && !few.leads(leader),
+            "{leader} to {target}"
         );
     }
     let after: Vec<_> = (1..=3).map(|id| few.one(id).now).collect();
@@ -57,10 +57,10 @@ fn there_and_back_again() {
 fn a_slow_successor_gets_the_log_first() {
     let mut one = leader_with_2_behind();
     let (term, last) = (one.raft.term(), one.raft.last().index);
-    assert_eq!(successors(&transfer_to(&mut one, 2)), []);
-    assert_eq!(successors(&one.hear(2, ack(term, last - 1))), []);
-    assert_eq!(successors(&one.hear(2, ack(term, last))), [node(2)]);
-    assert_eq!(successors(&one.hear(2, ack(term, last))), [], "told once");
+    assert_eq!(targets(&transfer_to(&mut one, 2)), []);
+    assert_eq!(targets(&one.hear(2, ack(term, last - 1))), []);
+    assert_eq!(targets(&one.hear(2, ack(term, last))), [node(2)]);
+    assert_eq!(targets(&one.hear(2, ack(term, last))), [], "told once");
 }
 
 /// One that is behind the leader's log gets a snapshot first, what stands behind that, and then the word.
@@ -78,16 +78,16 @@ fn a_successor_behind_the_log_gets_a_snapshot_first() {
     one.elect();
     let (term, last) = (one.raft.term(), one.raft.last().index);
     one.hear(2, ack(term, last));
-    assert_eq!(successors(&transfer_to(&mut one, 3)), []);
+    assert_eq!(targets(&transfer_to(&mut one, 3)), []);
     let denial = conflict(term, position.index, Position::ZERO);
     let effects = one.hear(3, denial);
     let offered = |(to, message): &(NodeId, Message)| {
         *to == node(3) && matches!(message, Message::InstallSnapshot { .. })
     };
     assert!(sent(&effects).iter().any(offered));
-    assert_eq!(successors(&effects), []);
-    assert_eq!(successors(&one.hear(3, ack(term, position.index))), []);
-    assert_eq!(successors(&one.hear(3, ack(term, last))), [node(3)]);
+    assert_eq!(targets(&effects), []);
+    assert_eq!(targets(&one.hear(3, ack(term, position.index))), []);
+    assert_eq!(targets(&one.hear(3, ack(term, last))), [node(3)]);
 }
 
 /// The leader itself, a stranger, a learner and a voter that is on its way out are no successors: it leads on, and
@@ -99,15 +99,15 @@ fn nobody_but_a_voter_is_a_successor() {
         learners: voters(&[4]),
         ..configuration(&[1, 2])
     };
-    for successor in [1, 9, 4, 3] {
+    for target in [1, 9, 4, 3] {
         let mut one = One::with(1, base.clone(), &[1], Options::default());
         one.elect();
-        let effects = transfer_to(&mut one, successor);
+        let effects = transfer_to(&mut one, target);
         assert_eq!(
             (outcomes(&effects), told(&effects)),
             (vec!["no such voter"], vec![])
         );
-        assert_eq!(refused(&one.put("x")), None, "{successor}");
+        assert_eq!(refused(&one.put("x")), None, "{target}");
     }
     let mut alone = One::new(1, &[1], &[1]);
     alone.wait_for_campaign();
@@ -136,11 +136,7 @@ fn a_successor_that_does_not_take_over_is_given_up() {
     let effects = keep(&mut one, 100);
     assert_eq!(outcomes(&effects), ["given up: the heir did not take over"]);
     assert_eq!(refused(&one.put("y")), None);
-    assert_eq!(
-        successors(&one.hear(2, ack(term, last))),
-        [],
-        "it is too late"
-    );
+    assert_eq!(targets(&one.hear(2, ack(term, last))), [], "it is too late");
 }
 
 /// An order that is repeated does not begin anew: however often it is given, entries wait for no longer than
@@ -185,9 +181,9 @@ fn a_second_order_to_the_same_successor_changes_nothing() {
 fn a_second_order_to_another_successor_takes_the_first_ones_place() {
     let mut one = leader_with_2_behind();
     let (term, last) = (one.raft.term(), one.raft.last().index);
-    assert_eq!(successors(&transfer_to(&mut one, 2)), []);
-    assert_eq!(successors(&transfer_to(&mut one, 3)), [node(3)]);
-    assert_eq!(successors(&one.hear(2, ack(term, last))), []);
+    assert_eq!(targets(&transfer_to(&mut one, 2)), []);
+    assert_eq!(targets(&transfer_to(&mut one, 3)), [node(3)]);
+    assert_eq!(targets(&one.hear(2, ack(term, last))), []);
     let mut one = One::leader(1, &[1, 2, 3], &[1]);
     let (_, token) = told(&transfer_to(&mut one, 2))[0];
     transfer_to(&mut one, 3);
@@ -228,7 +224,7 @@ fn a_higher_term_ends_a_hand_over() {
     assert_eq!(outcomes(&effects), ["this node leads no more"]);
     assert_eq!(one.raft.role(), RoleName::Follower);
     one.elect();
-    assert_eq!(successors(&one.all_ack()), []);
+    assert_eq!(targets(&one.all_ack()), []);
     assert_eq!(refused(&one.put("y")), None);
 }
 
@@ -271,7 +267,7 @@ fn a_follower_hands_nothing_over() {
 fn the_fittest_voter_is_the_successor() {
     let mut one = leader_with_2_behind();
     assert_eq!(
-        successors(&one.settle(Input::Transfer { to: None })),
+        targets(&one.settle(Input::Transfer { to: None })),
         [node(3)]
     );
     let mut one = leader_with_2_behind();
@@ -281,8 +277,8 @@ fn the_fittest_voter_is_the_successor() {
     };
     let (term, last) = (one.raft.term(), one.raft.last().index);
     one.hear(3, health_reply(term, health));
-    assert_eq!(successors(&one.settle(Input::Transfer { to: None })), []);
-    assert_eq!(successors(&one.hear(2, ack(term, last))), [node(2)]);
+    assert_eq!(targets(&one.settle(Input::Transfer { to: None })), []);
+    assert_eq!(targets(&one.hear(2, ack(term, last))), [node(2)]);
 }
 
 /// Leadership goes round and round among seven voters while clients write: what is acknowledged stays, what
@@ -301,13 +297,8 @@ fn leadership_goes_round_while_clients_write() {
             let ids: Vec<_> = world.nodes.keys().copied().collect();
             let leader = world.leader().unwrap();
             leaders.insert(leader);
-            let successor = ids[world.dice.below(7) as usize];
-            world.input(
-                leader,
-                Input::Transfer {
-                    to: Some(successor),
-                },
-            );
+            let target = ids[world.dice.below(7) as usize];
+            world.input(leader, Input::Transfer { to: Some(target) });
             for number in 0..10 {
                 if let Some(leader) = world.leader() {
                     world.put(leader, &format!("{round}-{number}"));

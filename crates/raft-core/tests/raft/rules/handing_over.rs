@@ -63,7 +63,7 @@ fn watch(
         effects.extend(condition(one, applied, log_full));
         let now = one.now - begun;
         found.extend(
-            successors(&effects)
+            targets(&effects)
                 .into_iter()
                 .map(|successor| (now, successor)),
         );
@@ -166,7 +166,7 @@ fn an_older_successor_is_better_than_a_program_that_is_gone() {
                 };
                 one.hear_only(peer, Message::HeartbeatReply(reply));
             }
-            found.extend(successors(&condition(&mut one, applied, false)));
+            found.extend(targets(&condition(&mut one, applied, false)));
         }
         assert_eq!(!found.is_empty(), told, "{applied:?} {format} {health:?}");
     }
@@ -242,7 +242,7 @@ fn slow_disk(one: &mut One, sync: u64, writes: u32, reports: [Health; 2]) -> Vec
         found.extend(who(&watch(one, sync, Some(applied), false, reports)));
         let mut effects = one.sync();
         effects.extend(one.all_ack());
-        found.extend(successors(&effects));
+        found.extend(targets(&effects));
     }
     found
 }

@@ -69,11 +69,11 @@ fn a_successor_that_stops_gives_way_to_the_next() {
             one.settle(Input::Transfer { to: None });
         }
         let begun = one.now;
-        assert_eq!(successors(&one.hear_only(2, stopping_reply(term))), []);
+        assert_eq!(targets(&one.hear_only(2, stopping_reply(term))), []);
         let last = one.raft.last().index;
-        assert_eq!(successors(&one.hear_only(2, ack(term, last))), []);
+        assert_eq!(targets(&one.hear_only(2, ack(term, last))), []);
         assert_eq!(
-            successors(&one.hear_only(3, ack(term, last))),
+            targets(&one.hear_only(3, ack(term, last))),
             [node(3)],
             "sick: {sick}"
         );

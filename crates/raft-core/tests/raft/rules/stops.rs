@@ -133,13 +133,13 @@ fn when_all_stop_nothing_changes() {
 #[test]
 fn a_leader_that_stops_hands_over_first() {
     let mut one = leader_of(5);
-    assert_eq!(successors(&one.settle(stop(1, 1))), []);
+    assert_eq!(targets(&one.settle(stop(1, 1))), []);
     for number in [2, 3, 4] {
         one.settle(stop(number, 1));
     }
     one.wait(milliseconds(100));
     one.all_ack();
-    assert_eq!(successors(&one.wait(milliseconds(200))), [node(5)]);
+    assert_eq!(targets(&one.wait(milliseconds(200))), [node(5)]);
     // It is not taken over: then the leader is one of those that stop.
     let patience = one.options.elect_timeout_max + SECOND;
     let ended = may_end(&answered(&mut one, patience));
