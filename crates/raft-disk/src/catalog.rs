@@ -25,7 +25,7 @@ pub(crate) struct Run {
 }
 
 impl Run {
-    fn bytes_behind(&self) -> u64 {
+    fn bytes_through(&self) -> u64 {
         self.before + (self.end - self.start)
     }
 }
@@ -56,7 +56,7 @@ impl Catalog {
             run.end = end;
             return;
         }
-        let before = self.runs.back().map_or(0, Run::bytes_behind);
+        let before = self.runs.back().map_or(0, Run::bytes_through);
         self.runs.push_back(Run {
             first: index,
             last: index,
@@ -111,8 +111,8 @@ impl Catalog {
     /// The index of the first entry that lies in `segment` or after it; none when there is no such
     /// entry.
     pub(crate) fn first_in(&self, segment: u64) -> Option<Index> {
-        let place = self.runs.partition_point(|run| run.segment < segment);
-        self.runs.get(place).map(|run| run.first)
+        let found = self.runs.partition_point(|run| run.segment < segment);
+        self.runs.get(found).map(|run| run.first)
     }
 
     /// The run that holds `index`.
@@ -136,9 +136,9 @@ impl Catalog {
 
     /// Bytes of log from the run that holds `index` on.
     pub(crate) fn bytes_from(&self, index: Index) -> u64 {
-        let place = self.runs.partition_point(|run| run.last < index);
-        match (self.runs.get(place), self.runs.back()) {
-            (Some(run), Some(last)) => last.bytes_behind() - run.before,
+        let found = self.runs.partition_point(|run| run.last < index);
+        match (self.runs.get(found), self.runs.back()) {
+            (Some(run), Some(last)) => last.bytes_through() - run.before,
             _ => 0,
         }
     }
@@ -146,11 +146,11 @@ impl Catalog {
     /// The lowest index at which a run begins and from which on the log takes no more than `bytes`;
     /// one past the end when even the last run takes more.
     pub(crate) fn index_within(&self, bytes: u64) -> Index {
-        let all = self.runs.back().map_or(0, Run::bytes_behind);
-        let place = self.runs.partition_point(|run| all - run.before > bytes);
+        let all = self.runs.back().map_or(0, Run::bytes_through);
+        let found = self.runs.partition_point(|run| all - run.before > bytes);
         let first = self
             .runs
-            .get(place)
+            .get(found)
             .map_or(self.last() + 1, |run| run.first);
         first.max(self.first())
     }

@@ -13,7 +13,7 @@ use raft_core::repair::{Lost, Step};
 use raft_core::terms::Terms;
 use raft_core::{Entry, Position, SnapshotMeta, Write};
 
-use crate::disk::{Disk, Failure, NamedFile, sync_name};
+use crate::disk::{Disk, DiskError, NamedFile, sync_name};
 use crate::format::{self, BATCH_HEADER_BYTES, BatchHeader};
 use crate::receipts;
 use crate::replay::{self, Damage};
@@ -37,7 +37,7 @@ pub enum RepairError {
     Invalid(&'static str),
     /// The disk refused. The same may be tried again once the log was opened again.
     #[error(transparent)]
-    Disk(#[from] Failure),
+    Disk(#[from] DiskError),
     /// The witness of the log could not be changed.
     #[error(transparent)]
     Witness(#[from] WitnessError),
@@ -135,7 +135,7 @@ impl DamagedLog {
     /// the term or the vote, only that batch has the new values. It may be in the system's memory only, if it is a
     /// mark or if the process that wrote it died before its sync. It is written again, because the system may believe
     /// that it is on the disk, and then a sync stores nothing (rule: failed sync).
-    fn keep_what_follows(&self, disk: &dyn Disk, file: &NamedFile) -> Result<(), Failure> {
+    fn keep_what_follows(&self, disk: &dyn Disk, file: &NamedFile) -> Result<(), DiskError> {
         let end = self.damage.end;
         // Without a batch there, the next segment follows. Only its name may not be durable yet.
         if let Some((header, _)) = BatchHeader::decode(&file.read(end, BATCH_HEADER_BYTES)?) {

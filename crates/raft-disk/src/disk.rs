@@ -85,7 +85,7 @@ pub(crate) fn lacks_descriptors(error: &io::Error) -> bool {
 /// What was being done to which file when the disk refused.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot {action} {path}: {reason}")]
-pub struct Failure {
+pub struct DiskError {
     /// A verb: "write", "sync".
     pub action: &'static str,
     /// The file.
@@ -94,7 +94,7 @@ pub struct Failure {
     pub reason: io::Error,
 }
 
-impl Failure {
+impl DiskError {
     /// Whether there is just no room now, for bytes or for one more open file. Then nothing is broken, and the
     /// same may succeed later.
     pub fn is_for_want_of_room(&self) -> bool {
@@ -112,12 +112,12 @@ impl Failure {
 
 /// Names the file in an error.
 pub(crate) trait Doing<T> {
-    fn doing(self, action: &'static str, disk: &dyn Disk, name: &str) -> Result<T, Failure>;
+    fn doing(self, action: &'static str, disk: &dyn Disk, name: &str) -> Result<T, DiskError>;
 }
 
 impl<T> Doing<T> for io::Result<T> {
-    fn doing(self, action: &'static str, disk: &dyn Disk, name: &str) -> Result<T, Failure> {
-        self.map_err(|reason| Failure {
+    fn doing(self, action: &'static str, disk: &dyn Disk, name: &str) -> Result<T, DiskError> {
+        self.map_err(|reason| DiskError {
             action,
             path: disk.path(name),
             reason,
@@ -134,13 +134,13 @@ pub(crate) struct NamedFile {
 }
 
 impl NamedFile {
-    pub(crate) fn open(disk: &dyn Disk, name: &str) -> Result<NamedFile, Failure> {
+    pub(crate) fn open(disk: &dyn Disk, name: &str) -> Result<NamedFile, DiskError> {
         let file = disk.open(name).doing("open", disk, name)?;
         Ok(NamedFile::new(name, disk.path(name), file))
     }
 
     /// Makes a new file of `bytes` zeros.
-    pub(crate) fn create(disk: &dyn Disk, name: &str, bytes: u64) -> Result<NamedFile, Failure> {
+    pub(crate) fn create(disk: &dyn Disk, name: &str, bytes: u64) -> Result<NamedFile, DiskError> {
         let file = disk.create(name, bytes).doing("create", disk, name)?;
         Ok(NamedFile::new(name, disk.path(name), file))
     }
@@ -158,20 +158,20 @@ impl NamedFile {
         NamedFile::new(name, disk.path(name), self.file)
     }
 
-    fn doing<T>(&self, action: &'static str, done: io::Result<T>) -> Result<T, Failure> {
-        done.map_err(|reason| Failure {
+    fn doing<T>(&self, action: &'static str, done: io::Result<T>) -> Result<T, DiskError> {
+        done.map_err(|reason| DiskError {
             action,
             path: self.path.to_string(),
             reason,
         })
     }
 
-    pub(crate) fn length(&self) -> Result<u64, Failure> {
+    pub(crate) fn length(&self) -> Result<u64, DiskError> {
         self.doing("read", self.file.len())
     }
 
     /// The bytes from `offset` on, fewer than `length` only at the end of the file.
-    pub(crate) fn read(&self, offset: u64, length: usize) -> Result<Vec<u8>, Failure> {
+    pub(crate) fn read(&self, offset: u64, length: usize) -> Result<Vec<u8>, DiskError> {
         let mut bytes = vec![0; length];
         let read = self.doing("read", self.file.read_at(offset, &mut bytes))?;
         bytes.truncate(read);
@@ -179,39 +179,39 @@ impl NamedFile {
     }
 
     /// The file is shorter than it was a moment ago: another program is changing it.
-    pub(crate) fn too_short(&self) -> Failure {
-        Failure {
+    pub(crate) fn too_short(&self) -> DiskError {
+        DiskError {
             action: "read",
             path: self.path.to_string(),
             reason: io::ErrorKind::UnexpectedEof.into(),
         }
     }
 
-    pub(crate) fn write(&self, offset: u64, bytes: &[u8]) -> Result<(), Failure> {
+    pub(crate) fn write(&self, offset: u64, bytes: &[u8]) -> Result<(), DiskError> {
         self.doing("write", self.file.write_at(offset, bytes))
     }
 
-    pub(crate) fn sync(&self) -> Result<(), Failure> {
+    pub(crate) fn sync(&self) -> Result<(), DiskError> {
         self.doing("sync", self.file.sync())
     }
 
-    pub(crate) fn cut(&self, length: u64) -> Result<(), Failure> {
+    pub(crate) fn cut(&self, length: u64) -> Result<(), DiskError> {
         self.doing("cut", self.file.set_len(length))
     }
 }
 
 /// The names in a directory. If that fails, the error names the file `sought` there.
-pub(crate) fn names(disk: &dyn Disk, sought: &str) -> Result<Vec<String>, Failure> {
+pub(crate) fn names(disk: &dyn Disk, sought: &str) -> Result<Vec<String>, DiskError> {
     disk.list().doing("list the directory of", disk, sought)
 }
 
 /// Makes the name of a file durable, or its absence.
-pub(crate) fn sync_name(disk: &dyn Disk, name: &str) -> Result<(), Failure> {
+pub(crate) fn sync_name(disk: &dyn Disk, name: &str) -> Result<(), DiskError> {
     disk.sync_dir().doing("sync the directory of", disk, name)
 }
 
 /// Removes a file that may be gone already.
-pub(crate) fn remove(disk: &dyn Disk, name: &str) -> Result<(), Failure> {
+pub(crate) fn remove(disk: &dyn Disk, name: &str) -> Result<(), DiskError> {
     match disk.remove(name) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         removed => removed.doing("remove", disk, name),
@@ -223,7 +223,7 @@ pub(crate) fn remove(disk: &dyn Disk, name: &str) -> Result<(), Failure> {
 ///
 /// # Errors
 /// When the disk refuses. Then the file has either content, too.
-pub fn replace(disk: &dyn Disk, name: &str, bytes: &[u8]) -> Result<(), Failure> {
+pub fn replace(disk: &dyn Disk, name: &str, bytes: &[u8]) -> Result<(), DiskError> {
     let half_made = format!("{name}.tmp");
     remove(disk, &half_made)?;
     let file = NamedFile::create(disk, &half_made, bytes.len() as u64)?;
@@ -238,7 +238,7 @@ pub fn replace(disk: &dyn Disk, name: &str, bytes: &[u8]) -> Result<(), Failure>
 ///
 /// # Errors
 /// When the disk refuses.
-pub fn read_small(disk: &dyn Disk, name: &str, most: u64) -> Result<Option<Vec<u8>>, Failure> {
+pub fn read_small(disk: &dyn Disk, name: &str, most: u64) -> Result<Option<Vec<u8>>, DiskError> {
     use io::ErrorKind::{NotADirectory, NotFound};
     let file = match NamedFile::open(disk, name) {
         // If the directory itself is a file, the first write reports it.

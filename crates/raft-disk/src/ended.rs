@@ -8,7 +8,7 @@ use std::path::Path;
 
 use raft_core::{Ended, Position};
 
-use crate::disk::{Failure, read_small, replace};
+use crate::disk::{DiskError, read_small, replace};
 use crate::real::RealDisk;
 
 /// Name of the file in the data directory: a line for each cluster, the newest last.
@@ -24,7 +24,7 @@ const MAX_BYTES: u64 = 4096;
 ///
 /// # Errors
 /// The disk refused.
-pub fn keep(data: &Path, ended: Ended) -> Result<(), Failure> {
+pub fn keep(data: &Path, ended: Ended) -> Result<(), DiskError> {
     let mut all = read(data)?;
     all.retain(|known| known.cluster != ended.cluster);
     all.push(ended);
@@ -41,7 +41,7 @@ pub fn keep(data: &Path, ended: Ended) -> Result<(), Failure> {
 ///
 /// # Errors
 /// The disk refused.
-pub fn read(data: &Path) -> Result<Vec<Ended>, Failure> {
+pub fn read(data: &Path) -> Result<Vec<Ended>, DiskError> {
     let bytes = read_small(&RealDisk::open(data)?, ENDED_FILE, MAX_BYTES)?.unwrap_or_default();
     let text = String::from_utf8_lossy(&bytes);
     Ok(text.lines().filter_map(parse).take(MOST).collect())

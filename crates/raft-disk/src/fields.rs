@@ -2,7 +2,7 @@
 
 use std::str::{FromStr, Lines};
 
-use crate::disk::{Disk, Failure, read_small};
+use crate::disk::{Disk, DiskError, read_small};
 
 /// A longer file is not ours.
 const MAX_BYTES: u64 = 64 << 10;
@@ -36,7 +36,7 @@ impl Fields<'_> {
 /// # Errors
 /// The disk refused. Or the file is not exactly what `to_text` writes, the checksum included: then `damaged` gets its
 /// path.
-pub(crate) fn read<T, E: From<Failure>>(
+pub(crate) fn read<T, E: From<DiskError>>(
     disk: &dyn Disk,
     name: &str,
     parse: impl FnOnce(&mut Fields<'_>) -> Option<T>,

@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use raft_core::{Boot, ClusterId, NodeId, mutant};
 
-use crate::disk::{Disk, Failure, names, replace};
+use crate::disk::{Disk, DiskError, names, replace};
 use crate::fields::{self, Fields, sealed};
 use crate::segment::has_log;
 use crate::snapshot::newest_named;
@@ -105,7 +105,7 @@ pub enum IdentityError {
     },
     /// The disk refused.
     #[error(transparent)]
-    Disk(#[from] Failure),
+    Disk(#[from] DiskError),
 }
 
 impl Identity {

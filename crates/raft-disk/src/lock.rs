@@ -5,7 +5,7 @@ use std::io::{Read, Seek, SeekFrom, Write};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
-use crate::disk::Failure;
+use crate::disk::DiskError;
 
 /// Name of the file.
 pub const LOCK_FILE: &str = "lock";
@@ -33,7 +33,7 @@ pub enum LockError {
     },
     /// The disk refused.
     #[error(transparent)]
-    Disk(#[from] Failure),
+    Disk(#[from] DiskError),
 }
 
 fn holder(pid: Option<u32>) -> String {
@@ -59,7 +59,7 @@ impl DirectoryLock {
         let failure = |action| {
             let path = path.display().to_string();
             move |reason| {
-                LockError::Disk(Failure {
+                LockError::Disk(DiskError {
                     action,
                     path,
                     reason,

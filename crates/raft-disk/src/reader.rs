@@ -9,7 +9,7 @@ use bytes::Bytes;
 use raft_core::{Entry, Index};
 
 use crate::catalog::{Catalog, Run};
-use crate::disk::{Disk, Failure, NamedFile, locked};
+use crate::disk::{Disk, DiskError, NamedFile, locked};
 use crate::format::{self, BATCH_HEADER_BYTES, Flaw, Item, Record};
 use crate::segment::segment_name;
 
@@ -21,7 +21,7 @@ const MOST_OPEN_FILES: usize = 16;
 
 /// What the store, which writes the log, shares with its readers.
 #[derive(Debug)]
-pub(crate) struct Shared {
+pub(crate) struct SharedLog {
     pub disk: Arc<dyn Disk>,
     pub catalog: Mutex<Catalog>,
     pub bytes_used: Arc<AtomicU64>,
@@ -38,9 +38,9 @@ struct OpenFiles {
     lowest: u64,
 }
 
-impl Shared {
-    pub(crate) fn new(disk: Arc<dyn Disk>, catalog: Catalog, bytes_used: u64) -> Shared {
-        Shared {
+impl SharedLog {
+    pub(crate) fn new(disk: Arc<dyn Disk>, catalog: Catalog, bytes_used: u64) -> SharedLog {
+        SharedLog {
             disk,
             catalog: Mutex::new(catalog),
             bytes_used: Arc::new(AtomicU64::new(bytes_used)),
@@ -54,7 +54,7 @@ impl Shared {
     }
 
     /// The open file of a segment. Some files are kept open for the next readers.
-    fn file(&self, segment: u64) -> Result<NamedFile, Failure> {
+    fn file(&self, segment: u64) -> Result<NamedFile, DiskError> {
         if let Some(file) = locked(&self.files).by_number.get(&segment) {
             return Ok(file.clone());
         }
@@ -87,7 +87,7 @@ impl Shared {
 pub enum ReadError {
     /// The disk refused.
     #[error(transparent)]
-    Disk(#[from] Failure),
+    Disk(#[from] DiskError),
     /// The bytes are not those that were written.
     #[error("the log is damaged at byte {offset} of {path}: {what}")]
     Damaged {
@@ -103,7 +103,7 @@ pub enum ReadError {
 /// Reads durable entries. Cheap to clone, and usable from any thread.
 #[derive(Clone, Debug)]
 pub struct LogReader {
-    pub(crate) shared: Arc<Shared>,
+    pub(crate) shared: Arc<SharedLog>,
 }
 
 impl LogReader {

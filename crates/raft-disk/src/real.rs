@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use rustix::fs::{FallocateFlags, fallocate, statvfs};
 use rustix::io::Errno;
 
-use crate::disk::{Disk, DiskFile, Failure, lacks_descriptors};
+use crate::disk::{Disk, DiskError, DiskFile, lacks_descriptors};
 
 /// Zeros are written in pieces of this many bytes.
 const ZERO_CHUNK_BYTES: usize = 1 << 20;
@@ -54,10 +54,10 @@ impl RealDisk {
     /// Uses `directory`, and makes it first if it is missing.
     ///
     /// # Errors
-    /// A [`Failure`] that names the directory.
-    pub fn open(directory: impl Into<PathBuf>) -> Result<RealDisk, Failure> {
+    /// A [`DiskError`] that names the directory.
+    pub fn open(directory: impl Into<PathBuf>) -> Result<RealDisk, DiskError> {
         let directory = directory.into();
-        let kept = KeptOpen::of(&directory).map_err(|reason| Failure {
+        let kept = KeptOpen::of(&directory).map_err(|reason| DiskError {
             action: "use the directory",
             path: directory.display().to_string(),
             reason,

@@ -6,7 +6,7 @@
 use raft_core::Boot;
 use raft_core::receipts::{Book, Secret};
 
-use crate::disk::{Disk, Doing, Failure, read_small, replace};
+use crate::disk::{Disk, DiskError, Doing, read_small, replace};
 
 /// Name of the file with the secret.
 pub const SECRET_FILE: &str = "secret";
@@ -25,7 +25,7 @@ const MAX_RECEIPTS_BYTES: u64 = 2 << 20;
 ///
 /// # Errors
 /// The disk refused.
-pub fn secret(disk: &dyn Disk, boot: Boot) -> Result<(Secret, bool), Failure> {
+pub fn secret(disk: &dyn Disk, boot: Boot) -> Result<(Secret, bool), DiskError> {
     let found = read_small(disk, SECRET_FILE, 17)?.unwrap_or_default();
     if let Some((secret, mark)) = found.split_first_chunk() {
         return Ok((Secret(u128::from_be_bytes(*secret)), !mark.is_empty()));
@@ -43,7 +43,7 @@ pub fn secret(disk: &dyn Disk, boot: Boot) -> Result<(Secret, bool), Failure> {
 ///
 /// # Errors
 /// The disk refused.
-pub fn accepted(disk: &dyn Disk, secret: Secret) -> Result<(), Failure> {
+pub fn accepted(disk: &dyn Disk, secret: Secret) -> Result<(), DiskError> {
     replace(disk, SECRET_FILE, &secret.0.to_be_bytes())
 }
 
@@ -52,7 +52,7 @@ pub fn accepted(disk: &dyn Disk, secret: Secret) -> Result<(), Failure> {
 ///
 /// # Errors
 /// The disk refused.
-pub(crate) fn disclaim(disk: &dyn Disk) -> Result<(), Failure> {
+pub(crate) fn disclaim(disk: &dyn Disk) -> Result<(), DiskError> {
     replace(disk, SECRET_FILE, &[])
 }
 
@@ -60,7 +60,7 @@ pub(crate) fn disclaim(disk: &dyn Disk) -> Result<(), Failure> {
 ///
 /// # Errors
 /// The disk refused.
-pub fn read(disk: &dyn Disk) -> Result<Book, Failure> {
+pub fn read(disk: &dyn Disk) -> Result<Book, DiskError> {
     let bytes = read_small(disk, RECEIPTS_FILE, MAX_RECEIPTS_BYTES)?;
     Ok(Book::parse(&String::from_utf8_lossy(
         &bytes.unwrap_or_default(),
@@ -71,6 +71,6 @@ pub fn read(disk: &dyn Disk) -> Result<Book, Failure> {
 ///
 /// # Errors
 /// The disk refused. What was written before is still there.
-pub fn write(disk: &dyn Disk, book: &Book) -> Result<(), Failure> {
+pub fn write(disk: &dyn Disk, book: &Book) -> Result<(), DiskError> {
     replace(disk, RECEIPTS_FILE, book.to_text().as_bytes())
 }

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use raft_core::{ClusterId, Index, Position, SnapshotMeta, mutant};
 
 use crate::damaged_log::DamagedLog;
-use crate::disk::{Disk, Doing, Failure, NamedFile, names, sync_name};
+use crate::disk::{Disk, DiskError, Doing, NamedFile, names, sync_name};
 use crate::format::{self, BATCH_HEADER_BYTES, BatchHeader, Flaw, Item, LogState, SegmentHeader};
 use crate::replay::{Damage, Replay};
 use crate::segment::{is_half_made, segment_name, segment_number};
@@ -102,12 +102,12 @@ pub enum OpenError {
     MemoryLost(Box<MemoryLost>),
     /// The disk refused.
     #[error(transparent)]
-    Disk(#[from] Failure),
+    Disk(#[from] DiskError),
 }
 
 /// A segment, as far as it was read or written.
 #[derive(Debug)]
-pub(crate) struct Current {
+pub(crate) struct OpenSegment {
     pub file: NamedFile,
     pub number: u64,
     pub generation: u64,
@@ -314,7 +314,7 @@ fn replay_segment(
     segment: &Segment,
     next: Option<&SegmentHeader>,
     replay: &mut Replay,
-) -> Result<(Current, u64), OpenError> {
+) -> Result<(OpenSegment, u64), OpenError> {
     let header = &segment.header;
     let first = segment.header_bytes;
     let wrong = |replay: &Replay, offset, flaw| {
@@ -324,7 +324,7 @@ fn replay_segment(
     let begun = replay.begin_segment(header, segment.length);
     begun.map_err(|flaw| wrong(replay, 0, flaw))?;
     let mut window = Window::new(&segment.file, segment.length);
-    let mut current = Current {
+    let mut current = OpenSegment {
         file: segment.file.clone(),
         number: header.number,
         generation: header.generation,
@@ -398,8 +398,8 @@ type Batch = (BatchHeader, u32, Bytes);
 /// refused.
 fn read_batch(
     window: &mut Window,
-    current: &Current,
-) -> Result<Result<Batch, &'static str>, Failure> {
+    current: &OpenSegment,
+) -> Result<Result<Batch, &'static str>, DiskError> {
     let offset = current.end;
     let bytes = window.read(offset, BATCH_HEADER_BYTES as u64)?;
     let Some((header, checksum)) = BatchHeader::decode(&bytes) else {
@@ -459,7 +459,7 @@ fn replay_batch(
 ///   Then a sync alone would store nothing (rule: failed sync).
 /// * The names of segments and snapshots are synced as well, in case an earlier process died before it did so.
 ///   (If there is no segment, there is no snapshot either, or the log is reset next, and that syncs the names, too.)
-fn make_end_durable(disk: &dyn Disk, last: &Current, dirty_end: u64) -> Result<(), Failure> {
+fn make_end_durable(disk: &dyn Disk, last: &OpenSegment, dirty_end: u64) -> Result<(), DiskError> {
     let (file, end) = (&last.file, last.end);
     let zeros = vec![0; (dirty_end - end).min(READ_BYTES as u64) as usize];
     let mut at = end;

@@ -19,7 +19,7 @@
 
 use raft_core::{ClusterId, NodeId};
 
-use crate::disk::{Disk, Failure, remove, replace, sync_name};
+use crate::disk::{Disk, DiskError, remove, replace, sync_name};
 use crate::fields::{self, Fields, sealed};
 
 /// Name of the file in the data directory.
@@ -91,7 +91,7 @@ pub enum RecoveryError {
     },
     /// The disk refused.
     #[error(transparent)]
-    Disk(#[from] Failure),
+    Disk(#[from] DiskError),
 }
 
 impl Recovery {
@@ -114,7 +114,7 @@ impl Recovery {
     ///
     /// # Errors
     /// The disk refused: the file says what it said before.
-    pub fn write(&self, data: &dyn Disk) -> Result<(), Failure> {
+    pub fn write(&self, data: &dyn Disk) -> Result<(), DiskError> {
         replace(data, RECOVERY_FILE, self.to_text().as_bytes())
     }
 
@@ -122,7 +122,7 @@ impl Recovery {
     ///
     /// # Errors
     /// The disk refused.
-    pub fn withdraw(data: &dyn Disk) -> Result<(), Failure> {
+    pub fn withdraw(data: &dyn Disk) -> Result<(), DiskError> {
         remove(data, RECOVERY_FILE)?;
         sync_name(data, RECOVERY_FILE)
     }

@@ -8,7 +8,7 @@ use raft_core::{HardState, Index, Payload, Position, mutant};
 
 use crate::catalog::Catalog;
 use crate::format::{Flaw, LogState, Record, SegmentHeader};
-use crate::recover::Current;
+use crate::recover::OpenSegment;
 use crate::segment_list::{HeldSegment, SegmentList};
 
 /// Bytes of a segment that are damaged, between two batches that are not.
@@ -57,7 +57,7 @@ pub(crate) struct Replay {
     pub mended: bool,
     /// The segments, in order.
     pub segments: SegmentList,
-    pub current: Option<Current>,
+    pub current: Option<OpenSegment>,
 }
 
 impl Replay {

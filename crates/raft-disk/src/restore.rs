@@ -31,7 +31,7 @@ use raft_core::{
     SnapshotMeta, Term, mutant,
 };
 
-use crate::disk::{Disk, Failure, names, remove, sync_name};
+use crate::disk::{Disk, DiskError, names, remove, sync_name};
 use crate::identity::{Identity, IdentityError};
 use crate::lock::{DirectoryLock, LOCK_FILE, LockError};
 use crate::real::RealDisk;
@@ -112,8 +112,8 @@ pub enum RestoreError {
     Identity(#[from] IdentityError),
 }
 
-impl From<Failure> for RestoreError {
-    fn from(failure: Failure) -> RestoreError {
+impl From<DiskError> for RestoreError {
+    fn from(failure: DiskError) -> RestoreError {
         RestoreError::Snapshot(SnapshotError::Disk(failure))
     }
 }
@@ -159,7 +159,7 @@ fn in_the_way(error: SaveError) -> RestoreError {
 /// Refuses a data directory with any file of a node's process, except locks.
 fn refuse_inhabited(data: &Path) -> Result<(), RestoreError> {
     for folder in FOLDERS.map(|folder| data.join(folder)) {
-        let doing = |reason| Failure {
+        let doing = |reason| DiskError {
             action: "look into",
             path: folder.display().to_string(),
             reason,

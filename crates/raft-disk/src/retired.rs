@@ -9,7 +9,7 @@ use std::path::Path;
 
 use raft_core::NodeId;
 
-use crate::disk::{Disk as _, Failure, read_small, replace};
+use crate::disk::{Disk as _, DiskError, read_small, replace};
 use crate::real::RealDisk;
 
 /// Name of the marker in the data directory.
@@ -32,7 +32,7 @@ pub enum RetiredError {
     },
     /// The disk refused.
     #[error(transparent)]
-    Disk(#[from] Failure),
+    Disk(#[from] DiskError),
 }
 
 /// Marks the id as retired, durably.

@@ -12,7 +12,7 @@ use std::time::Instant;
 
 use raft_core::mutant;
 
-use crate::disk::{Disk, DiskFile, Failure, remove};
+use crate::disk::{Disk, DiskError, DiskFile, remove};
 
 /// The zeros of a new segment are written and synced in pieces of so many bytes, and after each the disk rests for as long as
 /// that took. Whoever syncs the log meanwhile waits for one piece, and not for the whole segment.
@@ -105,7 +105,7 @@ impl Supplier {
     }
 
     /// The log does not need this segment any more: keeps it to be written again, or removes it.
-    pub(crate) fn give_back(&mut self, segment: &str, bytes: u64) -> Result<(), Failure> {
+    pub(crate) fn give_back(&mut self, segment: &str, bytes: u64) -> Result<(), DiskError> {
         let disk = self.disk.clone();
         let is_wanted = bytes == self.bytes && self.old.len() < MOST_OLD && !self.cannot_open;
         let name = self.next_name();

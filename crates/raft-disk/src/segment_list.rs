@@ -10,8 +10,8 @@ use std::sync::atomic::Ordering;
 
 use raft_core::Index;
 
-use crate::disk::Failure;
-use crate::reader::Shared;
+use crate::disk::DiskError;
+use crate::reader::SharedLog;
 use crate::segment::{Supplier, segment_name};
 
 /// A segment on the disk.
@@ -80,9 +80,9 @@ impl SegmentList {
     /// removed, so that none is missing in the middle.
     pub(crate) fn remove_surplus(
         &mut self,
-        shared: &Shared,
+        shared: &SharedLog,
         supplier: &mut Supplier,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), DiskError> {
         while let Some(held) = self.held.front()
             && held.number < self.keep_from
         {

@@ -27,7 +27,7 @@ const PAGE_BYTES: u64 = 4096;
 
 /// A simulated disk. A clone is another handle on the same disk; [`SimDisk::fork`] copies it.
 #[derive(Clone)]
-pub struct SimDisk(Arc<Mutex<State>>);
+pub struct SimDisk(Arc<Mutex<DiskImage>>);
 
 impl std::fmt::Debug for SimDisk {
     // Without the content: everything that has a disk would print it.
@@ -82,7 +82,7 @@ enum Cut {
 }
 
 #[derive(Clone, Debug, Default)]
-struct State {
+struct DiskImage {
     /// The number of the file that has each name: as the process sees it, and as it certainly survives.
     names: BTreeMap<String, u64>,
     durable_names: BTreeMap<String, u64>,
@@ -256,7 +256,7 @@ fn scatter(pages: &mut Pages, offset: u64, bytes: &[u8], dice: &mut Dice) {
     }
 }
 
-impl State {
+impl DiskImage {
     /// The injected fault that makes this call of `operation` fail, if one is due. If several are due, each
     /// makes one call fail.
     fn take_fault(&mut self, operation: Operation) -> Option<Fault> {
@@ -339,9 +339,9 @@ fn change_names(names: &mut BTreeMap<String, u64>, change: &NameChange) {
 impl SimDisk {
     /// An empty disk of unlimited size. The seed decides what [`Disk::random`] returns.
     pub fn new(seed: u64) -> SimDisk {
-        SimDisk(Arc::new(Mutex::new(State {
+        SimDisk(Arc::new(Mutex::new(DiskImage {
             random: Dice(seed),
-            ..State::default()
+            ..DiskImage::default()
         })))
     }
 
@@ -488,7 +488,7 @@ impl SimDisk {
         self.state().counts.get("write").copied().unwrap_or(0)
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, DiskImage> {
         locked(&self.0)
     }
 }
@@ -586,7 +586,7 @@ struct SimFile {
 impl SimFile {
     fn with<T>(
         &self,
-        work: impl FnOnce(&mut State, &mut Content) -> io::Result<T>,
+        work: impl FnOnce(&mut DiskImage, &mut Content) -> io::Result<T>,
     ) -> io::Result<T> {
         let state = &mut *self.disk.state();
         if state.life != self.life {

@@ -14,8 +14,8 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use bytes::Bytes;
 use raft_core::{ClusterId, Index, Position, SnapshotMeta, Term, mutant};
 
-use crate::disk::{Disk, Doing, Failure, NamedFile, is_full, locked, names, remove, sync_name};
-use file::Trouble;
+use crate::disk::{Disk, DiskError, Doing, NamedFile, is_full, locked, names, remove, sync_name};
+use file::CheckError;
 use receiver::Receiving;
 
 pub use reader::SnapshotReader;
@@ -79,10 +79,10 @@ pub struct SnapshotInfo {
 pub enum SnapshotError {
     /// The disk is full, or too many files are open. No data is lost.
     #[error("no room for a snapshot: {}", .0.want_of_room())]
-    Full(Failure),
+    Full(DiskError),
     /// The disk refused.
     #[error(transparent)]
-    Disk(#[from] Failure),
+    Disk(#[from] DiskError),
     /// The bytes are not those that were written.
     #[error("the snapshot {path} is damaged at byte {offset}: {what}")]
     Damaged {
@@ -144,11 +144,11 @@ pub struct DamagedSnapshot {
 /// any thread, while the log beside them is written to.
 #[derive(Clone, Debug)]
 pub struct SnapshotStore {
-    shared: Arc<Shared>,
+    shared: Arc<SharedStore>,
 }
 
 #[derive(Debug)]
-struct Shared {
+struct SharedStore {
     disk: Arc<dyn Disk>,
     options: SnapshotOptions,
     /// Held while files are created or removed, which may take long.
@@ -160,15 +160,15 @@ struct Shared {
 }
 
 /// Ordered by index, so that the newest snapshot is the last.
-type Place = (Index, Term);
+type SortKey = (Index, Term);
 
 #[derive(Debug, Default)]
 struct Kept {
-    complete: BTreeMap<Place, SnapshotInfo>,
+    complete: BTreeMap<SortKey, SnapshotInfo>,
     damaged: Vec<DamagedSnapshot>,
 }
 
-fn place(position: Position) -> Place {
+fn sort_key(position: Position) -> SortKey {
     (position.index, position.term)
 }
 
@@ -182,7 +182,7 @@ impl SnapshotStore {
     ///
     /// # Errors
     /// The disk refused.
-    pub fn open(disk: Arc<dyn Disk>, options: SnapshotOptions) -> Result<SnapshotStore, Failure> {
+    pub fn open(disk: Arc<dyn Disk>, options: SnapshotOptions) -> Result<SnapshotStore, DiskError> {
         let names = names(&*disk, "snapshot")?;
         let survey = survey(&*disk, &names)?;
         let newest = survey.complete.last().map(|info| info.meta.position.index);
@@ -202,14 +202,14 @@ impl SnapshotStore {
         let complete = survey
             .complete
             .into_iter()
-            .map(|info| (place(info.meta.position), info));
+            .map(|info| (sort_key(info.meta.position), info));
         let kept = Kept {
             complete: complete.collect(),
             damaged: survey.damaged,
         };
         let chunk_bytes = options.chunk_bytes.clamp(1, SNAPSHOT_CHUNK_BYTES);
         Ok(SnapshotStore {
-            shared: Arc::new(Shared {
+            shared: Arc::new(SharedStore {
                 disk,
                 options: SnapshotOptions {
                     chunk_bytes,
@@ -258,7 +258,11 @@ impl SnapshotStore {
     /// # Errors
     /// [`SnapshotError::Missing`], [`SnapshotError::Damaged`], or the disk refused.
     pub fn reader(&self, position: Position) -> Result<SnapshotReader, SnapshotError> {
-        let known = self.shared.kept().complete.contains_key(&place(position));
+        let known = self
+            .shared
+            .kept()
+            .complete
+            .contains_key(&sort_key(position));
         if !known {
             return Err(SnapshotError::Missing(position));
         }
@@ -290,7 +294,7 @@ impl SnapshotStore {
             Some(name) => disk.rename(&old, name).doing("rename", disk, &old)?,
             None => remove(disk, &old)?,
         }
-        self.shared.kept().complete.remove(&place(position));
+        self.shared.kept().complete.remove(&sort_key(position));
         sync_name(disk, &old)?;
         Ok(reader)
     }
@@ -299,7 +303,7 @@ impl SnapshotStore {
     /// not used any more. The file stays until there is a newer snapshot, or the same one is written again.
     pub fn give_up(&self, position: Position, what: String) {
         let mut kept = self.shared.kept();
-        if kept.complete.remove(&place(position)).is_some() {
+        if kept.complete.remove(&sort_key(position)).is_some() {
             let path = self.shared.disk.path(&snapshot_name(position));
             kept.damaged.push(DamagedSnapshot {
                 path,
@@ -332,7 +336,7 @@ impl SnapshotStore {
     ///
     /// # Errors
     /// The disk refused.
-    pub fn begun(&self) -> Result<Option<(SnapshotOffer, u64)>, Failure> {
+    pub fn begun(&self) -> Result<Option<(SnapshotOffer, u64)>, DiskError> {
         let disk = &*self.shared.disk;
         let names = names(disk, RECEIVING)?;
         let begun = |name| Some((receiver::offer_of(name)?, name));
@@ -349,16 +353,16 @@ impl SnapshotStore {
     ///
     /// # Errors
     /// The disk refused to remove one; it is still there, and is tried again the next time.
-    pub fn retain(&self, keep: &[Position]) -> Result<(), Failure> {
+    pub fn retain(&self, keep: &[Position]) -> Result<(), DiskError> {
         let shared = &self.shared;
         let _changing = shared.changing();
         for (position, damaged) in shared.superfluous(keep) {
             // From now on no reader can open it.
-            let known = shared.kept().complete.remove(&place(position));
+            let known = shared.kept().complete.remove(&sort_key(position));
             if let Err(failure) = remove(&*shared.disk, &snapshot_name(position)) {
                 let mut kept = shared.kept();
                 kept.complete
-                    .extend(known.map(|info| (place(position), info)));
+                    .extend(known.map(|info| (sort_key(position), info)));
                 return Err(failure);
             }
             if damaged {
@@ -370,7 +374,7 @@ impl SnapshotStore {
     }
 }
 
-impl Shared {
+impl SharedStore {
     fn kept(&self) -> MutexGuard<'_, Kept> {
         locked(&self.kept)
     }
@@ -392,11 +396,11 @@ impl Shared {
                 index: *index,
                 term: *term,
             })
-            .filter(|position| place(*position) != newest && !keep.contains(position))
+            .filter(|position| sort_key(*position) != newest && !keep.contains(position))
             .map(|position| (position, false));
         let damaged = kept.damaged.iter().map(|damaged| damaged.position);
         let old = damaged
-            .filter(|position| place(*position) < newest)
+            .filter(|position| sort_key(*position) < newest)
             .map(|position| (position, true));
         stale.chain(old).collect()
     }
@@ -406,7 +410,7 @@ impl Shared {
     }
 
     /// Gives a complete and durable file its name.
-    fn publish(&self, half_made: &str, info: &SnapshotInfo) -> Result<(), Failure> {
+    fn publish(&self, half_made: &str, info: &SnapshotInfo) -> Result<(), DiskError> {
         let disk = &*self.disk;
         let name = snapshot_name(info.meta.position);
         let _changing = self.changing();
@@ -415,17 +419,17 @@ impl Shared {
         if !mutant!(SnapshotDirectoryNotSynced) {
             sync_name(disk, &name)?;
         }
-        let key = place(info.meta.position);
+        let key = sort_key(info.meta.position);
         let mut kept = self.kept();
         kept.damaged
-            .retain(|damaged| place(damaged.position) != key);
+            .retain(|damaged| sort_key(damaged.position) != key);
         kept.complete.insert(key, info.clone());
         Ok(())
     }
 }
 
 /// Distinguishes a full disk from other errors.
-fn full_or_refused(failure: Failure) -> SnapshotError {
+fn full_or_refused(failure: DiskError) -> SnapshotError {
     match is_full(&failure.reason) {
         true => SnapshotError::Full(failure),
         false => SnapshotError::Disk(failure),
@@ -462,7 +466,7 @@ pub(crate) struct Survey {
 }
 
 /// Checks head and footer of every file with the name of a complete snapshot.
-pub(crate) fn survey(disk: &dyn Disk, names: &[String]) -> Result<Survey, Failure> {
+pub(crate) fn survey(disk: &dyn Disk, names: &[String]) -> Result<Survey, DiskError> {
     let mut survey = Survey::default();
     for name in names {
         let Some(position) = snapshot_position(name) else {
@@ -474,8 +478,8 @@ pub(crate) fn survey(disk: &dyn Disk, names: &[String]) -> Result<Survey, Failur
                 continue;
             }
             Ok(_) => "it is another snapshot under this one's name".to_owned(),
-            Err(Trouble::Flaw(offset, flaw)) => format!("at byte {offset}: {flaw}"),
-            Err(Trouble::Disk(failure)) => return Err(failure),
+            Err(CheckError::Flaw(offset, flaw)) => format!("at byte {offset}: {flaw}"),
+            Err(CheckError::Disk(failure)) => return Err(failure),
         };
         survey.damaged.push(DamagedSnapshot {
             path: disk.path(name),
@@ -485,6 +489,6 @@ pub(crate) fn survey(disk: &dyn Disk, names: &[String]) -> Result<Survey, Failur
     }
     survey
         .complete
-        .sort_by_key(|info| place(info.meta.position));
+        .sort_by_key(|info| sort_key(info.meta.position));
     Ok(survey)
 }

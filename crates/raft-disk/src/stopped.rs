@@ -19,7 +19,7 @@ use std::sync::Arc;
 
 use raft_core::{ClusterId, Configuration, Index, NodeId, Position, Recovered};
 
-use crate::disk::{Disk, Doing, Failure, names, read_small, remove, sync_name};
+use crate::disk::{Disk, DiskError, Doing, names, read_small, remove, sync_name};
 use crate::fields;
 use crate::identity::{Identity, IdentityError};
 use crate::lock::{DirectoryLock, LockError};
@@ -81,7 +81,7 @@ pub enum StoppedError {
     Witness(#[from] WitnessError),
     /// The disk refused.
     #[error(transparent)]
-    Disk(#[from] Failure),
+    Disk(#[from] DiskError),
 }
 
 /// A node whose daemons do not run. See the module.
@@ -197,7 +197,7 @@ impl Stopped {
         // Whether this file names the node. A mark may be of the id that the node had before or after.
         let is_marked = |mark: &str| {
             let text = read_small(&*data, mark, MAX_MARK_BYTES)?.unwrap_or_default();
-            Ok::<_, Failure>(String::from_utf8_lossy(&text).contains(&node.to_string()))
+            Ok::<_, DiskError>(String::from_utf8_lossy(&text).contains(&node.to_string()))
         };
         let is_out = is_marked(RETIRED_FILE)? || is_marked(TAKEN_OUT_FILE)?;
         // The witness file shows whether the end of the log is missing.
@@ -234,7 +234,7 @@ impl Stopped {
     ///
     /// # Errors
     /// The disk refused. The call may be repeated.
-    pub fn begin(&mut self, successor: ClusterId, note: String) -> Result<(), Failure> {
+    pub fn begin(&mut self, successor: ClusterId, note: String) -> Result<(), DiskError> {
         let recovery = Recovery {
             node: self.node,
             cluster_id: self.cluster_id,
@@ -271,7 +271,7 @@ impl Stopped {
         }
         Witness::forget_promises(&*self.member).map_err(|error| match error {
             WitnessError::Disk(failure) => failure,
-            WitnessError::Damaged { path } => Failure {
+            WitnessError::Damaged { path } => DiskError {
                 action: "use",
                 path,
                 reason: std::io::Error::other(fields::DAMAGED),
@@ -280,7 +280,7 @@ impl Stopped {
     }
 
     /// Gives a folder that was moved aside its old name again.
-    fn put_back(&self, folder: &str, aside: &str) -> Result<(), Failure> {
+    fn put_back(&self, folder: &str, aside: &str) -> Result<(), DiskError> {
         self.move_away(folder)?;
         let data = &*self.data;
         data.rename(aside, folder).doing("put back", data, aside)?;
@@ -288,7 +288,7 @@ impl Stopped {
     }
 
     /// Gives the present folder of this name another name. It is kept, in case a person needs it.
-    fn move_away(&self, folder: &str) -> Result<(), Failure> {
+    fn move_away(&self, folder: &str) -> Result<(), DiskError> {
         let data = &*self.data;
         let taken = names(data, RAFT_FOLDER)?;
         if !taken.iter().any(|name| name == folder) {

@@ -9,10 +9,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use raft_core::terms::Terms;
 use raft_core::{ClusterId, HardState, Index, Payload, Persisted, Position, Write, mutant};
 
-use crate::disk::{Disk, Doing, Failure, NamedFile, is_full, locked, sync_name};
+use crate::disk::{Disk, DiskError, Doing, NamedFile, is_full, locked, sync_name};
 use crate::format::{self, BATCH_HEADER_BYTES, BatchHeader, LogState, SegmentHeader};
-use crate::reader::{LogReader, Shared};
-use crate::recover::Current;
+use crate::reader::{LogReader, SharedLog};
+use crate::recover::OpenSegment;
 use crate::segment::{LaidOut, Supplier, segment_name};
 use crate::segment_list::{HeldSegment, SegmentList};
 use crate::witness::{Promised, Promises};
@@ -59,11 +59,11 @@ pub enum WriteError {
     /// The disk is full, or too many files are open. What was stored before is safe. The same writes may be
     /// tried again, or fewer of them. After a crash each group of them is there as a whole or not at all.
     #[error("{}; the write is tried again", .0.want_of_room())]
-    Full(Arc<Failure>),
+    Full(Arc<DiskError>),
     /// The disk failed, now or earlier, and nobody knows what it has stored. The log must be opened again before
     /// it takes more writes (rule: failed sync).
     #[error("the log takes no more writes since the disk failed: {0}")]
-    Poisoned(Arc<Failure>),
+    Poisoned(Arc<DiskError>),
     /// Writes that no correct caller makes. Nothing of them was stored.
     #[error("these writes do not fit the log: {0}")]
     Invalid(String),
@@ -74,9 +74,9 @@ pub enum WriteError {
 pub struct LogStore {
     disk: Arc<dyn Disk>,
     supplier: Supplier,
-    shared: Arc<Shared>,
+    shared: Arc<SharedLog>,
     segments: SegmentList,
-    current: Option<Current>,
+    current: Option<OpenSegment>,
     terms: Terms,
     hard_state: HardState,
     cluster_id: Option<ClusterId>,
@@ -84,7 +84,7 @@ pub struct LogStore {
     sequence: u64,
     generation: u64,
     /// The first failure after which nobody knows what the disk has stored. Nothing is written any more.
-    poisoned: Option<Arc<Failure>>,
+    poisoned: Option<Arc<DiskError>>,
     /// The batch that is being written.
     buffer: Vec<u8>,
     staged: Vec<Staged>,
@@ -452,7 +452,7 @@ impl LogStore {
             bytes,
         });
         let end = start.len() as u64;
-        self.current = Some(Current {
+        self.current = Some(OpenSegment {
             file: file.renamed(&*disk, &name),
             number,
             generation,
@@ -514,7 +514,7 @@ impl LogStore {
     }
 }
 
-impl Current {
+impl OpenSegment {
     fn has_room_for(&self, batch: &[u8]) -> bool {
         self.end + batch.len() as u64 <= self.bytes
     }
@@ -535,7 +535,7 @@ impl Current {
 }
 
 /// Syncs once, and never again after a failure (rule: failed sync).
-fn sync(file: &NamedFile) -> Result<(), Failure> {
+fn sync(file: &NamedFile) -> Result<(), DiskError> {
     if mutant!(GroupNotSynced) {
         return Ok(());
     }
@@ -545,11 +545,11 @@ fn sync(file: &NamedFile) -> Result<(), Failure> {
     }
 }
 
-fn poisoned(failure: Failure) -> WriteError {
+fn poisoned(failure: DiskError) -> WriteError {
     WriteError::Poisoned(Arc::new(failure))
 }
 
-fn full_or_poisoned(failure: Failure) -> WriteError {
+fn full_or_poisoned(failure: DiskError) -> WriteError {
     match is_full(&failure.reason) {
         true => WriteError::Full(Arc::new(failure)),
         false => poisoned(failure),

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 
 use raft_core::NodeId;
 
-use crate::disk::{Failure, read_small, replace};
+use crate::disk::{DiskError, read_small, replace};
 use crate::real::RealDisk;
 use crate::retired;
 
@@ -40,7 +40,7 @@ pub enum Standing {
 ///
 /// # Errors
 /// The disk refused.
-pub fn write(data: &Path, folder: &str, node: NodeId) -> Result<(), Failure> {
+pub fn write(data: &Path, folder: &str, node: NodeId) -> Result<(), DiskError> {
     let text = format!(
         "{node}\nA person took this node out of its cluster, and it stays out. To bring it back, as a new node: \
          remove this file.\n"
@@ -57,7 +57,7 @@ pub fn write(data: &Path, folder: &str, node: NodeId) -> Result<(), Failure> {
 /// # Errors
 /// The disk refused.
 pub fn read(data: &Path, folder: &str) -> Result<Standing, retired::RetiredError> {
-    let node_in = |place: PathBuf| -> Result<Option<NodeId>, Failure> {
+    let node_in = |place: PathBuf| -> Result<Option<NodeId>, DiskError> {
         let bytes = read_small(&RealDisk::read_only(place), TAKEN_OUT_FILE, MAX_BYTES)?;
         // Whatever the content is, a file of that name keeps the node out.
         Ok(bytes.map(|bytes| {

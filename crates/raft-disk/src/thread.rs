@@ -52,12 +52,12 @@ pub struct DiskThread {
 
 #[derive(Debug, Default)]
 struct Queue {
-    state: Mutex<State>,
+    state: Mutex<Backlog>,
     changed: Condvar,
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct Backlog {
     writes: VecDeque<Write>,
     /// Writes that wait or are being stored.
     count: usize,
@@ -135,14 +135,14 @@ impl Drop for DiskThread {
 }
 
 impl Queue {
-    fn lock(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> MutexGuard<'_, Backlog> {
         locked(&self.state)
     }
 
     /// Waits for writes and moves a group of them into `group`; calls `idle` once if it has to wait
     /// for long. False: there will be none.
     fn take(&self, group: &mut Vec<Write>, mut idle: impl FnMut()) -> bool {
-        let waiting = |state: &mut State| state.writes.is_empty() && !state.stopping;
+        let waiting = |state: &mut Backlog| state.writes.is_empty() && !state.stopping;
         let waited = self
             .changed
             .wait_timeout_while(self.lock(), IDLE_MARK, waiting);
@@ -187,9 +187,9 @@ impl Queue {
 }
 
 /// Refuses further writes when the thread ends, for whatever reason.
-struct Stopped<'a>(&'a Queue);
+struct StopOnDrop<'a>(&'a Queue);
 
-impl Drop for Stopped<'_> {
+impl Drop for StopOnDrop<'_> {
     fn drop(&mut self) {
         let mut state = self.0.lock();
         state.stopped = true;
@@ -204,7 +204,7 @@ fn run(
     queue: &Queue,
     report: &dyn Fn(Result<Persisted, WriteError>),
 ) -> LogStore {
-    let _stopped = Stopped(queue);
+    let _guard = StopOnDrop(queue);
     let mut group = Vec::new();
     while queue.take(&mut group, || store.mark()) {
         if !store_group(&mut store, queue, &group, report) {

@@ -37,7 +37,7 @@ use std::sync::{Arc, Mutex};
 use raft_core::receipts::Receipts;
 use raft_core::{Boot, ClusterId, Index, NodeId, Position, Term, mutant};
 
-use crate::disk::{Disk, Failure, locked, names, replace};
+use crate::disk::{Disk, DiskError, locked, names, replace};
 use crate::fields::{self, Fields, sealed};
 use crate::identity::{IDENTITY_FILE, Identity, IdentityError};
 use crate::segment::has_log;
@@ -101,7 +101,7 @@ pub enum WitnessError {
     },
     /// The disk refused.
     #[error(transparent)]
-    Disk(#[from] Failure),
+    Disk(#[from] DiskError),
 }
 
 impl Witness {
@@ -393,7 +393,7 @@ impl WitnessKeeper {
     ///
     /// # Errors
     /// The disk refused: the node must stop.
-    pub fn begin(&self) -> Result<(), Failure> {
+    pub fn begin(&self) -> Result<(), DiskError> {
         match self.is_there.load(Ordering::Acquire) {
             true => Ok(()),
             false => self.renew(),
@@ -404,7 +404,7 @@ impl WitnessKeeper {
     ///
     /// # Errors
     /// The disk refused. What was written before is still valid, and the caller may try again.
-    pub fn renew(&self) -> Result<(), Failure> {
+    pub fn renew(&self) -> Result<(), DiskError> {
         let mut written = locked(&self.written);
         let Some((cluster_id, promised)) = *locked(&self.log) else {
             return Ok(());

@@ -4,7 +4,7 @@
 use bytes::Bytes;
 
 use super::READ_BYTES;
-use crate::disk::{Failure, NamedFile};
+use crate::disk::{DiskError, NamedFile};
 use crate::format::{self, BATCH_HEADER_BYTES, BatchHeader, LogState, SegmentHeader};
 
 /// What lies after the last intact batch.
@@ -34,7 +34,7 @@ pub(super) fn survey(
     generation: u64,
     end: u64,
     next: Option<&SegmentHeader>,
-) -> Result<Rest, Failure> {
+) -> Result<Rest, DiskError> {
     let mut rest = Rest {
         was_durable: false,
         behind: None,
@@ -87,7 +87,7 @@ pub(super) fn survey(
 }
 
 /// Whether all of the batch is there, and ends before `length`.
-fn is_whole(window: &mut Window, header: &BatchHeader, length: u64) -> Result<bool, Failure> {
+fn is_whole(window: &mut Window, header: &BatchHeader, length: u64) -> Result<bool, DiskError> {
     if header.end() > length {
         return Ok(false);
     }
@@ -116,7 +116,7 @@ impl Window {
     }
 
     /// The bytes from `offset` on, fewer than `length` only at the end of the file.
-    pub(super) fn read(&mut self, offset: u64, length: u64) -> Result<Bytes, Failure> {
+    pub(super) fn read(&mut self, offset: u64, length: u64) -> Result<Bytes, DiskError> {
         let rest = self.length.saturating_sub(offset);
         let length = length.min(rest) as usize;
         let inside = offset.checked_sub(self.base).map(|start| start as usize);

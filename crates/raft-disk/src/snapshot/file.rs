@@ -4,40 +4,40 @@ use bytes::Bytes;
 
 use super::format::{self, CHUNK_HEAD_BYTES, FOOTER_BYTES, Footer, HEAD_START_BYTES, Head, Layout};
 use super::{SnapshotError, SnapshotInfo};
-use crate::disk::{Failure, NamedFile};
+use crate::disk::{DiskError, NamedFile};
 use crate::format::Flaw;
 
 /// Why bytes could not be read, or are wrong.
-pub(super) enum Trouble {
+pub(super) enum CheckError {
     /// The offset, and what is wrong there.
     Flaw(u64, Flaw),
-    Disk(Failure),
+    Disk(DiskError),
 }
 
-impl From<Failure> for Trouble {
-    fn from(failure: Failure) -> Trouble {
-        Trouble::Disk(failure)
+impl From<DiskError> for CheckError {
+    fn from(failure: DiskError) -> CheckError {
+        CheckError::Disk(failure)
     }
 }
 
-impl Trouble {
+impl CheckError {
     /// As the error of a caller that reads this file.
     pub(super) fn of(self, file: &NamedFile) -> SnapshotError {
         match self {
-            Trouble::Flaw(offset, what) => SnapshotError::Damaged {
+            CheckError::Flaw(offset, what) => SnapshotError::Damaged {
                 path: file.path.to_string(),
                 offset,
                 what: what.to_string(),
             },
-            Trouble::Disk(failure) => SnapshotError::Disk(failure),
+            CheckError::Disk(failure) => SnapshotError::Disk(failure),
         }
     }
 }
 
 impl NamedFile {
     /// Reads exactly these bytes. `most` is the length of the file: beyond it nothing is read or allocated.
-    pub(super) fn bytes(&self, offset: u64, length: u64, most: u64) -> Result<Bytes, Trouble> {
-        let short = || Trouble::Flaw(offset, Flaw::Damaged("it is cut off"));
+    pub(super) fn bytes(&self, offset: u64, length: u64, most: u64) -> Result<Bytes, CheckError> {
+        let short = || CheckError::Flaw(offset, Flaw::Damaged("it is cut off"));
         let end = offset.checked_add(length).filter(|end| *end <= most);
         // No file in memory is larger than memory.
         let wanted = end.and_then(|_| usize::try_from(length).ok());
@@ -50,8 +50,8 @@ impl NamedFile {
     }
 
     /// The head, its bytes, and its checksum.
-    pub(super) fn head(&self, most: u64) -> Result<(Head, Bytes, u32), Trouble> {
-        let wrong = |flaw| Trouble::Flaw(0, flaw);
+    pub(super) fn head(&self, most: u64) -> Result<(Head, Bytes, u32), CheckError> {
+        let wrong = |flaw| CheckError::Flaw(0, flaw);
         let start = self.bytes(0, HEAD_START_BYTES, most)?;
         let length = Head::length(&start).map_err(wrong)?;
         let bytes = self.bytes(0, length, most)?;
@@ -60,11 +60,11 @@ impl NamedFile {
     }
 
     /// Checks head and footer against each other, without reading the chunks.
-    pub(super) fn check_ends(&self) -> Result<Checked, Trouble> {
+    pub(super) fn check_ends(&self) -> Result<Checked, CheckError> {
         let length = self.length()?;
         let (head, head_bytes, head_checksum) = self.head(length)?;
         let at = length.saturating_sub(FOOTER_BYTES);
-        let wrong = |flaw| Trouble::Flaw(at, flaw);
+        let wrong = |flaw| CheckError::Flaw(at, flaw);
         let (footer, checksum) =
             Footer::decode(&self.bytes(at, FOOTER_BYTES, length)?).map_err(wrong)?;
         let layout = Layout {
@@ -93,29 +93,29 @@ impl NamedFile {
     }
 
     /// The checksum of the part before chunk `n` (or before the footer), as it is in the file.
-    fn checksum_before(&self, checked: &Checked, n: u64) -> Result<u32, Trouble> {
+    fn checksum_before(&self, checked: &Checked, n: u64) -> Result<u32, CheckError> {
         let Some(before) = n.checked_sub(1) else {
             return Ok(checked.head_checksum);
         };
         let (offset, _) = checked.layout.chunk(before);
         let head = self.bytes(offset, CHUNK_HEAD_BYTES, checked.info.file_bytes)?;
         let (_, checksum) = format::read_chunk_head(&head)
-            .ok_or(Trouble::Flaw(offset, Flaw::Damaged("it is cut off")))?;
+            .ok_or(CheckError::Flaw(offset, Flaw::Damaged("it is cut off")))?;
         Ok(checksum)
     }
 
     /// Reads and checks chunk `n`, which must exist. Returns its checksum, too.
-    pub(super) fn chunk(&self, checked: &Checked, n: u64) -> Result<(Bytes, u32), Trouble> {
+    pub(super) fn chunk(&self, checked: &Checked, n: u64) -> Result<(Bytes, u32), CheckError> {
         let previous = self.checksum_before(checked, n)?;
         let (offset, length) = checked.layout.chunk(n);
         let chunk = self.bytes(offset, length, checked.info.file_bytes)?;
         let checksum =
-            format::check_chunk(previous, &chunk).map_err(|flaw| Trouble::Flaw(offset, flaw))?;
+            format::check_chunk(previous, &chunk).map_err(|flaw| CheckError::Flaw(offset, flaw))?;
         Ok((chunk.slice(CHUNK_HEAD_BYTES as usize..), checksum))
     }
 
     /// Reads and checks everything.
-    pub(super) fn verify(&self) -> Result<Checked, Trouble> {
+    pub(super) fn verify(&self) -> Result<Checked, CheckError> {
         let checked = self.check_ends()?;
         for n in 0..checked.layout.footer.chunks {
             self.chunk(&checked, n)?;

@@ -11,10 +11,10 @@ use std::sync::Arc;
 use bytes::Bytes;
 use raft_core::{ClusterId, Position, SnapshotMeta, mutant};
 
-use super::file::{Checked, Trouble};
+use super::file::{CheckError, Checked};
 use super::format::{self, CHUNK_HEAD_BYTES, MIN_FILE_BYTES};
-use super::{RECEIVING, Shared, SnapshotError, SnapshotInfo, full_or_refused};
-use crate::disk::{Failure, NamedFile, names, remove};
+use super::{RECEIVING, SharedStore, SnapshotError, SnapshotInfo, full_or_refused};
+use crate::disk::{DiskError, NamedFile, names, remove};
 
 /// Identifies a snapshot's file on another node. Equal offers mean equal bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -80,7 +80,7 @@ struct Partial {
 /// resumes the transfer.
 #[derive(Debug)]
 pub struct SnapshotReceiver {
-    shared: Arc<Shared>,
+    shared: Arc<SharedStore>,
     turn: u64,
     offer: SnapshotOffer,
     cluster_id: ClusterId,
@@ -91,7 +91,7 @@ impl SnapshotReceiver {
     /// Begins to receive the offered snapshot, or resumes if a part of the same one is there. Every earlier
     /// receiver loses the right to write.
     pub(super) fn begin(
-        shared: Arc<Shared>,
+        shared: Arc<SharedStore>,
         offer: SnapshotOffer,
         cluster_id: ClusterId,
         max_file_bytes: u64,
@@ -196,11 +196,11 @@ impl SnapshotReceiver {
         let (disk, file) = (&*self.shared.disk, partial.file.clone());
         let checked = match self.verify(&file) {
             Ok(checked) => checked,
-            Err(Trouble::Disk(failure)) => {
+            Err(CheckError::Disk(failure)) => {
                 receiving.partial = None;
                 return Err(failure.into());
             }
-            Err(Trouble::Flaw(offset, flaw)) => {
+            Err(CheckError::Flaw(offset, flaw)) => {
                 receiving.partial = None;
                 remove(disk, &file.name)?;
                 let what = format!("at byte {offset}: {flaw}");
@@ -238,13 +238,13 @@ impl SnapshotReceiver {
     }
 
     /// Checks the received file: it must be intact, the one that was offered, and of the right cluster.
-    fn verify(&self, file: &NamedFile) -> Result<Checked, Trouble> {
+    fn verify(&self, file: &NamedFile) -> Result<Checked, CheckError> {
         let checked = match mutant!(ReceivedSnapshotUnchecked) {
             true => file.check_ends()?,
             false => file.verify()?,
         };
         let info = &checked.info;
-        let other = |what: String| Err(Trouble::Flaw(0, crate::format::Flaw::Unknown(what)));
+        let other = |what: String| Err(CheckError::Flaw(0, crate::format::Flaw::Unknown(what)));
         if info.offer() != self.offer {
             let Position { index, term } = info.meta.position;
             return other(format!(
@@ -259,7 +259,7 @@ impl SnapshotReceiver {
 }
 
 /// Syncs the file. If that fails, the file is removed (rule: failed sync).
-fn sync(shared: &Shared, receiving: &mut Receiving) -> Result<(), SnapshotError> {
+fn sync(shared: &SharedStore, receiving: &mut Receiving) -> Result<(), SnapshotError> {
     let Some(partial) = &mut receiving.partial else {
         return Err(SnapshotError::GivenUp);
     };
@@ -277,7 +277,7 @@ fn sync(shared: &Shared, receiving: &mut Receiving) -> Result<(), SnapshotError>
 
 /// Opens or creates the partial file of this offer, and removes any other.
 fn open_partial(
-    shared: &Shared,
+    shared: &SharedStore,
     offer: SnapshotOffer,
     cluster_id: ClusterId,
 ) -> Result<Partial, SnapshotError> {
@@ -329,9 +329,9 @@ fn resume(
                 rewrite(partial, &chunk, sync_bytes).map_err(full_or_refused)?;
             }
         }
-        Err(Trouble::Disk(failure)) => return Err(failure.into()),
+        Err(CheckError::Disk(failure)) => return Err(failure.into()),
         // Damaged, or another snapshot: begin with an empty file.
-        Ok(_) | Err(Trouble::Flaw(..)) => {}
+        Ok(_) | Err(CheckError::Flaw(..)) => {}
     }
     let cut = partial.file.cut(partial.written);
     cut.map_err(full_or_refused)
@@ -343,11 +343,11 @@ fn intact_chunk(
     previous: u32,
     chunk_bytes: u32,
     length: u64,
-) -> Result<Option<(Bytes, u32)>, Failure> {
+) -> Result<Option<(Bytes, u32)>, DiskError> {
     let read = |bytes| match partial.file.bytes(partial.written, bytes, length) {
         Ok(bytes) => Ok(Some(bytes)),
-        Err(Trouble::Flaw(..)) => Ok(None),
-        Err(Trouble::Disk(failure)) => Err(failure),
+        Err(CheckError::Flaw(..)) => Ok(None),
+        Err(CheckError::Disk(failure)) => Err(failure),
     };
     let Some(head) = read(CHUNK_HEAD_BYTES)? else {
         return Ok(None);
@@ -364,7 +364,7 @@ fn intact_chunk(
     Ok(checksum.map(|checksum| (chunk, checksum)))
 }
 
-fn rewrite(partial: &mut Partial, bytes: &[u8], sync_bytes: u64) -> Result<(), Failure> {
+fn rewrite(partial: &mut Partial, bytes: &[u8], sync_bytes: u64) -> Result<(), DiskError> {
     partial.file.write(partial.written, bytes)?;
     partial.written += bytes.len() as u64;
     if partial.written - partial.synced >= sync_bytes {

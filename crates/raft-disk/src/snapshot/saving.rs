@@ -12,9 +12,9 @@ use std::sync::Arc;
 
 use raft_core::ClusterId;
 
-use super::file::Trouble;
+use super::file::CheckError;
 use super::{SnapshotError, SnapshotInfo, SnapshotOffer, SnapshotReader, full_or_refused};
-use crate::disk::{Failure, NamedFile};
+use crate::disk::{DiskError, NamedFile};
 use crate::real::{RealDisk, RealFile, sync_directory};
 
 /// Added to the name of a file while it is being written.
@@ -50,13 +50,13 @@ impl SnapshotReader {
     /// # Errors
     /// [`SnapshotError::Damaged`] by what its head and its end say, or the disk refused.
     pub fn of_file(path: &Path) -> Result<SnapshotReader, SnapshotError> {
-        let (directory, name) = place_of(path)?;
+        let (directory, name) = directory_and_name(path)?;
         SnapshotReader::on(&RealDisk::read_only(directory), &name)
     }
 }
 
 /// The directory, and the name in it.
-fn place_of(path: &Path) -> Result<(PathBuf, String), Failure> {
+fn directory_and_name(path: &Path) -> Result<(PathBuf, String), DiskError> {
     let Some(name) = path.file_name().and_then(|name| name.to_str()) else {
         return Err(failure("use", path)(io::ErrorKind::InvalidInput.into()));
     };
@@ -67,9 +67,9 @@ fn place_of(path: &Path) -> Result<(PathBuf, String), Failure> {
     Ok((directory.to_owned(), name.to_owned()))
 }
 
-fn failure(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Failure + use<> {
+fn failure(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> DiskError + use<> {
     let path = path.display().to_string();
-    move |reason| Failure {
+    move |reason| DiskError {
         action,
         path,
         reason,
@@ -97,7 +97,7 @@ impl Saving {
     /// # Errors
     /// [`SaveError::Exists`], [`SaveError::Busy`], or the disk refused.
     pub fn begin(path: &Path, replace: bool) -> Result<Saving, SaveError> {
-        let (directory, name) = place_of(path).map_err(SnapshotError::Disk)?;
+        let (directory, name) = directory_and_name(path).map_err(SnapshotError::Disk)?;
         if !replace {
             refuse_existing(path)?;
         }
@@ -161,8 +161,8 @@ impl Saving {
         }
         let info = match self.file.verify() {
             Ok(checked) => checked.info,
-            Err(Trouble::Disk(failure)) => return Err(SnapshotError::Disk(failure).into()),
-            Err(Trouble::Flaw(offset, flaw)) => {
+            Err(CheckError::Disk(failure)) => return Err(SnapshotError::Disk(failure).into()),
+            Err(CheckError::Flaw(offset, flaw)) => {
                 let what = format!("at byte {offset}: {flaw}");
                 return Err(SnapshotError::NotAsOffered(what).into());
             }

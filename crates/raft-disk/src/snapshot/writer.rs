@@ -7,10 +7,10 @@ use raft_core::{SnapshotMeta, mutant};
 
 use super::format::{self, Footer, Head};
 use super::{
-    MAX_FORMAT_BYTES, MAX_SNAPSHOT_HEAD_BYTES, Shared, SnapshotError, SnapshotInfo, TAKING,
+    MAX_FORMAT_BYTES, MAX_SNAPSHOT_HEAD_BYTES, SharedStore, SnapshotError, SnapshotInfo, TAKING,
     full_or_refused,
 };
-use crate::disk::{Doing, Failure, NamedFile};
+use crate::disk::{DiskError, Doing, NamedFile};
 
 /// Writes a snapshot, from any thread. The snapshot exists only when [`SnapshotWriter::finish`] has returned.
 /// If the writer is dropped before, it leaves no file.
@@ -18,7 +18,7 @@ use crate::disk::{Doing, Failure, NamedFile};
 /// After an error it cannot be used any more.
 #[derive(Debug)]
 pub struct SnapshotWriter {
-    shared: Arc<Shared>,
+    shared: Arc<SharedStore>,
     file: NamedFile,
     head: Head,
     /// The length of the file, where the next chunk goes.
@@ -39,7 +39,7 @@ impl SnapshotWriter {
     /// Creates the file under a temporary name, and writes its head: the description for Raft, the format and
     /// the sessions.
     pub(super) fn begin(
-        shared: Arc<Shared>,
+        shared: Arc<SharedStore>,
         meta: Arc<SnapshotMeta>,
         format: String,
         sessions: Bytes,
@@ -156,14 +156,14 @@ impl SnapshotWriter {
         Ok(())
     }
 
-    fn write(&mut self, bytes: &[u8]) -> Result<(), Failure> {
+    fn write(&mut self, bytes: &[u8]) -> Result<(), DiskError> {
         self.file.write(self.end, bytes)?;
         self.end += bytes.len() as u64;
         Ok(())
     }
 
     /// A failed sync is not tried again: the file is removed (rule: failed sync).
-    fn sync(&mut self) -> Result<(), Failure> {
+    fn sync(&mut self) -> Result<(), DiskError> {
         if mutant!(SnapshotNotSynced) {
             return Ok(());
         }

@@ -7,8 +7,8 @@ use raft_core::{Position, Recovered, SnapshotMeta, Write, mutant};
 
 use super::{LogStore, MIN_SEGMENT_BYTES, Options, WriteError};
 use crate::damaged_log::RepairError;
-use crate::disk::{Disk, Doing, Failure};
-use crate::reader::{ReadError, Shared};
+use crate::disk::{Disk, DiskError, Doing};
+use crate::reader::{ReadError, SharedLog};
 use crate::recover::{OpenError, WithLost, recover};
 use crate::replay::Replay;
 use crate::segment::Supplier;
@@ -109,7 +109,11 @@ impl LogStore {
             "log",
         )?;
         let catalog = std::mem::take(&mut replay.catalog);
-        let shared = Arc::new(Shared::new(disk.clone(), catalog, replay.segments.bytes()));
+        let shared = Arc::new(SharedLog::new(
+            disk.clone(),
+            catalog,
+            replay.segments.bytes(),
+        ));
         let store = LogStore {
             disk,
             supplier,
@@ -159,13 +163,15 @@ impl LogStore {
             ..Write::default()
         };
         self.store(&[install]).map_err(|error| match error {
-            WriteError::Full(failure) | WriteError::Poisoned(failure) => OpenError::Disk(Failure {
-                action: failure.action,
-                path: failure.path.clone(),
-                reason: std::io::Error::new(failure.reason.kind(), failure.reason.to_string()),
-            }),
+            WriteError::Full(failure) | WriteError::Poisoned(failure) => {
+                OpenError::Disk(DiskError {
+                    action: failure.action,
+                    path: failure.path.clone(),
+                    reason: std::io::Error::new(failure.reason.kind(), failure.reason.to_string()),
+                })
+            }
             // Cannot happen: only a hard state too large for the head of a segment would be refused.
-            WriteError::Invalid(what) => OpenError::Disk(Failure {
+            WriteError::Invalid(what) => OpenError::Disk(DiskError {
                 action: "reset",
                 path: what,
                 reason: std::io::ErrorKind::InvalidData.into(),
