@@ -7,17 +7,14 @@
 //!
 //! `intact` is always the intact entry after which the entries of a peer follow.
 
-use std::sync::Arc;
-
-use raft_core::repair::{Lost, Step};
+use raft_core::repair::Lost;
 use raft_core::terms::Terms;
-use raft_core::{Entry, Position, SnapshotMeta, Write};
+use raft_core::{Entry, Position, SnapshotMeta};
 
 use crate::disk::{Disk, DiskError, NamedFile, sync_name};
 use crate::format::{self, BATCH_HEADER_BYTES, BatchHeader};
-use crate::receipts;
 use crate::replay::{self, Damage};
-use crate::witness::{Witness, WitnessError};
+use crate::witness::WitnessError;
 
 /// Damage in the middle of a log: which entries are missing, and where they must be written.
 #[derive(Clone, Debug)]
@@ -47,23 +44,23 @@ pub enum RepairError {
 }
 
 impl DamagedLog {
-    /// What is known about the damage. `None` if no intact entry at or after the last missing one has a
-    /// known term.
+    /// Describes a range of entries that was `lost` in the middle of the log, so that peers can be asked for them. `terms` are
+    /// those of the whole log, as far as it could be read. `None` if such a repair is not possible: it is not known which bytes are
+    /// damaged, or there is no *anchor*, an entry at or after the last lost one whose term is known. A peer that has the anchor has
+    /// the same entries before it (§5.3).
     pub(crate) fn new(
         lost: &replay::Lost,
         terms: &Terms,
         snapshot: Option<&SnapshotMeta>,
     ) -> Option<DamagedLog> {
-        let (damage, before) = lost.damage.as_ref()?;
+        let (damage, terms_before) = lost.damage.as_ref()?;
         let anchor = terms.known_from(lost.last)?;
-        // Entries that the snapshot covers need not be found.
-        let covered = snapshot.map(|snapshot| snapshot.position);
-        let covered =
-            covered.filter(|covered| *covered == terms.base && lost.first == covered.index + 1);
-        let known = match covered.filter(|covered| covered.index > before.last) {
-            Some(covered) => Terms::after(covered),
-            None => before.clone(),
+        // The part of the log after which the peer's entries will follow. If the snapshot reaches into the damage, that is its end.
+        let ends_in_damage = |end: &Position| {
+            *end == terms.base && lost.first == end.index + 1 && end.index > terms_before.last
         };
+        let snapshot_end = snapshot.map(|it| it.position).filter(ends_in_damage);
+        let known = snapshot_end.map_or_else(|| terms_before.clone(), Terms::after);
         Some(DamagedLog {
             lost: Lost {
                 known,
@@ -80,34 +77,6 @@ impl DamagedLog {
         &self.lost
     }
 
-    /// Repairs the log with what the answers of one peer have shown. Afterwards open the log again. It may have
-    /// damage at another place, too. `witness` is the folder of the log's witness. Returns what the peer had, for people.
-    ///
-    /// # Errors
-    /// See [`RepairError`]. After [`RepairError::Invalid`] another peer may help.
-    pub fn repair(
-        &self,
-        disk: Arc<dyn Disk>,
-        witness: &dyn Disk,
-        step: Step,
-    ) -> Result<String, RepairError> {
-        match step {
-            Step::Mend { intact, entries } => {
-                self.mend(&*disk, intact, &entries)?;
-                Ok(format!("had what was missing: {} entries", entries.len()))
-            }
-            Step::Truncate { intact, entries } => {
-                self.truncate_before_damage(disk, witness, intact, entries)?;
-                Ok(format!(
-                    "has other entries committed: those from {} on were never committed here, and are replaced",
-                    intact.index + 1
-                ))
-            }
-            Step::Useless(why) => Err(RepairError::Invalid(why)),
-            Step::Ask => Err(RepairError::Invalid("there was no end to its answers")),
-        }
-    }
-
     /// Writes the missing entries over the damaged bytes, durably. `intact` is the entry just before them, and
     /// `entries` must reach up to the last missing one. Afterwards open the log again. It may have damage at another
     /// place, too.
@@ -120,8 +89,8 @@ impl DamagedLog {
         intact: Position,
         entries: &[Entry],
     ) -> Result<(), RepairError> {
-        let ends = entries.last().map_or(intact.index, |entry| entry.index);
-        if ends != self.lost.last || !follow_each_other(intact, entries) {
+        let last_index = entries.last().map_or(intact.index, |entry| entry.index);
+        if last_index != self.lost.last || !follow_each_other(intact, entries) {
             return Err(RepairError::Invalid("some are missing or too many"));
         }
         let buffer = self.batch(intact, entries)?;
@@ -146,13 +115,15 @@ impl DamagedLog {
         sync_name(disk, &file.name)
     }
 
-    /// The batch for [`DamagedLog::mend`], as long as the damaged bytes. Entries that are lost and need not be repaired,
-    /// because a snapshot covers them or a later truncation drops them, are recorded as lost.
+    /// Builds the batch of records that a repair writes over the damaged bytes. It has exactly their length, and leads the log from
+    /// where it stood before them to where it stood after them. `entries` are the missing ones, from a peer, and follow the entry
+    /// `intact`. Entries that were in the damaged bytes and are not needed any more are only recorded as lost.
     fn batch(&self, intact: Position, entries: &[Entry]) -> Result<Vec<u8>, RepairError> {
-        let Damage { before, .. } = &self.damage;
+        // The state of the log just before the damaged bytes.
+        let before = self.damage.before;
         let mut buffer = vec![0; BATCH_HEADER_BYTES];
         let mut count = 0;
-        // After the missing entries there were others, which were truncated later.
+        // The damaged bytes had further entries after the missing ones, which a later batch truncates.
         let has_truncated = self.lost.last < self.end.index;
         if intact.index > before.last.index {
             // A snapshot covers the first lost entries, up to `intact`.
@@ -183,55 +154,20 @@ impl DamagedLog {
             generation: self.damage.generation,
             offset: self.damage.start,
             synced: self.damage.start,
+            // The checksums that link this batch to the intact ones before and after it.
             previous: self.damage.previous,
             count,
             following: Some(self.damage.following),
-            log_state: *before,
+            log_state: before,
             ..BatchHeader::default()
         };
         header.seal(&mut buffer);
         Ok(buffer)
     }
-
-    /// Removes all entries after `intact`, which is before the damage, and appends `entries`. One write does both. This
-    /// is right if the missing entries were never committed, and `entries` are committed. Afterwards open the log
-    /// again.
-    ///
-    /// The new log may be shorter than the witness says, and would then be taken for an older copy (rule: older copy
-    /// put back). So the witness is changed first, to accept a shorter log, and the node disclaims what it told others of its
-    /// log (rule: receipts). If the node crashes before the log is written, the damage is still there, and the repair begins
-    /// again.
-    ///
-    /// # Errors
-    /// See [`RepairError`].
-    pub fn truncate_before_damage(
-        &self,
-        disk: Arc<dyn Disk>,
-        witness: &dyn Disk,
-        intact: Position,
-        entries: Vec<Entry>,
-    ) -> Result<(), RepairError> {
-        if entries.is_empty() || !follow_each_other(intact, &entries) {
-            return Err(RepairError::Invalid("they do not follow each other"));
-        }
-        if !self.lost.known.holds(intact) {
-            return Err(RepairError::Invalid("they do not fit the log before them"));
-        }
-        let write = Write {
-            sequence: 1,
-            generation: 1,
-            truncate_from: Some(intact.index + 1),
-            entries,
-            ..Write::default()
-        };
-        Witness::forget_end(witness)?;
-        receipts::disclaim(&*disk)?;
-        crate::LogStore::truncate_damaged(disk, write)
-    }
 }
 
 /// Whether the entries have the indices just after `intact`, without a gap.
-fn follow_each_other(intact: Position, entries: &[Entry]) -> bool {
+pub(crate) fn follow_each_other(intact: Position, entries: &[Entry]) -> bool {
     let mut numbered = (intact.index + 1..).zip(entries);
     numbered.all(|(index, entry)| entry.index == index)
 }

@@ -210,6 +210,11 @@ pub(crate) fn sync_name(disk: &dyn Disk, name: &str) -> Result<(), DiskError> {
     disk.sync_dir().doing("sync the directory of", disk, name)
 }
 
+/// Gives a file another name. That is not durable yet.
+pub(crate) fn rename(disk: &dyn Disk, from: &str, to: &str) -> Result<(), DiskError> {
+    disk.rename(from, to).doing("rename", disk, from)
+}
+
 /// Removes a file that may be gone already.
 pub(crate) fn remove(disk: &dyn Disk, name: &str) -> Result<(), DiskError> {
     match disk.remove(name) {
@@ -229,8 +234,7 @@ pub fn replace(disk: &dyn Disk, name: &str, bytes: &[u8]) -> Result<(), DiskErro
     let file = NamedFile::create(disk, &half_made, bytes.len() as u64)?;
     file.write(0, bytes)?;
     file.sync()?;
-    disk.rename(&half_made, name)
-        .doing("rename", disk, &half_made)?;
+    rename(disk, &half_made, name)?;
     sync_name(disk, name)
 }
 

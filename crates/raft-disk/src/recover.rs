@@ -6,7 +6,6 @@
 
 mod survey;
 
-use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -16,7 +15,7 @@ use crate::damaged_log::DamagedLog;
 use crate::disk::{Disk, DiskError, Doing, NamedFile, names, sync_name};
 use crate::format::{self, BATCH_HEADER_BYTES, BatchHeader, Flaw, Item, LogState, SegmentHeader};
 use crate::replay::{Damage, Replay};
-use crate::segment::{is_half_made, segment_name, segment_number};
+use crate::segment::{OpenSegment, is_half_made, segment_name, segment_number};
 use crate::snapshot::{self, Survey};
 use crate::witness::{MemoryLost, Witness, end_is_missing};
 use survey::{Window, survey};
@@ -105,34 +104,6 @@ pub enum OpenError {
     Disk(#[from] DiskError),
 }
 
-/// A segment, as far as it was read or written.
-#[derive(Debug)]
-pub(crate) struct OpenSegment {
-    pub file: NamedFile,
-    pub number: u64,
-    pub generation: u64,
-    /// Size of the file.
-    pub bytes: u64,
-    /// Where the next batch goes.
-    pub end: u64,
-    /// Everything below this is durable.
-    pub synced: u64,
-    /// The last batch is a mark ([`crate::LogStore::mark`]).
-    pub marked: bool,
-    /// Checksum of the last header.
-    pub checksum: u32,
-    /// The bytes that were written since the opening, and of which a later batch says that they are durable.
-    pub vouched: Range<u64>,
-}
-
-struct Segment {
-    file: NamedFile,
-    length: u64,
-    header: SegmentHeader,
-    header_bytes: u64,
-    checksum: u32,
-}
-
 /// What to do with a log that lacks entries in its middle.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum WithLost {
@@ -141,83 +112,84 @@ pub(crate) enum WithLost {
     Accept,
 }
 
-/// Reads a log, compares it with the snapshots beside it and with the node's witness, and cleans its end.
-/// Nothing is changed if anything is wrong. Also returns the newest snapshot.
+/// Reads the log when it is opened: replays all its segment files, checks it against the snapshots beside it and against the
+/// `witness`, a file elsewhere that says how far the log once reached. If all is well, removes temporary files and makes the
+/// end of the log durable. Nothing is changed if anything is wrong. Also returns the newest snapshot.
 pub(crate) fn recover(
-    shared: &Arc<dyn Disk>,
+    disk: &dyn Disk,
     with_lost: WithLost,
     witness: Option<&Witness>,
 ) -> Result<(Replay, Option<Arc<SnapshotMeta>>), OpenError> {
-    let disk = &**shared;
     let names = names(disk, "log")?;
     let mut numbers: Vec<u64> = names.iter().filter_map(|n| segment_number(n)).collect();
     numbers.sort_unstable();
-    let survey = snapshot::survey(disk, &names)?;
+    let snapshots = snapshot::survey(disk, &names)?;
     let mut replay = Replay::default();
-    let mut segment: Option<Segment> = None;
+    let mut unread: Option<(SegmentHeader, OpenSegment)> = None;
     // The first segment may have any number. Whether a snapshot covers the ones before it is checked below.
     let first = numbers.first().copied().unwrap_or(1);
     for (expected, number) in (first..).zip(numbers) {
         if number != expected {
-            return Err(OpenError::Missing {
-                path: disk.path(&segment_name(expected)),
-            });
+            let path = disk.path(&segment_name(expected));
+            return Err(OpenError::Missing { path });
         }
         // Open the next segment first, because its header says where this one ends.
-        let next = open_segment(disk, number, replay.terms.end())?;
-        if let Some(segment) = &segment {
-            replay_segment(segment, Some(&next.header), &mut replay)?;
+        let (next_header, next) = open_segment(disk, number, replay.terms.end())?;
+        if let Some((header, segment)) = &mut unread {
+            replay_segment(header, segment, Some(&next_header), &mut replay)?;
         }
-        segment = Some(next);
+        unread = Some((next_header, next));
     }
-    let end = segment.map(|last| replay_segment(&last, None, &mut replay));
-    let end = end.transpose()?;
+    // Up to here a power cut may have left half-written batches in the last segment.
+    let mut dirty_end = 0;
+    if let Some((header, mut last)) = unread {
+        dirty_end = replay_segment(&header, &mut last, None, &mut replay)?;
+        replay.current = Some(last);
+    }
     replay.settle_base();
-    let snapshot = check_snapshots(disk, &mut replay, &survey, first)?;
+    let snapshot = check_snapshots(disk, &mut replay, &snapshots, first)?;
     if let Some(snapshot) = &snapshot {
+        // Damaged entries that the snapshot covers are not needed. Nor is any, if it will replace the whole log.
         replay.cover(snapshot.position);
         if !replay.holds(snapshot.position) {
-            // The snapshot will replace the whole log, so no lost entry matters.
             replay.lost.clear();
         }
     }
-    // Before the damage is reported: a repair makes the witness forget the end of the log, and then nothing would show
+    // Before damage is reported: a repair makes the witness forget the end of the log, and then nothing would show
     // that the log is an older copy.
-    let (term, ends) = (replay.hard_state.current_term, replay.terms.end());
-    if let Some(lost) = witness.and_then(|witness| end_is_missing(disk, witness, term, ends)) {
+    let (term, last) = (replay.hard_state.current_term, replay.terms.end());
+    if let Some(lost) = witness.and_then(|witness| end_is_missing(disk, witness, term, last)) {
         return Err(OpenError::MemoryLost(Box::new(lost)));
     }
-    if let Some(refusal) = refuse_lost(disk, &replay, snapshot.as_deref())
+    if let Some(error) = error_for_lost_entries(disk, &replay, snapshot.as_deref())
         && with_lost == WithLost::Refuse
     {
-        return Err(refusal);
+        return Err(error);
     }
     for name in names.iter().filter(|name| is_half_made(name)) {
         disk.remove(name).doing("remove", disk, name)?;
     }
-    if let Some((mut current, dirty_end)) = end {
-        make_end_durable(disk, &current, dirty_end)?;
+    if let Some(current) = &mut replay.current {
+        make_end_durable(disk, current, dirty_end)?;
         current.synced = current.end;
         current.vouched = current.end..current.end;
-        replay.current = Some(current);
     }
     Ok((replay, snapshot))
 }
 
-/// The error if the log lacks entries in its middle; `None` if it lacks none.
-fn refuse_lost(
+/// The error with which a log is refused that lacks entries in its middle, because bytes are damaged. It names the first damage
+/// and the last intact entry before it, and has what is needed to fetch the entries from peers. `None` if no entry is lost.
+fn error_for_lost_entries(
     disk: &dyn Disk,
     replay: &Replay,
     snapshot: Option<&SnapshotMeta>,
 ) -> Option<OpenError> {
     let lost = replay.lost.first()?;
+    let left_out = "entries are needed that an earlier repair has left out";
     let (path, offset, what) = match &lost.damage {
         Some((damage, _)) => (disk.path(&damage.name), damage.start, damage.what),
-        None => (
-            disk.path("log"),
-            0,
-            "entries are needed that an earlier repair has left out",
-        ),
+        // An earlier repair has recorded these entries as lost, at a time when they were not needed.
+        None => (disk.path("log"), 0, left_out),
     };
     let index = lost.first - 1;
     let term = replay.terms.term_at(index).unwrap_or(0);
@@ -230,8 +202,8 @@ fn refuse_lost(
     })
 }
 
-/// Checks that log and snapshots are of one cluster, and that no entry is missing between them (rule: one index
-/// per snapshot). Returns the newest snapshot.
+/// Checks that the log and all snapshots beside it belong to one cluster, and notes its id in `replay`. Also checks that the
+/// newest snapshot covers all entries before the beginning of the log (rule: one index per snapshot). Returns that snapshot.
 fn check_snapshots(
     disk: &dyn Disk,
     replay: &mut Replay,
@@ -270,28 +242,27 @@ fn check_snapshots(
     Ok(newest)
 }
 
-/// Opens a segment and reads its header. `intact` is where the log that was read so far ends.
-fn open_segment(disk: &dyn Disk, number: u64, intact: Position) -> Result<Segment, OpenError> {
+/// Opens the segment file with this number, and reads and checks its header. `intact`, the end of the log that was read so
+/// far, is only named in an error.
+fn open_segment(
+    disk: &dyn Disk,
+    number: u64,
+    intact: Position,
+) -> Result<(SegmentHeader, OpenSegment), OpenError> {
     let name = segment_name(number);
-    let wrong = |flaw| open_error(disk.path(&name), 0, intact, flaw);
+    let error = |flaw| open_error(disk.path(&name), 0, intact, flaw);
     let file = NamedFile::open(disk, &name)?;
-    let length = file.length()?;
+    let file_bytes = file.length()?;
     let start = file.read(0, HEADER_START_BYTES)?;
-    let header_bytes = SegmentHeader::length(&start).map_err(wrong)?;
+    let header_bytes = SegmentHeader::length(&start).map_err(error)?;
     let bytes = file.read(0, header_bytes as usize)?;
-    let (header, checksum) = SegmentHeader::decode(&bytes).map_err(wrong)?;
+    let (header, checksum) = SegmentHeader::decode(&bytes).map_err(error)?;
     if header.number != number {
-        return Err(wrong(Flaw::Damaged(
-            "it is another segment under this one's name",
-        )));
+        let what = "it is another segment under this one's name";
+        return Err(error(Flaw::Damaged(what)));
     }
-    Ok(Segment {
-        file,
-        length,
-        header,
-        header_bytes,
-        checksum,
-    })
+    let segment = OpenSegment::new(file, &header, file_bytes, header_bytes, checksum);
+    Ok((header, segment))
 }
 
 fn open_error(path: String, offset: u64, intact: Position, flaw: Flaw) -> OpenError {
@@ -307,86 +278,68 @@ fn open_error(path: String, offset: u64, intact: Position, flaw: Flaw) -> OpenEr
     }
 }
 
-/// Replays all batches of a segment, and returns where they end. From there up to the second number there may be bytes
-/// that look like a batch. `next`: the header of the next segment, if there is one. It says where this segment must end.
-/// If bytes in the middle are damaged, notes which entries are lost, and goes on after them.
+/// Reads the batches of one segment file, applies their records to `replay`, and moves `segment.end` past them. `next` is the
+/// header of the next segment, if there is one: it says where this one must end.
+///
+/// Bad bytes at the end of the last segment are a *torn tail*, a write that a power cut has interrupted, unless a later batch
+/// says that they were durable. All other bad bytes are damage: the entries in them are noted as lost, and reading goes on
+/// after them. Returns where the torn tail ends, which the caller overwrites with zeros; without one, where the batches end.
 fn replay_segment(
-    segment: &Segment,
+    header: &SegmentHeader,
+    segment: &mut OpenSegment,
     next: Option<&SegmentHeader>,
     replay: &mut Replay,
-) -> Result<(OpenSegment, u64), OpenError> {
-    let header = &segment.header;
-    let first = segment.header_bytes;
-    let wrong = |replay: &Replay, offset, flaw| {
-        let path = segment.file.path.to_string();
-        open_error(path, offset, replay.terms.end(), flaw)
+) -> Result<u64, OpenError> {
+    let (first_batch, path) = (segment.end, segment.file.path.clone());
+    let error = |replay: &Replay, offset, flaw| {
+        open_error(path.to_string(), offset, replay.terms.end(), flaw)
     };
-    let begun = replay.begin_segment(header, segment.length);
-    begun.map_err(|flaw| wrong(replay, 0, flaw))?;
-    let mut window = Window::new(&segment.file, segment.length);
-    let mut current = OpenSegment {
-        file: segment.file.clone(),
-        number: header.number,
-        generation: header.generation,
-        bytes: segment.length,
-        end: first,
-        synced: first,
-        marked: false,
-        checksum: segment.checksum,
-        vouched: 0..0,
-    };
+    let begun = replay.begin_segment(header, segment.bytes);
+    begun.map_err(|flaw| error(replay, 0, flaw))?;
+    let mut window = Window::new(&segment.file, segment.bytes);
     loop {
-        let end = current.end;
-        // The header of the next segment says where this one ends.
-        if let Some(next) = next
-            && end >= next.previous_end
-        {
-            if (end, current.checksum) != (next.previous_end, next.previous_checksum) {
+        let offset = segment.end;
+        if let Some(next) = next.filter(|next| offset >= next.previous_end) {
+            if (offset, segment.checksum) != (next.previous_end, next.previous_checksum) {
                 let what = "the next segment continues another end";
-                return Err(wrong(replay, end, Flaw::Damaged(what)));
+                return Err(error(replay, offset, Flaw::Damaged(what)));
             }
-            return Ok((current, end));
+            return Ok(offset);
         }
-        match read_batch(&mut window, &current)? {
+        match read_batch(&mut window, segment)? {
             Ok((batch, checksum, body)) => {
-                let begun = replay.begin_batch(&batch.log_state);
-                begun.map_err(|flaw| wrong(replay, end, flaw))?;
-                replay_batch(header.number, end == first, &batch, &body, replay)
-                    .map_err(|(at, flaw)| wrong(replay, at, flaw))?;
-                current.end = batch.end();
-                current.synced = batch.synced;
-                current.marked = batch.count == 0;
-                current.checksum = batch.following.unwrap_or(checksum);
-                replay.mended = batch.following.is_some();
+                replay_batch(header.number, offset == first_batch, &batch, &body, replay)
+                    .map_err(|(offset, flaw)| error(replay, offset, flaw))?;
+                segment.end = batch.end();
+                segment.synced = batch.synced;
+                segment.marked = batch.count == 0;
+                // A batch that a repair has written names the checksum which the old batch after it expects.
+                segment.checksum = batch.following.unwrap_or(checksum);
             }
             Err(what) => {
-                // No intact batch begins here. What comes after it shows whether this is the torn end of the
-                // log, or damage in its middle.
-                let rest = survey(&mut window, header.generation, end, next)?;
+                let rest = survey(&mut window, header.generation, offset, next)?;
                 // A segment gets its name when its first batch is durable. The next segment is begun when all
                 // batches of this one are durable.
-                let must_be_intact = next.is_some() || end == first;
+                let must_be_intact = next.is_some() || offset == first_batch;
                 if !must_be_intact && (!rest.was_durable || mutant!(DamageTakenForTornTail)) {
-                    // A torn tail. It is overwritten with zeros later.
-                    return Ok((current, rest.dirty_end));
+                    return Ok(rest.dirty_end);
                 }
-                let Some(behind) = rest.behind else {
-                    return Err(wrong(replay, end, Flaw::Damaged(what)));
+                let Some(intact) = rest.next_intact else {
+                    return Err(error(replay, offset, Flaw::Damaged(what)));
                 };
                 let damage = Damage {
                     name: segment.file.name.clone(),
                     generation: header.generation,
-                    start: end,
-                    end: behind.at,
-                    previous: current.checksum,
-                    following: behind.previous,
+                    start: offset,
+                    end: intact.offset,
+                    previous: segment.checksum,
+                    following: intact.previous,
                     before: LogState::new(replay.terms.end(), &replay.hard_state),
                     what,
                 };
-                // The log goes on after the damage. Which entries are missing is noted for the repair.
-                let skipped = replay.skip_damage(damage, &behind.log_state);
-                skipped.map_err(|_| wrong(replay, end, Flaw::Damaged(what)))?;
-                (current.end, current.checksum) = (behind.at, behind.previous);
+                let skipped = replay.skip_damage(damage, &intact.log_state);
+                skipped.map_err(|_| error(replay, offset, Flaw::Damaged(what)))?;
+                (segment.end, segment.checksum) = (intact.offset, intact.previous);
             }
         }
     }
@@ -394,36 +347,37 @@ fn replay_segment(
 
 type Batch = (BatchHeader, u32, Bytes);
 
-/// The batch at the current end, with its checksum and its records; or what is wrong there. The outer error: the disk
-/// refused.
+/// Reads and checks the batch that begins where `segment` was read up to. Returns its header, the checksum of that header, and
+/// the bytes of its records. The inner error says why no intact batch begins there; the outer one that the disk refused.
 fn read_batch(
     window: &mut Window,
-    current: &OpenSegment,
+    segment: &OpenSegment,
 ) -> Result<Result<Batch, &'static str>, DiskError> {
-    let offset = current.end;
+    let offset = segment.end;
     let bytes = window.read(offset, BATCH_HEADER_BYTES as u64)?;
     let Some((header, checksum)) = BatchHeader::decode(&bytes) else {
         return Ok(Err("there is no intact header of a batch"));
     };
-    let ours = header.generation == current.generation || mutant!(BatchOfAnySegmentTaken);
-    if !ours || header.offset != offset {
+    // Each batch repeats its segment's random number, its own offset, and the checksum of the batch before it. So old
+    // bytes of a reused file are not taken for a batch. `synced`, what was durable before it, cannot lie after it.
+    let is_of_segment = header.generation == segment.generation || mutant!(BatchOfAnySegmentTaken);
+    if !is_of_segment || header.offset != offset {
         return Ok(Err("the batch belongs to another segment or place"));
     }
-    let continues = header.previous == current.checksum || mutant!(BatchOfAnySegmentTaken);
+    let continues = header.previous == segment.checksum || mutant!(BatchOfAnySegmentTaken);
     if !continues || header.synced > offset {
         return Ok(Err("the batch does not continue the one before"));
     }
-    let body_at = offset + BATCH_HEADER_BYTES as u64;
-    let body = window.read(body_at, u64::from(header.body_bytes))?;
-    let sound = crc32c::crc32c(&body) == header.body_crc || mutant!(ChecksumIgnored);
-    if body.len() != header.body_bytes as usize || !sound {
+    let body = window.body_of(&header)?;
+    let is_intact = crc32c::crc32c(&body) == header.body_crc || mutant!(ChecksumIgnored);
+    if body.len() != header.body_bytes as usize || !is_intact {
         return Ok(Err("the batch fails its checksum"));
     }
     Ok(Ok((header, checksum, body)))
 }
 
-/// Replays the records of one batch. `is_first`: no batch of the segment comes before it. An error comes with the
-/// place of the bad record in the file.
+/// Applies the records in the `body` of one batch to `replay`. `segment` is the number of its file, and `is_first` says that no
+/// batch comes before it there. An error comes with the offset of the bad bytes in the file.
 fn replay_batch(
     segment: u64,
     is_first: bool,
@@ -431,29 +385,37 @@ fn replay_batch(
     body: &Bytes,
     replay: &mut Replay,
 ) -> Result<(), (u64, Flaw)> {
-    let body_start = header.offset + BATCH_HEADER_BYTES as u64;
+    let begun = replay.begin_batch(&header.log_state);
+    begun.map_err(|flaw| (header.offset, flaw))?;
     // Where the next record begins in `body`.
-    let mut at = 0;
+    let mut in_body = 0;
     for _ in 0..header.count {
-        let start = body_start + at as u64;
-        let wrong = |flaw| (start, flaw);
-        let Item::Record(record, length) = format::item(body, at).map_err(wrong)? else {
+        let start = header.offset + (BATCH_HEADER_BYTES + in_body) as u64;
+        let with_offset = |flaw| (start, flaw);
+        let Item::Record(record, length) = format::item(body, in_body).map_err(with_offset)? else {
             let what = "the batch has fewer records than it says";
-            return Err(wrong(Flaw::Damaged(what)));
+            return Err(with_offset(Flaw::Damaged(what)));
         };
-        let begins_segment = is_first && at == 0;
-        at += length;
-        let end = body_start + at as u64;
-        replay
-            .apply(record, begins_segment, segment, start, end)
-            .map_err(wrong)?;
+        let begins_segment = is_first && in_body == 0;
+        let applied = replay.apply(
+            record,
+            begins_segment,
+            segment,
+            start,
+            start + length as u64,
+        );
+        applied.map_err(with_offset)?;
+        in_body += length;
     }
+    // Only a batch that a repair has written has this field.
+    replay.mended = header.following.is_some();
     Ok(())
 }
 
 /// Makes the end of the log durable as it was read, before anybody relies on it.
 ///
-/// * A torn tail is overwritten with zeros: none of its bytes may look like a batch later on.
+/// * What a power cut has left half written, from the end of the `last` segment's batches to `dirty_end`, is overwritten with
+///   zeros: none of its bytes may look like a batch later on.
 /// * Batches are written once more if no later batch says that they are durable. If an earlier process died, or its
 ///   sync failed, they may be in the system's memory only, and the system may believe that they are on the disk.
 ///   Then a sync alone would store nothing (rule: failed sync).
@@ -461,21 +423,21 @@ fn replay_batch(
 ///   (If there is no segment, there is no snapshot either, or the log is reset next, and that syncs the names, too.)
 fn make_end_durable(disk: &dyn Disk, last: &OpenSegment, dirty_end: u64) -> Result<(), DiskError> {
     let (file, end) = (&last.file, last.end);
-    let zeros = vec![0; (dirty_end - end).min(READ_BYTES as u64) as usize];
-    let mut at = end;
-    while at < dirty_end && !mutant!(TornTailKept) {
-        let chunk = (dirty_end - at).min(READ_BYTES as u64);
-        file.write(at, &zeros[..chunk as usize])?;
-        at += chunk;
+    let piece = |from: u64, to: u64| (to - from).min(READ_BYTES as u64) as usize;
+    let zeros = vec![0; piece(end, dirty_end)];
+    if !mutant!(TornTailKept) {
+        for offset in (end..dirty_end).step_by(READ_BYTES) {
+            file.write(offset, &zeros[..piece(offset, dirty_end)])?;
+        }
     }
-    let mut at = last.synced;
-    while at < end && !mutant!(CacheBelieved) {
-        let bytes = file.read(at, (end - at).min(READ_BYTES as u64) as usize)?;
+    let mut offset = last.synced;
+    while offset < end && !mutant!(CacheBelieved) {
+        let bytes = file.read(offset, piece(offset, end))?;
         if bytes.is_empty() {
             return Err(file.too_short());
         }
-        file.write(at, &bytes)?;
-        at += bytes.len() as u64;
+        file.write(offset, &bytes)?;
+        offset += bytes.len() as u64;
     }
     file.sync()?;
     sync_name(disk, &file.name)

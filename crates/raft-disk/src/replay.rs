@@ -8,8 +8,8 @@ use raft_core::{HardState, Index, Payload, Position, mutant};
 
 use crate::catalog::Catalog;
 use crate::format::{Flaw, LogState, Record, SegmentHeader};
-use crate::recover::OpenSegment;
-use crate::segment_list::{HeldSegment, SegmentList};
+use crate::segment::OpenSegment;
+use crate::segment_list::SegmentList;
 
 /// Bytes of a segment that are damaged, between two batches that are not.
 #[derive(Clone, Debug)]
@@ -76,11 +76,7 @@ impl Replay {
         }
         self.hard_state = header.hard_state.clone();
         self.mended = false;
-        self.segments.push(HeldSegment {
-            number: header.number,
-            last: header.last.index,
-            bytes,
-        });
+        self.segments.push(header, bytes);
         Ok(())
     }
 

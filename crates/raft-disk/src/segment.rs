@@ -1,10 +1,11 @@
-//! Names of segments, and files for the next ones: old segments that the log does not need any more, or files of zeros.
+//! Names of segments, the one that is being written, and files for the next ones: old segments that the log does not need any more, or files of zeros.
 //!
 //! When the log writes over bytes that a file has already, a sync stores only these bytes, and no news of the file system. An old
 //! segment has such bytes, so writing over it costs nothing more. Zeros cost as much as the entries that are written over them. What
 //! is left of the old segment cannot be taken for a part of the new one (see `generation` in [`crate::format`]).
 
 use std::io;
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, TryRecvError, channel};
 use std::thread::JoinHandle;
@@ -12,7 +13,8 @@ use std::time::Instant;
 
 use raft_core::mutant;
 
-use crate::disk::{Disk, DiskError, DiskFile, remove};
+use crate::disk::{Disk, DiskError, DiskFile, NamedFile, remove};
+use crate::format::{BatchHeader, LogState, SegmentHeader};
 
 /// The zeros of a new segment are written and synced in pieces of so many bytes, and after each the disk rests for as long as
 /// that took. Whoever syncs the log meanwhile waits for one piece, and not for the whole segment.
@@ -49,6 +51,80 @@ pub(crate) fn segment_number(name: &str) -> Option<u64> {
 /// Whether there is a log among these files.
 pub(crate) fn has_log(names: &[String]) -> bool {
     names.iter().any(|name| segment_number(name).is_some())
+}
+
+/// A segment, as far as it was read or written.
+#[derive(Debug)]
+pub(crate) struct OpenSegment {
+    pub file: NamedFile,
+    pub number: u64,
+    pub generation: u64,
+    /// Size of the file.
+    pub bytes: u64,
+    /// Where the next batch goes.
+    pub end: u64,
+    /// Everything below this is durable.
+    pub synced: u64,
+    /// The last batch is a mark ([`crate::LogStore::mark`]).
+    pub marked: bool,
+    /// Checksum of the last header.
+    pub checksum: u32,
+    /// The bytes that were written since the opening, and of which a later batch says that they are durable.
+    pub vouched: Range<u64>,
+}
+
+impl OpenSegment {
+    /// A segment of which only the header was read or written. That ends at `end`, and has this `checksum`. `bytes` is the size
+    /// of the file.
+    pub(crate) fn new(
+        file: NamedFile,
+        header: &SegmentHeader,
+        bytes: u64,
+        end: u64,
+        checksum: u32,
+    ) -> OpenSegment {
+        OpenSegment {
+            file,
+            number: header.number,
+            generation: header.generation,
+            bytes,
+            end,
+            synced: end,
+            marked: false,
+            checksum,
+            vouched: end..end,
+        }
+    }
+
+    /// A batch of this length, whose header has this checksum, was written at the end, and is durable. Returns its offset.
+    pub(crate) fn note_durable_batch(&mut self, length: usize, checksum: u32) -> u64 {
+        let offset = self.end;
+        self.end += length as u64;
+        // The header of this batch says that all bytes before it are durable.
+        self.vouched.end = self.synced;
+        self.synced = self.end;
+        self.marked = false;
+        self.checksum = checksum;
+        offset
+    }
+
+    pub(crate) fn has_room_for(&self, batch: &[u8]) -> bool {
+        self.end + batch.len() as u64 <= self.bytes
+    }
+
+    /// Writes the header of a batch for the end of the segment, and returns its checksum.
+    pub(crate) fn seal(&self, batch: &mut [u8], count: u32, log_state: LogState) -> u32 {
+        let header = BatchHeader {
+            generation: self.generation,
+            offset: self.end,
+            synced: self.synced,
+            previous: self.checksum,
+            count,
+            log_state,
+            ..BatchHeader::default()
+        };
+        header.seal(batch)
+    }
 }
 
 /// A file that waits to become a segment.

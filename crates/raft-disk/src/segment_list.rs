@@ -11,12 +11,13 @@ use std::sync::atomic::Ordering;
 use raft_core::Index;
 
 use crate::disk::DiskError;
+use crate::format::SegmentHeader;
 use crate::reader::SharedLog;
 use crate::segment::{Supplier, segment_name};
 
 /// A segment on the disk.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct HeldSegment {
+struct HeldSegment {
     pub number: u64,
     /// Index of the log's last entry when the segment was begun.
     pub last: Index,
@@ -33,8 +34,13 @@ pub(crate) struct SegmentList {
 }
 
 impl SegmentList {
-    pub(crate) fn push(&mut self, held: HeldSegment) {
-        self.held.push_back(held);
+    /// Adds the segment with this header, whose file has so many bytes.
+    pub(crate) fn push(&mut self, header: &SegmentHeader, bytes: u64) {
+        self.held.push_back(HeldSegment {
+            number: header.number,
+            last: header.last.index,
+            bytes,
+        });
     }
 
     pub(crate) fn is_empty(&self) -> bool {

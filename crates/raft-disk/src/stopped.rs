@@ -177,11 +177,7 @@ impl Stopped {
         let Some(node) = node else {
             return Ok(None);
         };
-        let options = Options {
-            lay_out_ahead: false,
-            ..Options::default()
-        };
-        let (_, recovered) = LogStore::open(folder.clone(), options)?;
+        let (_, recovered) = LogStore::open(folder.clone(), Options::without_thread())?;
         let Recovered {
             cluster_id,
             configurations,

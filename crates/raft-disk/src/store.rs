@@ -2,19 +2,20 @@
 
 mod compaction;
 mod opening;
+mod repair;
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use raft_core::terms::Terms;
 use raft_core::{ClusterId, HardState, Index, Payload, Persisted, Position, Write, mutant};
 
-use crate::disk::{Disk, DiskError, Doing, NamedFile, is_full, locked, sync_name};
-use crate::format::{self, BATCH_HEADER_BYTES, BatchHeader, LogState, SegmentHeader};
+use crate::disk::{Disk, DiskError, Doing, NamedFile, is_full, locked, rename, sync_name};
+use crate::format::{self, BATCH_HEADER_BYTES, LogState, MAX_BATCH_BYTES, SegmentHeader};
 use crate::reader::{LogReader, SharedLog};
-use crate::recover::OpenSegment;
-use crate::segment::{LaidOut, Supplier, segment_name};
-use crate::segment_list::{HeldSegment, SegmentList};
+use crate::segment::{OpenSegment, Supplier, segment_name};
+use crate::segment_list::SegmentList;
 use crate::witness::{Promised, Promises};
 
 /// Default of [`Options::segment_bytes`]: large enough that a change of segment is rare, small
@@ -53,6 +54,16 @@ impl Default for Options {
     }
 }
 
+impl Options {
+    /// For a log that is opened only for a moment, so that no segment needs to be prepared.
+    pub(crate) fn without_thread() -> Options {
+        Options {
+            lay_out_ahead: false,
+            ..Options::default()
+        }
+    }
+}
+
 /// Why writes were not stored.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum WriteError {
@@ -72,7 +83,6 @@ pub enum WriteError {
 /// The durable log, hard state included. One writer; readers come from [`LogStore::reader`].
 #[derive(Debug)]
 pub struct LogStore {
-    disk: Arc<dyn Disk>,
     supplier: Supplier,
     shared: Arc<SharedLog>,
     segments: SegmentList,
@@ -96,18 +106,15 @@ pub struct LogStore {
 enum Staged {
     Reset(Position),
     Truncate(Index),
-    Entry {
-        position: Position,
-        start: usize,
-        end: usize,
-    },
+    /// An entry, and the bytes of its record.
+    Entry(Position, Range<u64>),
 }
 
 /// A batch in the buffer, still without its header.
 struct Batch {
     records: u32,
     /// The batch drops earlier entries from this index on.
-    hidden_from: Option<Index>,
+    drops_from: Option<Index>,
     /// The batch drops the whole log before it, and begins a new segment.
     resets: bool,
 }
@@ -146,11 +153,12 @@ impl LogStore {
         })
     }
 
-    /// Writes a group that has passed [`LogStore::check`], durably. Then readers find its entries.
+    /// Writes a group that has passed [`LogStore::check`] as one batch, durably. Afterwards readers find its entries in the catalog,
+    /// the index in memory. After an error that leaves the disk in an unknown state, the log is *poisoned*: it takes no more writes.
     fn store(&mut self, writes: &[Write]) -> Result<(), WriteError> {
         let batch = self.encode(writes);
         if batch.records > 0 {
-            if let Some(index) = batch.hidden_from {
+            if let Some(index) = batch.drops_from {
                 // The core has dropped these entries already, so readers must not find them any more.
                 self.shared.catalog().truncate_from(index);
             }
@@ -160,6 +168,7 @@ impl LogStore {
                 }
             })?;
             self.publish(offset, writes);
+            // How far the log reaches is also written down outside of its folder, by another thread.
             self.publish_promises();
         }
         Ok(())
@@ -176,10 +185,12 @@ impl LogStore {
         self.promises.clone()
     }
 
-    /// Writes into the log that everything so far is durable, without waiting for the disk. From then on damage
-    /// to the last group differs from a torn tail (rule: torn tail or damage). Call this when nothing else is
-    /// written for a while. Does nothing if the log has such a mark already, or if the segment has no room.
+    /// Appends an empty batch, a *mark*, whose header says that everything before it is durable. Without it, damage to the last batch
+    /// would look like a write that a power cut has torn, and the batch would be dropped (rule: torn tail or damage). Call this when
+    /// nothing else is written for a while. It does not wait for the disk, and does nothing if the log ends with a mark already, or
+    /// if the segment has no room.
     pub fn mark(&mut self) {
+        // The log is idle, so this is also the time to remove spare files if the disk is getting full.
         self.supplier.make_room();
         let log_state = self.log_state();
         let Some(current) = &mut self.current else {
@@ -223,7 +234,7 @@ impl LogStore {
     /// For tests that damage a disk on purpose: the name of the newest segment, and those of its bytes of which a
     /// later durable batch says that they are durable. If these are damaged, the opening must notice (rule: torn tail
     /// or damage).
-    pub fn vouched(&self) -> Option<(&str, std::ops::Range<u64>)> {
+    pub fn vouched(&self) -> Option<(&str, Range<u64>)> {
         let current = self.current.as_ref()?;
         Some((&current.file.name, current.vouched.clone()))
     }
@@ -252,6 +263,7 @@ impl LogStore {
     /// Checks that a group continues the log without a gap, does not change what a snapshot covers, and is
     /// not too large. A correct caller never fails this.
     fn check(&self, writes: &[Write]) -> Result<(), WriteError> {
+        // Where the log begins and ends after each write. A snapshot covers the entries up to `base`.
         let mut base = self.terms.base.index;
         let mut last = self.terms.last;
         let mut sequence = self.sequence;
@@ -284,65 +296,59 @@ impl LogStore {
             }
             bytes = bytes.saturating_add(format::write_len(write));
         }
-        if bytes > format::MAX_BATCH_BYTES {
-            let what = format!(
-                "{bytes} bytes at once; the most is {}",
-                format::MAX_BATCH_BYTES
-            );
+        if bytes > MAX_BATCH_BYTES {
+            let what = format!("{bytes} bytes at once; the most is {MAX_BATCH_BYTES}");
             return Err(WriteError::Invalid(what));
         }
         Ok(())
     }
 
-    /// Fills the buffer with a batch, and leaves room for its header.
+    /// Turns a group of writes into one batch of records in `self.buffer`, and leaves room for its header at the beginning. Notes
+    /// in `self.staged` how the index in memory must change when the batch is durable.
     fn encode(&mut self, writes: &[Write]) -> Batch {
         let LogStore { buffer, staged, .. } = self;
         buffer.clear();
         staged.clear();
         buffer.resize(BATCH_HEADER_BYTES, 0);
-        // The last install drops all that the writes before it would store, except the hard state.
-        let install = writes.iter().rposition(|write| write.install.is_some());
-        let (dropped, writes) = writes.split_at(install.unwrap_or(0));
-        let mut before = dropped.iter().rev();
-        let mut hard_states = 0;
+        // A snapshot that is installed replaces the whole log. So the writes before the last install are left out, except that
+        // their newest hard state is kept.
+        let last_install = writes.iter().rposition(|write| write.install.is_some());
+        let (left_out, writes) = writes.split_at(last_install.unwrap_or(0));
+        let mut carried_over = left_out.iter().rev().find_map(|it| it.hard_state.as_ref());
+        let mut hard_state_records = 0;
         for write in writes {
-            let mut hard_state = write.hard_state.as_ref();
-            if let Some(meta) = &write.install {
-                format::put_reset_record(buffer, meta.position, meta.log_time_ms);
-                staged.push(Staged::Reset(meta.position));
-                hard_state = hard_state.or_else(|| before.find_map(|it| it.hard_state.as_ref()));
+            if let Some(snapshot) = &write.install {
+                format::put_reset_record(buffer, snapshot.position, snapshot.log_time_ms);
+                staged.push(Staged::Reset(snapshot.position));
             }
-            if let Some(hard_state) = hard_state {
+            if let Some(hard_state) = write.hard_state.as_ref().or(carried_over.take()) {
                 format::put_hard_state_record(buffer, hard_state);
-                hard_states += 1;
+                hard_state_records += 1;
             }
             if let Some(from) = write.truncate_from {
                 format::put_truncate_record(buffer, from);
                 staged.push(Staged::Truncate(from));
             }
             for entry in &write.entries {
-                let start = buffer.len();
+                let start = buffer.len() as u64;
                 format::put_entry_record(buffer, entry);
-                let position = entry.position();
-                staged.push(Staged::Entry {
-                    position,
-                    start,
-                    end: buffer.len(),
-                });
+                staged.push(Staged::Entry(entry.position(), start..buffer.len() as u64));
             }
         }
         buffer.resize(buffer.len().next_multiple_of(format::ALIGNMENT as usize), 0);
-        let truncated = writes.iter().filter_map(|write| write.truncate_from).min();
+        let resets = last_install.is_some();
+        let truncated_from = writes.iter().filter_map(|write| write.truncate_from).min();
         Batch {
-            // Each record takes at least 17 bytes of a batch of at most 1 GiB.
-            records: u32::try_from(staged.len() + hard_states).unwrap_or(u32::MAX),
-            hidden_from: install.map(|_| 0).or(truncated),
-            resets: install.is_some(),
+            // This fits: each record takes at least 17 bytes of a batch of at most 1 GiB.
+            records: u32::try_from(staged.len() + hard_state_records).unwrap_or(u32::MAX),
+            drops_from: if resets { Some(0) } else { truncated_from },
+            resets,
         }
     }
 
-    /// Writes the batch in the buffer, durably, and returns where it lies in the current segment. If it does not fit
-    /// there, or begins with a reset, a new segment begins with it.
+    /// Writes the batch in the buffer to the end of the log, syncs it, and returns its offset in the current segment file. A new
+    /// segment begins with it if it does not fit, or if it replaces the whole log by a snapshot (`resets`). A full disk is an error
+    /// after which the caller may try again. Any other one *poisons* the log: it takes no more writes.
     fn store_batch(&mut self, batch: &Batch) -> Result<u64, WriteError> {
         let log_state = self.log_state();
         match &mut self.current {
@@ -353,29 +359,53 @@ impl LogStore {
                 let written = current.file.write(current.end, &self.buffer);
                 written.map_err(full_or_poisoned)?;
                 sync(&current.file).map_err(poisoned)?;
-                let offset = current.end;
-                current.end += self.buffer.len() as u64;
-                // The header of this batch says that all bytes before it are durable.
-                current.vouched.end = current.synced;
-                current.synced = current.end;
-                current.marked = false;
-                current.checksum = checksum;
-                Ok(offset)
+                Ok(current.note_durable_batch(self.buffer.len(), checksum))
             }
             _ => self.begin_segment(batch.records),
         }
     }
 
-    /// Begins a segment with the batch in the buffer. The file gets its name only when header and batch are
-    /// durable. So a segment without an intact header and first batch is damaged.
+    /// Begins the next segment file of the log with the batch in the buffer, which has so many `records`. Returns the offset of the
+    /// batch in it. The file gets its name only when its header and this batch are durable. So a segment without them is
+    /// damaged, and not just torn by a power cut.
     fn begin_segment(&mut self, records: u32) -> Result<u64, WriteError> {
-        let disk = self.disk.clone();
+        let header = self.next_segment_header()?;
+        let mut content = Vec::new();
+        let header_checksum = header.encode(&mut content);
+        let header_bytes = content.len() as u64;
+        if header_bytes > format::MAX_SEGMENT_HEADER_BYTES {
+            let what = "the hard state is too large";
+            return Err(WriteError::Invalid(what.to_owned()));
+        }
+        // Take a file that is large enough. It still has a temporary name.
+        let (disk, name) = (&*self.shared.disk, segment_name(header.number));
+        let needed = (header_bytes + self.buffer.len() as u64).next_multiple_of(BLOCK_BYTES);
+        let spare = self.supplier.take(needed).doing("create", disk, &name);
+        let spare = spare.map_err(full_or_poisoned)?;
+        let file = NamedFile::new(&spare.name, disk.path(&spare.name), spare.file);
+        let mut segment =
+            OpenSegment::new(file, &header, spare.bytes, header_bytes, header_checksum);
         let log_state = self.log_state();
+        let batch_checksum = segment.seal(&mut self.buffer, records, log_state);
+        content.extend_from_slice(&self.buffer);
+        segment.file = write_and_name(disk, segment.file, &content, &name)?;
+
+        let offset = segment.note_durable_batch(self.buffer.len(), batch_checksum);
+        let bytes_used = &self.shared.bytes_used;
+        bytes_used.fetch_add(segment.bytes, Ordering::Relaxed);
+        self.segments.push(&header, segment.bytes);
+        self.current = Some(segment);
+        Ok(offset)
+    }
+
+    /// The header of the next segment file. It says where the present segment ends and with which checksum, so that the loss of
+    /// its end would be noticed. It also repeats the last entry and the hard state, so that older segments can be removed.
+    fn next_segment_header(&mut self) -> Result<SegmentHeader, WriteError> {
         let (number, previous_end, previous_checksum) = match &mut self.current {
             Some(current) => {
                 if current.synced < current.end {
-                    // The last batch is a mark that was not synced. The header of the new segment will say that the
-                    // whole old one is durable, so sync it first.
+                    // The last batch is an empty one that was not synced (see `mark`). The header will say that the whole
+                    // segment is durable, so sync it first.
                     current.file.sync().map_err(poisoned)?;
                     current.synced = current.end;
                 }
@@ -383,13 +413,11 @@ impl LogStore {
             }
             None => (1, 0, 0),
         };
-        let name = segment_name(number);
-        let generation = disk
-            .random()
-            .doing("find a random number for", &*disk, &name)
-            .map_err(full_or_poisoned)?;
-        let header = SegmentHeader {
-            generation,
+        let (disk, name) = (&*self.shared.disk, segment_name(number));
+        let random = disk.random().doing("find a random number for", disk, &name);
+        Ok(SegmentHeader {
+            // Each batch repeats this number, so that old bytes of a reused file are not taken for a batch.
+            generation: random.map_err(full_or_poisoned)?,
             number,
             last: self.terms.end(),
             previous_end,
@@ -398,97 +426,28 @@ impl LogStore {
                 true => HardState::default(),
                 false => self.hard_state.clone(),
             },
-        };
-        let mut start = Vec::new();
-        let checksum = header.encode(&mut start);
-        if start.len() as u64 > format::MAX_SEGMENT_HEADER_BYTES {
-            return Err(WriteError::Invalid(
-                "the hard state is too large".to_owned(),
-            ));
-        }
-        let offset = start.len() as u64;
-        let first = BatchHeader {
-            generation,
-            offset,
-            synced: offset,
-            previous: checksum,
-            count: records,
-            log_state,
-            ..BatchHeader::default()
-        };
-        let checksum = first.seal(&mut self.buffer);
-        start.extend_from_slice(&self.buffer);
-        let bytes = (start.len() as u64).next_multiple_of(BLOCK_BYTES);
-        let laid_out = self.supplier.take(bytes);
-        let LaidOut {
-            name: half_made,
-            bytes,
-            file,
-        } = laid_out
-            .doing("create", &*disk, &name)
-            .map_err(full_or_poisoned)?;
-        let file = NamedFile::new(&half_made, disk.path(&half_made), file);
-        let written = file.write(0, &start);
-        let synced = written.and_then(|()| match mutant!(NamedBeforeDurable) {
-            true => Ok(()),
-            false => file.sync(),
-        });
-        if let Err(failure) = synced {
-            // If the file cannot be removed now, the next opening of the log removes it.
-            let _ = disk.remove(&half_made);
-            return Err(full_or_poisoned(failure));
-        }
-        disk.rename(&half_made, &name)
-            .doing("rename", &*disk, &half_made)
-            .map_err(poisoned)?;
-        if !mutant!(SegmentDirectoryNotSynced) {
-            sync_name(&*disk, &name).map_err(poisoned)?;
-        }
-
-        self.shared.bytes_used.fetch_add(bytes, Ordering::Relaxed);
-        self.segments.push(HeldSegment {
-            number,
-            last: header.last.index,
-            bytes,
-        });
-        let end = start.len() as u64;
-        self.current = Some(OpenSegment {
-            file: file.renamed(&*disk, &name),
-            number,
-            generation,
-            bytes,
-            end,
-            synced: end,
-            marked: false,
-            checksum,
-            vouched: offset..offset,
-        });
-        Ok(offset)
+        })
     }
 
-    /// The group is durable. Makes its changes in memory, so that readers find its entries from now on. `offset`:
-    /// where the batch begins in the current segment.
+    /// A group of writes has become durable, as the batch at `offset` in the current segment file. Now makes the same changes in
+    /// memory: in the catalog, by which readers find each entry on the disk, and in the terms, the hard state and the cluster's id.
     fn publish(&mut self, offset: u64, writes: &[Write]) {
-        let number = self.current.as_ref().map_or(0, |current| current.number);
+        let segment = self.current.as_ref().map_or(0, |current| current.number);
         let mut catalog = self.shared.catalog();
         for staged in &self.staged {
             match *staged {
                 Staged::Reset(base) => {
                     catalog.reset(base.index);
                     self.terms = Terms::after(base);
-                    self.segments.keep_from(number);
+                    self.segments.keep_from(segment);
                 }
                 Staged::Truncate(from) => {
                     catalog.truncate_from(from);
                     self.terms.truncate_from(from);
                 }
-                Staged::Entry {
-                    position,
-                    start,
-                    end,
-                } => {
-                    let (start, end) = (offset + start as u64, offset + end as u64);
-                    catalog.append(position.index, number, start, end);
+                Staged::Entry(position, ref bytes) => {
+                    let (start, end) = (offset + bytes.start, offset + bytes.end);
+                    catalog.append(position.index, segment, start, end);
                     self.terms.append(position);
                 }
             }
@@ -514,24 +473,28 @@ impl LogStore {
     }
 }
 
-impl OpenSegment {
-    fn has_room_for(&self, batch: &[u8]) -> bool {
-        self.end + batch.len() as u64 <= self.bytes
+/// Writes `content` to the beginning of a file with a temporary name, syncs it, and only then gives it its `name`, durably. If
+/// writing fails for lack of room, it may be tried again. After any other error the log is *poisoned*: it takes no more writes.
+fn write_and_name(
+    disk: &dyn Disk,
+    file: NamedFile,
+    content: &[u8],
+    name: &str,
+) -> Result<NamedFile, WriteError> {
+    let mut written = file.write(0, content);
+    if !mutant!(NamedBeforeDurable) {
+        written = written.and_then(|()| file.sync());
     }
-
-    /// Writes the header of a batch for the end of the segment, and returns its checksum.
-    fn seal(&self, batch: &mut [u8], count: u32, log_state: LogState) -> u32 {
-        let header = BatchHeader {
-            generation: self.generation,
-            offset: self.end,
-            synced: self.synced,
-            previous: self.checksum,
-            count,
-            log_state,
-            ..BatchHeader::default()
-        };
-        header.seal(batch)
+    if let Err(failure) = written {
+        // If the file cannot be removed now, the next opening of the log removes it.
+        let _ = disk.remove(&file.name);
+        return Err(full_or_poisoned(failure));
     }
+    rename(disk, &file.name, name).map_err(poisoned)?;
+    if !mutant!(SegmentDirectoryNotSynced) {
+        sync_name(disk, name).map_err(poisoned)?;
+    }
+    Ok(file.renamed(disk, name))
 }
 
 /// Syncs once, and never again after a failure (rule: failed sync).

@@ -12,73 +12,75 @@ pub(super) struct Rest {
     /// A batch states that the bad bytes were durable before it was written.
     pub(super) was_durable: bool,
     /// The first intact place after the bad bytes.
-    pub(super) behind: Option<Behind>,
+    pub(super) next_intact: Option<NextIntact>,
     /// From here on no bytes look like a batch of this segment.
     pub(super) dirty_end: u64,
 }
 
 /// An intact place after bad bytes: a whole batch, or the next segment.
-pub(super) struct Behind {
-    pub(super) at: u64,
+pub(super) struct NextIntact {
+    pub(super) offset: u64,
     /// The checksum of the batch before it.
     pub(super) previous: u32,
     /// The end of the log, the term and the vote there.
     pub(super) log_state: LogState,
 }
 
-/// No intact batch begins at `end`. Searches the bytes after it for later batches: they show whether the
-/// bytes at `end` were durable once, and where the log goes on. The header of the `next` segment, if there is
-/// one, says where this segment ends.
+/// No intact batch begins at the offset `bad` of a segment file. Searches the bytes after it for headers of later batches. They
+/// show whether the bad bytes were durable once, and so are damage and not a write that a power cut has torn; and where
+/// reading can go on. `generation` is the random number that all batches of this segment have. The header of the `next`
+/// segment, if there is one, says where this segment ends.
 pub(super) fn survey(
     window: &mut Window,
     generation: u64,
-    end: u64,
+    bad: u64,
     next: Option<&SegmentHeader>,
 ) -> Result<Rest, DiskError> {
     let mut rest = Rest {
         was_durable: false,
-        behind: None,
-        dirty_end: end,
+        next_intact: None,
+        dirty_end: bad,
     };
     let length = next.map_or(window.length, |next| next.previous_end.min(window.length));
-    let mut at = end;
-    while at < length {
-        // Pieces overlap by one header, so that each header is seen whole.
-        let bytes = window.read(at, READ_BYTES as u64)?;
-        // Most files end with many zeros.
-        if bytes.iter().any(|byte| *byte != 0) {
-            for place in (0..bytes.len()).step_by(format::ALIGNMENT as usize) {
-                let offset = at + place as u64;
-                let Some((header, _)) = BatchHeader::decode(&bytes[place..]) else {
-                    continue;
-                };
-                if (header.generation, header.offset) != (generation, offset) {
-                    continue;
+    // Pieces overlap by one header, so that each header is seen whole.
+    let step = READ_BYTES - format::align(BATCH_HEADER_BYTES as u64) as usize;
+    for piece_offset in (bad..length).step_by(step) {
+        let piece = window.read(piece_offset, READ_BYTES as u64)?;
+        if piece.iter().all(|byte| *byte == 0) {
+            continue; // Most files end with many zeros.
+        }
+        for start in (0..piece.len()).step_by(format::ALIGNMENT as usize) {
+            let offset = piece_offset + start as u64;
+            let header = BatchHeader::decode(&piece[start..]).map(|(header, _)| header);
+            let belongs_here =
+                |it: &BatchHeader| (it.generation, it.offset) == (generation, offset);
+            let Some(header) = header.filter(belongs_here) else {
+                continue;
+            };
+            rest.dirty_end = offset + BATCH_HEADER_BYTES as u64;
+            // All bytes below `synced` were durable when that batch was written.
+            if offset > bad && header.synced <= offset {
+                rest.was_durable |= header.synced > bad;
+                if rest.next_intact.is_none() && is_intact(window, &header, length)? {
+                    rest.next_intact = Some(NextIntact {
+                        offset,
+                        previous: header.previous,
+                        log_state: header.log_state,
+                    });
                 }
-                rest.dirty_end = offset + BATCH_HEADER_BYTES as u64;
-                if offset > end && header.synced <= offset {
-                    rest.was_durable |= header.synced > end;
-                    if rest.behind.is_none() && is_whole(window, &header, length)? {
-                        rest.behind = Some(Behind {
-                            at: header.offset,
-                            previous: header.previous,
-                            log_state: header.log_state,
-                        });
-                    }
-                    if rest.was_durable && rest.behind.is_some() {
-                        return Ok(rest);
-                    }
+                if rest.was_durable && rest.next_intact.is_some() {
+                    return Ok(rest);
                 }
             }
         }
-        at += (READ_BYTES - format::align(BATCH_HEADER_BYTES as u64) as usize) as u64;
     }
-    if let (None, Some(next)) = (&rest.behind, next)
-        && next.previous_end > end
+    // Without an intact batch, reading can go on with the next segment.
+    if let (None, Some(next)) = (&rest.next_intact, next)
+        && next.previous_end > bad
         && next.previous_end <= window.length
     {
-        rest.behind = Some(Behind {
-            at: next.previous_end,
+        rest.next_intact = Some(NextIntact {
+            offset: next.previous_end,
             previous: next.previous_checksum,
             log_state: LogState::new(next.last, &next.hard_state),
         });
@@ -87,13 +89,8 @@ pub(super) fn survey(
 }
 
 /// Whether all of the batch is there, and ends before `length`.
-fn is_whole(window: &mut Window, header: &BatchHeader, length: u64) -> Result<bool, DiskError> {
-    if header.end() > length {
-        return Ok(false);
-    }
-    let body_at = header.offset + BATCH_HEADER_BYTES as u64;
-    let body = window.read(body_at, u64::from(header.body_bytes))?;
-    Ok(crc32c::crc32c(&body) == header.body_crc)
+fn is_intact(window: &mut Window, header: &BatchHeader, length: u64) -> Result<bool, DiskError> {
+    Ok(header.end() <= length && crc32c::crc32c(&window.body_of(header)?) == header.body_crc)
 }
 
 /// The part of a segment that is in memory.
@@ -115,18 +112,25 @@ impl Window {
         }
     }
 
-    /// The bytes from `offset` on, fewer than `length` only at the end of the file.
+    /// The bytes of the records of the batch with this header; fewer at the end of the file.
+    pub(super) fn body_of(&mut self, header: &BatchHeader) -> Result<Bytes, DiskError> {
+        let start = header.offset + BATCH_HEADER_BYTES as u64;
+        self.read(start, u64::from(header.body_bytes))
+    }
+
+    /// The bytes of the file from `offset` on, fewer than `length` only at its end. They come from the part that is in memory, which
+    /// begins at `self.base`. If that does not have all of them, it is replaced by a large piece from `offset` on.
     pub(super) fn read(&mut self, offset: u64, length: u64) -> Result<Bytes, DiskError> {
-        let rest = self.length.saturating_sub(offset);
-        let length = length.min(rest) as usize;
-        let inside = offset.checked_sub(self.base).map(|start| start as usize);
-        if let Some(start) = inside
+        let left_in_file = self.length.saturating_sub(offset);
+        let length = length.min(left_in_file) as usize;
+        let start_in_memory = offset.checked_sub(self.base).map(|start| start as usize);
+        if let Some(start) = start_in_memory
             && let Some(end) = start.checked_add(length)
             && end <= self.bytes.len()
         {
             return Ok(self.bytes.slice(start..end));
         }
-        let wanted = (length.max(READ_BYTES) as u64).min(rest) as usize;
+        let wanted = (length.max(READ_BYTES) as u64).min(left_in_file) as usize;
         let bytes = self.file.read(offset, wanted)?;
         if bytes.len() < wanted {
             return Err(self.file.too_short());

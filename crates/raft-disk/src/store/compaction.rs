@@ -13,7 +13,7 @@ impl LogStore {
         if let Some(covered) = covered
             && self.segments.first_segment_behind(covered).is_some()
         {
-            match names(&*self.disk, "log") {
+            match names(&*self.shared.disk, "log") {
                 Ok(names) => self.begin_behind(covered.min(newest_named(&names))),
                 Err(failure) => self.shared.note_surplus(Some(failure.to_string())),
             }
@@ -48,7 +48,8 @@ impl LogStore {
         }
     }
 
-    /// Whether this snapshot may replace a log that begins after `base`.
+    /// Checks that the snapshot `meta` may replace a log that begins after the index `base`: it reaches further than that, belongs
+    /// to the same cluster, and its file is on this disk.
     pub(super) fn check_install(&self, meta: &SnapshotMeta, base: Index) -> Result<(), WriteError> {
         let Position { index, .. } = meta.position;
         if index <= base || index == Index::MAX {
@@ -64,9 +65,9 @@ impl LogStore {
         }
         // Without the file the log could never be opened again.
         let name = snapshot_name(meta.position);
-        match self.disk.open(&name) {
+        match self.shared.disk.open(&name) {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
-                let path = self.disk.path(&name);
+                let path = self.shared.disk.path(&name);
                 Err(WriteError::Invalid(format!("there is no {path}")))
             }
             _ => Ok(()),

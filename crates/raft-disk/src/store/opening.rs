@@ -2,11 +2,9 @@
 
 use std::sync::Arc;
 
-use raft_core::terms::UNKNOWN_TERM;
 use raft_core::{Position, Recovered, SnapshotMeta, Write, mutant};
 
 use super::{LogStore, MIN_SEGMENT_BYTES, Options, WriteError};
-use crate::damaged_log::RepairError;
 use crate::disk::{Disk, DiskError, Doing};
 use crate::reader::{ReadError, SharedLog};
 use crate::recover::{OpenError, WithLost, recover};
@@ -29,9 +27,9 @@ impl LogStore {
         LogStore::open_witnessed(disk, options, None)
     }
 
-    /// Like [`LogStore::open`], but refuses a log that is shorter than the node's witness says, and changes
-    /// nothing in it (rule: older copy put back). The witness is a file outside of this folder that knows how
-    /// far the log once reached.
+    /// Opens the log on `disk`, completes the install of a snapshot that a crash has interrupted, and returns the store with all that
+    /// the consensus core needs to start. The `witness` is a file outside of this folder that says how far the log once reached. A
+    /// log that is shorter is refused, and not changed (rule: older copy put back).
     ///
     /// # Errors
     /// As those of [`LogStore::open`], and [`OpenError::MemoryLost`].
@@ -40,41 +38,34 @@ impl LogStore {
         options: Options,
         witness: Option<&Witness>,
     ) -> Result<(LogStore, Recovered), OpenError> {
-        let (mut replay, snapshot) = recover(&disk, WithLost::Refuse, witness)?;
+        let (mut replay, snapshot) = recover(&*disk, WithLost::Refuse, witness)?;
         // A snapshot that the log does not reach. It was installed, and the process ended before the log was
         // replaced. So nothing of the old log counts.
-        let beyond = snapshot
+        let half_installed = snapshot
             .as_ref()
             .filter(|snapshot| !replay.holds(snapshot.position) && !mutant!(HalfInstallLeft));
-        if let Some(snapshot) = beyond {
+        if let Some(snapshot) = half_installed {
             replay.drop_facts();
             replay.base_log_time_ms = snapshot.log_time_ms;
         }
+        // What the entries say about the cluster, such as its configurations. Those begin with the one in the snapshot.
         let (mut facts, dissolved_at) = (replay.facts.clone(), replay.dissolved_at);
-        if let Some(SnapshotMeta {
-            configuration_index,
-            configuration,
-            ..
-        }) = snapshot.as_deref()
-        {
-            facts.format = facts.format.max(configuration.format());
-            let configurations = &mut facts.configurations;
-            configurations.begin_with(*configuration_index, configuration.clone());
+        if let Some(snapshot) = &snapshot {
+            let (index, first) = (snapshot.configuration_index, snapshot.configuration.clone());
+            facts.format = facts.format.max(first.format());
+            facts.configurations.begin_with(index, first);
         }
         let base_log_time_ms = replay.base_log_time_ms;
         let mut store = LogStore::assemble(disk, options, replay)?;
-        if let Some(snapshot) = beyond {
+        if let Some(snapshot) = half_installed {
             store.reset_behind(snapshot)?;
         }
+        // Segments that a snapshot has made needless may be left from a crash.
         store.remove_surplus();
-        let tail = store
-            .reader()
-            .tail(options.tail_cache_bytes)
-            .map_err(unreadable)?;
-        let last = store.last();
-        // The last entry may be too large for the tail.
-        let last_entry = store.reader().read(last.index, last.index, 0);
-        let last_entry = last_entry.map_err(unreadable)?;
+        let (reader, last) = (store.reader(), store.last());
+        let tail = reader.tail(options.tail_cache_bytes).map_err(unreadable)?;
+        // Log time goes on from the last entry. That is read by itself, because it may be too large for the tail.
+        let last_entry = reader.read(last.index, last.index, 0).map_err(unreadable)?;
         let entry_time = last_entry.last().map_or(0, |entry| entry.log_time_ms);
         let snapshot_time = snapshot.as_ref().map_or(0, |snapshot| snapshot.log_time_ms);
         let recovered = Recovered {
@@ -95,29 +86,22 @@ impl LogStore {
         Ok((store, recovered))
     }
 
-    /// Puts the store together from what was read from the disk, and starts the thread that prepares new
-    /// segments.
-    fn assemble(
+    /// Puts the store together from what reading the log has found (`replay`), and starts the thread that prepares new
+    /// segment files.
+    pub(super) fn assemble(
         disk: Arc<dyn Disk>,
         options: Options,
-        mut replay: Replay,
+        replay: Replay,
     ) -> Result<LogStore, OpenError> {
         let bytes = options.segment_bytes.max(MIN_SEGMENT_BYTES);
-        let supplier = Supplier::new(disk.clone(), bytes, options.lay_out_ahead).doing(
-            "start a thread for",
-            &*disk,
-            "log",
-        )?;
-        let catalog = std::mem::take(&mut replay.catalog);
-        let shared = Arc::new(SharedLog::new(
-            disk.clone(),
-            catalog,
-            replay.segments.bytes(),
-        ));
+        let supplier = Supplier::new(disk.clone(), bytes, options.lay_out_ahead);
         let store = LogStore {
-            disk,
-            supplier,
-            shared,
+            supplier: supplier.doing("start a thread for", &*disk, "log")?,
+            shared: Arc::new(SharedLog::new(
+                disk,
+                replay.catalog,
+                replay.segments.bytes(),
+            )),
             segments: replay.segments,
             current: replay.current,
             terms: replay.terms,
@@ -130,39 +114,20 @@ impl LogStore {
             staged: Vec::new(),
             promises: Promises::default(),
         };
+        // From the start, other threads can ask how far the durable log reaches.
         store.publish_promises();
         Ok(store)
     }
 
-    /// Appends a group that truncates a damaged log before the damage (rule: damaged log).
-    pub(crate) fn truncate_damaged(disk: Arc<dyn Disk>, write: Write) -> Result<(), RepairError> {
-        let refused = |error: &dyn std::fmt::Display| RepairError::Log(error.to_string());
-        let options = Options {
-            lay_out_ahead: false,
-            ..Options::default()
-        };
-        let (replay, _) =
-            recover(&disk, WithLost::Accept, None).map_err(|error| refused(&error))?;
-        let last = replay.terms.end();
-        if last.term == UNKNOWN_TERM && last.index > replay.terms.base.index {
-            return Err(refused(&"nobody knows how it ends"));
-        }
-        let mut store =
-            LogStore::assemble(disk, options, replay).map_err(|error| refused(&error))?;
-        store
-            .check(std::slice::from_ref(&write))
-            .and_then(|()| store.store(&[write]))
-            .map_err(|error| refused(&error))
-    }
-
-    /// Replaces the log by the snapshot (rule: installed snapshot). This completes what the process could not do: it
-    /// ended after it had stored the snapshot, and before it replaced the log.
+    /// Replaces the whole log by the snapshot, durably (rule: installed snapshot). This completes an install that a crash has
+    /// interrupted: the snapshot was stored, and the log not yet replaced. An error of the write becomes an error of the opening.
     fn reset_behind(&mut self, snapshot: &Arc<SnapshotMeta>) -> Result<(), OpenError> {
         let install = Write {
             install: Some(snapshot.clone()),
             ..Write::default()
         };
         self.store(&[install]).map_err(|error| match error {
+            // The error is shared, and an `io::Error` cannot be cloned, so it is built again.
             WriteError::Full(failure) | WriteError::Poisoned(failure) => {
                 OpenError::Disk(DiskError {
                     action: failure.action,
