@@ -45,7 +45,9 @@ pub(crate) struct Catalog {
 }
 
 impl Catalog {
-    /// Adds the entry `index`, which takes the bytes from `start` to `end` in `segment`.
+    /// Notes where the entry `index` lies: in the file `segment`, from the byte `start` to `end`. To save memory, the catalog only
+    /// knows *runs* of entries that follow each other in one file. The entry extends the last run, unless that is closed (after a
+    /// truncation, for example), is in another file, or would become too long. Then it begins a new one.
     pub(crate) fn append(&mut self, index: Index, segment: u64, start: u64, end: u64) {
         if self.growing
             && let Some(run) = self.runs.back_mut()
@@ -56,6 +58,7 @@ impl Catalog {
             run.end = end;
             return;
         }
+        // Bytes of all earlier runs.
         let before = self.runs.back().map_or(0, Run::bytes_through);
         self.runs.push_back(Run {
             first: index,

@@ -2,6 +2,7 @@
 
 use std::fmt::Debug;
 use std::io;
+use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use rustix::io::Errno;
@@ -95,6 +96,15 @@ pub struct DiskError {
 }
 
 impl DiskError {
+    /// For `map_err`: adds to an error of the system what was being done, and to which path.
+    pub(crate) fn at(action: &'static str, path: &Path) -> impl Fn(io::Error) -> DiskError {
+        move |reason| DiskError {
+            action,
+            path: path.display().to_string(),
+            reason,
+        }
+    }
+
     /// Whether there is just no room now, for bytes or for one more open file. Then nothing is broken, and the
     /// same may succeed later.
     pub fn is_for_want_of_room(&self) -> bool {
@@ -159,11 +169,7 @@ impl NamedFile {
     }
 
     fn doing<T>(&self, action: &'static str, done: io::Result<T>) -> Result<T, DiskError> {
-        done.map_err(|reason| DiskError {
-            action,
-            path: self.path.to_string(),
-            reason,
-        })
+        done.map_err(DiskError::at(action, Path::new(&*self.path)))
     }
 
     pub(crate) fn length(&self) -> Result<u64, DiskError> {
@@ -180,11 +186,7 @@ impl NamedFile {
 
     /// The file is shorter than it was a moment ago: another program is changing it.
     pub(crate) fn too_short(&self) -> DiskError {
-        DiskError {
-            action: "read",
-            path: self.path.to_string(),
-            reason: io::ErrorKind::UnexpectedEof.into(),
-        }
+        DiskError::at("read", Path::new(&*self.path))(io::ErrorKind::UnexpectedEof.into())
     }
 
     pub(crate) fn write(&self, offset: u64, bytes: &[u8]) -> Result<(), DiskError> {
@@ -252,6 +254,16 @@ pub fn read_small(disk: &dyn Disk, name: &str, most: u64) -> Result<Option<Vec<u
     let length = file.length()?.min(most);
     let length = usize::try_from(length).unwrap_or(usize::MAX);
     file.read(0, length).map(Some)
+}
+
+/// The same as text. Bytes that are no UTF-8 are replaced.
+pub(crate) fn read_text(
+    disk: &dyn Disk,
+    name: &str,
+    most: u64,
+) -> Result<Option<String>, DiskError> {
+    let bytes = read_small(disk, name, most)?;
+    Ok(bytes.map(|bytes| String::from_utf8_lossy(&bytes).into_owned()))
 }
 
 /// Locks even if another thread panicked while it held the lock: no value here is ever left half changed.

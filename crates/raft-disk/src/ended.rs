@@ -8,7 +8,7 @@ use std::path::Path;
 
 use raft_core::{Ended, Position};
 
-use crate::disk::{DiskError, read_small, replace};
+use crate::disk::{DiskError, read_text, replace};
 use crate::real::RealDisk;
 
 /// Name of the file in the data directory: a line for each cluster, the newest last.
@@ -42,8 +42,7 @@ pub fn keep(data: &Path, ended: Ended) -> Result<(), DiskError> {
 /// # Errors
 /// The disk refused.
 pub fn read(data: &Path) -> Result<Vec<Ended>, DiskError> {
-    let bytes = read_small(&RealDisk::open(data)?, ENDED_FILE, MAX_BYTES)?.unwrap_or_default();
-    let text = String::from_utf8_lossy(&bytes);
+    let text = read_text(&RealDisk::open(data)?, ENDED_FILE, MAX_BYTES)?.unwrap_or_default();
     Ok(text.lines().filter_map(parse).take(MOST).collect())
 }
 

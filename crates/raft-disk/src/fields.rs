@@ -2,7 +2,7 @@
 
 use std::str::{FromStr, Lines};
 
-use crate::disk::{Disk, DiskError, read_small};
+use crate::disk::{Disk, DiskError, read_text};
 
 /// A longer file is not ours.
 const MAX_BYTES: u64 = 64 << 10;
@@ -30,12 +30,12 @@ impl Fields<'_> {
     }
 }
 
-/// Reads such a file; `None` if there is none. `parse` reads the fields behind the title, and `to_text` writes the whole
-/// file.
+/// Reads a small text file that has a title, a line for each field, and a checksum; `None` if there is no such file. `parse`
+/// reads the fields. The result is checked by writing it as text again (`to_text`): that must give exactly the file, its title
+/// and its checksum included.
 ///
 /// # Errors
-/// The disk refused. Or the file is not exactly what `to_text` writes, the checksum included: then `damaged` gets its
-/// path.
+/// The disk refused. Or the check has failed: then `damaged` makes the error from the path.
 pub(crate) fn read<T, E: From<DiskError>>(
     disk: &dyn Disk,
     name: &str,
@@ -43,10 +43,9 @@ pub(crate) fn read<T, E: From<DiskError>>(
     to_text: impl FnOnce(&T) -> String,
     damaged: impl FnOnce(String) -> E,
 ) -> Result<Option<T>, E> {
-    let Some(bytes) = read_small(disk, name, MAX_BYTES)? else {
+    let Some(text) = read_text(disk, name, MAX_BYTES)? else {
         return Ok(None);
     };
-    let text = String::from_utf8_lossy(&bytes);
     let mut lines = text.lines();
     let _title = lines.next();
     match parse(&mut Fields(lines)) {

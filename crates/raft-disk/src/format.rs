@@ -58,45 +58,37 @@ const RESET: u8 = 4;
 const LOST: u8 = 5;
 const RECORD_HEADER_BYTES: usize = 9;
 const ENTRY_FIXED_BYTES: usize = 24;
+/// The term, whether the node has voted, for whom, and the number of peers.
+const HARD_STATE_FIXED_BYTES: usize = 8 + 1 + 16 + 4;
+/// A peer's id, how often it has started, and its term.
+const PEER_BYTES: usize = 16 + 8 + 8;
 const RESET_BYTES: usize = 24;
 const LOST_BYTES: usize = 24;
 const HAS_VOTED: u32 = 1;
 const MENDS: u32 = 2;
 
 /// What is wrong with some bytes, for people.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Flaw {
     /// They are not what was written.
+    #[error("{0}")]
     Damaged(&'static str),
     /// They are intact, and this version cannot read them.
+    #[error("{0}")]
     Unknown(String),
 }
 
-impl std::fmt::Display for Flaw {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            Flaw::Damaged(what) => f.write_str(what),
-            Flaw::Unknown(what) => f.write_str(what),
-        }
-    }
-}
-
-/// Checks the magic number and the version at the beginning of a file, and returns the length after them. `cut_off`
-/// and `foreign` are the errors if the file is too short, or is of another kind.
+/// Segments of the log and snapshots both begin with 16 bytes: a magic number, a version, and the length of their header. Checks
+/// the first two, and returns the length. `cut_off` and `foreign` are the errors if `start` is too short, or is the beginning of
+/// another kind of file.
 pub(crate) fn head_length(
     start: &[u8],
     (our_magic, our_version): (u64, u32),
     cut_off: &'static str,
     foreign: &'static str,
 ) -> Result<u64, Flaw> {
-    let mut fields = start;
-    let (Ok(magic), Ok(version), Ok(length)) = (
-        fields.try_get_u64(),
-        fields.try_get_u32(),
-        fields.try_get_u32(),
-    ) else {
-        return Err(Flaw::Damaged(cut_off));
-    };
+    let mut fields = start.get(..16).ok_or(Flaw::Damaged(cut_off))?;
+    let (magic, version, length) = (fields.get_u64(), fields.get_u32(), fields.get_u32());
     if magic != our_magic {
         return Err(Flaw::Damaged(foreign));
     }
@@ -141,11 +133,12 @@ pub(crate) struct SegmentHeader {
 }
 
 impl SegmentHeader {
-    /// Appends the header to `out` and returns its checksum, where the chain of batches begins.
+    /// Appends the header of a segment file to `out`: fields of fixed size, the hard state, zeros up to an aligned length, and a
+    /// checksum of all that in the last 4 bytes. Returns this checksum, which the header of the segment's first batch repeats.
     pub(crate) fn encode(&self, out: &mut Vec<u8>) -> u32 {
         let start = out.len();
-        let hard_state = hard_state_len(&self.hard_state);
-        let length = align((SEGMENT_FIXED_BYTES + hard_state + 4) as u64);
+        let hard_state_bytes = hard_state_len(&self.hard_state);
+        let length = align((SEGMENT_FIXED_BYTES + hard_state_bytes + 4) as u64);
         out.put_u64(SEGMENT_MAGIC);
         out.put_u32(VERSION);
         out.put_u32(u32::try_from(length).unwrap_or(u32::MAX));
@@ -154,7 +147,7 @@ impl SegmentHeader {
         put_position(out, self.last);
         out.put_u64(self.previous_end);
         out.put_u32(self.previous_checksum);
-        out.put_u32(u32::try_from(hard_state).unwrap_or(u32::MAX));
+        out.put_u32(u32::try_from(hard_state_bytes).unwrap_or(u32::MAX));
         // Unused.
         out.put_u64(0);
         put_hard_state(out, &self.hard_state);
@@ -179,7 +172,8 @@ impl SegmentHeader {
         Ok(length)
     }
 
-    /// Reads the whole header; also returns its checksum.
+    /// Reads and checks the whole header of a segment file: fields of fixed size, the hard state, padding, and a checksum of all
+    /// that in the last 4 bytes. Also returns this checksum, which the header of the segment's first batch repeats.
     pub(crate) fn decode(bytes: &[u8]) -> Result<(SegmentHeader, u32), Flaw> {
         const DAMAGED: Flaw = Flaw::Damaged("the header of the segment fails its checksum");
         let content = bytes.len().checked_sub(4).ok_or(DAMAGED)?;
@@ -262,7 +256,8 @@ pub(crate) struct BatchHeader {
 }
 
 impl BatchHeader {
-    /// Writes the header to the start of `out` and returns its checksum.
+    /// Writes the header of a batch of records to the start of `out`. Its last 4 bytes are a checksum of the others. Returns this
+    /// checksum, which the header of the next batch repeats as `previous`.
     pub(crate) fn encode(&self, out: &mut [u8]) -> u32 {
         let mut header = [0; BATCH_HEADER_BYTES];
         let mut fields = &mut header[..];
@@ -274,17 +269,14 @@ impl BatchHeader {
         fields.put_u32(self.previous);
         fields.put_u32(self.count);
         fields.put_u32(self.body_crc);
-        let LogState {
-            last,
-            current_term,
-            voted_for,
-        } = self.log_state;
+        // Flags say which of the two optional fields have a value. Otherwise they are written as 0.
+        let voted_for = self.log_state.voted_for;
         let has_voted = if voted_for.is_some() { HAS_VOTED } else { 0 };
         let mends = if self.following.is_some() { MENDS } else { 0 };
         fields.put_u32(has_voted | mends);
         fields.put_u32(self.following.unwrap_or(0));
-        put_position(&mut fields, last);
-        fields.put_u64(current_term);
+        put_position(&mut fields, self.log_state.last);
+        fields.put_u64(self.log_state.current_term);
         fields.put_u128(voted_for.map_or(0, |node| node.0));
         let checksum = crc32c::crc32c(&header[..BATCH_HEADER_BYTES - 4]);
         header[BATCH_HEADER_BYTES - 4..].copy_from_slice(&checksum.to_be_bytes());
@@ -301,7 +293,8 @@ impl BatchHeader {
         self.encode(batch)
     }
 
-    /// Reads a header, and returns its checksum as well. `None` if these bytes are no intact header.
+    /// Reads the header of a batch of records from the start of `bytes`. Also returns its checksum, which is in its last 4 bytes.
+    /// `None` if these bytes are no intact header.
     pub(crate) fn decode(bytes: &[u8]) -> Option<(BatchHeader, u32)> {
         let bytes = bytes.get(..BATCH_HEADER_BYTES)?;
         let (mut fields, mut tail) = bytes.split_at(BATCH_HEADER_BYTES - 4);
@@ -320,19 +313,16 @@ impl BatchHeader {
             previous: fields.get_u32(),
             count: fields.get_u32(),
             body_crc: fields.get_u32(),
-            following: None,
-            log_state: LogState::default(),
+            ..BatchHeader::default()
         };
+        // Flags say which of the two optional fields have a value: `following`, which only a repair sets, and the vote.
         let flags = fields.get_u32();
         let following = fields.get_u32();
         header.following = (flags & MENDS != 0).then_some(following);
         header.log_state = LogState {
             last: get_position(&mut fields),
             current_term: fields.get_u64(),
-            voted_for: {
-                let candidate = NodeId(fields.get_u128());
-                (flags & HAS_VOTED != 0).then_some(candidate)
-            },
+            voted_for: (flags & HAS_VOTED != 0).then_some(NodeId(fields.get_u128())),
         };
         Some((header, checksum))
     }
@@ -382,23 +372,17 @@ pub(crate) fn entry_len(payload: &Payload) -> usize {
 }
 
 fn hard_state_len(hard_state: &HardState) -> usize {
-    8 + 1 + 16 + 4 + 32 * hard_state.peers.len()
+    HARD_STATE_FIXED_BYTES + PEER_BYTES * hard_state.peers.len()
 }
 
 /// Upper bound of the length of a write's records.
 pub(crate) fn write_len(write: &raft_core::Write) -> usize {
-    let hard_state = write
-        .hard_state
-        .as_ref()
-        .map_or(0, |h| RECORD_HEADER_BYTES + hard_state_len(h));
+    let hard_state = write.hard_state.as_ref();
+    let hard_state = hard_state.map_or(0, |it| RECORD_HEADER_BYTES + hard_state_len(it));
     let truncate = RECORD_HEADER_BYTES + 8;
     let reset = RECORD_HEADER_BYTES + RESET_BYTES;
-    write
-        .entries
-        .iter()
-        .fold(hard_state + truncate + reset, |sum, entry| {
-            sum.saturating_add(entry_len(&entry.payload))
-        })
+    let entries = write.entries.iter().map(|entry| entry_len(&entry.payload));
+    entries.fold(hard_state + truncate + reset, usize::saturating_add)
 }
 
 pub(crate) fn put_hard_state_record(out: &mut Vec<u8>, hard_state: &HardState) {
@@ -449,10 +433,12 @@ fn record_crc(head: &[u8], content: &[u8]) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c(head), content)
 }
 
-/// Reads the item that begins at `at`. Payloads are slices of `bytes`, not copies.
-pub(crate) fn item(bytes: &Bytes, at: usize) -> Result<Item, Flaw> {
+/// Reads what begins at `offset` in these bytes of a segment. Its first byte says what it is: padding, the header of a batch,
+/// or a record. A record has a kind (1 byte), the length of its content (4), a checksum of those two and the content (4), and
+/// the content. The payload of an entry is a slice of `bytes`, not a copy.
+pub(crate) fn item(bytes: &Bytes, offset: usize) -> Result<Item, Flaw> {
     const SHORT: Flaw = Flaw::Damaged("a record is cut off");
-    let rest = bytes.get(at..).ok_or(SHORT)?;
+    let rest = bytes.get(offset..).ok_or(SHORT)?;
     match rest.first() {
         None => return Err(SHORT),
         Some(&PADDING) => return Ok(Item::Padding),
@@ -473,7 +459,7 @@ pub(crate) fn item(bytes: &Bytes, at: usize) -> Result<Item, Flaw> {
     if record_crc(&head[..5], content) != crc {
         return Err(Flaw::Damaged("a record fails its checksum"));
     }
-    let start = at + RECORD_HEADER_BYTES;
+    let start = offset + RECORD_HEADER_BYTES;
     let mut fields = content;
     let record = match kind {
         HARD_STATE => Record::HardState(take_hard_state(content)?),
@@ -513,17 +499,18 @@ fn put_hard_state(out: &mut Vec<u8>, hard_state: &HardState) {
     }
 }
 
-/// Reads a hard state from the bytes of its record: the term, the vote, and what the peers have reported.
+/// Reads a hard state from the bytes of its record: the term, the vote, and for each peer its id, and the highest number of
+/// starts and the highest term that it has reported.
 fn take_hard_state(mut bytes: &[u8]) -> Result<HardState, Flaw> {
     const BAD: Flaw = Flaw::Damaged("a hard state has the wrong length");
-    if bytes.remaining() < 29 {
+    if bytes.remaining() < HARD_STATE_FIXED_BYTES {
         return Err(BAD);
     }
     let current_term = bytes.get_u64();
     let voted = bytes.get_u8() != 0;
     let candidate = NodeId(bytes.get_u128());
     let count = bytes.get_u32() as usize;
-    if bytes.remaining() != count.saturating_mul(32) {
+    if bytes.remaining() != count.saturating_mul(PEER_BYTES) {
         return Err(BAD);
     }
     let peers = (0..count)

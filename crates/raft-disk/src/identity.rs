@@ -29,10 +29,11 @@ pub struct Identity {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Content {
-    node_id: NodeId,
-    cluster_id: Option<ClusterId>,
-    boot: Boot,
+pub(crate) struct Content {
+    pub node_id: NodeId,
+    pub cluster_id: Option<ClusterId>,
+    /// How often the node has started.
+    pub boot: Boot,
 }
 
 /// Why the identity of a node cannot be used.
@@ -109,8 +110,9 @@ pub enum IdentityError {
 }
 
 impl Identity {
-    /// Reads the identity. On an empty disk, makes a new one with the id that `member` reports. `None`
-    /// means that the process `member` does not answer: an existing identity can be used without this id.
+    /// Reads the file with the node's id, its cluster and the number of its starts, and checks that it fits the log beside it:
+    /// neither may exist without the other. On an empty disk, writes a new file. `member` is the id that the node's gossip daemon
+    /// reports, and must be the same; `None` if that daemon does not answer, which is an error only at the first start.
     ///
     /// Call this before the log is created, so that there never is a log without an identity.
     ///
@@ -162,13 +164,6 @@ impl Identity {
     /// The file cannot be read, or is damaged.
     pub fn node_id_on(disk: &dyn Disk) -> Result<Option<NodeId>, IdentityError> {
         Ok(read(disk)?.map(|content| content.node_id))
-    }
-
-    /// The id in the identity file, the cluster that it is bound to, and how often the node has started.
-    pub(crate) fn bound_on(
-        disk: &dyn Disk,
-    ) -> Result<Option<(NodeId, Option<ClusterId>, Boot)>, IdentityError> {
-        Ok(read(disk)?.map(|content| (content.node_id, content.cluster_id, content.boot)))
     }
 
     /// Whether the node of this folder belongs to no cluster, and there is no log: it has promised
@@ -261,7 +256,8 @@ impl Identity {
     }
 }
 
-fn read(disk: &dyn Disk) -> Result<Option<Content>, IdentityError> {
+/// What the identity file says, if there is one.
+pub(crate) fn read(disk: &dyn Disk) -> Result<Option<Content>, IdentityError> {
     let damaged = |path| IdentityError::Damaged { path };
     let to_text = |content: &Content| content.to_text();
     fields::read(disk, IDENTITY_FILE, Content::parse, to_text, damaged)

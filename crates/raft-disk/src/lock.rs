@@ -1,11 +1,12 @@
 //! One daemon for one data directory.
 
-use std::fs::{File, OpenOptions, TryLockError};
+use std::fs::{File, TryLockError};
 use std::io::{Read, Seek, SeekFrom, Write};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
 use crate::disk::DiskError;
+use crate::real::open_to_lock;
 
 /// Name of the file.
 pub const LOCK_FILE: &str = "lock";
@@ -37,10 +38,7 @@ pub enum LockError {
 }
 
 fn holder(pid: Option<u32>) -> String {
-    pid.map_or_else(
-        || "another process".to_owned(),
-        |pid| format!("process {pid}"),
-    )
+    pid.map_or("another process".to_owned(), |pid| format!("process {pid}"))
 }
 
 /// Whether the file has this path now.
@@ -50,44 +48,27 @@ fn is_at(file: &File, path: &Path) -> bool {
 }
 
 impl DirectoryLock {
-    /// Locks a directory, which must exist, for this process.
+    /// Locks a directory, which must exist, for this process: takes an exclusive lock on the file `lock` in it, and writes the id of
+    /// this process into that file.
     ///
     /// # Errors
     /// Another process holds it, or the disk refused.
     pub fn acquire(directory: &Path) -> Result<DirectoryLock, LockError> {
         let path = directory.join(LOCK_FILE);
-        let failure = |action| {
-            let path = path.display().to_string();
-            move |reason| {
-                LockError::Disk(DiskError {
-                    action,
-                    path,
-                    reason,
-                })
-            }
-        };
-        let mut file = OpenOptions::new()
-            .read(true)
-            .write(true)
-            .create(true)
-            .truncate(false)
-            .open(&path)
-            .map_err(failure("open"))?;
+        let failure = |action| DiskError::at(action, &path);
+        let mut file = open_to_lock(&path).map_err(failure("open"))?;
         match file.try_lock() {
-            // Whoever had the lock until now has moved the directory aside, and the lock with it.
+            // Whoever had the lock until now has moved the directory aside, and the locked file with it. Begin again.
             Ok(()) if !is_at(&file, &path) => return DirectoryLock::acquire(directory),
             Ok(()) => {}
             Err(TryLockError::WouldBlock) => {
                 let mut text = String::new();
                 // The pid only helps to find the holder: without it the sentence is still true.
                 let _ = file.take(32).read_to_string(&mut text);
-                let directory = directory.display().to_string();
-                return Err(LockError::Held {
-                    directory,
-                    pid: text.trim().parse().ok(),
-                });
+                let (directory, pid) = (directory.display().to_string(), text.trim().parse().ok());
+                return Err(LockError::Held { directory, pid });
             }
-            Err(TryLockError::Error(reason)) => return Err(failure("lock")(reason)),
+            Err(TryLockError::Error(reason)) => return Err(failure("lock")(reason).into()),
         }
         file.set_len(0).map_err(failure("write"))?;
         file.seek(SeekFrom::Start(0)).map_err(failure("write"))?;

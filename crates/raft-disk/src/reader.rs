@@ -121,12 +121,9 @@ impl LogReader {
             entries.clear();
             let before = self.changes();
             let read = self.read_once(from, to, max_bytes, &mut entries);
-            let after = self.changes();
-            match read {
-                // Something was truncated, or the file of a segment that is not needed any more was written again.
-                _ if after != before => {}
-                Ok(()) => return Ok(entries),
-                Err(error) => return Err(error),
+            // If the log was truncated or compacted meanwhile, the entries may be gone, and an error means nothing.
+            if self.changes() == before {
+                return read.map(|()| entries);
             }
         }
         Ok(Vec::new())
@@ -168,35 +165,30 @@ impl LogReader {
         locked(&self.shared.surplus).clone()
     }
 
-    /// The newest entries, contiguous up to the last, that cost no more than `max_bytes`.
+    /// The newest entries of the log, without a gap, that together cost no more than `max_bytes`. The log is read backwards, one
+    /// *run* at a time: a piece of some 64 KiB, of which the index in memory knows where it lies.
     pub(crate) fn tail(&self, max_bytes: usize) -> Result<Vec<Entry>, ReadError> {
-        let mut newest_first = Vec::new();
+        let mut tail = Vec::new();
         let mut cost = 0;
-        let mut last = self.last();
-        while let Some(run) = self.find(last) {
+        let (first, mut last) = (self.first(), self.last());
+        while cost <= max_bytes
+            && let Some(run) = self.find(last)
+        {
             let mut entries = Vec::new();
             self.read_run(&run, run.first..=last, usize::MAX, &mut entries)?;
-            // The run may begin before the log's first entry.
-            let first = self.first();
-            for entry in entries.into_iter().rev() {
-                if entry.index < first {
-                    break;
-                }
+            // The run may begin with entries that are compacted.
+            for entry in entries.into_iter().rev().filter(|it| it.index >= first) {
                 cost += entry.cost_bytes();
-                if cost > max_bytes {
-                    newest_first.reverse();
-                    return Ok(newest_first);
-                }
-                newest_first.push(entry);
+                tail.extend((cost <= max_bytes).then_some(entry));
             }
             last = run.first - 1;
         }
-        newest_first.reverse();
-        Ok(newest_first)
+        tail.reverse();
+        Ok(tail)
     }
 
-    /// Appends the wanted entries to `entries`, run by run, until `max_bytes` are reached. The log may change
-    /// meanwhile; [`LogReader::read`] checks that.
+    /// Appends the entries from `from` to `to` to `entries`, until they cost `max_bytes`. It reads one *run* at a time: a piece of
+    /// some 64 KiB, of which the index in memory knows where it lies. The log may change meanwhile; [`LogReader::read`] checks that.
     fn read_once(
         &self,
         from: Index,
@@ -223,8 +215,9 @@ impl LogReader {
         self.shared.catalog().find(index)
     }
 
-    /// Appends the wanted entries of one [`Run`]. Returns what is left of the budget, `None` when the next
-    /// entry would exceed it.
+    /// Reads one *run*, a piece of a segment file with consecutive entries, and appends the `wanted` ones to `entries`. Between them
+    /// lie padding, headers of batches and other records, which are skipped. Returns what is left of the `budget` of bytes; `None` if
+    /// the next entry would exceed it. The very first entry is taken in any case.
     fn read_run(
         &self,
         run: &Run,
@@ -240,18 +233,19 @@ impl LogReader {
         };
         let bytes = file.read(run.start, (run.end - run.start) as usize)?;
         let bytes = Bytes::from(bytes);
-        let (mut at, mut next) = (0, run.first);
-        while next <= *wanted.end() {
-            let offset = run.start + at as u64;
-            match format::item(&bytes, at).map_err(|flaw| damaged(offset, flaw))? {
-                Item::Padding => at += (format::align(offset + 1) - offset) as usize,
-                Item::Batch => at += BATCH_HEADER_BYTES,
+        let (mut in_run, mut next_index) = (0, run.first);
+        while next_index <= *wanted.end() {
+            let offset = run.start + in_run as u64;
+            match format::item(&bytes, in_run).map_err(|flaw| damaged(offset, flaw))? {
+                // Zeros up to the next aligned offset.
+                Item::Padding => in_run += (format::align(offset + 1) - offset) as usize,
+                Item::Batch => in_run += BATCH_HEADER_BYTES,
                 Item::Record(Record::Entry(entry), length) => {
-                    if entry.index != next {
+                    if entry.index != next_index {
                         return Err(damaged(offset, Flaw::Damaged("another entry is here")));
                     }
-                    at += length;
-                    next += 1;
+                    in_run += length;
+                    next_index += 1;
                     if wanted.contains(&entry.index) {
                         let cost = entry.cost_bytes();
                         if cost > budget && !entries.is_empty() {
@@ -261,7 +255,7 @@ impl LogReader {
                         entries.push(entry);
                     }
                 }
-                Item::Record(_, length) => at += length,
+                Item::Record(_, length) => in_run += length,
             }
         }
         Ok(Some(budget))

@@ -57,11 +57,8 @@ impl RealDisk {
     /// A [`DiskError`] that names the directory.
     pub fn open(directory: impl Into<PathBuf>) -> Result<RealDisk, DiskError> {
         let directory = directory.into();
-        let kept = KeptOpen::of(&directory).map_err(|reason| DiskError {
-            action: "use the directory",
-            path: directory.display().to_string(),
-            reason,
-        })?;
+        let kept =
+            KeptOpen::of(&directory).map_err(DiskError::at("use the directory", &directory))?;
         Ok(RealDisk {
             directory,
             kept: Some(kept),
@@ -88,17 +85,29 @@ fn make_directory(directory: &Path) -> io::Result<()> {
     if directory.is_dir() {
         return Ok(());
     }
-    let parent = match directory.parent() {
-        Some(parent) if !parent.as_os_str().is_empty() => parent,
-        _ => Path::new("."),
-    };
+    let parent = parent_of(directory);
     make_directory(parent)?;
     match std::fs::create_dir(directory) {
+        // It is no error if another process has just made the directory.
         Err(error) if error.kind() != io::ErrorKind::AlreadyExists || !directory.is_dir() => {
             Err(error)
         }
         _ => sync_directory(parent),
     }
+}
+
+/// The directory that has this file or directory.
+pub(crate) fn parent_of(path: &Path) -> &Path {
+    let parent = path.parent().filter(|it| !it.as_os_str().is_empty());
+    parent.unwrap_or(Path::new("."))
+}
+
+/// Opens a file for reading and writing, and creates it if it is missing. Its content stays, because another process may have
+/// locked it.
+pub(crate) fn open_to_lock(path: &Path) -> io::Result<File> {
+    let mut options = OpenOptions::new();
+    options.read(true).write(true).create(true).truncate(false);
+    options.open(path)
 }
 
 /// Makes names in a directory durable.
@@ -195,11 +204,9 @@ impl Disk for RealDisk {
 
 fn write_zeros(file: &File, bytes: u64) -> io::Result<()> {
     let zeros = vec![0; ZERO_CHUNK_BYTES];
-    let mut at = 0;
-    while at < bytes {
-        let chunk = (bytes - at).min(ZERO_CHUNK_BYTES as u64);
-        file.write_all_at(&zeros[..chunk as usize], at)?;
-        at += chunk;
+    for offset in (0..bytes).step_by(ZERO_CHUNK_BYTES) {
+        let length = (bytes - offset).min(ZERO_CHUNK_BYTES as u64);
+        file.write_all_at(&zeros[..length as usize], offset)?;
     }
     Ok(())
 }

@@ -6,7 +6,7 @@
 use raft_core::Boot;
 use raft_core::receipts::{Book, Secret};
 
-use crate::disk::{Disk, DiskError, Doing, read_small, replace};
+use crate::disk::{Disk, DiskError, Doing, read_small, read_text, replace};
 
 /// Name of the file with the secret.
 pub const SECRET_FILE: &str = "secret";
@@ -61,10 +61,8 @@ pub(crate) fn disclaim(disk: &dyn Disk) -> Result<(), DiskError> {
 /// # Errors
 /// The disk refused.
 pub fn read(disk: &dyn Disk) -> Result<Book, DiskError> {
-    let bytes = read_small(disk, RECEIPTS_FILE, MAX_RECEIPTS_BYTES)?;
-    Ok(Book::parse(&String::from_utf8_lossy(
-        &bytes.unwrap_or_default(),
-    )))
+    let text = read_text(disk, RECEIPTS_FILE, MAX_RECEIPTS_BYTES)?;
+    Ok(Book::parse(&text.unwrap_or_default()))
 }
 
 /// Writes them down, durably.

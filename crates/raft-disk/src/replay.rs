@@ -61,9 +61,10 @@ pub(crate) struct Replay {
 }
 
 impl Replay {
-    /// Begins a segment. Its header must fit the log that was read so far.
+    /// While the log is read at its opening: the next segment file begins, which has so many `bytes`. Its header names the entry with
+    /// which the log before it ends, and that must be the last one that was read. It also repeats the hard state.
     pub(crate) fn begin_segment(&mut self, header: &SegmentHeader, bytes: u64) -> Result<(), Flaw> {
-        check_base(header.last)?;
+        check_index(header.last)?;
         if self.segments.is_empty() && header.number > 1 {
             // Earlier segments were removed, so the log begins here.
             self.terms = Terms::after(header.last);
@@ -94,7 +95,7 @@ impl Replay {
     }
 
     /// Whether the log was truncated to a place whose entry lay in a segment that has been removed.
-    fn has_vague_base(&self) -> bool {
+    fn base_term_is_unknown(&self) -> bool {
         self.terms.base.term == UNKNOWN_TERM && self.terms.base.index > 0
     }
 
@@ -114,37 +115,36 @@ impl Replay {
         Ok(())
     }
 
-    /// Notes which entries are lost with damaged bytes. `log_state` is the state of the log after them, from the
-    /// next intact batch.
+    /// While the log is read at its opening: some bytes in its middle are damaged. Works out which entries are lost with them, so that
+    /// reading can go on. `log_state` is the last entry, the term and the vote just after the damage, as the next intact batch repeats them.
     ///
-    /// If the last entry of that state lies before the damage, no entry is lost. If it lies after the damage and has
-    /// the same term as the last entry before it, exactly the entries between the two are lost, because one leader's
-    /// entries of one term have no gaps (§5.3). Otherwise the damaged bytes may contain a truncation, so no entry
-    /// before the damage is certain.
+    /// If that last entry is one that was read before the damage, no entry is lost. If it has the same term as the last entry before
+    /// the damage, exactly the entries between the two are lost, because one leader's entries of one term have no gaps (§5.3).
+    /// Otherwise the damaged bytes may contain a truncation, so all entries since the beginning of the log count as lost.
     pub(crate) fn skip_damage(&mut self, damage: Damage, log_state: &LogState) -> Result<(), Flaw> {
         self.take_promises(log_state);
-        let (known, last) = (self.terms.clone(), log_state.last);
-        let before = known.end();
-        check_base(last)?;
-        if known.holds(last) {
-            self.truncate(last.index + 1);
+        let (terms_before, last_after) = (self.terms.clone(), log_state.last);
+        let last_before = terms_before.end();
+        check_index(last_after)?;
+        if terms_before.holds(last_after) {
+            self.truncate(last_after.index + 1);
             // Readers must not read across the damaged bytes.
             self.catalog.end_run();
             return Ok(());
         }
         // Whether the lost entries follow the last one before the damage.
-        let follows = before.term == last.term || known.runs.is_empty();
-        let first = match follows && before.index < last.index {
-            true => before.index + 1,
-            false => known.base.index + 1,
+        let only_appended = last_before.term == last_after.term || terms_before.runs.is_empty();
+        let first_lost = match only_appended && last_before.index < last_after.index {
+            true => last_before.index + 1,
+            false => terms_before.base.index + 1,
         };
-        if self.has_vague_base() || last.index < first {
+        if self.base_term_is_unknown() || last_after.index < first_lost {
             return Err(Flaw::Damaged(
                 "nothing shows which entries are lost with it",
             ));
         }
-        self.truncate(first);
-        self.add_lost(first, last, Some((damage, known)));
+        self.truncate(first_lost);
+        self.add_lost(first_lost, last_after, Some((damage, terms_before)));
         Ok(())
     }
 
@@ -211,8 +211,9 @@ impl Replay {
         self.dissolved_at = None;
     }
 
-    /// Applies one record of the segment `segment`, where it takes the bytes from `start` to `end`.
-    /// `begins_segment`: it is the first record there.
+    /// While the log is read at its opening: changes the state by one record, as the write that stored it did. The record lies in the
+    /// file `segment`, from the byte `start` to `end`. `begins_segment`: it is the first record there. A record that no correct
+    /// log has counts as damage.
     pub(crate) fn apply(
         &mut self,
         record: Record,
@@ -225,19 +226,21 @@ impl Replay {
             Record::HardState(hard_state) => self.hard_state = hard_state,
             Record::Truncate(0) => return Err(Flaw::Damaged("a truncation from index 0")),
             Record::Truncate(from) => self.truncate(from),
+            // An earlier repair has left these entries out, because they were not needed.
             Record::Lost { first, last } => {
-                check_base(last)?;
+                check_index(last)?;
                 if first == 0 || first > last.index || first > self.terms.last + 1 {
                     return Err(Flaw::Damaged("an impossible range of lost entries"));
                 }
                 self.truncate(first);
                 self.add_lost(first, last, None);
             }
+            // A snapshot has replaced the whole log, which goes on after `base`.
             Record::Reset { .. } if !begins_segment => {
                 return Err(Flaw::Damaged("a reset that begins no segment"));
             }
             Record::Reset { base, log_time_ms } => {
-                check_base(base)?;
+                check_index(base)?;
                 self.catalog.reset(base.index);
                 self.terms = Terms::after(base);
                 self.drop_facts();
@@ -249,7 +252,7 @@ impl Replay {
                 if entry.index != self.terms.last + 1 {
                     return Err(Flaw::Damaged("an entry does not follow the one before"));
                 }
-                check_base(entry.position())?;
+                check_index(entry.position())?;
                 self.catalog.append(entry.index, segment, start, end);
                 self.terms.append(entry.position());
                 self.facts.note(&entry);
@@ -265,7 +268,7 @@ impl Replay {
     /// a segment that was removed later. Then the log's first entry becomes the base. A snapshot covers this entry,
     /// because segments are removed only if a snapshot covers all entries that they can have.
     pub(crate) fn settle_base(&mut self) {
-        if self.has_vague_base()
+        if self.base_term_is_unknown()
             && let Some((first, _)) = self.terms.runs.first().copied()
         {
             self.terms.compact(first);
@@ -280,7 +283,7 @@ impl Replay {
 }
 
 /// Refuses the highest possible index, because the next one would overflow.
-fn check_base(base: Position) -> Result<(), Flaw> {
+fn check_index(base: Position) -> Result<(), Flaw> {
     if base.index == Index::MAX {
         return Err(Flaw::Damaged("the last index that there is"));
     }

@@ -53,7 +53,7 @@ pub const INDEX_LEAP: Index = 1 << 32;
 pub const TERM_LEAP: Term = 1 << 16;
 
 /// Where the new log begins if the restored state ends here.
-fn moved(Position { index, term }: Position) -> Position {
+fn new_beginning(Position { index, term }: Position) -> Position {
     if mutant!(IndicesGoOn) {
         return Position { index, term };
     }
@@ -127,8 +127,8 @@ pub fn place(file: &Path, data: &Path) -> Result<SnapshotInfo, RestoreError> {
     let reader = SnapshotReader::of_file(file)?;
     reader.verify()?;
     check(&reader, &file.display().to_string())?;
-    refuse_inhabited(data)?;
-    RealDisk::open(data)?;
+    refuse_used_directory(data)?;
+    RealDisk::open(data)?; // Creates the directory.
     // Keep this lock until the file has its name, because a daemon that starts before that would not see the file.
     let raft = data.join(RAFT_FOLDER);
     let _lock = match raft.is_dir() {
@@ -156,21 +156,18 @@ fn in_the_way(error: SaveError) -> RestoreError {
     }
 }
 
-/// Refuses a data directory with any file of a node's process, except locks.
-fn refuse_inhabited(data: &Path) -> Result<(), RestoreError> {
+/// Refuses a data directory in which a node has run: the folder of one of its processes has a file other than a lock. The error
+/// names the first such file.
+fn refuse_used_directory(data: &Path) -> Result<(), RestoreError> {
     for folder in FOLDERS.map(|folder| data.join(folder)) {
-        let doing = |reason| DiskError {
-            action: "look into",
-            path: folder.display().to_string(),
-            reason,
-        };
+        let doing = DiskError::at("look into", &folder);
         let files = match std::fs::read_dir(&folder) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
-            files => files.map_err(doing)?,
+            files => files.map_err(&doing)?,
         };
         let mut names = Vec::new();
         for file in files {
-            names.push(file.map_err(doing)?.file_name());
+            names.push(file.map_err(&doing)?.file_name());
         }
         names.sort();
         if let Some(name) = names.iter().find(|name| *name != LOCK_FILE) {
@@ -184,12 +181,8 @@ fn refuse_inhabited(data: &Path) -> Result<(), RestoreError> {
 /// Checks that a new cluster can begin with the snapshot. Its log begins [`INDEX_LEAP`] higher, and may not come near the
 /// highest index.
 fn check(reader: &SnapshotReader, path: &str) -> Result<(), RestoreError> {
-    let SnapshotMeta {
-        position,
-        log_time_ms,
-        ..
-    } = *reader.meta();
-    let (index, term): (Index, Term) = (position.index, position.term);
+    let Position { index, term } = reader.meta().position;
+    let log_time_ms = reader.meta().log_time_ms;
     let most = MAX_INDEX - INDEX_LEAP;
     if [index, term, log_time_ms].iter().any(|it| *it > most) {
         return Err(RestoreError::Unusable {
@@ -251,7 +244,8 @@ impl Restore {
             return Ok(());
         }
         let old = self.reader.meta();
-        let position = moved(old.position);
+        // Far above the old index and term, so that clients never see the same number twice.
+        let position = new_beginning(old.position);
         let meta = Arc::new(SnapshotMeta {
             position,
             cluster_id,
@@ -259,6 +253,7 @@ impl Restore {
             configuration_index: position.index,
             configuration: Arc::new(first_configuration(old, identity.node_id(), is_recovery)),
         });
+        // The sessions of the old cluster end. The bytes of the state machine are copied as they are.
         let sessions = SessionTable::empty_as_of(position.index).encode();
         let store = SnapshotStore::open(folder, options)?;
         let mut writer = store.begin(meta, self.reader.format().to_owned(), sessions)?;
@@ -276,14 +271,10 @@ impl Restore {
     /// disk refused.
     pub fn finish(self, log: &Recovered) -> Result<SnapshotInfo, RestoreError> {
         let info = self.reader.info().clone();
-        let SnapshotMeta {
-            position,
-            cluster_id,
-            ..
-        } = *info.meta;
-        let is_new_cluster = log.cluster_id.is_some_and(|ours| ours != cluster_id);
-        let position = moved(position);
-        if !is_new_cluster || log.base != position || log.last != position {
+        // The log must be empty, begin right after the restored state, and be of another cluster than the snapshot.
+        let is_new_cluster = log.cluster_id.is_some_and(|id| id != info.meta.cluster_id);
+        let beginning = new_beginning(info.meta.position);
+        if !is_new_cluster || log.base != beginning || log.last != beginning {
             return Err(RestoreError::NotEmpty { path: self.path() });
         }
         let data = &*self.data;
@@ -293,12 +284,11 @@ impl Restore {
     }
 }
 
-/// The configuration with this node alone. The node takes entries at once: a second node has been a member of
-/// the old cluster, which is all that is asked for (rule: founding). Ids that the old cluster removed are not
-/// taken over, because all ids are new here. The state machine goes on in the version of the state, and the
-/// date goes on, too. After a recovery the configuration names the old cluster, so that
-/// its nodes, when they return, hear that it is over (rule: old nodes after a recovery). The agreement goes on, too: the
-/// clients may still have their credentials, and others those that were revoked (rule: agreed one after the other).
+/// The first configuration of a new cluster that begins with the snapshot `old` of another one. `node` is its only voter, and
+/// takes entries at once (rule: founding). No ids of old nodes are taken over, but these are: the version of the state machine,
+/// the calendar that gives entries their dates, and the agreement, which has the credentials of clients (rule: agreed one after
+/// the other). `is_recovery`: the new cluster replaces the old one, and lists it among its predecessors. So old nodes that
+/// return hear that their cluster is over (rule: old nodes after a recovery).
 fn first_configuration(old: &SnapshotMeta, node: NodeId, is_recovery: bool) -> Configuration {
     let reason = format!(
         "begun with the state of cluster {} as of entry {}",

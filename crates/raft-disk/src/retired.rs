@@ -9,7 +9,7 @@ use std::path::Path;
 
 use raft_core::NodeId;
 
-use crate::disk::{Disk as _, DiskError, read_small, replace};
+use crate::disk::{Disk as _, DiskError, read_text, replace};
 use crate::real::RealDisk;
 
 /// Name of the marker in the data directory.
@@ -50,10 +50,10 @@ pub fn write(data: &Path, id: NodeId) -> Result<(), RetiredError> {
 /// [`RetiredError`].
 pub fn read(data: &Path) -> Result<Option<NodeId>, RetiredError> {
     let disk = RealDisk::open(data)?;
-    let Some(bytes) = read_small(&disk, RETIRED_FILE, MAX_MARKER_BYTES)? else {
+    let Some(text) = read_text(&disk, RETIRED_FILE, MAX_MARKER_BYTES)? else {
         return Ok(None);
     };
-    let digits = String::from_utf8_lossy(&bytes).trim().to_lowercase();
+    let digits = text.trim().to_lowercase();
     let id: Option<NodeId> = digits.parse().ok();
     let id = id.filter(|id| id.to_string() == digits);
     let path = disk.path(RETIRED_FILE);

@@ -129,7 +129,7 @@ impl OpenSegment {
 
 /// A file that waits to become a segment.
 #[derive(Debug)]
-pub(crate) struct LaidOut {
+pub(crate) struct SpareFile {
     pub name: String,
     pub bytes: u64,
     pub file: Arc<dyn DiskFile>,
@@ -142,7 +142,7 @@ pub(crate) struct Supplier {
     bytes: u64,
     names: u64,
     thread: Option<Thread>,
-    old: Vec<LaidOut>,
+    old: Vec<SpareFile>,
     /// An old segment has got another name, and that is not durable yet.
     renamed: bool,
     /// An old segment could not be opened. Each attempt takes time, so there is none before the next segment begins.
@@ -152,19 +152,16 @@ pub(crate) struct Supplier {
 #[derive(Debug)]
 struct Thread {
     orders: Sender<String>,
-    deliveries: Receiver<io::Result<LaidOut>>,
+    deliveries: Receiver<io::Result<SpareFile>>,
     ordered: bool,
     handle: JoinHandle<()>,
 }
 
 impl Supplier {
-    /// With `ahead`, the first file is begun at once; otherwise each is made when it is asked for.
+    /// A supplier of files of so many `bytes`, for the segments of the log. With `ahead`, a thread begins at once to fill the first
+    /// one with zeros; otherwise each file is made when it is asked for.
     pub(crate) fn new(disk: Arc<dyn Disk>, bytes: u64, ahead: bool) -> io::Result<Supplier> {
-        let thread = if ahead {
-            Some(spawn(disk.clone(), bytes)?)
-        } else {
-            None
-        };
+        let thread = ahead.then(|| spawn(disk.clone(), bytes)).transpose()?;
         // A random start, so that two logs opened one after the other never use the same name.
         let names = disk.random()?;
         let mut supplier = Supplier {
@@ -180,7 +177,9 @@ impl Supplier {
         Ok(supplier)
     }
 
-    /// The log does not need this segment any more: keeps it to be written again, or removes it.
+    /// The log does not need the file `segment` any more. It is kept under a temporary name, to be written again as a later segment:
+    /// writing over existing bytes is faster. It is removed instead if it has an unusual size, enough are kept, or the disk is
+    /// getting full.
     pub(crate) fn give_back(&mut self, segment: &str, bytes: u64) -> Result<(), DiskError> {
         let disk = self.disk.clone();
         let is_wanted = bytes == self.bytes && self.old.len() < MOST_OLD && !self.cannot_open;
@@ -190,7 +189,7 @@ impl Supplier {
         }
         self.renamed = true;
         match disk.open(&name) {
-            Ok(file) => self.old.push(LaidOut { name, bytes, file }),
+            Ok(file) => self.old.push(SpareFile { name, bytes, file }),
             Err(_) => {
                 self.cannot_open = true;
                 // The next opening of the log also removes it.
@@ -214,12 +213,14 @@ impl Supplier {
         }
     }
 
-    /// A file of at least `bytes` bytes: an old segment; or the file of zeros that was laid out, if it is ready and large enough;
-    /// else a new one whose room is reserved but not written, which takes no time.
-    pub(crate) fn take(&mut self, bytes: u64) -> io::Result<LaidOut> {
+    /// A file of at least `bytes` bytes for the next segment of the log, under a temporary name. The best one that is there: an old
+    /// segment that was given back; a file that the thread has filled with zeros; or else a new one whose room is reserved but not
+    /// written, which takes no time.
+    pub(crate) fn take(&mut self, bytes: u64) -> io::Result<SpareFile> {
         self.cannot_open = false;
         if bytes <= self.bytes && !self.old.is_empty() {
-            // Otherwise the file could have its old name again after a power cut, and no longer its old content.
+            // Its temporary name must be durable before it is written. Otherwise it could have its old name again after a power
+            // cut, and no longer its old content.
             if self.renamed && !mutant!(OldSegmentLost) {
                 self.disk.sync_dir()?;
             }
@@ -229,20 +230,20 @@ impl Supplier {
             }
         }
         if bytes <= self.bytes
-            && let Some(laid_out) = self.delivered()
+            && let Some(spare) = self.delivered()
         {
             self.order();
-            return Ok(laid_out);
+            return Ok(spare);
         }
         // Order another file if the last order failed.
         self.order();
         let name = self.next_name();
         let bytes = bytes.max(self.bytes);
         let file = self.disk.create(&name, bytes)?;
-        Ok(LaidOut { name, bytes, file })
+        Ok(SpareFile { name, bytes, file })
     }
 
-    fn delivered(&mut self) -> Option<LaidOut> {
+    fn delivered(&mut self) -> Option<SpareFile> {
         let thread = self.thread.as_mut()?;
         let delivery = thread.deliveries.try_recv().ok()?;
         thread.ordered = false;
@@ -268,16 +269,10 @@ impl Supplier {
 impl Drop for Supplier {
     /// Ends the thread, and removes the files that were prepared and not used.
     fn drop(&mut self) {
-        if let Some(Thread {
-            orders,
-            deliveries,
-            handle,
-            ..
-        }) = self.thread.take()
-        {
-            drop(orders);
-            let _ = handle.join();
-            self.old.extend(deliveries.try_iter().flatten());
+        if let Some(thread) = self.thread.take() {
+            drop(thread.orders);
+            let _ = thread.handle.join();
+            self.old.extend(thread.deliveries.try_iter().flatten());
         }
         // What cannot be removed now is removed at the next start.
         for unused in &self.old {
@@ -286,18 +281,19 @@ impl Drop for Supplier {
     }
 }
 
-/// Starts the thread that prepares files of zeros: it gets a name for each, and returns the finished file.
+/// Starts the thread that prepares files for the next segments of the log. For each name that it gets on `orders`, it fills a file
+/// with so many `bytes` of zeros, and sends that, or the error, on `deliveries`.
 fn spawn(disk: Arc<dyn Disk>, bytes: u64) -> io::Result<Thread> {
-    let (orders, ordered) = channel::<String>();
+    let (orders, names) = channel::<String>();
     let (deliver, deliveries) = channel();
     let work = move || {
-        while let Ok(name) = ordered.recv() {
-            let made = lay_out(&*disk, &name, bytes, &ordered);
+        while let Ok(name) = names.recv() {
+            let made = write_zeros(&*disk, &name, bytes, &names);
             if made.is_err() {
                 let _ = disk.remove(&name);
             }
-            let laid_out = made.map(|file| LaidOut { name, bytes, file });
-            if deliver.send(laid_out).is_err() {
+            let spare = made.map(|file| SpareFile { name, bytes, file });
+            if deliver.send(spare).is_err() {
                 return;
             }
         }
@@ -313,8 +309,9 @@ fn spawn(disk: Arc<dyn Disk>, bytes: u64) -> io::Result<Thread> {
     })
 }
 
-/// Makes a file of zeros, unless the log is closed first: then nobody can order more.
-fn lay_out(
+/// Creates a file and fills it with zeros, so that later syncs of it are fast. It syncs after each piece, and then rests as long
+/// as that took, so that the log on the same disk never waits long. Gives up if the channel `orders` is closed: the log was closed.
+fn write_zeros(
     disk: &dyn Disk,
     name: &str,
     bytes: u64,
@@ -322,16 +319,14 @@ fn lay_out(
 ) -> io::Result<Arc<dyn DiskFile>> {
     let file = disk.create(name, bytes)?;
     let zeros = vec![0; PIECE_BYTES as usize];
-    let mut at = 0;
-    while at < bytes {
+    for offset in (0..bytes).step_by(PIECE_BYTES as usize) {
         if orders.try_recv() == Err(TryRecvError::Disconnected) {
             return Err(io::ErrorKind::Interrupted.into());
         }
         let began = Instant::now();
-        let piece = (bytes - at).min(PIECE_BYTES);
-        file.write_at(at, &zeros[..piece as usize])?;
+        let piece = (bytes - offset).min(PIECE_BYTES);
+        file.write_at(offset, &zeros[..piece as usize])?;
         file.sync()?;
-        at += piece;
         std::thread::sleep(began.elapsed());
     }
     Ok(file)

@@ -11,6 +11,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
+use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use raft_core::dice::Dice;
@@ -96,7 +97,9 @@ struct DiskImage {
     capacity: Option<u64>,
     read_only: bool,
     faults: Vec<Fault>,
-    counts: BTreeMap<&'static str, u64>,
+    /// Calls of [`DiskFile::sync`] and of [`DiskFile::write_at`].
+    syncs: u64,
+    writes: u64,
 }
 
 #[derive(Clone, Debug)]
@@ -129,60 +132,40 @@ struct Pages {
 
 impl Pages {
     fn set_len(&mut self, length: u64) {
-        if length < self.length {
-            self.write_zeros(length, self.length - length);
-            self.pages.split_off(&length.div_ceil(PAGE_BYTES));
+        // What is cut off must read as zeros if the file grows again.
+        self.pages.split_off(&length.div_ceil(PAGE_BYTES));
+        if let Some(page) = self.pages.get_mut(&(length / PAGE_BYTES)) {
+            Arc::make_mut(page)[(length % PAGE_BYTES) as usize..].fill(0);
         }
         self.length = length;
     }
 
-    fn write_zeros(&mut self, offset: u64, length: u64) {
-        let zeros = [0; PAGE_BYTES as usize];
-        let (mut at, end) = (offset, offset + length);
-        while at < end {
-            let chunk = (PAGE_BYTES - at % PAGE_BYTES).min(end - at);
-            self.write(at, &zeros[..chunk as usize]);
-            at += chunk;
-        }
-    }
-
     /// Writes bytes at this offset. Pages that hold only zeros are not stored.
     fn write(&mut self, offset: u64, bytes: &[u8]) {
-        let mut done = 0;
-        while done < bytes.len() {
-            let at = offset + done as u64;
-            let (number, inside) = (at / PAGE_BYTES, (at % PAGE_BYTES) as usize);
-            let chunk = (PAGE_BYTES as usize - inside).min(bytes.len() - done);
-            let piece = &bytes[done..done + chunk];
+        for (start, range) in pieces(offset, bytes.len(), PAGE_BYTES) {
+            let (number, in_page) = (start / PAGE_BYTES, (start % PAGE_BYTES) as usize);
+            let piece = &bytes[range];
             if self.pages.contains_key(&number) || piece.iter().any(|byte| *byte != 0) {
-                let page = self
-                    .pages
-                    .entry(number)
-                    .or_insert_with(|| Arc::new([0; PAGE_BYTES as usize]));
-                Arc::make_mut(page)[inside..inside + chunk].copy_from_slice(piece);
+                let zeros = || Arc::new([0; PAGE_BYTES as usize]);
+                let page = self.pages.entry(number).or_insert_with(zeros);
+                Arc::make_mut(page)[in_page..][..piece.len()].copy_from_slice(piece);
             }
-            done += chunk;
         }
         self.length = self.length.max(offset + bytes.len() as u64);
     }
 
     /// Fills `into` with the bytes at this offset. Returns how many there are before the end of the file.
     fn read(&self, offset: u64, into: &mut [u8]) -> usize {
-        let there = self.length.saturating_sub(offset).min(into.len() as u64) as usize;
-        let mut done = 0;
-        while done < there {
-            let at = offset + done as u64;
-            let (number, inside) = (at / PAGE_BYTES, (at % PAGE_BYTES) as usize);
-            let chunk = (PAGE_BYTES as usize - inside).min(there - done);
+        let count = self.length.saturating_sub(offset).min(into.len() as u64) as usize;
+        for (start, range) in pieces(offset, count, PAGE_BYTES) {
+            let (number, in_page) = (start / PAGE_BYTES, (start % PAGE_BYTES) as usize);
+            let piece = &mut into[range];
             match self.pages.get(&number) {
-                Some(page) => {
-                    into[done..done + chunk].copy_from_slice(&page[inside..inside + chunk]);
-                }
-                None => into[done..done + chunk].fill(0),
+                Some(page) => piece.copy_from_slice(&page[in_page..][..piece.len()]),
+                None => piece.fill(0),
             }
-            done += chunk;
         }
-        there
+        count
     }
 
     fn apply(&mut self, change: &Change) {
@@ -205,8 +188,8 @@ impl Content {
         }
     }
 
-    /// A power cut for this file: decides which of the writes that were not synced survive, and in which
-    /// part.
+    /// Simulates a power cut for this file: decides which of the `pending` changes, those that were not synced, become durable, and in
+    /// which part. Afterwards a process sees only what is durable.
     fn cut(&mut self, cut: Cut, dice: &mut Dice) {
         let pending = std::mem::take(&mut self.pending);
         match cut {
@@ -226,11 +209,10 @@ impl Content {
                 }
             }
             Cut::TornInOrder => {
-                let whole = dice.up_to(pending.len() as u64) as usize;
-                pending[..whole]
-                    .iter()
-                    .for_each(|change| self.durable.apply(change));
-                if let Some(Change::Bytes(offset, bytes)) = pending.get(whole) {
+                let count = dice.up_to(pending.len() as u64) as usize;
+                let (whole, rest) = pending.split_at(count);
+                whole.iter().for_each(|change| self.durable.apply(change));
+                if let Some(Change::Bytes(offset, bytes)) = rest.first() {
                     let torn = dice.up_to(bytes.len() as u64) as usize;
                     self.durable.write(*offset, &bytes[..torn]);
                 }
@@ -242,18 +224,26 @@ impl Content {
 
 /// Writes some of the sectors of `bytes`, now and then only part of one.
 fn scatter(pages: &mut Pages, offset: u64, bytes: &[u8], dice: &mut Dice) {
-    let mut done = 0;
-    while done < bytes.len() {
-        let at = offset + done as u64;
-        let chunk = ((SECTOR_BYTES - at % SECTOR_BYTES) as usize).min(bytes.len() - done);
+    for (start, range) in pieces(offset, bytes.len(), SECTOR_BYTES) {
+        let sector = &bytes[range];
         let kept = match dice.up_to(7) {
             0..=2 => 0,
-            3..=6 => chunk,
-            _ => dice.up_to(chunk as u64) as usize,
+            3..=6 => sector.len(),
+            _ => dice.up_to(sector.len() as u64) as usize,
         };
-        pages.write(at, &bytes[done..done + kept]);
-        done += chunk;
+        pages.write(start, &sector[..kept]);
     }
+}
+
+/// Divides the `length` bytes at `offset` of a file at each multiple of `unit`. Gives for each piece its offset in the file, and
+/// which of the bytes it has.
+fn pieces(offset: u64, length: usize, unit: u64) -> impl Iterator<Item = (u64, Range<usize>)> {
+    let mut done = 0;
+    std::iter::from_fn(move || {
+        let (from, start) = (done, offset + done as u64);
+        done = length.min(from + (unit - start % unit) as usize);
+        (from < length).then_some((start, from..done))
+    })
 }
 
 impl DiskImage {
@@ -278,16 +268,9 @@ impl DiskImage {
         }
     }
 
-    fn count(&mut self, what: &'static str) {
-        *self.counts.entry(what).or_default() += 1;
-    }
-
     fn used(&self) -> u64 {
-        self.names
-            .values()
-            .filter_map(|id| self.files.get(id))
-            .map(|f| f.seen.length)
-            .sum()
+        let files = self.names.values().filter_map(|id| self.files.get(id));
+        files.map(|file| file.seen.length).sum()
     }
 
     fn room_for(&self, more: u64) -> io::Result<()> {
@@ -312,11 +295,9 @@ impl DiskImage {
         self.pending_names.push(change);
     }
 
-    fn file(&mut self, name: &str) -> io::Result<u64> {
-        self.names
-            .get(name)
-            .copied()
-            .ok_or_else(|| io::ErrorKind::NotFound.into())
+    fn file(&self, name: &str) -> io::Result<u64> {
+        let id = self.names.get(name).copied();
+        id.ok_or_else(|| io::ErrorKind::NotFound.into())
     }
 }
 
@@ -373,8 +354,8 @@ impl SimDisk {
         self.state().life += 1;
     }
 
-    /// A power cut or the end of the process: decides which changes of names survive, and does the same for
-    /// each file's content.
+    /// Simulates a power cut: decides which of the changes of names survive that were not synced, always the oldest ones, and then
+    /// the same for each file's content. Files that were opened before answer errors from now on.
     fn cut(&self, cut: Cut, dice: &mut Dice) {
         let state = &mut *self.state();
         state.life += 1;
@@ -397,7 +378,7 @@ impl SimDisk {
 
     /// What a reader of the file would see; `None` without the file.
     pub fn contents(&self, name: &str) -> Option<Vec<u8>> {
-        let mut state = self.state();
+        let state = self.state();
         let id = state.file(name).ok()?;
         let pages = &state.files.get(&id)?.seen;
         let mut bytes = vec![0; pages.length as usize];
@@ -480,12 +461,12 @@ impl SimDisk {
 
     /// How many calls of [`DiskFile::sync`] there were.
     pub fn syncs(&self) -> u64 {
-        self.state().counts.get("sync").copied().unwrap_or(0)
+        self.state().syncs
     }
 
     /// How many calls of [`DiskFile::write_at`] there were.
     pub fn writes(&self) -> u64 {
-        self.state().counts.get("write").copied().unwrap_or(0)
+        self.state().writes
     }
 
     fn state(&self) -> MutexGuard<'_, DiskImage> {
@@ -551,7 +532,6 @@ impl Disk for SimDisk {
 
     fn sync_dir(&self) -> io::Result<()> {
         let state = &mut *self.state();
-        state.count("sync_dir");
         // File systems keep names in a journal, and do not forget them after a failed sync.
         state.try_to(Operation::SyncDir)?;
         let pending = std::mem::take(&mut state.pending_names);
@@ -616,7 +596,7 @@ impl DiskFile for SimFile {
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
         self.with(|state, content| {
             state.writable()?;
-            state.count("write");
+            state.writes += 1;
             if let Some(fault) = state.take_fault(Operation::Write) {
                 let part = &bytes[..fault.written.min(bytes.len())];
                 content.change(Change::Bytes(offset, part.to_vec()));
@@ -634,7 +614,7 @@ impl DiskFile for SimFile {
 
     fn sync(&self) -> io::Result<()> {
         self.with(|state, content| {
-            state.count("sync");
+            state.syncs += 1;
             if let Err(error) = state.try_to(Operation::Sync) {
                 content.pending.clear();
                 return Err(error);

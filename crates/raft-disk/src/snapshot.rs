@@ -14,7 +14,9 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use bytes::Bytes;
 use raft_core::{ClusterId, Index, Position, SnapshotMeta, Term, mutant};
 
-use crate::disk::{Disk, DiskError, Doing, NamedFile, is_full, locked, names, remove, sync_name};
+use crate::disk::{
+    Disk, DiskError, Doing, NamedFile, is_full, locked, names, remove, rename, sync_name,
+};
 use file::CheckError;
 use receiver::Receiving;
 
@@ -182,39 +184,36 @@ impl SnapshotStore {
     ///
     /// # Errors
     /// The disk refused.
-    pub fn open(disk: Arc<dyn Disk>, options: SnapshotOptions) -> Result<SnapshotStore, DiskError> {
+    pub fn open(
+        disk: Arc<dyn Disk>,
+        mut options: SnapshotOptions,
+    ) -> Result<SnapshotStore, DiskError> {
         let names = names(&*disk, "snapshot")?;
         let survey = survey(&*disk, &names)?;
         let newest = survey.complete.last().map(|info| info.meta.position.index);
         // The incomplete snapshot that may be resumed.
-        let wanted = names
+        let resumable = names
             .iter()
             .filter_map(|name| Some((receiver::offer_of(name)?.position.index, name)))
             .filter(|(index, _)| newest.is_none_or(|newest| *index > newest))
             .max();
         for name in &names {
-            let half_made = name.starts_with(TAKING) || name.starts_with(RECEIVING);
-            if half_made && wanted.is_none_or(|(_, wanted)| wanted != name) {
+            let is_incomplete = name.starts_with(TAKING) || name.starts_with(RECEIVING);
+            if is_incomplete && resumable.is_none_or(|(_, resumable)| resumable != name) {
                 disk.remove(name).doing("remove", &*disk, name)?;
             }
         }
         sync_name(&*disk, "snapshot")?;
-        let complete = survey
-            .complete
-            .into_iter()
-            .map(|info| (sort_key(info.meta.position), info));
+        let with_key = |info: SnapshotInfo| (sort_key(info.meta.position), info);
         let kept = Kept {
-            complete: complete.collect(),
+            complete: survey.complete.into_iter().map(with_key).collect(),
             damaged: survey.damaged,
         };
-        let chunk_bytes = options.chunk_bytes.clamp(1, SNAPSHOT_CHUNK_BYTES);
+        options.chunk_bytes = options.chunk_bytes.clamp(1, SNAPSHOT_CHUNK_BYTES);
         Ok(SnapshotStore {
             shared: Arc::new(SharedStore {
                 disk,
-                options: SnapshotOptions {
-                    chunk_bytes,
-                    ..options
-                },
+                options,
                 changing: Mutex::default(),
                 kept: Mutex::new(kept),
                 receiving: Mutex::default(),
@@ -291,7 +290,7 @@ impl SnapshotStore {
         let (disk, old) = (&*self.shared.disk, snapshot_name(position));
         let _changing = self.shared.changing();
         match name {
-            Some(name) => disk.rename(&old, name).doing("rename", disk, &old)?,
+            Some(name) => rename(disk, &old, name)?,
             None => remove(disk, &old)?,
         }
         self.shared.kept().complete.remove(&sort_key(position));
@@ -356,19 +355,17 @@ impl SnapshotStore {
     pub fn retain(&self, keep: &[Position]) -> Result<(), DiskError> {
         let shared = &self.shared;
         let _changing = shared.changing();
-        for (position, damaged) in shared.superfluous(keep) {
-            // From now on no reader can open it.
-            let known = shared.kept().complete.remove(&sort_key(position));
-            if let Err(failure) = remove(&*shared.disk, &snapshot_name(position)) {
-                let mut kept = shared.kept();
-                kept.complete
-                    .extend(known.map(|info| (sort_key(position), info)));
+        for position in shared.superfluous(keep) {
+            // Take it off the list first, so that no reader opens it any more. Put it back if the file stays.
+            let key = sort_key(position);
+            let listed = shared.kept().complete.remove(&key);
+            let removed = remove(&*shared.disk, &snapshot_name(position));
+            let mut kept = shared.kept();
+            if let Err(failure) = removed {
+                kept.complete.extend(listed.map(|info| (key, info)));
                 return Err(failure);
             }
-            if damaged {
-                let mut kept = shared.kept();
-                kept.damaged.retain(|other| other.position != position);
-            }
+            kept.damaged.retain(|damaged| damaged.position != position);
         }
         Ok(())
     }
@@ -384,46 +381,36 @@ impl SharedStore {
     }
 
     /// The files to remove: all but the newest snapshot and those that `keep` lists. Of damaged files, only those that
-    /// are older than the newest snapshot. Each comes with `true` if it is damaged.
-    fn superfluous(&self, keep: &[Position]) -> Vec<(Position, bool)> {
+    /// are older than the newest snapshot.
+    fn superfluous(&self, keep: &[Position]) -> Vec<Position> {
         let kept = self.kept();
-        let Some(newest) = kept.complete.last_key_value().map(|(newest, _)| *newest) else {
+        let Some((newest, _)) = kept.complete.last_key_value() else {
             return Vec::new();
         };
-        let complete = kept.complete.keys();
-        let stale = complete
-            .map(|(index, term)| Position {
-                index: *index,
-                term: *term,
-            })
-            .filter(|position| sort_key(*position) != newest && !keep.contains(position))
-            .map(|position| (position, false));
+        let complete = kept.complete.values().map(|info| info.meta.position);
+        let unwanted = complete.filter(|position| !keep.contains(position));
         let damaged = kept.damaged.iter().map(|damaged| damaged.position);
-        let old = damaged
-            .filter(|position| sort_key(*position) < newest)
-            .map(|position| (position, true));
-        stale.chain(old).collect()
+        let is_older = |position: &Position| sort_key(*position) < *newest;
+        unwanted.chain(damaged).filter(is_older).collect()
     }
 
     fn receiving(&self) -> MutexGuard<'_, Receiving> {
         locked(&self.receiving)
     }
 
-    /// Gives a complete and durable file its name.
+    /// Renames the temporary file of a snapshot, which is complete and synced, to its final name, durably. Then lists it for
+    /// readers. It replaces a damaged file of the same name.
     fn publish(&self, half_made: &str, info: &SnapshotInfo) -> Result<(), DiskError> {
-        let disk = &*self.disk;
-        let name = snapshot_name(info.meta.position);
+        let (disk, position) = (&*self.disk, info.meta.position);
+        let name = snapshot_name(position);
         let _changing = self.changing();
-        disk.rename(half_made, &name)
-            .doing("rename", disk, half_made)?;
+        rename(disk, half_made, &name)?;
         if !mutant!(SnapshotDirectoryNotSynced) {
             sync_name(disk, &name)?;
         }
-        let key = sort_key(info.meta.position);
         let mut kept = self.kept();
-        kept.damaged
-            .retain(|damaged| sort_key(damaged.position) != key);
-        kept.complete.insert(key, info.clone());
+        kept.damaged.retain(|damaged| damaged.position != position);
+        kept.complete.insert(sort_key(position), info.clone());
         Ok(())
     }
 }
@@ -465,7 +452,8 @@ pub(crate) struct Survey {
     pub damaged: Vec<DamagedSnapshot>,
 }
 
-/// Checks head and footer of every file with the name of a complete snapshot.
+/// Sorts the files among `names` that are named like a complete snapshot into intact and damaged ones. Only their heads and
+/// footers are checked. The name says with which entry the snapshot ends, and the content must say the same.
 pub(crate) fn survey(disk: &dyn Disk, names: &[String]) -> Result<Survey, DiskError> {
     let mut survey = Survey::default();
     for name in names {

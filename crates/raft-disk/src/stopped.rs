@@ -17,9 +17,9 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use raft_core::{ClusterId, Configuration, Index, NodeId, Position, Recovered};
+use raft_core::{ClusterId, Configuration, Index, NodeId, Position};
 
-use crate::disk::{Disk, DiskError, Doing, names, read_small, remove, sync_name};
+use crate::disk::{Disk, DiskError, Doing, names, read_text, remove, sync_name};
 use crate::fields;
 use crate::identity::{Identity, IdentityError};
 use crate::lock::{DirectoryLock, LockError};
@@ -113,9 +113,9 @@ pub struct Stopped {
 }
 
 impl Stopped {
-    /// Finds and reads the log in the data directory `path`: the present one, or else the one that reaches furthest
-    /// of those that were moved aside. As at each start, the end of the log is repaired if a power cut has left half
-    /// a batch there.
+    /// Locks the data directory `path` of a node that does not run, and reads its log, so that a new cluster can begin with it. A node
+    /// that has given up its id has moved the folder of its log aside. So if the present folder has no log, the most up-to-date of
+    /// those is taken. As at each start, the end of the log is repaired if a power cut has left half a batch there.
     ///
     /// # Errors
     /// [`StoppedError`]; nothing was changed.
@@ -149,8 +149,8 @@ impl Stopped {
             .partition(|name| *name == RAFT_FOLDER);
         for folders in [present, aside] {
             let found: Result<Vec<_>, _> = folders.into_iter().map(read).collect();
-            let ends = |stopped: &Stopped| (stopped.last.term, stopped.last.index);
-            if let Some(mut best) = found?.into_iter().flatten().max_by_key(ends) {
+            let end_of_log = |stopped: &Stopped| (stopped.last.term, stopped.last.index);
+            if let Some(mut best) = found?.into_iter().flatten().max_by_key(end_of_log) {
                 best._locks = locks;
                 return Ok(best);
             }
@@ -158,8 +158,9 @@ impl Stopped {
         Err(nothing())
     }
 
-    /// Reads the log in `folder`, which has the name `name` in the data directory `data`. `None` if there is no log
-    /// of a cluster. This takes no locks.
+    /// Reads the log of a node that does not run, to find out whether a new cluster can begin with it after the old one was lost.
+    /// `folder` has the log, and is called `name` in the data directory `data`. `member` is the folder of the gossip daemon, which has
+    /// the witness file. `None` if there is no log of a cluster. This takes no locks.
     ///
     /// # Errors
     /// As [`Stopped::open`].
@@ -177,29 +178,24 @@ impl Stopped {
         let Some(node) = node else {
             return Ok(None);
         };
-        let (_, recovered) = LogStore::open(folder.clone(), Options::without_thread())?;
-        let Recovered {
-            cluster_id,
-            configurations,
-            snapshot,
-            last,
-            hard_state,
-            ..
-        } = recovered;
-        let (Some(cluster_id), Some((_, configuration))) = (cluster_id, configurations.last())
+        let (_, log) = LogStore::open(folder.clone(), Options::without_thread())?;
+        let (Some(cluster_id), Some((_, configuration))) =
+            (log.cluster_id, log.configurations.last())
         else {
             return Ok(None);
         };
-        // Whether this file names the node. A mark may be of the id that the node had before or after.
-        let is_marked = |mark: &str| {
-            let text = read_small(&*data, mark, MAX_MARK_BYTES)?.unwrap_or_default();
-            Ok::<_, DiskError>(String::from_utf8_lossy(&text).contains(&node.to_string()))
+        // Two files in the data directory keep a node out of its cluster: it has given up its id, or an operator has taken it
+        // out. Either may be about an id that the node had before or after this one.
+        let names_node = |file: &str| {
+            let text = read_text(&*data, file, MAX_MARK_BYTES)?.unwrap_or_default();
+            Ok::<_, DiskError>(text.contains(&node.to_string()))
         };
-        let is_out = is_marked(RETIRED_FILE)? || is_marked(TAKEN_OUT_FILE)?;
-        // The witness file shows whether the end of the log is missing.
+        let is_out = names_node(RETIRED_FILE)? || names_node(TAKEN_OUT_FILE)?;
+        // The witness says how far the log once reached, and so shows whether its end is missing.
         let witness = Witness::read(&*member)?.filter(|witness| witness.node_id == node);
-        let lost = witness
-            .and_then(|witness| end_is_missing(&*folder, &witness, hard_state.current_term, last));
+        let (term, last) = (log.hard_state.current_term, log.last);
+        let lost = witness.and_then(|witness| end_is_missing(&*folder, &witness, term, last));
+        // The node may have agreed to take part in a recovery already.
         let promised = Recovery::read(&*data)?.filter(|it| it.binds(node, Some(cluster_id)));
         Ok(Some(Stopped {
             may_vote: name == RAFT_FOLDER && !is_out && lost.is_none(),
@@ -210,7 +206,7 @@ impl Stopped {
             node,
             cluster_id,
             last,
-            snapshot_index: snapshot.map_or(0, |snapshot| snapshot.position.index),
+            snapshot_index: log.snapshot.map_or(0, |it| it.position.index),
             configuration: configuration.clone(),
             promised,
             lost,
@@ -223,14 +219,14 @@ impl Stopped {
         self.data.path(&self.folder)
     }
 
-    /// Prepares the directory so that the new cluster `successor` begins with this log when the daemon starts. Writes
-    /// the file of the recovery, removes the marks that keep this node out of its cluster, puts back what was moved
-    /// aside, and changes the witness so that it accepts any log. `note`: what is known now, for people who ask later.
-    /// After a crash, call this again: it does the steps that are missing.
+    /// The old cluster is lost. Prepares the data directory of this stopped node so that, at its next start, it begins the new cluster
+    /// `successor` with its log. `note`: what is known now, for people who ask later. After a crash, call this again: it does the
+    /// steps that are missing.
     ///
     /// # Errors
     /// The disk refused. The call may be repeated.
     pub fn begin(&mut self, successor: ClusterId, note: String) -> Result<(), DiskError> {
+        // 1. Write down the decision. From here on the node takes no part in the old cluster.
         let recovery = Recovery {
             node: self.node,
             cluster_id: self.cluster_id,
@@ -241,8 +237,8 @@ impl Stopped {
         };
         recovery.write(&*self.data)?;
         self.promised = Some(recovery);
-        // Remove the mark in the folder of the log first. If a crash left it there without the mark in the data
-        // directory, it would mean that the node should come back with another id.
+        // 2. Remove the files that say that the node was taken out, or has given up its id. That in the folder of the log
+        // goes first: alone, it would mean that the node should come back with another id.
         let marks = [
             (&self.log, TAKEN_OUT_FILE),
             (&self.data, TAKEN_OUT_FILE),
@@ -252,8 +248,9 @@ impl Stopped {
             remove(&**disk, mark)?;
             sync_name(&**disk, mark)?;
         }
+        // 3. If the node has given up its id, its folders were moved aside. Put them back.
         if self.folder != RAFT_FOLDER {
-            // `member` creates its folder again, with the id that it finds in the folder of `raft`.
+            // The gossip daemon creates its folder again, with the id that it finds in the folder of `raft`.
             self.move_away("member")?;
             self.put_back(RAFT_FOLDER, &self.folder)?;
             self.folder = RAFT_FOLDER.to_owned();
@@ -265,6 +262,7 @@ impl Stopped {
         if names(&*self.data, RAFT_FOLDER)?.contains(&state) {
             self.put_back("state-machine", &state)?;
         }
+        // 4. The witness file says how far the log once reached. Make it accept this log, even if that is shorter.
         Witness::forget_promises(&*self.member).map_err(|error| match error {
             WitnessError::Disk(failure) => failure,
             WitnessError::Damaged { path } => DiskError {

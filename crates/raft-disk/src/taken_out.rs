@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 
 use raft_core::NodeId;
 
-use crate::disk::{DiskError, read_small, replace};
+use crate::disk::{DiskError, read_text, replace};
 use crate::real::RealDisk;
 use crate::retired;
 
@@ -46,25 +46,24 @@ pub fn write(data: &Path, folder: &str, node: NodeId) -> Result<(), DiskError> {
          remove this file.\n"
     );
     // In this order: if only the first one is written, the node stays out.
-    for place in [data.to_owned(), data.join(folder)] {
-        replace(&RealDisk::open(place)?, TAKEN_OUT_FILE, text.as_bytes())?;
+    for directory in [data.to_owned(), data.join(folder)] {
+        replace(&RealDisk::open(directory)?, TAKEN_OUT_FILE, text.as_bytes())?;
     }
     Ok(())
 }
 
-/// Whether this node was taken out, and whether it is wanted back.
+/// Whether an operator has taken this node out of its cluster, and whether it is wanted back. Taking it out has written two files:
+/// one in the data directory `data`, and one in its `folder`. The operator removes the first to bring the node back. Then the
+/// second one remains, and the node must give up the id in it, unless that is retired already.
 ///
 /// # Errors
 /// The disk refused.
 pub fn read(data: &Path, folder: &str) -> Result<Standing, retired::RetiredError> {
-    let node_in = |place: PathBuf| -> Result<Option<NodeId>, DiskError> {
-        let bytes = read_small(&RealDisk::read_only(place), TAKEN_OUT_FILE, MAX_BYTES)?;
-        // Whatever the content is, a file of that name keeps the node out.
-        Ok(bytes.map(|bytes| {
-            let text = String::from_utf8_lossy(&bytes);
-            let digits = text.lines().next().unwrap_or_default();
-            digits.parse().unwrap_or(NodeId(0))
-        }))
+    let node_in = |directory: PathBuf| -> Result<Option<NodeId>, DiskError> {
+        let text = read_text(&RealDisk::read_only(directory), TAKEN_OUT_FILE, MAX_BYTES)?;
+        // The first line is the id. Whatever the content is, a file of that name keeps the node out.
+        let id = |text: String| text.lines().next()?.parse().ok();
+        Ok(text.map(|text| id(text).unwrap_or(NodeId(0))))
     };
     if let Some(node) = node_in(data.to_owned())? {
         let marker = data.join(TAKEN_OUT_FILE);

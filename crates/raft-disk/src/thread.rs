@@ -139,8 +139,8 @@ impl Queue {
         locked(&self.state)
     }
 
-    /// Waits for writes and moves a group of them into `group`; calls `idle` once if it has to wait
-    /// for long. False: there will be none.
+    /// Waits for writes, and moves the oldest ones into `group`, until that has [`MAX_GROUP_BYTES`]. Calls `idle` once if none
+    /// arrives for [`IDLE_MARK`]. Returns false if the thread shall end, and no write is left.
     fn take(&self, group: &mut Vec<Write>, mut idle: impl FnMut()) -> bool {
         let waiting = |state: &mut Backlog| state.writes.is_empty() && !state.stopping;
         let waited = self
@@ -197,8 +197,8 @@ impl Drop for StopOnDrop<'_> {
     }
 }
 
-/// The work of the thread: takes group after group from the queue and stores it, until it shall end or the
-/// disk fails. While nothing arrives, it marks the log as durable.
+/// The work of the thread that writes the log: takes group after group of writes from the queue and stores it, until it shall end
+/// or the disk fails. When it is idle, and at the end, it appends a mark which says that all earlier bytes are durable.
 fn run(
     mut store: LogStore,
     queue: &Queue,

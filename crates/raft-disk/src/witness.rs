@@ -39,7 +39,7 @@ use raft_core::{Boot, ClusterId, Index, NodeId, Position, Term, mutant};
 
 use crate::disk::{Disk, DiskError, locked, names, replace};
 use crate::fields::{self, Fields, sealed};
-use crate::identity::{IDENTITY_FILE, Identity, IdentityError};
+use crate::identity::{self, IDENTITY_FILE, IdentityError};
 use crate::segment::has_log;
 use crate::store::LogStore;
 
@@ -265,9 +265,10 @@ impl MemoryLost {
     }
 }
 
-/// What is missing in the folder of `raft`, as far as the names of its files and the identity show. (Whether
-/// the log is long enough is checked when it is opened.) `None` if nothing is missing, or the node has made no
-/// promise yet.
+/// Checks, before the log is read, whether a node that has voted or acknowledged entries has lost its data: its `folder` is
+/// empty, its log is gone, or the folder is an older copy that has counted too few starts. The `witness`, a file outside of
+/// that folder, says what the node had once. Without it, the identity file shows whether the node belonged to a cluster.
+/// `None` if nothing is missing, or the node is new. Whether the log is long enough is checked when it is opened.
 ///
 /// # Errors
 /// The identity cannot be read, or is that of another node than the witness speaks of.
@@ -275,42 +276,38 @@ pub fn missing(
     folder: &dyn Disk,
     witness: Option<&Witness>,
 ) -> Result<Option<MemoryLost>, IdentityError> {
-    let names = match names(folder, IDENTITY_FILE) {
-        Err(failure) if failure.reason.kind() == io::ErrorKind::NotFound => Vec::new(),
-        names => names?,
+    let has_log = match names(folder, IDENTITY_FILE) {
+        Err(failure) if failure.reason.kind() == io::ErrorKind::NotFound => false,
+        names => has_log(&names?),
     };
-    let has_log = has_log(&names);
-    let identity = Identity::bound_on(folder)?;
-    if let (Some((ours, ..)), Some(witness)) = (identity, witness)
-        && ours != witness.node_id
+    let identity = identity::read(folder)?;
+    if let (Some(identity), Some(witness)) = (identity, witness)
+        && identity.node_id != witness.node_id
     {
         return Err(IdentityError::OtherNode {
             path: folder.path(IDENTITY_FILE),
-            ours,
+            ours: identity.node_id,
             member: witness.node_id,
         });
     }
     let witness = witness.filter(|_| !mutant!(WitnessIgnored));
-    let held = identity.map(|(.., boot)| boot);
     let told = witness.map_or(0, |witness| witness.boot);
-    let starts = held.filter(|held| has_log && *held < told);
-    let starts = starts.map(|held| Missing::Starts { held, told });
-    if starts.is_none() && (has_log || (identity.is_some() && mutant!(StartsWithoutLog))) {
-        return Ok(None);
-    }
-    let bound = identity.and_then(|(id, cluster, _)| Some((id, cluster?)));
-    let promised = witness.map(|witness| (witness.node_id, witness.cluster_id));
-    let Some((node_id, cluster_id)) = promised.or(bound) else {
-        return Ok(None);
+    let missing = match identity.map(|identity| identity.boot) {
+        Some(held) if has_log && held < told => Missing::Starts { held, told },
+        _ if has_log => return Ok(None),
+        Some(_) if mutant!(StartsWithoutLog) => return Ok(None),
+        Some(_) => Missing::Log,
+        None => Missing::Folder,
     };
-    Ok(Some(MemoryLost {
+    // If neither file names a cluster, the node is new, and had nothing to lose.
+    let by_witness = witness.map(|witness| (witness.node_id, witness.cluster_id));
+    let by_identity = identity.and_then(|it| Some((it.node_id, it.cluster_id?)));
+    let member = by_witness.or(by_identity);
+    Ok(member.map(|(node_id, cluster_id)| MemoryLost {
         node_id,
         cluster_id,
         folder: folder_of(folder),
-        missing: starts.unwrap_or(match identity {
-            None => Missing::Folder,
-            Some(_) => Missing::Log,
-        }),
+        missing,
     }))
 }
 
@@ -319,8 +316,9 @@ fn folder_of(disk: &dyn Disk) -> String {
     disk.path("").trim_end_matches('/').to_owned()
 }
 
-/// Compares the end of the log with the witness. Returns what was lost if the log ends before something that the node
-/// has promised, and `None` if nothing is missing.
+/// Checks whether the log in `folder` is an older copy, or has lost its end. The `witness`, a file outside of that folder, says
+/// up to which term and entry this node has voted and acknowledged. `term` and `last` are the term and the last entry that are on
+/// the disk now. Returns what was lost if they are less, and `None` if nothing is missing.
 pub(crate) fn end_is_missing(
     folder: &dyn Disk,
     witness: &Witness,
@@ -330,10 +328,10 @@ pub(crate) fn end_is_missing(
     let promised = witness.promised;
     // With either of these mutants, `missing` lets a node start without any log. This function would stop that node
     // all the same, and the tests would never see what the mutant breaks. So it accepts an empty log, too.
-    let unseen = mutant!(WitnessIgnored) || mutant!(StartsWithoutLog);
+    let mutant_accepts_no_log = mutant!(WitnessIgnored) || mutant!(StartsWithoutLog);
     let is_kept = promised.is_kept_by(term, last)
         || mutant!(OlderCopyTaken)
-        || (last == Position::ZERO && unseen);
+        || (last == Position::ZERO && mutant_accepts_no_log);
     (!is_kept).then(|| MemoryLost {
         node_id: witness.node_id,
         cluster_id: witness.cluster_id,
@@ -364,7 +362,8 @@ pub struct WitnessKeeper {
 }
 
 impl WitnessKeeper {
-    /// `folder` is the folder of `member`, and `found` the witness that was read there.
+    /// A keeper of the *witness*, the file that says how far the `log` of this node has come, so that an older copy of the log is
+    /// noticed. `folder` is where that file lies, and `found` is what was read there at the start.
     pub fn new(
         folder: Arc<dyn Disk>,
         node_id: NodeId,
@@ -400,24 +399,30 @@ impl WitnessKeeper {
         }
     }
 
-    /// Writes into the witness file how far the log has come, durably; also if the file was removed.
+    /// Writes into the witness file how far the durable log has come, unless the file says that already. At a later start, a log
+    /// that is shorter is then known to have lost data.
     ///
     /// # Errors
     /// The disk refused. What was written before is still valid, and the caller may try again.
     pub fn renew(&self) -> Result<(), DiskError> {
         let mut written = locked(&self.written);
-        let Some((cluster_id, promised)) = *locked(&self.log) else {
-            return Ok(());
+        let Some((cluster_id, mut promised)) = *locked(&self.log) else {
+            return Ok(()); // The log is empty.
         };
+        // Peers may have proved that this node once had more starts, a higher term or more entries than its disk has now
+        // (rule: receipts). That is written down, too, so that the next start notices the loss. Usually all of it is 0.
         let Receipts { start, entry } = *locked(&self.lost);
-        let (boot, term) = start.says;
-        let told = [(term, 0), entry.says].map(|(term, index)| Promised { term, index });
+        let (boot, term_at_start) = start.says;
+        for (term, index) in [(term_at_start, 0), entry.says] {
+            promised = promised.max(Promised { term, index });
+        }
         let witness = Witness {
             node_id: self.node_id,
             cluster_id,
-            promised: promised.max(told[0]).max(told[1]),
+            promised,
             boot,
         };
+        // Somebody may have removed the file.
         if *written != Some(witness) || self.folder.open(WITNESS_FILE).is_err() {
             replace(&*self.folder, WITNESS_FILE, witness.to_text().as_bytes())?;
             *written = Some(witness);

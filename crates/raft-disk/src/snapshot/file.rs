@@ -21,6 +21,16 @@ impl From<DiskError> for CheckError {
 }
 
 impl CheckError {
+    /// As the error of a caller that has received the file from another node.
+    pub(super) fn of_received(self) -> SnapshotError {
+        match self {
+            CheckError::Flaw(offset, flaw) => {
+                SnapshotError::NotAsOffered(format!("at byte {offset}: {flaw}"))
+            }
+            CheckError::Disk(failure) => SnapshotError::Disk(failure),
+        }
+    }
+
     /// As the error of a caller that reads this file.
     pub(super) fn of(self, file: &NamedFile) -> SnapshotError {
         match self {
@@ -59,21 +69,23 @@ impl NamedFile {
         Ok((head, bytes, checksum))
     }
 
-    /// Checks head and footer against each other, without reading the chunks.
+    /// A snapshot's file has a head, chunks of data, and a footer. Reads head and footer, and checks that they fit each other and the
+    /// length of the file, without reading the data. Each checksum in the file continues the one before it, so the footer can be
+    /// checked with the checksum that is stored at the last chunk.
     pub(super) fn check_ends(&self) -> Result<Checked, CheckError> {
         let length = self.length()?;
         let (head, head_bytes, head_checksum) = self.head(length)?;
-        let at = length.saturating_sub(FOOTER_BYTES);
-        let wrong = |flaw| CheckError::Flaw(at, flaw);
-        let (footer, checksum) =
-            Footer::decode(&self.bytes(at, FOOTER_BYTES, length)?).map_err(wrong)?;
+        let footer_offset = length.saturating_sub(FOOTER_BYTES);
+        let bad_footer = |flaw| CheckError::Flaw(footer_offset, flaw);
+        let footer_bytes = self.bytes(footer_offset, FOOTER_BYTES, length)?;
+        let (footer, checksum) = Footer::decode(&footer_bytes).map_err(bad_footer)?;
         let layout = Layout {
             head_bytes: head_bytes.len() as u64,
             chunk_bytes: u64::from(head.chunk_bytes),
             footer,
         };
         if !layout.fits(length) {
-            return Err(wrong(Flaw::Damaged("its parts do not fill it")));
+            return Err(bad_footer(Flaw::Damaged("its parts do not fill it")));
         }
         let checked = Checked {
             info: SnapshotInfo {
@@ -87,8 +99,11 @@ impl NamedFile {
             head_checksum,
             layout,
         };
-        let last = self.checksum_before(&checked, footer.chunks)?;
-        checked.layout.check(last, checksum).map_err(wrong)?;
+        let of_last_chunk = self.checksum_before(&checked, footer.chunks)?;
+        checked
+            .layout
+            .check(of_last_chunk, checksum)
+            .map_err(bad_footer)?;
         Ok(checked)
     }
 
@@ -104,14 +119,13 @@ impl NamedFile {
         Ok(checksum)
     }
 
-    /// Reads and checks chunk `n`, which must exist. Returns its checksum, too.
-    pub(super) fn chunk(&self, checked: &Checked, n: u64) -> Result<(Bytes, u32), CheckError> {
+    /// Reads and checks chunk `n`, which must exist.
+    pub(super) fn chunk(&self, checked: &Checked, n: u64) -> Result<Bytes, CheckError> {
         let previous = self.checksum_before(checked, n)?;
         let (offset, length) = checked.layout.chunk(n);
         let chunk = self.bytes(offset, length, checked.info.file_bytes)?;
-        let checksum =
-            format::check_chunk(previous, &chunk).map_err(|flaw| CheckError::Flaw(offset, flaw))?;
-        Ok((chunk.slice(CHUNK_HEAD_BYTES as usize..), checksum))
+        format::check_chunk(previous, &chunk).map_err(|flaw| CheckError::Flaw(offset, flaw))?;
+        Ok(chunk.slice(CHUNK_HEAD_BYTES as usize..))
     }
 
     /// Reads and checks everything.

@@ -57,7 +57,8 @@ impl Head {
         u32::try_from(length).ok().filter(|_| fits)
     }
 
-    /// The head's bytes, and its checksum, where the chain begins; none when it is too long.
+    /// The bytes with which a snapshot's file begins: fields of fixed size, then configuration, name of the format and sessions, then
+    /// a checksum of all that. Also returns this checksum, which that of the first chunk continues. None if the head is too long.
     pub(crate) fn encode(&self) -> Option<(Vec<u8>, u32)> {
         let length = self.encoded_len()?;
         let meta = &self.meta;
@@ -91,7 +92,9 @@ impl Head {
         Ok(length)
     }
 
-    /// Reads a whole head; also returns its checksum.
+    /// Reads and checks the head of a snapshot's file, as [`Head::encode`] has written it: fields of fixed size, then three parts of
+    /// variable length (configuration, name of the format, sessions), then a checksum. Also returns this checksum, which that of the
+    /// first chunk continues.
     pub(crate) fn decode(bytes: &Bytes) -> Result<(Head, u32), Flaw> {
         const DAMAGED: Flaw = Flaw::Damaged("the head fails its checksum");
         const LENGTHS: Flaw = Flaw::Damaged("the lengths in the head do not fit");
@@ -102,19 +105,20 @@ impl Head {
             return Err(DAMAGED);
         }
         let mut fixed = content.split_to(FIXED_BYTES);
+        // `Head::length` has checked the magic number, the version and the length.
         fixed.advance(HEAD_START_BYTES as usize);
         let position = get_position(&mut fixed);
         let cluster_id = ClusterId(fixed.get_u128());
         let log_time_ms = fixed.get_u64();
         let configuration_index = fixed.get_u64();
         let chunk_bytes = fixed.get_u32();
-        let mut part = |length: u32| {
+        let mut take_part = |length: u32| {
             let length = length as usize;
             (length <= content.len()).then(|| content.split_to(length))
         };
-        let mut configuration = part(fixed.get_u32()).ok_or(LENGTHS)?;
-        let format = part(fixed.get_u32()).ok_or(LENGTHS)?;
-        let sessions = part(fixed.get_u32()).ok_or(LENGTHS)?;
+        let mut configuration = take_part(fixed.get_u32()).ok_or(LENGTHS)?;
+        let format = take_part(fixed.get_u32()).ok_or(LENGTHS)?;
+        let sessions = take_part(fixed.get_u32()).ok_or(LENGTHS)?;
         if !content.is_empty() || format.len() > MAX_FORMAT_BYTES {
             return Err(LENGTHS);
         }
@@ -188,7 +192,7 @@ pub(crate) fn check_chunk(previous: u32, chunk: &[u8]) -> Result<u32, Flaw> {
 }
 
 /// The end of a file.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Footer {
     pub chunks: u64,
     /// Bytes of the application in them.
@@ -209,7 +213,8 @@ impl Footer {
         (out, checksum)
     }
 
-    /// Reads a footer; also returns the checksum of the whole, which [`Layout::check`] checks.
+    /// Reads the end of a snapshot's file: a zero, the numbers of chunks and of bytes in them, the checksum of the whole file, and a
+    /// magic number. Returns that checksum unchecked: see [`Layout::check`].
     pub(crate) fn decode(bytes: &[u8]) -> Result<(Footer, u32), Flaw> {
         const DAMAGED: Flaw = Flaw::Damaged("it has no intact end");
         if bytes.len() != FOOTER_BYTES as usize {

@@ -20,7 +20,7 @@ impl SnapshotReader {
     /// Opens the file of a snapshot by its name on `disk`.
     pub(crate) fn on(disk: &dyn Disk, name: &str) -> Result<SnapshotReader, SnapshotError> {
         let file = NamedFile::open(disk, name)?;
-        let checked = file.check_ends().map_err(|trouble| trouble.of(&file))?;
+        let checked = file.check_ends().map_err(|error| error.of(&file))?;
         Ok(SnapshotReader { file, checked })
     }
 
@@ -65,10 +65,8 @@ impl SnapshotReader {
         if n >= self.chunk_count() {
             return Ok(None);
         }
-        match self.file.chunk(&self.checked, n) {
-            Ok((bytes, _)) => Ok(Some(bytes)),
-            Err(trouble) => Err(trouble.of(&self.file)),
-        }
+        let chunk = self.file.chunk(&self.checked, n);
+        chunk.map(Some).map_err(|error| error.of(&self.file))
     }
 
     /// All chunks in order.
@@ -93,6 +91,6 @@ impl SnapshotReader {
         let all = self.checked.info.file_bytes;
         let offset = offset.min(all);
         let bytes = self.file.bytes(offset, (all - offset).min(max as u64), all);
-        bytes.map_err(|trouble| trouble.of(&self.file))
+        bytes.map_err(|error| error.of(&self.file))
     }
 }

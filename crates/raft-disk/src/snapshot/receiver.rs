@@ -64,7 +64,7 @@ pub(super) fn offer_of(name: &str) -> Option<SnapshotOffer> {
 #[derive(Debug, Default)]
 pub(super) struct Receiving {
     /// The number of the latest receiver. Only that one may write.
-    turn: u64,
+    ticket: u64,
     partial: Option<Partial>,
 }
 
@@ -81,15 +81,15 @@ struct Partial {
 #[derive(Debug)]
 pub struct SnapshotReceiver {
     shared: Arc<SharedStore>,
-    turn: u64,
+    ticket: u64,
     offer: SnapshotOffer,
     cluster_id: ClusterId,
     offset: u64,
 }
 
 impl SnapshotReceiver {
-    /// Begins to receive the offered snapshot, or resumes if a part of the same one is there. Every earlier
-    /// receiver loses the right to write.
+    /// Begins to receive the snapshot's file that a peer has described in its `offer`, or resumes if a part of the same file is
+    /// there. Only the receiver with the latest ticket may write, so every earlier one fails from now on.
     pub(super) fn begin(
         shared: Arc<SharedStore>,
         offer: SnapshotOffer,
@@ -109,21 +109,17 @@ impl SnapshotReceiver {
             ));
         }
         let mut receiving = shared.receiving();
-        receiving.turn += 1;
-        let same = |partial: &Partial| partial.offer == offer;
-        if !receiving.partial.as_ref().is_some_and(same) {
-            receiving.partial = None;
-            receiving.partial = Some(open_partial(&shared, offer, cluster_id)?);
-        }
-        let offset = receiving
-            .partial
-            .as_ref()
-            .map_or(0, |partial| partial.written);
-        let turn = receiving.turn;
+        receiving.ticket += 1;
+        let partial = match receiving.partial.take().filter(|it| it.offer == offer) {
+            Some(same) => same,
+            None => open_partial(&shared, offer, cluster_id)?,
+        };
+        let (ticket, offset) = (receiving.ticket, partial.written);
+        receiving.partial = Some(partial);
         drop(receiving);
         Ok(SnapshotReceiver {
             shared,
-            turn,
+            ticket,
             offer,
             cluster_id,
             offset,
@@ -140,7 +136,8 @@ impl SnapshotReceiver {
         &self.offer
     }
 
-    /// Appends the next bytes of the file.
+    /// Appends the next bytes that the peer has sent to the partial file, and syncs that from time to time. Fails if another
+    /// receiver has taken over.
     ///
     /// # Errors
     /// [`SnapshotError::Full`]: the same bytes may be appended again when there is room.
@@ -194,20 +191,16 @@ impl SnapshotReceiver {
             });
         }
         let (disk, file) = (&*self.shared.disk, partial.file.clone());
-        let checked = match self.verify(&file) {
+        let Checked { head, info, .. } = match self.verify(&file) {
             Ok(checked) => checked,
-            Err(CheckError::Disk(failure)) => {
+            Err(error) => {
                 receiving.partial = None;
-                return Err(failure.into());
-            }
-            Err(CheckError::Flaw(offset, flaw)) => {
-                receiving.partial = None;
-                remove(disk, &file.name)?;
-                let what = format!("at byte {offset}: {flaw}");
-                return Err(SnapshotError::NotAsOffered(what));
+                if matches!(error, CheckError::Flaw(..)) {
+                    remove(disk, &file.name)?;
+                }
+                return Err(error.of_received());
             }
         };
-        let Checked { head, info, .. } = checked;
         if let Err(what) = accept(&head.meta, &head.sessions) {
             receiving.partial = None;
             remove(disk, &file.name)?;
@@ -231,7 +224,7 @@ impl SnapshotReceiver {
     }
 
     fn partial<'a>(&self, receiving: &'a mut Receiving) -> Result<&'a mut Partial, SnapshotError> {
-        if receiving.turn != self.turn {
+        if receiving.ticket != self.ticket {
             return Err(SnapshotError::GivenUp);
         }
         receiving.partial.as_mut().ok_or(SnapshotError::GivenUp)
@@ -244,17 +237,15 @@ impl SnapshotReceiver {
             false => file.verify()?,
         };
         let info = &checked.info;
-        let other = |what: String| Err(CheckError::Flaw(0, crate::format::Flaw::Unknown(what)));
-        if info.offer() != self.offer {
-            let Position { index, term } = info.meta.position;
-            return other(format!(
-                "it ends with entry {index} of term {term}, or differs"
-            ));
-        }
-        if info.meta.cluster_id != self.cluster_id {
-            return other(format!("it is of cluster {}", info.meta.cluster_id));
-        }
-        Ok(checked)
+        let Position { index, term } = info.meta.position;
+        let what = if info.offer() != self.offer {
+            format!("it ends with entry {index} of term {term}, or differs")
+        } else if info.meta.cluster_id != self.cluster_id {
+            format!("it is of cluster {}", info.meta.cluster_id)
+        } else {
+            return Ok(checked);
+        };
+        Err(CheckError::Flaw(0, crate::format::Flaw::Unknown(what)))
     }
 }
 
@@ -275,7 +266,8 @@ fn sync(shared: &SharedStore, receiving: &mut Receiving) -> Result<(), SnapshotE
     Ok(())
 }
 
-/// Opens or creates the partial file of this offer, and removes any other.
+/// Opens or creates the temporary file into which the offered snapshot is received, and removes those of other offers. If the
+/// file exists, its intact part is kept, and the transfer goes on after it.
 fn open_partial(
     shared: &SharedStore,
     offer: SnapshotOffer,
@@ -307,25 +299,26 @@ fn open_partial(
     Ok(partial)
 }
 
-/// Finds the intact part of the file, and cuts off the rest. The intact part is written once more, because nobody
-/// knows whether its bytes were durable when an earlier process ended.
+/// Prepares the temporary file of an interrupted transfer, so that the transfer can go on: keeps its head and the chunks after
+/// it as far as they are intact, and cuts off the rest. What is kept is written once more, because nobody knows whether it was
+/// durable when an earlier process ended (rule: failed sync). Afterwards `partial.written` is the length of the file.
 fn resume(
     partial: &mut Partial,
     cluster_id: ClusterId,
     sync_bytes: u64,
 ) -> Result<(), SnapshotError> {
     let length = partial.file.length()?.min(partial.offer.file_bytes);
+    let expected = (partial.offer.position, cluster_id);
     match partial.file.head(length) {
-        Ok((head, bytes, checksum))
-            if head.meta.position == partial.offer.position
-                && head.meta.cluster_id == cluster_id =>
+        Ok((head, bytes, mut checksum))
+            if (head.meta.position, head.meta.cluster_id) == expected =>
         {
             rewrite(partial, &bytes, sync_bytes).map_err(full_or_refused)?;
-            let mut previous = checksum;
-            while let Some((chunk, checksum)) =
-                intact_chunk(partial, previous, head.chunk_bytes, length)?
+            // Each checksum continues the one before it.
+            while let Some((chunk, next)) =
+                intact_chunk(partial, checksum, head.chunk_bytes, length)?
             {
-                previous = checksum;
+                checksum = next;
                 rewrite(partial, &chunk, sync_bytes).map_err(full_or_refused)?;
             }
         }
@@ -333,18 +326,19 @@ fn resume(
         // Damaged, or another snapshot: begin with an empty file.
         Ok(_) | Err(CheckError::Flaw(..)) => {}
     }
-    let cut = partial.file.cut(partial.written);
-    cut.map_err(full_or_refused)
+    partial.file.cut(partial.written).map_err(full_or_refused)
 }
 
-/// The next chunk of the file, if it is complete and intact.
+/// Reads the chunk of a partly received snapshot that begins at `partial.written`, and returns it with its header, and its
+/// checksum. `None` if it is not complete and intact. Its checksum must continue the `previous` one, and it has at most
+/// `chunk_bytes` of data. `file_bytes` is that of the file.
 fn intact_chunk(
     partial: &Partial,
     previous: u32,
     chunk_bytes: u32,
-    length: u64,
+    file_bytes: u64,
 ) -> Result<Option<(Bytes, u32)>, DiskError> {
-    let read = |bytes| match partial.file.bytes(partial.written, bytes, length) {
+    let read = |bytes| match partial.file.bytes(partial.written, bytes, file_bytes) {
         Ok(bytes) => Ok(Some(bytes)),
         Err(CheckError::Flaw(..)) => Ok(None),
         Err(CheckError::Disk(failure)) => Err(failure),

@@ -4,7 +4,7 @@
 //! name when it is complete, checked and durable. So after a crash the name that a person gave never belongs to
 //! half a snapshot.
 
-use std::fs::{self, OpenOptions, TryLockError};
+use std::fs::{self, TryLockError};
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -15,7 +15,7 @@ use raft_core::ClusterId;
 use super::file::CheckError;
 use super::{SnapshotError, SnapshotInfo, SnapshotOffer, SnapshotReader, full_or_refused};
 use crate::disk::{DiskError, NamedFile};
-use crate::real::{RealDisk, RealFile, sync_directory};
+use crate::real::{RealDisk, RealFile, open_to_lock, parent_of, sync_directory};
 
 /// Added to the name of a file while it is being written.
 pub const PART_SUFFIX: &str = ".part";
@@ -44,36 +44,26 @@ pub enum SaveError {
     Snapshot(#[from] SnapshotError),
 }
 
+impl From<DiskError> for SaveError {
+    fn from(error: DiskError) -> SaveError {
+        SaveError::Snapshot(SnapshotError::Disk(error))
+    }
+}
+
 impl SnapshotReader {
     /// Opens a snapshot's file for reading, at any path.
     ///
     /// # Errors
     /// [`SnapshotError::Damaged`] by what its head and its end say, or the disk refused.
     pub fn of_file(path: &Path) -> Result<SnapshotReader, SnapshotError> {
-        let (directory, name) = directory_and_name(path)?;
-        SnapshotReader::on(&RealDisk::read_only(directory), &name)
+        SnapshotReader::on(&RealDisk::read_only(parent_of(path)), name_of(path)?)
     }
 }
 
-/// The directory, and the name in it.
-fn directory_and_name(path: &Path) -> Result<(PathBuf, String), DiskError> {
-    let Some(name) = path.file_name().and_then(|name| name.to_str()) else {
-        return Err(failure("use", path)(io::ErrorKind::InvalidInput.into()));
-    };
-    let directory = match path.parent() {
-        Some(parent) if !parent.as_os_str().is_empty() => parent,
-        _ => Path::new("."),
-    };
-    Ok((directory.to_owned(), name.to_owned()))
-}
-
-fn failure(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> DiskError + use<> {
-    let path = path.display().to_string();
-    move |reason| DiskError {
-        action,
-        path,
-        reason,
-    }
+/// The name of the file in its directory.
+fn name_of(path: &Path) -> Result<&str, DiskError> {
+    let name = path.file_name().and_then(|name| name.to_str());
+    name.ok_or_else(|| DiskError::at("use", path)(io::ErrorKind::InvalidInput.into()))
 }
 
 /// A snapshot that is being saved to a file. Dropped before [`Saving::finish`] has succeeded, it leaves
@@ -82,7 +72,6 @@ fn failure(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> DiskE
 pub struct Saving {
     path: PathBuf,
     part: PathBuf,
-    directory: PathBuf,
     replace: bool,
     /// Locked, so that no other process writes or renames it.
     file: NamedFile,
@@ -91,28 +80,27 @@ pub struct Saving {
 }
 
 impl Saving {
-    /// Begins to save to `path`. `replace`: the new file may replace an existing one, when it is complete and
-    /// durable.
+    /// Begins to save a snapshot to `path`. The bytes go to `<path>.part`, which is locked against other processes, and which
+    /// [`Saving::finish`] renames. `replace`: that may replace an existing file.
     ///
     /// # Errors
     /// [`SaveError::Exists`], [`SaveError::Busy`], or the disk refused.
     pub fn begin(path: &Path, replace: bool) -> Result<Saving, SaveError> {
-        let (directory, name) = directory_and_name(path).map_err(SnapshotError::Disk)?;
+        let name = format!("{}{PART_SUFFIX}", name_of(path)?);
         if !replace {
             refuse_existing(path)?;
         }
-        let name = name + PART_SUFFIX;
-        let part = directory.join(&name);
+        let part = parent_of(path).join(&name);
         let file = Arc::new(RealFile(open_and_lock(&part)?));
         let mut saving = Saving {
             path: path.to_owned(),
             file: NamedFile::new(&name, part.display().to_string(), file),
             part,
-            directory,
             replace,
             written: 0,
             finished: false,
         };
+        // A process that was killed may have left bytes in the file.
         saving.begin_again()?;
         Ok(saving)
     }
@@ -139,10 +127,11 @@ impl Saving {
     /// The disk refused.
     pub fn begin_again(&mut self) -> Result<(), SaveError> {
         self.written = 0;
-        Ok(self.file.cut(0).map_err(SnapshotError::Disk)?)
+        Ok(self.file.cut(0)?)
     }
 
-    /// Checks the whole file, and gives it its name, durably.
+    /// Checks that the whole file is intact, is the snapshot that the sender has described in its `offer`, and is of the right
+    /// cluster. Then gives it its final name, durably.
     ///
     /// # Errors
     /// [`SnapshotError::Incomplete`]; [`SnapshotError::NotAsOffered`] when it is damaged, or another
@@ -159,14 +148,7 @@ impl Saving {
                 offered: offer.file_bytes,
             }));
         }
-        let info = match self.file.verify() {
-            Ok(checked) => checked.info,
-            Err(CheckError::Disk(failure)) => return Err(SnapshotError::Disk(failure).into()),
-            Err(CheckError::Flaw(offset, flaw)) => {
-                let what = format!("at byte {offset}: {flaw}");
-                return Err(SnapshotError::NotAsOffered(what).into());
-            }
-        };
+        let info = self.file.verify().map_err(CheckError::of_received)?.info;
         if info.offer() != *offer || info.meta.cluster_id != cluster_id {
             let what = format!(
                 "it is as of entry {} of cluster {}, or differs",
@@ -185,14 +167,10 @@ impl Saving {
         if !self.replace {
             refuse_existing(&self.path)?;
         }
-        fs::rename(&self.part, &self.path)
-            .map_err(failure("rename", &self.part))
-            .map_err(SnapshotError::Disk)?;
+        fs::rename(&self.part, &self.path).map_err(DiskError::at("rename", &self.part))?;
         self.finished = true;
-        sync_directory(&self.directory)
-            .map_err(failure("sync the directory of", &self.path))
-            .map_err(SnapshotError::Disk)?;
-        Ok(())
+        let synced = sync_directory(parent_of(&self.path));
+        Ok(synced.map_err(DiskError::at("sync the directory of", &self.path))?)
     }
 }
 
@@ -208,42 +186,31 @@ impl Drop for Saving {
 fn refuse_existing(path: &Path) -> Result<(), SaveError> {
     match fs::symlink_metadata(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        Err(error) => Err(SnapshotError::Disk(failure("look for", path)(error)).into()),
+        Err(error) => Err(DiskError::at("look for", path)(error).into()),
         Ok(_) => Err(SaveError::Exists {
             path: path.display().to_string(),
         }),
     }
 }
 
-/// Opens the incomplete file, and locks it against other processes.
+/// Opens or creates the temporary file to which a snapshot is saved, and locks it against other processes.
 fn open_and_lock(part: &Path) -> Result<fs::File, SaveError> {
+    let failure = |action| DiskError::at(action, part);
     for _ in 0..MOST_ATTEMPTS {
-        let file = OpenOptions::new()
-            .read(true)
-            .write(true)
-            .create(true)
-            .truncate(false)
-            .open(part)
-            .map_err(failure("create", part))
-            .map_err(full_or_refused)?;
+        let file = open_to_lock(part).map_err(failure("create"));
+        let file = file.map_err(full_or_refused)?;
         match file.try_lock() {
             Ok(()) => {}
             Err(TryLockError::WouldBlock) => break,
-            Err(TryLockError::Error(reason)) => {
-                return Err(SnapshotError::Disk(failure("lock", part)(reason)).into());
-            }
+            Err(TryLockError::Error(reason)) => return Err(failure("lock")(reason).into()),
         }
-        // The other process may have finished and renamed it meanwhile. Then this is a
-        // complete file, which must not be changed.
-        let inode = file.metadata().map(|data| data.ino());
-        let inode = inode
-            .map_err(failure("read", part))
-            .map_err(SnapshotError::Disk)?;
+        // Another process may have finished and renamed the file before this one got the lock. Then it is a complete
+        // snapshot, which must not be changed, and the path is opened again.
+        let inode = file.metadata().map_err(failure("read"))?.ino();
         if fs::symlink_metadata(part).is_ok_and(|data| data.ino() == inode) {
             return Ok(file);
         }
     }
-    Err(SaveError::Busy {
-        path: part.display().to_string(),
-    })
+    let path = part.display().to_string();
+    Err(SaveError::Busy { path })
 }

@@ -36,8 +36,8 @@ pub struct SnapshotWriter {
 }
 
 impl SnapshotWriter {
-    /// Creates the file under a temporary name, and writes its head: the description for Raft, the format and
-    /// the sessions.
+    /// Begins to write a snapshot: creates its file under a temporary name, and writes the head. That has the description for Raft
+    /// (`meta`), the state machine's name for the `format` of its data, and the encoded table of client `sessions`.
     pub(super) fn begin(
         shared: Arc<SharedStore>,
         meta: Arc<SnapshotMeta>,
@@ -50,12 +50,13 @@ impl SnapshotWriter {
         let chunk_bytes = shared.options.chunk_bytes;
         let head = Head {
             meta,
-            // At most SNAPSHOT_CHUNK_BYTES.
+            // This fits: it is at most SNAPSHOT_CHUNK_BYTES.
             chunk_bytes: u32::try_from(chunk_bytes).unwrap_or(u32::MAX),
             format,
             sessions,
         };
         let Some((bytes, checksum)) = head.encode() else {
+            // The head is too long. Say which of its parts is the reason.
             let (what, bytes, most) = match head.format.len() {
                 long if long > MAX_FORMAT_BYTES => ("a name", long, MAX_FORMAT_BYTES as u64),
                 _ => ("sessions", head.sessions.len(), MAX_SNAPSHOT_HEAD_BYTES),
@@ -76,10 +77,7 @@ impl SnapshotWriter {
             end: 0,
             synced: 0,
             checksum,
-            footer: Footer {
-                chunks: 0,
-                bytes: 0,
-            },
+            footer: Footer::default(),
             buffer: Vec::new(),
             failed: false,
             finished: false,
@@ -151,6 +149,7 @@ impl SnapshotWriter {
             self.sync().map_err(full_or_refused)?;
         }
         self.failed = false;
+        // Keep the memory for the next chunk.
         self.buffer = bytes;
         self.buffer.clear();
         Ok(())

@@ -33,19 +33,11 @@ fn leader_with_2_behind() -> One {
 fn there_and_back_again() {
     let mut few = Few::led_by_1(3);
     let before: Vec<_> = (1..=3).map(|id| few.one(id).now).collect();
-    for target in [2, 3, 1, 3] {
+    for to in [2, 3, 1, 3] {
         let leader = (1..=3).find(|id| few.leads(*id)).unwrap();
-        few.input(
-            leader,
-            Input::Transfer {
-                to: Some(node(target)),
-            },
-        );
+        few.input(leader, Input::Transfer { to: Some(node(to)) });
         few.deliver();
-        assert!(
-            few.leads(target) && !few.leads(leader),
-            "{leader} to {target}"
-        );
+        assert!(few.leads(to) && !few.leads(leader), "{leader} to {to}");
     }
     let after: Vec<_> = (1..=3).map(|id| few.one(id).now).collect();
     assert_eq!(before, after, "no clock had to move");
