@@ -128,7 +128,7 @@ pub enum Over {
 
 /// Why a batch was not applied.
 #[derive(Debug)]
-pub struct Failure {
+pub struct BatchFailure {
     /// For people.
     pub reason: String,
     /// The entries are probably the reason: the state machine failed, died or hung while it applied them (rule:
@@ -138,16 +138,19 @@ pub struct Failure {
     pub no_room: bool,
 }
 
-impl Failure {
+impl BatchFailure {
     /// A failure for another reason than a full disk.
-    pub fn new(reason: impl Into<String>, over_the_entries: bool) -> Failure {
-        Failure {
+    pub fn new(reason: impl Into<String>, over_the_entries: bool) -> BatchFailure {
+        BatchFailure {
             reason: reason.into(),
             over_the_entries,
             no_room: false,
         }
     }
 }
+
+/// The former name of [`BatchFailure`].
+pub type Failure = BatchFailure;
 
 /// Entries that are to go to the state machine together.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -205,8 +208,9 @@ pub struct Commits {
     /// What was decided about each entry.
     pub apply_state: ApplyState,
     boot: Boot,
-    /// The most entries, and the most bytes, of one batch.
-    most: (usize, usize),
+    /// The limits of one batch.
+    max_entries: usize,
+    max_bytes: usize,
     epochs: u32,
     stage: Stage,
     /// Failed attempts since the last entry was applied.
@@ -221,7 +225,7 @@ pub struct Commits {
     /// The state is wrong, and so are the outcomes that the apply state has recorded up to here (rule: deviating state).
     astray: Option<Index>,
     /// When the state was last found to be wrong, and how often in a row.
-    strayed: (Time, u32),
+    last_astray: (Time, u32),
 }
 
 enum Stage {
@@ -232,7 +236,7 @@ enum Stage {
     /// The state machine has said which entry it has applied last.
     Hello(Epoch),
     /// The log has the entries that the state machine needs next.
-    Level(Epoch),
+    Ready(Epoch),
     /// The state machine gets entries.
     Open(Epoch),
     /// The host has not heard yet why there is no epoch.
@@ -244,24 +248,25 @@ struct Epoch {
     /// The first entry that was not sent to the state machine.
     next: Index,
     /// The last entry that it has acknowledged.
-    at: Index,
+    applied: Index,
     /// The last entry that is committed and durable here, as the host has said since the last batch.
     committed: Index,
     /// The entries that were sent and not acknowledged yet.
     sent: Vec<Position>,
     /// The host should check whether a snapshot is due.
-    look: bool,
+    check_snapshot: bool,
     /// The log is not read before this time.
-    not_before: Time,
+    read_again_at: Time,
 }
 
 impl Commits {
-    /// For the start `boot` of this node. `most`: the most entries and the most bytes of one batch.
-    pub fn new(boot: Boot, most: (usize, usize)) -> Commits {
+    /// For the start `boot` of this node, and with these limits for one batch.
+    pub fn new(boot: Boot, (max_entries, max_bytes): (usize, usize)) -> Commits {
         Commits {
             apply_state: ApplyState::default(),
             boot,
-            most,
+            max_entries,
+            max_bytes,
             epochs: 0,
             stage: Stage::Closed { until: Time(0) },
             failures: 0,
@@ -269,33 +274,39 @@ impl Commits {
             failed: (0, 0),
             beyond_log: Position::ZERO,
             astray: None,
-            strayed: (Time(0), 0),
+            last_astray: (Time(0), 0),
         }
     }
 
-    /// What the host must do now. Call this again when that is done, and whenever something has happened.
+    /// What the host, the daemon or the simulator, must do now to get committed entries to the state machine. Call this again when
+    /// that is done, and whenever something has happened.
+    ///
+    /// An *epoch* is one connection to the state machine. It goes through these stages: `Closed` (no connection, perhaps a pause),
+    /// `Hello` (the state machine has said what it has applied), `Ready` (that fits the log), `Open` (it gets batches), `Over` (it has
+    /// failed). The stage is `Asked` while the host carries out an order and has not reported the result.
     pub fn next(&mut self, now: Time, log: &impl Log) -> Next {
         match std::mem::replace(&mut self.stage, Stage::Asked) {
             Stage::Closed { until } if now < until => {
                 self.stage = Stage::Closed { until };
-                wait(Index::MAX, until)
+                wait_until(until)
             }
-            Stage::Closed { .. } => self.begin(log),
-            Stage::Asked => wait(Index::MAX, Time::NEVER),
-            Stage::Hello(epoch) => self.level(epoch, now, log),
-            Stage::Level(mut epoch) => {
+            Stage::Closed { .. } => self.prepare_epoch(log),
+            Stage::Asked => wait_until(Time::NEVER),
+            Stage::Hello(epoch) => self.compare_with_log(epoch, now, log),
+            Stage::Ready(mut epoch) => {
                 let applied = epoch.hello.applied.index;
-                epoch.at = applied;
+                epoch.applied = applied;
                 epoch.next = self.apply_state.next_after(applied);
-                if let Some(over) = self.other_version(&epoch.hello, epoch.next) {
+                if let Some(over) = self.version_mismatch(&epoch.hello, epoch.next) {
                     return self.close(now, over);
                 }
                 self.stage = Stage::Open(epoch);
                 Next::Begin(applied)
             }
             Stage::Open(mut epoch) => {
+                // Between two batches, a version may come into force that this state machine cannot run.
                 if epoch.sent.is_empty()
-                    && let Some(over) = self.other_version(&epoch.hello, epoch.next)
+                    && let Some(over) = self.version_mismatch(&epoch.hello, epoch.next)
                 {
                     return self.close(now, over);
                 }
@@ -316,6 +327,8 @@ impl Commits {
         };
     }
 
+    /// Ends the connection to the state machine for the reason `over`, and sets the time of the next attempt. The pause depends on
+    /// the reason, and doubles with each failure in a row.
     fn close(&mut self, now: Time, over: Over) -> Next {
         let pause = match &over {
             Over::Ended(_) | Over::Unreachable(_) => {
@@ -328,8 +341,9 @@ impl Commits {
         };
         let mut until = now + pause;
         if self.astray.is_some() {
-            let (at, times) = self.strayed;
-            until = until.max(at + pause_before_replacement(times));
+            // The state was found to differ from that of the majority. If that happens again and again, wait longer each time.
+            let (found_at, times) = self.last_astray;
+            until = until.max(found_at + pause_before_replacement(times));
         }
         self.stage = Stage::Closed { until };
         Next::Close(over)
@@ -337,21 +351,25 @@ impl Commits {
 
     // ---- how an epoch begins ----
 
-    /// Opens an epoch. If the newest snapshot covers entries that this node has not gone through ([`ApplyState`]), it goes on
-    /// after the snapshot. This happens when the node starts, and when a snapshot has replaced the log.
-    fn begin(&mut self, log: &impl Log) -> Next {
-        let newest = log.newest().map(|newest| newest.position);
-        if let Some(position) = newest.filter(|newest| newest.index > self.apply_state.recorded) {
-            return Next::TakeUp(position);
+    /// Orders to open a new connection to the state machine (an *epoch*), as soon as this node can go on through the log. For that
+    /// its session table (in `apply_state`) must be as of an entry that the log continues. Otherwise the table is first loaded from
+    /// a snapshot: this happens when the node starts, and when a snapshot has replaced the log.
+    fn prepare_epoch(&mut self, log: &impl Log) -> Next {
+        let snapshot = log.newest().map(|newest| newest.position);
+        let recorded = self.apply_state.recorded;
+        if let Some(ahead) = snapshot.filter(|snapshot| snapshot.index > recorded) {
+            return Next::TakeUp(ahead);
         }
-        // The log may no longer have the entries that this snapshot covers.
-        self.apply_state
-            .forget_up_to(newest.map_or(0, |newest| newest.index));
-        let (first, _) = log.range();
-        if self.apply_state.recorded + 1 < first {
-            // The log lacks entries that the apply state needs next, and it cannot leave any out.
-            return self.fetch_for_damaged(first - 1);
+        let covered = snapshot.map_or(0, |snapshot| snapshot.index);
+        self.apply_state.forget_up_to(covered);
+        let (first_in_log, _) = log.range();
+        let last_compacted = first_in_log.saturating_sub(1);
+        if recorded < last_compacted {
+            // The next entries are neither in the log nor in a snapshot. So the snapshot that covered them was found to be
+            // damaged, and a peer must send another one.
+            return self.fetch_snapshot(last_compacted);
         }
+        // The number of an epoch is never used twice: its upper half is the number of this node's start.
         self.epochs += 1;
         Next::Open((self.boot << 32) | u64::from(self.epochs))
     }
@@ -367,17 +385,17 @@ impl Commits {
         self.stage = Stage::Hello(Epoch {
             hello,
             next: 0,
-            at: 0,
+            applied: 0,
             committed: 0,
             sent: Vec::new(),
-            look: true,
-            not_before: Time(0),
+            check_snapshot: true,
+            read_again_at: Time(0),
         });
     }
 
     /// Why the state machine must not get the entry at `index`: it cannot run the version that is in force there (rule:
     /// version in force). `None` if it can.
-    fn other_version(&self, hello: &Hello, index: Index) -> Option<Over> {
+    fn version_mismatch(&self, hello: &Hello, index: Index) -> Option<Over> {
         let version = self.apply_state.version_at(index);
         if hello.versions.include(version) || mutant!(OldProgramRuns) {
             return None;
@@ -393,9 +411,11 @@ impl Commits {
         )))
     }
 
-    /// Compares the last entry that the state machine has applied with the log, and decides what it needs (see the
-    /// module).
-    fn level(&mut self, epoch: Epoch, now: Time, log: &impl Log) -> Next {
+    /// A state machine has connected, and has said which entry it has applied last. Decides what it needs before it can get entries.
+    /// If that entry lies beyond the log, it must wait. If the entries after it are compacted, it needs a snapshot. Otherwise the log
+    /// must have the entry with the same term.
+    fn compare_with_log(&mut self, epoch: Epoch, now: Time, log: &impl Log) -> Next {
+        // A state that was found to differ from that of the majority is replaced first.
         if let Some(next) = self.replace_state(&epoch.hello, now, log) {
             return next;
         }
@@ -415,31 +435,31 @@ impl Commits {
                 );
                 self.close(now, Over::Unusable(sentence))
             }
-            Height::BeforeLog => self.give_snapshot(epoch, now, log),
+            Height::BeforeLog => self.restore_snapshot(epoch, now, log),
             Height::WithinLog => {
-                // The log may begin right after what the snapshot covers.
-                let covered = log.newest().map(|newest| newest.position);
-                let covered = covered.filter(|covered| covered.index == applied.index);
+                // The host looks the term up, unless nothing is applied yet, or the entry is the last one of the snapshot.
+                let snapshot = log.newest().map(|newest| newest.position);
                 self.stage = Stage::Hello(epoch);
-                match covered {
-                    _ if applied.index == 0 => self.compared(Some(applied.term)),
-                    Some(covered) => self.compared(Some(covered.term)),
-                    None => return Next::Compare(applied.index),
-                }
+                let term = match snapshot {
+                    _ if applied.index == 0 => applied.term,
+                    Some(snapshot) if snapshot.index == applied.index => snapshot.term,
+                    _ => return Next::Compare(applied.index),
+                };
+                self.compared(Some(term));
                 self.next(now, log)
             }
         }
     }
 
-    /// The host has looked up the last entry that the state machine has applied: the log has it with this term.
-    /// `None`: it cannot be read.
+    /// A state machine has connected, and has named the index and the term of the last entry that it has applied. The host has looked
+    /// up that index: the log has the term `known` there; `None` if it cannot be read. The state machine may be used if they are equal.
     pub fn compared(&mut self, known: Option<Term>) {
         let Stage::Hello(epoch) = std::mem::replace(&mut self.stage, Stage::Asked) else {
             return;
         };
         let Position { index, term } = epoch.hello.applied;
         self.stage = match known {
-            Some(known) if known == term || mutant!(OtherHistoryTaken) => Stage::Level(epoch),
+            Some(known) if known == term || mutant!(OtherHistoryTaken) => Stage::Ready(epoch),
             Some(known) => Stage::Over(Over::Unusable(format!(
                 "it has applied entry {index} of term {term}, and this node's log has term {known} there: its \
                  state is of another history. Give it an empty data directory"
@@ -450,30 +470,32 @@ impl Commits {
         };
     }
 
-    /// The state machine lacks entries that are no longer in the log, so it needs a snapshot. If this node has none
-    /// that is new enough, one is fetched from a peer. If the state machine does not read its format, the epoch ends.
-    fn give_snapshot(&mut self, epoch: Epoch, now: Time, log: &impl Log) -> Next {
+    /// The state machine that has just connected lacks entries that are no longer in the log. Orders to restore it from the newest
+    /// snapshot. If this node has none that is new enough, one is fetched from a peer. The connection is closed if the state machine
+    /// does not read the snapshot's format, or cannot run the version of its behaviour that is in force after it.
+    fn restore_snapshot(&mut self, epoch: Epoch, now: Time, log: &impl Log) -> Next {
         let (first, _) = log.range();
-        // The snapshot must cover all entries whose outcomes the apply state has forgotten.
-        let base = self.apply_state.base().max(first.saturating_sub(1));
+        // The snapshot must cover all entries that cannot be sent any more: those before the log's first one, and those of which
+        // this node has forgotten whether they were run.
+        let needed = self.apply_state.base().max(first.saturating_sub(1));
         let newest = log.newest();
-        let Some(newest) = newest.filter(|newest| newest.position.index >= base) else {
-            return self.fetch_for_damaged(base);
+        let Some(newest) = newest.filter(|newest| newest.position.index >= needed) else {
+            return self.fetch_snapshot(needed);
         };
         if newest.position.index > self.apply_state.recorded {
-            // It came during the handshake. What is in force behind it is known when the apply state begins there.
+            // The snapshot came during the handshake. The next connection loads its sessions first.
             return self.close(now, Over::Ended("a newer snapshot has come".to_owned()));
         }
         let (format, formats) = (&newest.format, &epoch.hello.formats);
         if !formats.contains(format) {
             let sentence = format!(
-                "it has applied {} entries, the entries up to {base} are only in a snapshot of format \
+                "it has applied {} entries, the entries up to {needed} are only in a snapshot of format \
                  {format:?}, and it reads {formats:?}. Start one that reads that format",
                 epoch.hello.applied.index
             );
             return self.close(now, Over::Unusable(sentence));
         }
-        if let Some(over) = self.other_version(&epoch.hello, newest.position.index + 1) {
+        if let Some(over) = self.version_mismatch(&epoch.hello, newest.position.index + 1) {
             return self.close(now, over);
         }
         self.stage = Stage::Hello(epoch);
@@ -485,12 +507,12 @@ impl Commits {
         if let Stage::Hello(mut epoch) = std::mem::replace(&mut self.stage, Stage::Asked) {
             self.astray = None;
             epoch.hello.applied = position;
-            self.stage = Stage::Level(epoch);
+            self.stage = Stage::Ready(epoch);
         }
     }
 
     /// This node's own snapshot is damaged, and it needs one as of `at_least` or later.
-    fn fetch_for_damaged(&mut self, at_least: Index) -> Next {
+    fn fetch_snapshot(&mut self, at_least: Index) -> Next {
         self.stage = Stage::Over(Over::Unreachable(format!(
             "the entries up to {at_least} are only in a snapshot, and this node's is damaged: another one is \
              being fetched"
@@ -500,14 +522,16 @@ impl Commits {
 
     // ---- a state that went astray ----
 
-    /// The state machine goes another way than those of a majority (rule: deviating state). It gets no more entries
-    /// before it has taken in a snapshot of another node. Returns the last entry whose outcome may be wrong. The host keeps
-    /// that on its disk until the next epoch begins, for [`Commits::was_astray`].
+    /// The state of this node's state machine was found to differ from that of the majority (rule: deviating state). It gets no more
+    /// entries before it was restored from a snapshot of another node. If this happens several times in a row, the pause before that
+    /// grows. Returns the last entry whose outcome may be wrong. The host keeps that on its disk, for [`Commits::was_astray`].
     pub fn went_astray(&mut self, now: Time) -> Index {
-        let (at, times) = self.strayed;
-        let is_forgotten = now >= at + pause_before_replacement(times) + ASTRAY_PAUSE.1;
-        let times = if is_forgotten { 0 } else { times } + 1;
-        self.strayed = (now, times);
+        let (found_at, times) = self.last_astray;
+        // After a long time without trouble, the count begins anew.
+        let (_, longest_pause) = ASTRAY_PAUSE;
+        let in_a_row = now < found_at + pause_before_replacement(times) + longest_pause;
+        let times = if in_a_row { times + 1 } else { 1 };
+        self.last_astray = (now, times);
         self.astray = Some(self.apply_state.recorded);
         let pause = pause_before_replacement(times).as_secs();
         let sentence = match times {
@@ -525,19 +549,20 @@ impl Commits {
         self.astray = Some(index);
     }
 
-    /// The state of the machine that has said hello is wrong. Returns what must come before it is used: a snapshot that
-    /// covers more than what it has applied, since no state goes back. `None`: that is there, or the machine begins
-    /// with nothing and can go through the whole log again.
+    /// A state machine has connected. If its state was found to differ from that of the majority (`astray`), returns what the host
+    /// must do before it is used: usually fetch a snapshot from a peer. That must cover more than the state machine has applied,
+    /// because no state goes back. `None` if nothing is in the way.
     fn replace_state(&mut self, hello: &Hello, now: Time, log: &impl Log) -> Option<Next> {
-        let wrong = self.astray?.max(hello.applied.index);
-        if self.apply_state.base() > wrong || mutant!(AstrayGoesOn) {
-            return None;
+        let wrong_up_to = self.astray?.max(hello.applied.index);
+        if self.apply_state.base() > wrong_up_to || mutant!(AstrayGoesOn) {
+            return None; // Such a snapshot has arrived.
         }
         if !hello.formats.is_empty() {
             let sentence = "its state is wrong: that of another node is being fetched";
             self.stage = Stage::Over(Over::Unusable(sentence.to_owned()));
-            return Some(Next::Fetch(wrong + 1));
+            return Some(Next::Fetch(wrong_up_to + 1));
         }
+        // It reads no snapshots. But if it is empty, and the log is still complete, it can apply all entries again.
         if hello.applied.index == 0 && log.range().0 <= 1 {
             self.apply_state = ApplyState::default();
             self.astray = None;
@@ -557,49 +582,51 @@ impl Commits {
         }
     }
 
-    /// In an open epoch: the next batch for the state machine, or the news that it has applied everything,
-    /// which is a good moment for a snapshot.
+    /// A state machine is connected. Returns the next batch of committed entries for it, or what to wait for. Between two batches the
+    /// host may take a snapshot (`Settled`). An entry that an operator has ordered to skip becomes a batch of its own.
     fn next_batch(&mut self, epoch: &mut Epoch, now: Time, log: &impl Log) -> Next {
         if !epoch.sent.is_empty() {
-            // The answer to the last batch is still missing. No committed entry and no time ends this wait.
-            return wait(Index::MAX, Time::NEVER);
+            // The answer to the last batch is still missing.
+            return wait_until(Time::NEVER);
         }
-        if std::mem::take(&mut epoch.look) && self.is_settled(epoch) {
-            return Next::Settled(epoch.at);
+        if std::mem::take(&mut epoch.check_snapshot) && self.is_settled(epoch) {
+            return Next::Settled(epoch.applied);
         }
-        if now < epoch.not_before {
-            return wait(Index::MAX, epoch.not_before);
+        if now < epoch.read_again_at {
+            return wait_until(epoch.read_again_at);
         }
         let (from, committed) = (epoch.next, epoch.committed);
         if committed < from {
             return wait(from, Time::NEVER);
         }
-        self.apply_state
-            .forget_up_to(log.newest().map_or(0, |newest| newest.position.index));
-        let most = self.most.0.min(epoch.hello.batch_entries);
-        let most = self.doubted.most_from(from, most) as Index;
-        let mut to = committed.min(from + most - 1);
+        let covered = log.newest().map_or(0, |newest| newest.position.index);
+        self.apply_state.forget_up_to(covered);
+        // The entries of a batch that has failed are sent one by one, to find the cause.
+        let max_entries = self.max_entries.min(epoch.hello.batch_entries);
+        let count = self.doubted.most_from(from, max_entries) as Index;
+        let mut to = committed.min(from + count - 1);
         let mut skips = false;
         match log.next_skipped(from) {
             // The order is not committed yet, and may still be dropped from the log. Wait until that is decided.
-            Some((named, at)) if named == from && at > committed => {
-                return wait(at, now + SKIP_INTERVAL);
+            Some((skipped, order_index)) if skipped == from && order_index > committed => {
+                return wait(order_index, now + SKIP_INTERVAL);
             }
-            Some((named, _)) if named == from => {
+            Some((skipped, _)) if skipped == from => {
                 to = from;
                 skips = from > self.apply_state.recorded;
                 if skips {
                     self.apply_state.skip(from);
                 }
             }
-            // End the batch before the named entry, so that the next batch begins with it.
-            Some((named, _)) => to = to.min(named - 1),
+            // End the batch before the skipped entry, so that the next batch begins with it.
+            Some((skipped, _)) => to = to.min(skipped - 1),
             None => {}
         }
         Next::Execute(Batch {
             from,
             to,
-            max_bytes: self.most.1.min(epoch.hello.batch_bytes),
+            max_bytes: self.max_bytes.min(epoch.hello.batch_bytes),
+            // The state machine may forget the outcomes up to here.
             floor: self.apply_state.base(),
             skips,
         })
@@ -614,7 +641,7 @@ impl Commits {
             let sentence = "a snapshot took the place of the log".to_owned();
             self.stage = Stage::Over(Over::Ended(sentence));
         } else {
-            epoch.not_before = now + BACKOFF.1;
+            epoch.read_again_at = now + BACKOFF.1;
         }
     }
 
@@ -633,8 +660,9 @@ impl Commits {
         (sent, left)
     }
 
-    /// The state machine has applied the batch, and everything up to `applied`. For each entry whose outcome is new,
-    /// `answer_with` gets the answer for its caller, and the apply state just after this entry.
+    /// The state machine has applied the batch that was sent, and all entries up to `applied`. `outcomes` has one for each entry of
+    /// the batch. They are recorded for retries. For each outcome that was not recorded before, `answer_with` gets the answer for the
+    /// client, and the apply state just after this entry.
     pub fn applied(
         &mut self,
         applied: Index,
@@ -653,18 +681,22 @@ impl Commits {
                 answer_with(&self.apply_state, position, answer);
             }
         }
-        epoch.at = applied;
-        epoch.look = true;
+        epoch.applied = applied;
+        epoch.check_snapshot = true;
         // The host must say again what is committed. So it does its other work between two batches.
         epoch.committed = 0;
         self.failures = 0;
-        if self.failed.0 < epoch.next {
+        // The entry at which the state machine has failed before is applied now.
+        let (failed_index, _) = self.failed;
+        if failed_index < epoch.next {
             self.failed = (0, 0);
         }
     }
 
-    /// The state machine has failed to apply the batch, or it is not known whether it has applied it.
-    pub fn failed(&mut self, failure: &Failure) {
+    /// The state machine has failed to apply the batch that was sent, or it is not known whether it has. The connection ends. If the
+    /// entries are the likely cause, they are sent one by one next time. For a single entry the failures in a row are counted, so
+    /// that an operator can be told which entry the state machine cannot get past.
+    pub fn failed(&mut self, failure: &BatchFailure) {
         let Stage::Open(epoch) = &self.stage else {
             return;
         };
@@ -675,8 +707,8 @@ impl Commits {
         if failure.over_the_entries {
             self.doubted.failed(first, last);
             if first == last {
-                let (known, times) = self.failed;
-                let times = if known == first { times } else { 0 };
+                let (failed_before, times) = self.failed;
+                let times = if failed_before == first { times } else { 0 };
                 self.failed = (first, times.saturating_add(1));
             }
         }
@@ -698,7 +730,7 @@ impl Commits {
     /// The last entry that the state machine has acknowledged in this epoch. `None` without an epoch.
     pub fn acknowledged(&self) -> Option<Index> {
         match &self.stage {
-            Stage::Open(epoch) => Some(epoch.at),
+            Stage::Open(epoch) => Some(epoch.applied),
             _ => None,
         }
     }
@@ -706,15 +738,16 @@ impl Commits {
     /// Checks again whether a snapshot is due, although nothing was applied.
     pub fn look(&mut self) {
         if let Stage::Open(epoch) = &mut self.stage {
-            epoch.look = true;
+            epoch.check_snapshot = true;
         }
     }
 
     /// Whether the state and the sessions are as of the same entry (rule: one index per snapshot).
     fn is_settled(&self, epoch: &Epoch) -> bool {
         let apply_state = &self.apply_state;
-        (apply_state.is_settled() && apply_state.recorded == epoch.at || mutant!(SnapshotWhileOpen))
-            && epoch.at + 1 == epoch.next
+        (apply_state.is_settled() && apply_state.recorded == epoch.applied
+            || mutant!(SnapshotWhileOpen))
+            && epoch.applied + 1 == epoch.next
             && !epoch.hello.formats.is_empty()
     }
 
@@ -729,10 +762,8 @@ impl Commits {
     /// the table does not know yet, the session stays open.
     pub fn unused_sessions(&self, log_time_ms: u64, timeout: Duration) -> Vec<(Index, Index)> {
         let timeout_ms = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
-        let (table, since) = (
-            &self.apply_state.table,
-            log_time_ms.saturating_sub(timeout_ms),
-        );
+        let table = &self.apply_state.table;
+        let since = log_time_ms.saturating_sub(timeout_ms);
         let mut unused = table.idle_before(since, EXPIRED_AT_ONCE);
         if self.lacks_places() {
             unused.extend(table.surplus(log_time_ms, ENDED_AT_ONCE));
@@ -761,4 +792,9 @@ fn pause_before_replacement(times: u32) -> Duration {
 
 fn wait(entry: Index, until: Time) -> Next {
     Next::Wait { entry, until }
+}
+
+/// A wait that no committed entry ends.
+fn wait_until(time: Time) -> Next {
+    wait(Index::MAX, time)
 }

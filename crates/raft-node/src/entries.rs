@@ -149,11 +149,11 @@ pub struct Entries<C: Callers> {
     /// The size of a usual write. A larger one may take long on a healthy disk, too.
     usual_bytes: usize,
     /// The last write that the disk was given, and whether it is of usual size.
-    submitted: (u64, bool),
+    last_write: (u64, bool),
     /// The last write that the disk reported.
-    reported: u64,
+    last_persisted: u64,
     /// The second pipeline has got everything up to here.
-    handed_out: Index,
+    last_committed: Index,
     /// The core was told that everything up to here is applied.
     applied: Index,
     /// Counts sessions, so that a batch does not open too many.
@@ -178,8 +178,8 @@ impl<C: Callers> Deref for Entries<C> {
 }
 
 impl<C: Callers> Entries<C> {
-    /// Puts the core into this collector of entries. `usual_bytes` is the size of a usual write:
-    /// `max_batch_bytes` of the core's options.
+    /// Wraps the consensus core, which from now on gets the entries of clients in batches. `usual_bytes` is the size up to which a
+    /// write to the disk counts as usual, and so should be quick: `max_batch_bytes` of the core's options.
     pub fn new(raft: Raft, usual_bytes: usize, now: Time) -> Entries<C> {
         Entries {
             configuration: raft.committed_configuration().0,
@@ -192,9 +192,9 @@ impl<C: Callers> Entries<C> {
             leaves: BTreeMap::new(),
             stops: BTreeMap::new(),
             usual_bytes,
-            submitted: (0, true),
-            reported: 0,
-            handed_out: 0,
+            last_write: (0, true),
+            last_persisted: 0,
+            last_committed: 0,
             applied: 0,
             sessions: SessionRoom::default(),
             notices: BTreeMap::new(),
@@ -237,7 +237,10 @@ impl<C: Callers> Entries<C> {
             at = at.min(self.next_knock);
         }
         // Clients wait for entries that the state machine could have applied.
-        let owes_answers = || node.served().is_none_or(|served| served < self.handed_out);
+        let owes_answers = || {
+            node.served()
+                .is_none_or(|served| served < self.last_committed)
+        };
         if self.leads() && owes_answers() {
             at = at.min(self.next_condition);
         }
@@ -277,13 +280,13 @@ impl<C: Callers> Entries<C> {
     /// not newer than the last one is ignored.
     pub fn step(&mut self, now: Time, input: Input) {
         if let Input::Persisted(report) = &input {
-            if report.sequence <= self.reported {
+            if report.sequence <= self.last_persisted {
                 return;
             }
-            self.reported = report.sequence;
+            self.last_persisted = report.sequence;
         }
         for effect in self.raft.step(now, input) {
-            self.take(now, effect);
+            self.queue_action(now, effect);
         }
     }
 
@@ -342,9 +345,10 @@ impl<C: Callers> Entries<C> {
         self.proposals.clear();
     }
 
-    /// The nodes are to go by another agreement, which was made from the one with the number `after` (rule: agreed one after
-    /// the other). `format`: see [`Agreement::format`](raft_core::Agreement::format). Returns where the log has it. It counts for
-    /// good when it is committed there.
+    /// Proposes a new *agreement*: a value that is replicated as a part of the configuration, such as a list of revoked credentials
+    /// (rule: agreed one after the other). `after` is the number of the agreement that it was made from, and that must still be the
+    /// present one. `format` is the format of the log that a program needs to keep this `content`. Returns the position of the entry
+    /// that was appended; it is not committed yet.
     ///
     /// # Errors
     /// Why it was not appended.
@@ -354,43 +358,41 @@ impl<C: Callers> Entries<C> {
         after: u64,
         (content, format): (Bytes, Format),
     ) -> Result<Position, Refusal> {
-        let request = self.request();
+        let ours = self.request();
         let input = Input::Agree {
-            request,
+            request: ours,
             after,
             content,
             format,
         };
+        // The core answers in the same step. All its other effects become actions, as usual.
         let mut answer = Err(Refusal::NotNow);
         for effect in self.raft.step(now, input) {
             match effect {
-                Effect::Accepted {
-                    request: answered,
-                    position,
-                } if answered == request => answer = Ok(position),
-                Effect::Refused {
-                    request: answered,
-                    reason,
-                } if answered == request => answer = Err(reason),
-                other => self.take(now, other),
+                Effect::Accepted { request, position } if request == ours => answer = Ok(position),
+                Effect::Refused { request, reason } if request == ours => answer = Err(reason),
+                other => self.queue_action(now, other),
             }
         }
         answer
     }
 
-    /// Ends a round: appends the waiting entries as one batch, and sends notices that are due. If this node is left
-    /// alone, also orders to knock at the others from time to time.
+    /// The host has passed on everything that happened at this moment. Now appends the entries that clients have sent as one batch,
+    /// unless they should wait: while the disk is busy, so that the batch grows, or until a new leader can give them the right date.
+    /// Then does what is due by time.
     pub fn end_round(&mut self, now: Time, node: &impl Surroundings) {
         if self.waits_for_disk() || self.raft.waits_for_date() {
             // The host no longer counts callers that have given up, so do not keep their entries.
-            self.puts.retain(|(_, caller)| !is_gone(caller, now));
+            self.puts.retain(|(_, caller)| !has_given_up(caller, now));
         } else if !self.puts.is_empty() {
             self.digest_entries(now, node);
         }
+        // A node that hears from no leader, or is refused, asks the members from time to time whether it was removed.
         if now >= self.next_knock && self.raft.is_left_alone() {
             self.next_knock = now + KNOCK_INTERVAL;
             self.actions.push_back(Action::Knock);
         }
+        // Notices of the commit index are held back for a moment, because an AppendEntries may make them needless.
         if !self.leads() {
             self.notices.clear(); // The next leader sends the commit index.
         } else if now >= self.notices_due {
@@ -399,6 +401,7 @@ impl<C: Callers> Entries<C> {
                 self.actions.push_back(Action::Core(notice));
             }
         }
+        // If the next round commits another configuration, its notices are not held back.
         self.configuration = self.raft.committed_configuration().0;
     }
 
@@ -413,17 +416,19 @@ impl<C: Callers> Entries<C> {
     /// batch. They do not wait for a large write: only writes of usual size show whether the disk is sick (rule: sick
     /// disk), so such a write must follow. They do not wait for a sick disk either, because the core refuses them.
     fn waits_for_disk(&self) -> bool {
-        let (submitted, is_usual) = self.submitted;
-        submitted > self.reported
+        let (last_write, is_usual) = self.last_write;
+        last_write > self.last_persisted
             && is_usual
             && self.puts.len() < MAX_WAITING_ENTRIES
             && self.leads()
             && !self.raft.health().disk_sick
     }
 
-    /// Appends everything that waited, in order of arrival, as one batch (rule: batches of entries). Entries whose
-    /// callers have gone are dropped, and those for which there is no room are refused.
+    /// Appends all entries that clients have sent since the last batch, in order of arrival, in one step of the core (rule: batches
+    /// of entries). Entries whose callers have given up are dropped. An entry is refused if the log has no room for it, or if it would
+    /// open one session too many.
     fn digest_entries(&mut self, now: Time, node: &impl Surroundings) {
+        // The core refuses entries if the state machine is too far behind, and the number of sessions is limited.
         let applied = node.recorded();
         if applied > self.applied {
             self.applied = applied;
@@ -434,7 +439,7 @@ impl<C: Callers> Entries<C> {
         self.sessions.begin(term, self.raft.last().index);
         let mut batch = Vec::with_capacity(self.puts.len());
         for (payload, caller) in self.puts.drain(..) {
-            if is_gone(&caller, now) {
+            if has_given_up(&caller, now) {
                 continue; // The entry is dropped, and never appended.
             }
             // If the state machine is stuck at an entry, there are no new snapshots, and the log stays full. Only an
@@ -456,6 +461,7 @@ impl<C: Callers> Entries<C> {
                 self.actions.push_back(refused);
                 continue;
             }
+            // Whether the client may repeat its request without harm.
             let in_session = match &payload {
                 Payload::Command(command) => command.session != 0,
                 _ => true,
@@ -485,7 +491,7 @@ impl<C: Callers> Entries<C> {
     }
 
     /// Takes out the caller that waits for this entry of the batch.
-    fn proposed(&mut self, request: RequestId) -> Option<(bool, C::Put)> {
+    fn take_caller(&mut self, request: RequestId) -> Option<(bool, C::Put)> {
         let from_end = usize::try_from(self.last_request.checked_sub(request)?).ok()?;
         let at = self.proposals.len().checked_sub(from_end + 1)?;
         self.proposals[at].take()
@@ -493,12 +499,13 @@ impl<C: Callers> Entries<C> {
 
     // ---- what the core wants ----
 
-    fn take(&mut self, now: Time, effect: Effect) {
+    fn queue_action(&mut self, now: Time, effect: Effect) {
         let action = self.action_for(now, effect);
         self.actions.extend(action);
     }
 
-    /// Turns an effect of the core into an action for the host. `None`: it is delayed, or nobody waits for it any more.
+    /// Turns an effect of the consensus core into an action for the host, the daemon or the simulator. An answer to a request is
+    /// joined with the caller that waits for it. `None`: the effect is a message that is delayed, or nobody waits for it any more.
     fn action_for(&mut self, now: Time, effect: Effect) -> Option<Action<C>> {
         Some(match effect {
             Effect::Send { to, message } => {
@@ -506,19 +513,20 @@ impl<C: Callers> Entries<C> {
                 Action::Core(Effect::Send { to, message })
             }
             Effect::Persist(write) => {
+                // The next batch waits until the disk has finished this write, if that is of usual size.
                 let bytes: usize = write.entries.iter().map(Entry::cost_bytes).sum();
-                self.submitted = (write.sequence, bytes <= self.usual_bytes);
+                self.last_write = (write.sequence, bytes <= self.usual_bytes);
                 Action::Core(Effect::Persist(write))
             }
             Effect::Committed { index } => {
-                let from = self.handed_out + 1;
-                self.handed_out = index;
+                let from = self.last_committed + 1;
+                self.last_committed = index;
                 let entries = self.raft.entries(from, index, COMMITTED_BYTES);
                 let entries = entries.unwrap_or_default();
                 Action::Committed { entries, index }
             }
             Effect::Accepted { request, position } => {
-                let (in_session, caller) = self.proposed(request)?;
+                let (in_session, caller) = self.take_caller(request)?;
                 Action::Wait {
                     position,
                     in_session,
@@ -529,7 +537,7 @@ impl<C: Callers> Entries<C> {
                 // A caller that waits for a leave or a stop gets no answer, and asks again, perhaps at another node.
                 self.leaves.remove(&request);
                 self.stops.remove(&request);
-                let (_, caller) = self.proposed(request)?;
+                let (_, caller) = self.take_caller(request)?;
                 Action::Answer(caller, Answer::Refused(reason))
             }
             // Entries that are committed already are applied soon, and their callers get an answer here. This does
@@ -587,6 +595,6 @@ impl<C: Callers> Entries<C> {
     }
 }
 
-fn is_gone(caller: &impl Caller, now: Time) -> bool {
+fn has_given_up(caller: &impl Caller, now: Time) -> bool {
     caller.gave_up(now) && !mutant!(AppendedForNobody)
 }

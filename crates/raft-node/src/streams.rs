@@ -84,8 +84,11 @@ impl<M, S> Default for OutgoingStreams<M, S> {
 }
 
 impl<M, S> OutgoingStreams<M, S> {
-    /// If the stream is neither open nor being opened, `begin` has to open it after a pause. Returns false if there are too
-    /// many peers. A voter always gets its streams (rule: asked before taken in).
+    /// Makes sure that the stream of this kind to `peer` is open or being opened. If it is not, calls `begin`, which must open it after
+    /// the given pause, and returns the host's handle for it. The pause doubles with each failed attempt.
+    ///
+    /// Each peer has two streams, and their number is limited. At the limit, those to nodes outside of `members` are forgotten. If that
+    /// makes no room, returns false; but a voter always gets its streams (rule: asked before taken in).
     pub fn open(
         &mut self,
         (peer, lane): (NodeId, Lane),
@@ -119,7 +122,8 @@ impl<M, S> OutgoingStreams<M, S> {
         self.links.get_mut(&(peer, lane))?.stream.as_mut()
     }
 
-    /// Decides what becomes of a message. [`OutgoingStreams::open`] comes first.
+    /// Decides what becomes of a message to `peer`; call [`OutgoingStreams::open`] first. If the stream is open, the host gets it with
+    /// the message, and sends that. Otherwise a small message waits in a short queue, and an AppendEntries is dropped.
     pub fn send(&mut self, peer: NodeId, lane: Lane, message: M) -> Fate<'_, M, S> {
         let Some(link) = self.links.get_mut(&(peer, lane)) else {
             return Fate::Delayed;
@@ -127,7 +131,7 @@ impl<M, S> OutgoingStreams<M, S> {
         if let (Some(stream), Some(_)) = (&mut link.stream, link.open_since) {
             return Fate::Sent(stream, message);
         }
-        // The core sends bulk messages again when the stream is open.
+        // The core sends AppendEntries again when the stream is open.
         if lane == Lane::Small {
             link.waiting.push_back(message);
             if link.waiting.len() > MAX_WAITING {

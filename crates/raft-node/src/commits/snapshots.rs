@@ -49,12 +49,12 @@ impl Taking {
     /// entries between the last snapshot and the log are missing.
     fn is_due(&self, now: Time, applied: Index, log: &impl Log) -> bool {
         let newest = log.newest();
-        let (covered, size) = newest.map_or((0, 0), |newest| (newest.position.index, newest.bytes));
+        let (covered, last_size) = newest.map_or((0, 0), |it| (it.position.index, it.bytes));
         if covered < self.wanted && self.wanted <= applied {
             return true;
         }
         if now < self.not_before || applied <= covered {
-            return false;
+            return false; // The last attempt has just failed, or nothing is new.
         }
         if covered + 1 < log.range().0 {
             return true; // There is a gap between snapshot and log, so this node could not help a node that is behind.
@@ -63,8 +63,10 @@ impl Taking {
         // after another, and fall behind even more.
         let grown = log.bytes_from(covered + 1);
         let grown = grown.saturating_sub(log.bytes_from(applied + 1));
-        let (bytes, entries) = self.after;
-        grown >= bytes.max(size) || (applied - covered >= entries && grown >= size / 4)
+        // The larger a snapshot is, the more the log must grow first, so that snapshots do not take most of the disk's time.
+        let (due_bytes, due_entries) = self.after;
+        let has_many_entries = applied - covered >= due_entries && grown >= last_size / 4;
+        grown >= due_bytes.max(last_size) || has_many_entries
     }
 
     /// Another node waits for a snapshot that covers the committed entry `index`.

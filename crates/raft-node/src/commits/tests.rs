@@ -120,7 +120,7 @@ fn apply(commits: &mut Commits, (from, to): (Index, Index)) {
 
 fn die_over(commits: &mut Commits, (from, to): (Index, Index)) {
     commits.admit(entries(from, to));
-    commits.failed(&Failure {
+    commits.failed(&BatchFailure {
         reason: "it died".to_owned(),
         over_the_entries: true,
         no_room: false,
@@ -246,7 +246,7 @@ fn a_full_state_machine_is_tried_again_and_answers_meanwhile() {
     let mut commits = begun(&here);
     let sent = batch(&mut commits, Time(0), &here, 20);
     commits.admit(entries(sent.0, sent.1));
-    commits.failed(&Failure {
+    commits.failed(&BatchFailure {
         reason: "its disk is full".to_owned(),
         over_the_entries: false,
         no_room: true,
