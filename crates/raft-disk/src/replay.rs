@@ -116,7 +116,8 @@ impl Replay {
     }
 
     /// While the log is read at its opening: some bytes in its middle are damaged. Works out which entries are lost with them, so that
-    /// reading can go on. `log_state` is the last entry, the term and the vote just after the damage, as the next intact batch repeats them.
+    /// reading can go on. `log_state` is the last entry, the term and the vote just after the damage, as the next intact batch
+    /// repeats them.
     ///
     /// If that last entry is one that was read before the damage, no entry is lost. If it has the same term as the last entry before
     /// the damage, exactly the entries between the two are lost, because one leader's entries of one term have no gaps (§5.3).

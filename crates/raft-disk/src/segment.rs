@@ -1,4 +1,5 @@
-//! Names of segments, the one that is being written, and files for the next ones: old segments that the log does not need any more, or files of zeros.
+//! Names of segments, the one that is being written, and files for the next ones: old segments that the log does not need
+//! any more, or files of zeros.
 //!
 //! When the log writes over bytes that a file has already, a sync stores only these bytes, and no news of the file system. An old
 //! segment has such bytes, so writing over it costs nothing more. Zeros cost as much as the entries that are written over them. What

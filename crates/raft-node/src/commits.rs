@@ -593,7 +593,7 @@ impl Commits {
             return Next::Settled(epoch.applied);
         }
         if now < epoch.read_again_at {
-            return wait_until(epoch.read_again_at);
+            return wait_until(epoch.read_again_at); // The log could not be read a moment ago.
         }
         let (from, committed) = (epoch.next, epoch.committed);
         if committed < from {

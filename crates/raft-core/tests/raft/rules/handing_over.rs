@@ -62,11 +62,7 @@ fn watch(
         }
         effects.extend(condition(one, applied, log_full));
         let now = one.now - begun;
-        found.extend(
-            targets(&effects)
-                .into_iter()
-                .map(|successor| (now, successor)),
-        );
+        found.extend(targets(&effects).into_iter().map(|to| (now, to)));
     }
     found
 }
