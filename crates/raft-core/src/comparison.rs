@@ -55,7 +55,11 @@ pub enum StateComparison {
 
 impl StateComparison {
     /// Decides whether the state machine of the node `own` agrees with those of the voters. `marks` has the answer of each
-    /// node, that of `own` included, as of the same entry. The four parts of a mark are compared separately.
+    /// node, that of `own` included, as of the same entry. A mark has four parts, which are compared separately: two hashes of the
+    /// outcomes, a hash of the state, and the time of the next timer.
+    ///
+    /// The result is `Alike` (it agrees with a majority), `Astray` (it differs from one), `Torn` (nodes differ, and no majority
+    /// says who is right), or `Open` (too few have answered).
     ///
     /// A node is wrong if it differs from a majority in any part. But one majority may decide about the outcomes, and another
     /// one about the states. So a node is declared wrong only if the nodes that are wrong in no part are a majority: a cluster

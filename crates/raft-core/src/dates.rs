@@ -130,11 +130,10 @@ impl Raft {
     fn dated_by_clocks(&self, configuration: &Configuration) -> Option<Configuration> {
         let log_time_ms = self.log_time_ms()?;
         let median_clock_ms = configuration.quorum_index(|voter| self.clock_ms(voter));
+        // The date at log time 0. The value 0 would mean "no dates".
+        let begins_ms = median_clock_ms.checked_sub(log_time_ms);
         let calendar = Calendar {
-            // The date at log time 0. The value 0 would mean "no dates".
-            begins_ms: median_clock_ms
-                .checked_sub(log_time_ms)
-                .filter(|ms| *ms > 0)?,
+            begins_ms: begins_ms.filter(|ms| *ms > 0)?,
             // Dates never go back: the present date by the old calendar is the lower limit.
             earliest_ms: match mutant!(DateGoesBack) {
                 true => 0,

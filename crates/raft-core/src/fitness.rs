@@ -185,8 +185,8 @@ impl Raft {
         (timer_ms, versions): (Option<u64>, Versions),
         log_full: bool,
     ) {
-        self.program
-            .update(applied, self.reported_commit_index, self.now);
+        let committed = self.reported_commit_index;
+        self.program.update(applied, committed, self.now);
         self.program.timer_ms = timer_ms;
         let previous = std::mem::replace(&mut self.program.versions, versions);
         if previous != versions {

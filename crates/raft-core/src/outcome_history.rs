@@ -42,16 +42,18 @@ pub struct Noted {
 }
 
 impl Noted {
-    /// Calculates the hash. All programs must do this alike. Entries that no client has written count by their place
-    /// only, because programs of different versions may write them in different forms.
+    /// The fingerprint of an entry: a hash by which nodes check that they have applied the same one. All programs must calculate it
+    /// alike. Of an entry that is no command only index, term and log time are hashed, because programs of different versions may
+    /// encode it differently. `is_milestone` is only stored: nodes compare their states at such entries.
     pub fn new(entry: &Entry, is_milestone: bool) -> Noted {
-        let place = [entry.index, entry.term, entry.log_time_ms];
-        let (numbers, bytes): (_, &[u8]) = match &entry.payload {
+        let header = [entry.index, entry.term, entry.log_time_ms];
+        let (session_and_sequence, bytes): (_, &[u8]) = match &entry.payload {
             Payload::Command(command) => ([command.session, command.sequence], &command.bytes),
             _ => ([0; 2], &[]),
         };
+        // Each hash is the seed of the next one.
         let mut seed = 0;
-        for number in place.into_iter().chain(numbers) {
+        for number in header.into_iter().chain(session_and_sequence) {
             seed = xxh3_64_with_seed(&number.to_be_bytes(), seed);
         }
         Noted {
@@ -170,7 +172,7 @@ impl OutcomeHistory {
         let outcome = outcome.filter(|_| noted.has_run);
         let kind = outcome.map(|outcome| outcome.kind);
         let data = outcome.map_or(&[][..], |outcome| &outcome.data);
-        let previous_sum = self.steps.back().map_or(0, |previous_sum| previous_sum.sum);
+        let previous_sum = self.steps.back().map_or(0, |step| step.sum);
         let is_next = self.newest().is_some_and(|newest| newest + 1 == index);
         if !is_next || kind == Some(OutcomeKind::AlreadyApplied) {
             return self.begin(index, chain);

@@ -827,9 +827,9 @@ impl Raft {
         std::mem::take(&mut self.effects)
     }
 
-    /// Founds a cluster with this node as its only voter (rule: founding). The founding entry gets a term of
-    /// its own, before the first election. So it is committed like every other entry of an earlier term: by a
-    /// leader's no-op.
+    /// Founds a cluster with this node as its only voter, unless it has a log already (rule: founding). `alone`: the cluster takes
+    /// entries of clients at once, and does not wait for a second node. The founding entry gets a term of its own, before the first
+    /// election. So it is committed like every other entry of an earlier term: by a leader's no-op.
     fn found(&mut self, cluster_id: ClusterId, alone: bool) {
         if self.log.last() != Position::ZERO {
             return;
@@ -890,7 +890,8 @@ impl Raft {
 
     // ---- making equal what behaves alike (see `canonical`) ----
 
-    /// Calls `change` for every point in time that this node remembers. `canonicalise` uses this.
+    /// Calls `change` for every point in time that this node remembers. The simulator's exhaustive search rounds them all, so that
+    /// nodes which differ only in times become equal ([`Raft::canonicalise`]).
     pub(crate) fn for_each_time(&mut self, change: &mut dyn FnMut(&mut Time)) {
         let writes = self.disk.outstanding.iter_mut();
         writes.for_each(|write| change(&mut write.since));
@@ -908,9 +909,9 @@ impl Raft {
         }
     }
 
-    /// Renumbers the writes so that two nodes are equal if they differ only in how much their disks have
-    /// written so far. The last durable write becomes number 0, and the present generation number 1.
-    /// `canonicalise` uses this for the simulator's explorer.
+    /// For the simulator's exhaustive search ([`Raft::canonicalise`]): makes two nodes equal that differ only in how much their disks
+    /// have written so far. Writes are numbered, and the *generation* counts truncations of the log. Afterwards the last durable write
+    /// has the number 0, the generation is 1, and measured times of syncs are forgotten. Returns the old values.
     pub(crate) fn renumber_writes(&mut self) -> Renamed {
         let disk = &mut self.disk;
         disk.syncs = [Duration::ZERO; 2];

@@ -271,11 +271,8 @@ pub fn patience_of_stops(view: &View<'_>, waiting: &BTreeSet<NodeId>) -> Duratio
         let may_restart = |node| view.nodes.get(node).is_some_and(was_just_heard);
         let mut dropped = view.configuration.voters.difference(&plan.voters);
         let one_may_return = dropped.any(|node| !waiting.contains(node) && may_restart(node));
-        return match plan.voters.len() == 1 && one_may_return && !mutant!(AloneWhileAnotherRestarts)
-        {
-            true => STARTING_TIME,
-            false => Duration::ZERO,
-        };
+        let waits = plan.voters.len() == 1 && one_may_return && !mutant!(AloneWhileAnotherRestarts);
+        return if waits { STARTING_TIME } else { Duration::ZERO };
     }
     let stays = |node: &NodeId| !view.is_leaving_or_stopping(*node);
     let mut voters = view.configuration.voters.iter();

@@ -327,8 +327,8 @@ impl Commits {
         };
     }
 
-    /// Ends the connection to the state machine for the reason `over`, and sets the time of the next attempt. The pause depends on
-    /// the reason, and doubles with each failure in a row.
+    /// Ends the connection to the state machine for the reason `over`, and sets the time of the next attempt. The pause is fixed if
+    /// the state machine is unusable or has no room, and otherwise doubles with each failure in a row.
     fn close(&mut self, now: Time, over: Over) -> Next {
         let pause = match &over {
             Over::Ended(_) | Over::Unreachable(_) => {
@@ -744,9 +744,9 @@ impl Commits {
 
     /// Whether the state and the sessions are as of the same entry (rule: one index per snapshot).
     fn is_settled(&self, epoch: &Epoch) -> bool {
-        let apply_state = &self.apply_state;
-        (apply_state.is_settled() && apply_state.recorded == epoch.applied
-            || mutant!(SnapshotWhileOpen))
+        let sessions_fit =
+            self.apply_state.is_settled() && self.apply_state.recorded == epoch.applied;
+        (sessions_fit || mutant!(SnapshotWhileOpen))
             && epoch.applied + 1 == epoch.next
             && !epoch.hello.formats.is_empty()
     }

@@ -153,7 +153,7 @@ pub struct Entries<C: Callers> {
     /// The last write that the disk reported.
     last_persisted: u64,
     /// The second pipeline has got everything up to here.
-    last_committed: Index,
+    delivered: Index,
     /// The core was told that everything up to here is applied.
     applied: Index,
     /// Counts sessions, so that a batch does not open too many.
@@ -194,7 +194,7 @@ impl<C: Callers> Entries<C> {
             usual_bytes,
             last_write: (0, true),
             last_persisted: 0,
-            last_committed: 0,
+            delivered: 0,
             applied: 0,
             sessions: SessionRoom::default(),
             notices: BTreeMap::new(),
@@ -237,10 +237,7 @@ impl<C: Callers> Entries<C> {
             at = at.min(self.next_knock);
         }
         // Clients wait for entries that the state machine could have applied.
-        let owes_answers = || {
-            node.served()
-                .is_none_or(|served| served < self.last_committed)
-        };
+        let owes_answers = || node.served().is_none_or(|served| served < self.delivered);
         if self.leads() && owes_answers() {
             at = at.min(self.next_condition);
         }
@@ -519,8 +516,8 @@ impl<C: Callers> Entries<C> {
                 Action::Core(Effect::Persist(write))
             }
             Effect::Committed { index } => {
-                let from = self.last_committed + 1;
-                self.last_committed = index;
+                let from = self.delivered + 1;
+                self.delivered = index;
                 let entries = self.raft.entries(from, index, COMMITTED_BYTES);
                 let entries = entries.unwrap_or_default();
                 Action::Committed { entries, index }
