@@ -6,7 +6,7 @@ use anyhow::Result;
 use bytes::Bytes;
 use defish_core::keeper::{Around, Done, Job, Keeper, Pace, Task};
 use defish_core::model::{Order, Part, Question, Reply, Started, Stores};
-use futures_util::{StreamExt as _, TryStreamExt as _, future::join_all, stream};
+use futures_util::{StreamExt as _, future::join_all, stream};
 
 use crate::disk::Disk;
 use crate::index::{IndexError, IndexResult};
@@ -101,13 +101,23 @@ impl Node {
     /// Copies a part from its holders. Each block comes from any of them that has a good one.
     async fn copy_part(&self, id: u64, part: &Part) -> Result<()> {
         let label = self.label(id, part).await?;
-        let numbers = stream::iter(0..part.checksums.len() as u64);
-        let blocks = numbers.then(|number| self.read_block(id, part, number));
-        // The disk only hears that the part is not whole, so the reason is kept here.
-        let mut read = Ok(());
-        let blocks = blocks.map_err(|reason| read = Err(reason));
-        let pieces = blocks.chain(stream::iter([Ok(label)]));
-        let stored = self.own.disk.store(id, part.size, pieces).await;
+        // The next block is read while the disk writes the last one.
+        let (sender, mut receiver) = tokio::sync::mpsc::channel(1);
+        let reading = async move {
+            for number in 0..part.checksums.len() as u64 {
+                let block = self.read_block(id, part, number).await?;
+                if sender.send(block).await.is_err() {
+                    // The disk has failed, and says so itself.
+                    break;
+                }
+            }
+            let _ = sender.send(label).await;
+            anyhow::Ok(())
+        };
+        // If a block cannot be read, the pieces end early, and the disk keeps nothing of them.
+        let pieces = stream::poll_fn(move |context| receiver.poll_recv(context));
+        let storing = self.own.disk.store(id, part.size, pieces.map(anyhow::Ok));
+        let (read, stored) = tokio::join!(reading, storing);
         read.and(stored.map_err(Into::into))
     }
 

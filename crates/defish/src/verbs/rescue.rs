@@ -128,7 +128,7 @@ fn write(target: &Path, parts: &Parts) -> Result<()> {
     let missing = missing_numbers(parts);
     anyhow::ensure!(
         missing.is_empty(),
-        "these parts are missing: {}. The others are joined in {}",
+        "these parts are not on this disk, or were never written: {}. The others are joined in {}",
         missing.join(", "),
         unfinished.display()
     );
