@@ -7,7 +7,7 @@ use std::path::Path;
 use anyhow::{Context, anyhow, bail, ensure};
 use member_core::{MAX_BOOT_EPOCH, NodeId};
 use raft_disk::retired::RETIRED_FILE;
-use raft_disk::{DirectoryLock, Failure, IDENTITY_FILE, LockError, RealDisk, read_small};
+use raft_disk::{DirectoryLock, DiskError, IDENTITY_FILE, LockError, RealDisk, read_small};
 use serde::{Deserialize, Serialize};
 
 /// The folder of this daemon in the data directory.
@@ -107,7 +107,7 @@ impl Home {
     /// Creates the folder if it is missing, and locks it, so that no second daemon uses it.
     fn open_folder(folder: &Path) -> anyhow::Result<Self> {
         let unusable =
-            |why: Failure| anyhow!("{why}; make it writable or set DataDir to another directory");
+            |why: DiskError| anyhow!("{why}; make it writable or set DataDir to another directory");
         let disk = RealDisk::open(folder).map_err(unusable)?;
         match DirectoryLock::acquire(folder) {
             Ok(_lock) => Ok(Self { disk, _lock }),

@@ -547,8 +547,8 @@ impl Raft {
         })
     }
 
-    /// Answers a request for a vote or a pre-vote (§5.2, §5.4.1). A real request makes this node enter the candidate's term, and
-    /// it grants at most one vote in a term.
+    /// Answers a request for a vote or a pre-vote (§5.2, §5.4.1). A real request makes this node enter the candidate's term,
+    /// unless it still hears a leader, or suspects that the candidate has lost data. It grants at most one vote in a term.
     pub(crate) fn on_request_vote(&mut self, from: NodeId, request: &RequestVote) {
         let mut refusal = self.objection_to_candidate(from, request);
         if mutant!(TermBeforeRefusal) && request.term > self.term() {

@@ -200,10 +200,7 @@ impl Raft {
             if let Some(leading) = self.leading_mut() {
                 leading.no_hand_over_before = until;
             }
-            self.event(Event::CannotServe {
-                trouble,
-                heir: successor,
-            });
+            self.event(Event::CannotServe { trouble, successor });
             self.transfer(Some(successor), Some(trouble));
         }
     }
@@ -266,7 +263,7 @@ impl Raft {
         };
         let may_succeed = |peer: &Progress| {
             let is_fit = !peer.health.disk_sick && is_healthier(peer);
-            !self.is_away(peer) && (is_fit || mutant!(AnyHeirTakesOver))
+            !self.is_away(peer) && (is_fit || mutant!(AnySuccessorTakesOver))
         };
         let mut order = self.order_of_succession().into_iter();
         order.find(|voter| leading.progress.get(voter).is_some_and(may_succeed))

@@ -509,7 +509,7 @@ pub enum Event {
     /// Leadership is being handed over.
     Transfer { to: NodeId, outcome: &'static str },
     /// This leader cannot serve clients, and hands over to a node that can (rule: fit successor).
-    CannotServe { trouble: Trouble, heir: NodeId },
+    CannotServe { trouble: Trouble, successor: NodeId },
 }
 
 /// The role of a node, for status and tests.

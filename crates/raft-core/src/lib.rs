@@ -149,7 +149,7 @@ mod transfer;
 
 pub use agreement::Agreement;
 pub use canonical::Renamed;
-pub use comparison::{Majority, Mark, StateComparison, StateComparison as Verdict};
+pub use comparison::{Majority, Mark, StateComparison};
 pub use configuration::Configuration;
 pub use dates::Calendar;
 pub use dissolving::Ended;

@@ -210,7 +210,7 @@ mutants! {
         /// A leader that cannot serve leads on, though others can.
         UnfitLeadsOn,
         /// A leader hands over to the first node in the order, whatever that node reports.
-        AnyHeirTakesOver,
+        AnySuccessorTakesOver,
     }
     "pause between hand-overs" {
         /// A leader hands over again at once for the same reason.

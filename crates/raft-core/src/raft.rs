@@ -736,8 +736,9 @@ impl Raft {
                 self.effect(Effect::SnapshotInstalled { snapshot });
             }
         }
-        // Messages are held until term, vote and an installed snapshot are all durable. Otherwise this node could later report
-        // an older term than one that it has sent, and its peers would take that for lost data (rule: rolled-back disk).
+        // Messages that were held for the term or the vote also wait until an installed snapshot is durable. Otherwise this node
+        // could later report an older term than one that it has sent, and its peers would take that for lost data (rule:
+        // rolled-back disk).
         if self.durable_claim().is_some() {
             for (to, message) in self.held.drain(..) {
                 self.effects.push(Effect::Send { to, message });

@@ -85,8 +85,8 @@ impl Secret {
 
     /// The receipt that this node sends along with `message`: a term and an index that its disk has for certain, signed with this
     /// secret. A peer that shows it later can prove to this node that its disk has lost data. Only two kinds of messages have one:
-    /// a follower's acknowledgement, and the messages of a leader, whose own log counts for a majority. `durable` is this node's
-    /// term and last index on the disk.
+    /// a follower's acknowledgement, and a leader's AppendEntries, CommitNotice and Heartbeat, since its own log counts for a
+    /// majority. `durable` is this node's term and last index on the disk.
     pub fn of_message(self, message: &Message, durable: (Term, Index)) -> Receipts {
         let (durable_term, _) = durable;
         let says = match message {

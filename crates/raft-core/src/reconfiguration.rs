@@ -399,7 +399,7 @@ impl Raft {
             self.append_configuration(next);
             return;
         }
-        // The rest is costly, and is looked at only after something has changed, or once per heartbeat.
+        // The rest is costly, and is looked at only after a change or a commit, or once per heartbeat.
         let needs_plan = self.changes().map(|it| std::mem::take(&mut it.needs_plan));
         if needs_plan != Some(true) {
             return;

@@ -69,8 +69,9 @@ pub struct Answer {
 
 impl Raft {
     /// Answers a peer whose log is damaged in its middle, and that asks for the entries after `question.previous` (rule: damaged
-    /// log). The *anchor* is an entry after the damage whose index and term the peer knows. If this log has it too, the entries
-    /// before it are the same in both logs (Log Matching, §5.3). `entries` were read from this node's disk for the answer.
+    /// log). The *anchor* is the last missing entry or a later one, whose index and term the peer knows. If this log has it too,
+    /// the entries before it are the same in both logs (Log Matching, §5.3). `entries` were read from this node's disk
+    /// for the answer.
     pub fn answer(&self, question: &Question, entries: Vec<Entry>) -> Answer {
         let Question { previous, anchor } = *question;
         let holds_previous = self.log.matches(previous);

@@ -620,7 +620,7 @@ impl SessionTable {
 
     /// The table as bytes, for a snapshot (rule: one index per snapshot): the layout's version, the applied index, the hash of all
     /// outcomes so far, and then each session with the outcomes that it keeps for retries. Equal tables give equal bytes. The
-    /// outcome of a command that is still running is written as forgotten.
+    /// caller should first record the outcomes of all admitted entries: that of a command that still runs is written as forgotten.
     pub fn encode(&self) -> Bytes {
         let mut out = BytesMut::new();
         out.put_u8(match self.with_hashes {

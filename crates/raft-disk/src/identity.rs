@@ -111,7 +111,8 @@ pub enum IdentityError {
 
 impl Identity {
     /// Reads the file with the node's id, its cluster and the number of its starts, and checks that it fits the log beside it:
-    /// neither may exist without the other. On an empty disk, writes a new file. `member` is the id that the node's gossip daemon
+    /// a log needs this file, and a file that names a cluster needs a log.
+    /// On an empty disk, writes a new file. `member` is the id that the node's gossip daemon
     /// reports, and must be the same; `None` if that daemon does not answer, which is an error only at the first start.
     ///
     /// Call this before the log is created, so that there never is a log without an identity.

@@ -220,7 +220,7 @@ mod thread;
 pub mod witness;
 
 pub use damaged_log::{DamagedLog, RepairError};
-pub use disk::{Disk, DiskError, DiskError as Failure, DiskFile, is_full, read_small, replace};
+pub use disk::{Disk, DiskError, DiskFile, is_full, read_small, replace};
 pub use identity::{IDENTITY_FILE, Identity, IdentityError};
 pub use lock::{DirectoryLock, LOCK_FILE, LockError};
 pub use reader::{LogReader, ReadError};

@@ -281,9 +281,11 @@ fn open_error(path: String, offset: u64, intact: Position, flaw: Flaw) -> OpenEr
 /// Reads the batches of one segment file, applies their records to `replay`, and moves `segment.end` past them. `next` is the
 /// header of the next segment, if there is one: it says where this one must end.
 ///
-/// Bad bytes at the end of the last segment are a *torn tail*, a write that a power cut has interrupted, unless a later batch
-/// says that they were durable. All other bad bytes are damage: the entries in them are noted as lost, and reading goes on
-/// after them. Returns where the torn tail ends, which the caller overwrites with zeros; without one, where the batches end.
+/// Bad bytes at the end of the last segment are a *torn tail*, a write that a power cut has interrupted, unless they are in
+/// its first batch, or a later batch says that they were durable. All other bad bytes are damage. If intact bytes follow and show
+/// which entries are lost, these are noted, and reading goes on; otherwise it is an error.
+///
+/// Returns where the torn tail ends, which the caller overwrites with zeros; without one, where the batches end.
 fn replay_segment(
     header: &SegmentHeader,
     segment: &mut OpenSegment,

@@ -347,8 +347,9 @@ impl LogStore {
     }
 
     /// Writes the batch in the buffer to the end of the log, syncs it, and returns its offset in the current segment file. A new
-    /// segment begins with it if it does not fit, or if it replaces the whole log by a snapshot (`resets`). A full disk is an error
-    /// after which the caller may try again. Any other one *poisons* the log: it takes no more writes.
+    /// segment begins with it if it does not fit, or if it replaces the whole log by a snapshot (`resets`). If the disk has no room
+    /// for the bytes or for a new file, the caller may try again. Any other error of the disk *poisons* the log: it takes no more
+    /// writes. So does every failed sync of a segment, whatever its reason (rule: failed sync).
     fn store_batch(&mut self, batch: &Batch) -> Result<u64, WriteError> {
         let log_state = self.log_state();
         match &mut self.current {
@@ -474,7 +475,8 @@ impl LogStore {
 }
 
 /// Writes `content` to the beginning of a file with a temporary name, syncs it, and only then gives it its `name`, durably. If
-/// writing fails for lack of room, it may be tried again. After any other error the log is *poisoned*: it takes no more writes.
+/// writing or syncing the temporary file fails for lack of room, it may be tried again. After any other error the log is
+/// *poisoned*: it takes no more writes.
 fn write_and_name(
     disk: &dyn Disk,
     file: NamedFile,

@@ -149,9 +149,6 @@ impl BatchFailure {
     }
 }
 
-/// The former name of [`BatchFailure`].
-pub type Failure = BatchFailure;
-
 /// Entries that are to go to the state machine together.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Batch {

@@ -384,7 +384,8 @@ impl<C: Callers> Entries<C> {
         } else if !self.puts.is_empty() {
             self.digest_entries(now, node);
         }
-        // A node that hears from no leader, or is refused, asks the members from time to time whether it was removed.
+        // A node that has left, is refused, or is no voter and knows no leader, asks the members from time to time whether it
+        // was removed.
         if now >= self.next_knock && self.raft.is_left_alone() {
             self.next_knock = now + KNOCK_INTERVAL;
             self.actions.push_back(Action::Knock);

@@ -31,25 +31,25 @@ const MAX_WAITING: usize = 64;
 
 /// The two streams to a peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Lane {
+pub enum StreamKind {
     /// AppendEntries.
     Bulk,
     /// Everything else.
     Small,
 }
 
-impl Lane {
+impl StreamKind {
     /// The stream on which this message is sent.
-    pub fn of(message: &Message) -> Lane {
+    pub fn of(message: &Message) -> StreamKind {
         match message.is_bulk() {
-            true => Lane::Bulk,
-            false => Lane::Small,
+            true => StreamKind::Bulk,
+            false => StreamKind::Small,
         }
     }
 }
 
 /// What becomes of a message.
-pub enum Fate<'a, M, S> {
+pub enum Delivery<'a, M, S> {
     /// The host sends it now, on this stream.
     Sent(&'a mut S, M),
     /// It waits for the stream. Or the core sends it again when the stream is open.
@@ -60,7 +60,7 @@ pub enum Fate<'a, M, S> {
 
 /// See the module.
 pub struct OutgoingStreams<M, S> {
-    links: BTreeMap<(NodeId, Lane), Link<M, S>>,
+    links: BTreeMap<(NodeId, StreamKind), Link<M, S>>,
     /// The nodes whose bulk streams are opened again whenever they end.
     pub kept: BTreeSet<NodeId>,
 }
@@ -91,17 +91,17 @@ impl<M, S> OutgoingStreams<M, S> {
     /// makes no room, returns false; but a voter always gets its streams (rule: asked before taken in).
     pub fn open(
         &mut self,
-        (peer, lane): (NodeId, Lane),
+        (peer, kind): (NodeId, StreamKind),
         members: &Configuration,
         begin: impl FnOnce(Duration) -> S,
     ) -> bool {
-        if self.links.len() >= 2 * MAX_PEERS && !self.links.contains_key(&(peer, lane)) {
+        if self.links.len() >= 2 * MAX_PEERS && !self.links.contains_key(&(peer, kind)) {
             self.links.retain(|(peer, _), _| members.contains(*peer));
             if self.links.len() >= 2 * MAX_PEERS && !members.is_voter(peer) {
                 return false;
             }
         }
-        let link = self.links.entry((peer, lane)).or_insert_with(|| Link {
+        let link = self.links.entry((peer, kind)).or_insert_with(|| Link {
             stream: None,
             open_since: None,
             failures: 0,
@@ -118,33 +118,33 @@ impl<M, S> OutgoingStreams<M, S> {
     }
 
     /// The stream to a peer, if it is open or being opened.
-    pub fn get(&mut self, peer: NodeId, lane: Lane) -> Option<&mut S> {
-        self.links.get_mut(&(peer, lane))?.stream.as_mut()
+    pub fn get(&mut self, peer: NodeId, kind: StreamKind) -> Option<&mut S> {
+        self.links.get_mut(&(peer, kind))?.stream.as_mut()
     }
 
     /// Decides what becomes of a message to `peer`; call [`OutgoingStreams::open`] first. If the stream is open, the host gets it with
     /// the message, and sends that. Otherwise a small message waits in a short queue, and an AppendEntries is dropped.
-    pub fn send(&mut self, peer: NodeId, lane: Lane, message: M) -> Fate<'_, M, S> {
-        let Some(link) = self.links.get_mut(&(peer, lane)) else {
-            return Fate::Delayed;
+    pub fn send(&mut self, peer: NodeId, kind: StreamKind, message: M) -> Delivery<'_, M, S> {
+        let Some(link) = self.links.get_mut(&(peer, kind)) else {
+            return Delivery::Delayed;
         };
         if let (Some(stream), Some(_)) = (&mut link.stream, link.open_since) {
-            return Fate::Sent(stream, message);
+            return Delivery::Sent(stream, message);
         }
         // The core sends AppendEntries again when the stream is open.
-        if lane == Lane::Small {
+        if kind == StreamKind::Small {
             link.waiting.push_back(message);
             if link.waiting.len() > MAX_WAITING {
                 link.waiting.pop_front();
-                return Fate::Displaced;
+                return Delivery::Displaced;
             }
         }
-        Fate::Delayed
+        Delivery::Delayed
     }
 
     /// The stream is open. Returns the messages that have waited for it.
-    pub fn opened(&mut self, now: Time, peer: NodeId, lane: Lane) -> VecDeque<M> {
-        let Some(link) = self.links.get_mut(&(peer, lane)) else {
+    pub fn opened(&mut self, now: Time, peer: NodeId, kind: StreamKind) -> VecDeque<M> {
+        let Some(link) = self.links.get_mut(&(peer, kind)) else {
             return VecDeque::new();
         };
         link.open_since = Some(now);
@@ -153,8 +153,8 @@ impl<M, S> OutgoingStreams<M, S> {
 
     /// The stream has ended, or could not be opened. Returns how many attempts have failed in a row, and whether the host
     /// must open it again at once ([`OutgoingStreams::open`]).
-    pub fn ended(&mut self, now: Time, peer: NodeId, lane: Lane) -> (u32, bool) {
-        let Some(link) = self.links.get_mut(&(peer, lane)) else {
+    pub fn ended(&mut self, now: Time, peer: NodeId, kind: StreamKind) -> (u32, bool) {
+        let Some(link) = self.links.get_mut(&(peer, kind)) else {
             return (0, false);
         };
         let since = link.open_since.take();
@@ -165,15 +165,15 @@ impl<M, S> OutgoingStreams<M, S> {
         link.stream = None;
         // Small messages that waited through a failed attempt are old. The next heartbeat or campaign opens the stream again.
         link.waiting.clear();
-        let is_kept = lane == Lane::Bulk && self.kept.contains(&peer);
+        let is_kept = kind == StreamKind::Bulk && self.kept.contains(&peer);
         (link.failures, is_kept)
     }
 
     /// All streams that are open, each with its peer.
-    pub fn all_open(&mut self) -> impl Iterator<Item = (NodeId, Lane, &mut S)> {
+    pub fn all_open(&mut self) -> impl Iterator<Item = (NodeId, StreamKind, &mut S)> {
         let links = self.links.iter_mut();
         let open = links.filter(|(_, link)| link.open_since.is_some());
-        open.filter_map(|((peer, lane), link)| Some((*peer, *lane, link.stream.as_mut()?)))
+        open.filter_map(|((peer, kind), link)| Some((*peer, *kind, link.stream.as_mut()?)))
     }
 
     /// Gives up all streams that are open. The host ends them.
@@ -187,7 +187,7 @@ impl<M, S> OutgoingStreams<M, S> {
 mod tests {
     use super::*;
 
-    const PEER: (NodeId, Lane) = (NodeId(2), Lane::Small);
+    const PEER: (NodeId, StreamKind) = (NodeId(2), StreamKind::Small);
 
     /// The pause before the attempt that is under way.
     fn pause(streams: &mut OutgoingStreams<u8, Duration>) -> Duration {
@@ -197,16 +197,16 @@ mod tests {
 
     #[test]
     fn attempts_wait_longer_each_time_until_one_settles() {
-        let (peer, lane) = PEER;
+        let (peer, kind) = PEER;
         let mut streams = OutgoingStreams::default();
         assert_eq!(pause(&mut streams), Duration::ZERO);
-        assert!(matches!(streams.send(peer, lane, 1), Fate::Delayed));
-        assert_eq!(streams.ended(Time(0), peer, lane), (1, false));
+        assert!(matches!(streams.send(peer, kind, 1), Delivery::Delayed));
+        assert_eq!(streams.ended(Time(0), peer, kind), (1, false));
         assert_eq!(pause(&mut streams), 2 * PAUSE.0);
-        assert!(matches!(streams.send(peer, lane, 2), Fate::Delayed));
-        assert_eq!(streams.opened(Time(0), peer, lane), [2], "the first is old");
-        assert!(matches!(streams.send(peer, lane, 3), Fate::Sent(_, 3)));
-        streams.ended(Time(0) + SETTLED, peer, lane);
+        assert!(matches!(streams.send(peer, kind, 2), Delivery::Delayed));
+        assert_eq!(streams.opened(Time(0), peer, kind), [2], "the first is old");
+        assert!(matches!(streams.send(peer, kind, 3), Delivery::Sent(_, 3)));
+        streams.ended(Time(0) + SETTLED, peer, kind);
         assert_eq!(pause(&mut streams), Duration::ZERO);
     }
 }

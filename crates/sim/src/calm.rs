@@ -71,7 +71,7 @@ impl<'a> Run<'a> {
             ("reads beside writes", Run::reads_beside_writes),
             ("a hand-over beside writes", Run::hand_over_beside_writes),
             ("a flapping link", Run::flapping),
-            ("an heir that nobody heard", Run::unheard_successor),
+            ("a successor that nobody heard", Run::unheard_successor),
             ("a leader alone", Run::isolated_leader),
             ("a follower whose disk hung", Run::sick_follower),
             ("leaves", Run::all_followers_leave),

@@ -218,9 +218,9 @@ fn a_leader_that_went_astray_hands_over() {
     three.drift(astray, 1);
     cluster.put(astray, "abc").unwrap();
     three.alarm(astray, ASTRAY);
-    let heir = cluster.wait_for_leader(&three.others(astray), Some(astray), SOON);
-    cluster.put(heir, "abc").unwrap();
-    assert_eq!(cluster.query(heir, "total", false).unwrap().data, "9");
+    let successor = cluster.wait_for_leader(&three.others(astray), Some(astray), SOON);
+    cluster.put(successor, "abc").unwrap();
+    assert_eq!(cluster.query(successor, "total", false).unwrap().data, "9");
 }
 
 #[test]

@@ -178,13 +178,13 @@ fn leadership_leaves_a_node_whose_state_machine_is_gone() {
     cluster.put(leader, "PUT a 1").unwrap();
     cluster.kill_process(leader, Process::StateMachine);
     let others: Vec<usize> = cluster.numbers().filter(|node| *node != leader).collect();
-    let heir = cluster.wait_for_leader(&others, Some(leader), SOON);
-    cluster.put(heir, "PUT a 2").unwrap();
+    let successor = cluster.wait_for_leader(&others, Some(leader), SOON);
+    cluster.put(successor, "PUT a 2").unwrap();
     // It is a node of the cluster all the same, and level again when its state machine is back.
     let status = cluster.status(leader).unwrap();
     assert_eq!(status.role, "follower");
     cluster.start_process(leader, Process::StateMachine);
-    let index = cluster.status(heir).unwrap().commit_index;
+    let index = cluster.status(successor).unwrap().commit_index;
     cluster.wait_for_applied(&[leader], index, SOON);
     let log = cluster.log(leader, Process::Raft);
     assert!(log.contains("the heir was told"), "nobody was told");

@@ -622,7 +622,7 @@ fn forged(node_id: &[u8], boot_epoch: u32) -> Vec<u8> {
     let record = member_core::Record {
         node_id: member_core::NodeId(u128::from_be_bytes(node_id.try_into().unwrap())),
         incarnation: member_core::Incarnation::first_of(boot_epoch),
-        state: member_core::State::Dead,
+        state: member_core::Liveness::Dead,
         metadata: member_core::Metadata {
             boot_nonce: 666,
             address: "127.61.13.8:6000".parse().unwrap(),

@@ -69,8 +69,9 @@ impl DamagedLog {
             ..Write::default()
         };
         // The log may become shorter. Two checks would take that for lost data, so they are reset first: the *witness*, a file that
-        // says how far the log once reached (rule: older copy put back), and the proofs of that which peers keep (rule: receipts).
-        // After a crash in between the damage is still there, and the repair begins again.
+        // says how far the log once reached (rule: older copy put back), and the secret by which this node recognises
+        // the proofs that peers keep (rule: receipts). After a crash in between the damage is still there, and
+        // the repair begins again.
         Witness::forget_end(witness)?;
         receipts::disclaim(&*disk)?;
         write_to_damaged(disk, write).map_err(|error| RepairError::Log(error.to_string()))

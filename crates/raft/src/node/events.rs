@@ -127,13 +127,16 @@ fn sentence(shared: &DaemonState, event: &Event) -> String {
             None => format!("following nobody yet [TERM={term}]"),
         },
         Event::SteppedDown { term, reason } => format!("stepping down: {reason} [TERM={term}]"),
-        Event::CannotServe { trouble, heir } => {
+        Event::CannotServe { trouble, successor } => {
             let what = match trouble {
                 Trouble::Program => "its state machine does not answer, or is behind",
                 Trouble::Room => "its log may not grow, for want of room",
                 Trouble::Disk => "its disk is slow",
             };
-            format!("this leader cannot serve as {} can: {what}", name(heir))
+            format!(
+                "this leader cannot serve as {} can: {what}",
+                name(successor)
+            )
         }
         Event::Transfer { to, outcome } => {
             format!("handing leadership to {}: {outcome}", name(to))

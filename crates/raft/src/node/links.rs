@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raft_core::{IdRefusal, Input, Message, NodeId, Time};
-use raft_node::streams::{Fate, Lane, OutgoingStreams};
+use raft_node::streams::{Delivery, OutgoingStreams, StreamKind};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio_stream::StreamExt as _;
@@ -95,7 +95,7 @@ impl Links {
     /// From now on the bulk streams to these nodes are kept open, and no others.
     pub fn keep(&mut self, members: BTreeSet<NodeId>) {
         for peer in &members {
-            self.open(*peer, Lane::Bulk);
+            self.open(*peer, StreamKind::Bulk);
         }
         self.streams.kept = members;
     }
@@ -103,7 +103,7 @@ impl Links {
     /// Opens the small stream to each of these nodes. One that no longer knows this node refuses its Hello.
     pub fn knock(&mut self, nodes: &BTreeSet<NodeId>) {
         for peer in nodes {
-            self.open(*peer, Lane::Small);
+            self.open(*peer, StreamKind::Small);
         }
     }
 
@@ -111,7 +111,7 @@ impl Links {
     /// queued. If a queue is full, a message is dropped and counted: Raft allows any message to be lost.
     pub fn send(&mut self, to: NodeId, message: Message) {
         events::log_sent(&self.shared, to, &message);
-        let lane = Lane::of(&message);
+        let kind = StreamKind::of(&message);
         // Receipts are sealed statements of what this node has on its disk. The peer keeps them (rule: receipts).
         let claim = self.shared.core.borrow().claim;
         let receipts = self.shared.receipts.secret.of_message(&message, claim);
@@ -119,39 +119,39 @@ impl Links {
         if let Some(field) = convert::receipts_field(&mut message) {
             *field = convert::receipts(receipts);
         }
-        let is_dropped = !self.open(to, lane)
-            || match self.streams.send(to, lane, message) {
-                Fate::Sent(stream, message) => {
+        let is_dropped = !self.open(to, kind)
+            || match self.streams.send(to, kind, message) {
+                Delivery::Sent(stream, message) => {
                     let sent = stream.sender.try_send(message);
                     let is_full = matches!(sent, Err(mpsc::error::TrySendError::Full(_)));
                     // Entries that were dropped are sent again when the queue has room: see `recovered`.
-                    stream.lost |= is_full && lane == Lane::Bulk;
+                    stream.lost |= is_full && kind == StreamKind::Bulk;
                     is_full
                 }
-                Fate::Delayed => false,
-                Fate::Displaced => true,
+                Delivery::Delayed => false,
+                Delivery::Displaced => true,
             };
         if is_dropped {
             self.shared.metrics.messages_dropped.inc();
         }
     }
 
-    /// Makes sure that the stream of this kind (`lane`) to a peer is open or being opened. If it is not, `streams` calls `begin` with the
+    /// Makes sure that the stream of this kind to a peer is open or being opened. If it is not, `streams` calls `begin` with the
     /// pause that is due after earlier failures, and a task opens the stream after that pause. Returns false if there will be no stream:
     /// there are too many peers, or `peer` is this node.
-    fn open(&mut self, peer: NodeId, lane: Lane) -> bool {
+    fn open(&mut self, peer: NodeId, kind: StreamKind) -> bool {
         let members = self.shared.core.borrow().latest.clone();
         let begin = |pause: Duration| {
             self.serial += 1;
             let attempt = Attempt {
                 shared: self.shared.clone(),
                 peer,
-                lane,
+                kind,
                 serial: self.serial,
             };
-            let (sender, messages) = mpsc::channel(match lane {
-                Lane::Bulk => self.shared.config.max_inflight_batches + BULK_QUEUE_MARGIN,
-                Lane::Small => SMALL_QUEUE,
+            let (sender, messages) = mpsc::channel(match kind {
+                StreamKind::Bulk => self.shared.config.max_inflight_batches + BULK_QUEUE_MARGIN,
+                StreamKind::Small => SMALL_QUEUE,
             });
             // A random part keeps several nodes from calling at the same moments.
             let pause = pause.mul_f64(0.75 + 0.25 * rand::random::<f64>());
@@ -164,7 +164,7 @@ impl Links {
                 lost: false,
             }
         };
-        peer != self.shared.id && self.streams.open((peer, lane), &members, begin)
+        peer != self.shared.id && self.streams.open((peer, kind), &members, begin)
     }
 
     /// Handles the news from a stream's task that the stream has opened or ended. News of an earlier attempt is ignored. A stream that must
@@ -173,36 +173,36 @@ impl Links {
     /// Returns an input for the core, if there is one. `Connected`: the stream for entries (the bulk stream) is open again, so entries on
     /// the earlier one may be lost, and must be sent again. `Refused`: the peer says that this node may not go on under its id.
     pub fn report(&mut self, now: Time, report: LinkReport) -> Option<Input> {
-        let (peer, lane) = (report.peer, report.lane);
-        let stream = self.streams.get(peer, lane);
+        let (peer, kind) = (report.peer, report.kind);
+        let stream = self.streams.get(peer, kind);
         let stream = stream.filter(|stream| stream.serial == report.serial)?;
         match report.news {
             LinkNews::Opened => {
                 let sender = stream.sender.clone();
-                for message in self.streams.opened(now, peer, lane) {
+                for message in self.streams.opened(now, peer, kind) {
                     // The queue is larger than what waited.
                     let _ = sender.try_send(message);
                 }
-                (lane == Lane::Bulk).then_some(Input::Connected { peer })
+                (kind == StreamKind::Bulk).then_some(Input::Connected { peer })
             }
             LinkNews::Closed { reason, refused } => {
-                let (failures, is_kept) = self.streams.ended(now, peer, lane);
+                let (failures, is_kept) = self.streams.ended(now, peer, kind);
                 let name = self.shared.name_of(peer);
                 if failures <= 1 {
                     say!(
                         info,
                         "CONNERROR",
-                        "stream {lane:?} to {name} ({peer}) ended: {reason}"
+                        "stream {kind:?} to {name} ({peer}) ended: {reason}"
                     );
                 } else {
                     say!(
                         debug,
                         "CONNERROR",
-                        "stream {lane:?} to {peer}, attempt {failures}: {reason}"
+                        "stream {kind:?} to {peer}, attempt {failures}: {reason}"
                     );
                 }
                 if is_kept {
-                    self.open(peer, lane);
+                    self.open(peer, kind);
                 }
                 let by = peer;
                 refused.map(|verdict| Input::Refused { by, verdict })
@@ -255,7 +255,7 @@ fn message(body: Body) -> pb::PeerMessage {
 struct Attempt {
     shared: Arc<DaemonState>,
     peer: NodeId,
-    lane: Lane,
+    kind: StreamKind,
     serial: u64,
 }
 
@@ -273,7 +273,7 @@ impl Attempt {
     async fn report(&self, news: LinkNews) -> bool {
         let report = LinkReport {
             peer: self.peer,
-            lane: self.lane,
+            kind: self.kind,
             serial: self.serial,
             news,
         };
@@ -300,9 +300,9 @@ impl Attempt {
         }
         let hello = tokio_stream::once(message(Body::Hello(self.hello())));
         let messages = hello.chain(ReceiverStream::new(messages));
-        let ended = match self.lane {
-            Lane::Bulk => client.append_entries(messages).await,
-            Lane::Small => client.heartbeat(messages).await,
+        let ended = match self.kind {
+            StreamKind::Bulk => client.append_entries(messages).await,
+            StreamKind::Small => client.heartbeat(messages).await,
         };
         match ended {
             Ok(_) => ("it was closed on purpose".to_owned(), None),

@@ -10,7 +10,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex};
 
 use raft_core::{ClusterId, Configuration, Format, Input, NodeId, OLDEST_FORMAT, Raft};
-use raft_node::streams::Lane;
+use raft_node::streams::StreamKind;
 use tokio::sync::Semaphore;
 use tokio::task::JoinError;
 use tokio::time::Instant;
@@ -101,21 +101,21 @@ impl PeerService {
 
     /// Serves one stream, in a task of its own. When the connection breaks, the future of the call is dropped at once,
     /// and the task can still tell the core that the stream has ended.
-    async fn serve(&self, lane: Lane, request: PeerStream) -> Answer<pb::PeerGoodbye> {
+    async fn serve(&self, kind: StreamKind, request: PeerStream) -> Answer<pb::PeerGoodbye> {
         let service = self.clone();
-        let stream = tokio::spawn(async move { service.stream(lane, request).await });
+        let stream = tokio::spawn(async move { service.stream(kind, request).await });
         stream.await.map_err(internal)?
     }
 
     /// Serves a stream of another node: checks its first message, the Hello, and then gives all its messages to the core. The stream ends
     /// when the peer closes it, opens a newer one, or may no longer use its id; when it is in plain text and the cluster has become
     /// secure; and when this daemon stops.
-    async fn stream(self, lane: Lane, request: PeerStream) -> Answer<pb::PeerGoodbye> {
+    async fn stream(self, kind: StreamKind, request: PeerStream) -> Answer<pb::PeerGoodbye> {
         let remote = request.remote_addr();
         let call = request.extensions().get::<Arc<Call>>().cloned();
         let mut messages = request.into_inner();
         let (peer, cluster, hello) = self
-            .greet(lane, remote, call.as_ref(), &mut messages)
+            .greet(kind, remote, call.as_ref(), &mut messages)
             .await
             .inspect_err(|status| self.log_refusal(remote, status))?;
         let boot = hello.boot;
@@ -134,12 +134,12 @@ impl PeerService {
         }
         let is_voter = self.shared.core().latest.is_voter(peer);
         let inbound = &self.shared.inbound;
-        let (serial, mut replaced) = inbound.register(peer, lane, boot, cluster, is_voter)?;
+        let (serial, mut replaced) = inbound.register(peer, kind, boot, cluster, is_voter)?;
         self.shared.send_to_core(input).await;
         let mut stopping = self.shared.stopping.subscribe();
         let mut plain_text = self.shared.hears_plain_text.subscribe();
         let end = tokio::select! {
-            end = self.listen(peer, lane, cluster, &mut messages) => end,
+            end = self.listen(peer, kind, cluster, &mut messages) => end,
             status = self.wait_until_disowned(peer), if cluster.is_some() => StreamEnd::Refused(status),
             _ = plain_text.wait_for(|heard| !heard), if is_plain => {
                 StreamEnd::Refused(Status::unauthenticated("plain text has ended in this cluster"))
@@ -147,8 +147,8 @@ impl PeerService {
             Ok(replaced) = &mut replaced => StreamEnd::Replaced(replaced),
             _ = stopping.wait_for(|stopping| *stopping) => StreamEnd::Goodbye,
         };
-        inbound.remove(peer, lane, serial);
-        self.finish_stream(peer, lane, end).await
+        inbound.remove(peer, kind, serial);
+        self.finish_stream(peer, kind, end).await
     }
 
     /// Counts a refusal, and logs it. Refused nodes try again for ever, so each address is logged only now and then.
@@ -171,7 +171,7 @@ impl PeerService {
     async fn finish_stream(
         &self,
         peer: NodeId,
-        lane: Lane,
+        kind: StreamKind,
         end: StreamEnd,
     ) -> Answer<pb::PeerGoodbye> {
         let is_gone = match end {
@@ -183,12 +183,12 @@ impl PeerService {
                 say!(
                     info,
                     "CONNERROR",
-                    "stream {lane:?} from {name} ({peer}) ended: {reason}"
+                    "stream {kind:?} from {name} ({peer}) ended: {reason}"
                 );
                 true
             }
         };
-        if is_gone && lane == Lane::Bulk {
+        if is_gone && kind == StreamKind::Bulk {
             self.shared.send_to_core(Input::StreamEnded { peer }).await;
         }
         Ok(Response::new(pb::PeerGoodbye {}))
@@ -200,7 +200,7 @@ impl PeerService {
     async fn listen(
         &self,
         peer: NodeId,
-        lane: Lane,
+        kind: StreamKind,
         cluster: Option<ClusterId>,
         messages: &mut Streaming<pb::PeerMessage>,
     ) -> StreamEnd {
@@ -237,7 +237,7 @@ impl PeerService {
                 return StreamEnd::Refused(other_cluster(ours, cluster));
             }
             let cost = convert::cost_bytes(&message);
-            if lane == Lane::Bulk {
+            if kind == StreamKind::Bulk {
                 // If the disk is full, the entries stay in the stream until there is room. Votes and heartbeats have
                 // another stream.
                 self.disk.space.wait(cost as u64, &self.shared).await;
@@ -262,7 +262,7 @@ impl PeerService {
     /// `remote` is where it came from, and `call` has the peer's certificate.
     async fn greet(
         &self,
-        lane: Lane,
+        kind: StreamKind,
         remote: Option<SocketAddr>,
         call: Option<&Arc<Call>>,
         messages: &mut Streaming<pb::PeerMessage>,
@@ -294,7 +294,7 @@ impl PeerService {
                 "two nodes have the id {peer}: was a data directory copied?"
             )));
         }
-        self.check_cluster(peer, lane, cluster)?;
+        self.check_cluster(peer, kind, cluster)?;
         // Anybody can write a Hello, so the node that it names is called back, and must confirm it.
         let (boot, word) = (hello.boot, hello.word);
         let proof = Proof { boot, word };
@@ -302,7 +302,7 @@ impl PeerService {
             .check(&self.shared, peer, proof, remote)
             .await?;
         // This node may have joined another cluster during the question.
-        self.check_cluster(peer, lane, cluster)?;
+        self.check_cluster(peer, kind, cluster)?;
         // Receipts say what the peer has on its disk. They are kept, to prove it later if that disk loses data.
         self.shared.keep_receipts(peer, hello.receipts.as_ref());
         let name = hello.name.chars().take(MAX_NAME_CHARACTERS).collect();
@@ -333,7 +333,7 @@ impl PeerService {
     fn check_cluster(
         &self,
         peer: NodeId,
-        lane: Lane,
+        kind: StreamKind,
         theirs: Option<ClusterId>,
     ) -> Result<(), Status> {
         let ours = self.shared.log_cluster();
@@ -343,7 +343,7 @@ impl PeerService {
         let core = self.shared.core();
         match (ours, theirs) {
             (Some(ours), Some(theirs)) if ours == theirs => Ok(()),
-            (Some(_), None) if lane == Lane::Small && core.latest.contains(peer) => Ok(()),
+            (Some(_), None) if kind == StreamKind::Small && core.latest.contains(peer) => Ok(()),
             (None, Some(theirs)) => match self.shared.inbound.cluster_heard() {
                 Some(other) if other != theirs => Err(other_cluster(Some(other), Some(theirs))),
                 _ => Ok(()),
@@ -468,11 +468,11 @@ fn other_cluster(ours: Option<ClusterId>, theirs: Option<ClusterId>) -> Status {
 #[tonic::async_trait]
 impl Peer for PeerService {
     async fn append_entries(&self, request: PeerStream) -> Answer<pb::PeerGoodbye> {
-        self.serve(Lane::Bulk, request).await
+        self.serve(StreamKind::Bulk, request).await
     }
 
     async fn heartbeat(&self, request: PeerStream) -> Answer<pb::PeerGoodbye> {
-        self.serve(Lane::Small, request).await
+        self.serve(StreamKind::Small, request).await
     }
 
     /// Answers a follower's question "do you still lead this term?" (rule: lost leader). The answer is no if another node was meant, or if

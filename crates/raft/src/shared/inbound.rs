@@ -5,7 +5,7 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use raft_core::{Boot, ClusterId, NodeId};
-use raft_node::streams::Lane;
+use raft_node::streams::StreamKind;
 use tokio::sync::oneshot;
 use tonic::Status;
 
@@ -14,7 +14,7 @@ use crate::locked;
 
 #[derive(Default)]
 pub struct Streams {
-    by_peer: Mutex<HashMap<(NodeId, Lane), Inbound>>,
+    by_peer: Mutex<HashMap<(NodeId, StreamKind), Inbound>>,
     serials: AtomicU64,
 }
 
@@ -33,7 +33,7 @@ pub struct Replaced {
 }
 
 impl Streams {
-    /// Registers a stream that a peer has opened. A peer has one stream of each kind (`lane`), so an older one is told that it was
+    /// Registers a stream that a peer has opened. A peer has one stream of each kind, so an older one is told that it was
     /// replaced, and whether the peer has restarted since (`boot` counts its starts).
     ///
     /// Returns a serial number for [`Streams::remove`], and a receiver that learns when this stream is replaced in turn. If there are too
@@ -41,14 +41,14 @@ impl Streams {
     pub fn register(
         &self,
         peer: NodeId,
-        lane: Lane,
+        kind: StreamKind,
         boot: Boot,
         cluster: Option<ClusterId>,
         is_voter: bool,
     ) -> Result<(u64, oneshot::Receiver<Replaced>), Status> {
         let mut by_peer = locked(&self.by_peer);
         // Each peer has two streams.
-        let is_full = by_peer.len() >= 2 * MAX_PEERS && !by_peer.contains_key(&(peer, lane));
+        let is_full = by_peer.len() >= 2 * MAX_PEERS && !by_peer.contains_key(&(peer, kind));
         if is_full && !is_voter {
             return Err(Status::resource_exhausted(
                 "too many nodes have a stream to this one",
@@ -62,7 +62,7 @@ impl Streams {
             cluster,
             replaced,
         };
-        if let Some(old) = by_peer.insert((peer, lane), inbound) {
+        if let Some(old) = by_peer.insert((peer, kind), inbound) {
             let _ = old.replaced.send(Replaced {
                 restarted: old.boot != boot,
             });
@@ -71,11 +71,11 @@ impl Streams {
     }
 
     /// Removes the stream with that serial number, which has ended.
-    pub fn remove(&self, peer: NodeId, lane: Lane, serial: u64) {
+    pub fn remove(&self, peer: NodeId, kind: StreamKind, serial: u64) {
         let mut by_peer = locked(&self.by_peer);
-        let present = by_peer.get(&(peer, lane));
+        let present = by_peer.get(&(peer, kind));
         if present.is_some_and(|inbound| inbound.serial == serial) {
-            by_peer.remove(&(peer, lane));
+            by_peer.remove(&(peer, kind));
         }
     }
 

@@ -8,7 +8,7 @@ use raft_core::{
     Boot, Format, Health, IdRefusal, Index, Input, Message, NodeId, Payload, PeerView, Position,
     Raft, Refusal, Time,
 };
-use raft_node::streams::Lane;
+use raft_node::streams::StreamKind;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use tokio::time::{Instant, timeout, timeout_at};
 use wire::raft::ErrorKind;
@@ -96,7 +96,7 @@ pub enum Ask {
 /// What the task of a stream tells the driver.
 pub struct LinkReport {
     pub peer: NodeId,
-    pub lane: Lane,
+    pub kind: StreamKind,
     /// The number of the attempt: reports of earlier attempts do not count.
     pub serial: u64,
     pub news: LinkNews,

@@ -17,7 +17,7 @@ use std::sync::Arc;
 
 use raft_core::outcome_history::Answered;
 use raft_core::sessions::OutcomeKind;
-use raft_core::{Configuration, Index, Mark, NodeId, OutcomeHistory, Payload, Verdict};
+use raft_core::{Configuration, Index, Mark, NodeId, OutcomeHistory, Payload, StateComparison};
 use tokio::time::timeout;
 use tonic::transport::Channel;
 use wire::raft as pb;
@@ -183,23 +183,25 @@ impl Comparison {
         let mut marks = self.ask_voters(&configuration, after, index).await;
         marks.insert(self.shared.id, own.clone());
         let undecided = std::mem::take(&mut self.undecided);
-        match Verdict::of(&configuration, self.shared.id, &marks) {
-            Verdict::Alike => {
+        match StateComparison::of(&configuration, self.shared.id, &marks) {
+            StateComparison::Alike => {
                 self.compared = (generation, index);
                 self.differed = false;
                 self.shared.alarm(TORN_ALARM, None);
                 quarantine::end(&self.shared, index);
             }
             // `other` belongs to a majority that says something else.
-            Verdict::Astray(other) => {
+            StateComparison::Astray(other) => {
                 self.found_wrong_in = Some(generation);
                 let history = locked(&self.shared.history).clone();
                 let difference = Box::pin(self.describe(&history, other, after, index));
                 quarantine::begin(&self.shared, other, difference).await;
             }
             // `Torn`: nodes differ, and there is no majority. Those that have not answered yet get one more round to decide it.
-            Verdict::Torn { is_final, .. } if !is_final && undecided == 0 => self.undecided = 1,
-            Verdict::Torn { other, is_final } => {
+            StateComparison::Torn { is_final, .. } if !is_final && undecided == 0 => {
+                self.undecided = 1
+            }
+            StateComparison::Torn { other, is_final } => {
                 self.undecided = undecided + 1;
                 // The next difference is looked for behind this one.
                 self.compared = (generation, index);
@@ -212,7 +214,7 @@ impl Comparison {
                 self.warn_of_tie(other, after, index, differs).await;
             }
             // Too few have answered.
-            Verdict::Open => self.undecided = undecided,
+            StateComparison::Open => self.undecided = undecided,
         }
     }
 

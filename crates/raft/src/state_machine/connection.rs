@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use raft_core::ClusterId;
-use raft_node::commits::{Failure, Over};
+use raft_node::commits::{BatchFailure, Over};
 use tokio::net::UnixStream;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
@@ -246,7 +246,7 @@ impl Connection {
         &mut self,
         entries: Vec<pb::Entry>,
         results_floor: u64,
-    ) -> Result<pb::ExecuteReply, Failure> {
+    ) -> Result<pb::ExecuteReply, BatchFailure> {
         let wanted: Vec<u64> = entries.iter().map(|entry| entry.index).collect();
         let last = wanted.last().copied().unwrap_or_default();
         let request = pb::ExecuteRequest {
@@ -258,9 +258,9 @@ impl Connection {
         let Ok(answer) = call.await else {
             let reason = format!("Execute took longer than {} s", EXECUTE_DEADLINE.as_secs());
             let over_the_entries = true;
-            return Err(Failure::new(reason, over_the_entries));
+            return Err(BatchFailure::new(reason, over_the_entries));
         };
-        let reply = answer.map_err(|status| Failure {
+        let reply = answer.map_err(|status| BatchFailure {
             over_the_entries: blames_entries(&status),
             no_room: reason_of(&status) == Some("NO_ROOM"),
             reason: net::status_line(&status),
@@ -274,7 +274,7 @@ impl Connection {
             return Ok(reply);
         };
         let over_the_entries = false;
-        Err(Failure::new(reason, over_the_entries))
+        Err(BatchFailure::new(reason, over_the_entries))
     }
 
     /// Sends a batch to the state machine, and waits for its reply. If it offers a stream for batches, that is opened with the first batch

@@ -135,14 +135,14 @@ impl Run<'_> {
             return Ok(());
         };
         let to = self.id(successor);
-        self.coverage.event("unheard heir");
+        self.coverage.event("unheard successor");
         let all = self.started();
         for other in self.all_but(successor) {
             self.world.cut(successor, other);
         }
         self.input_and_check(leader, |_| Input::Transfer { to: Some(to) })?;
         self.run_for(LONG_LEADERSHIP)?;
-        self.check_still_leads(leader, term, "its heir was not heard")?;
+        self.check_still_leads(leader, term, "its successor was not heard")?;
         // Messages that were still on their way from the successor are dropped.
         for address in all {
             self.world.reset(successor, address);

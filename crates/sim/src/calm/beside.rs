@@ -81,9 +81,9 @@ impl Run<'_> {
     pub(super) fn hand_over_beside_writes(&mut self) -> CheckResult {
         let (leader, _) = self.require_leader()?;
         let others = self.other_voters(leader);
-        let heir = others.last().copied();
+        let successor = others.last().copied();
         for address in others {
-            if Some(address) != heir {
+            if Some(address) != successor {
                 self.request_leave(leader, address)?;
             }
         }

@@ -22,13 +22,13 @@ use crate::world::Micros;
 const ELECT_TIMEOUT_MIN: Micros = 750_000;
 const ELECT_TIMEOUT_MAX: Micros = 1_500_000;
 
-/// How much longer each heir waits than the one before it (rule: order of succession).
+/// How much longer each successor waits than the one before it (rule: order of succession).
 const PLACE_DELAY: Micros = 20_000;
 
-/// How long a node that has granted a vote may not campaign as an heir (rule: order of succession).
+/// How long a node that has granted a vote may not campaign as a successor (rule: order of succession).
 const QUIET: Micros = 50_000;
 
-/// How often a node may campaign as an heir after the loss of one leader (rule: order of succession).
+/// How often a node may campaign as a successor after the loss of one leader (rule: order of succession).
 const EARLY_CAMPAIGNS: u32 = 4;
 
 /// If a leader does not answer within this time whether it still leads, it counts as lost (rule: lost
@@ -599,13 +599,13 @@ impl ProcessRecord {
     /// often, and may not have granted a vote just before. Returns what is wrong, if anything.
     fn check_early_campaign(&mut self, now: Micros) -> Option<String> {
         let Some(loss) = &mut self.loss else {
-            let error = "campaigns as an heir, and no leader is lost (rule: lost leader)";
+            let error = "campaigns as a successor, and no leader is lost (rule: lost leader)";
             return Some(error.to_owned());
         };
         loss.attempts += 1;
         if loss.attempts > EARLY_CAMPAIGNS {
             return Some(format!(
-                "campaigns as an heir {} times (rule: order of succession)",
+                "campaigns as a successor {} times (rule: order of succession)",
                 loss.attempts
             ));
         }
@@ -815,23 +815,23 @@ mod tests {
     #[test]
     fn heirs_wait_for_their_turn() {
         let lost = 2_000_000;
-        let heir = |place| {
+        let successor = |place| {
             let mut behavior = follower();
             asks(&mut behavior, lost, QUESTION);
             loses(&mut behavior, place).unwrap();
             behavior
         };
-        assert!(campaigns(&mut heir(2), lost + 39_999, true).is_err());
-        let mut third = heir(2);
+        assert!(campaigns(&mut successor(2), lost + 39_999, true).is_err());
+        let mut third = successor(2);
         for attempt in 1..=5 {
             let held = campaigns(&mut third, lost + 40_000 * attempt, true);
             assert_eq!(held.is_ok(), attempt < 5, "attempt {attempt}");
         }
-        let mut heard = heir(0);
+        let mut heard = successor(0);
         heard.record(ME, lost + 10, word(), 0);
         assert!(campaigns(&mut heard, lost + 20, true).is_err());
         for (wait, held) in [(QUIET - 1, false), (QUIET, true)] {
-            let mut granted = heir(0);
+            let mut granted = successor(0);
             answers(&mut granted, lost + 1, true).unwrap();
             let ended = campaigns(&mut granted, lost + 1 + wait, true);
             assert_eq!(ended.is_ok(), held, "{wait}");

@@ -11,7 +11,7 @@ use raft_core::waiters::Answer;
 use raft_core::{Index, Input, Payload, Position, Raft, Time};
 use raft_disk::{Disk, LogReader, SnapshotError, SnapshotStore};
 use raft_node::commits::{
-    Batch, Commits, Failure, Hello, Log, Newest, Next, Over, Taking, apply_state_behind,
+    Batch, BatchFailure, Commits, Hello, Log, Newest, Next, Over, Taking, apply_state_behind,
 };
 use state_machine::key_value::FORMAT;
 
@@ -360,7 +360,7 @@ impl Process {
             Ok(outcomes) => outcomes,
             Err(reason) => {
                 let blames_the_entries = true;
-                let failure = Failure::new(reason, blames_the_entries);
+                let failure = BatchFailure::new(reason, blames_the_entries);
                 return self.applying.commits.failed(&failure);
             }
         };
@@ -418,7 +418,7 @@ impl Process {
         let called_at = self.applying.called_at;
         if called_at.is_some_and(|at| env.now() > at + CALL_DEADLINE) {
             self.applying.called_at = None;
-            let failure = Failure::new("no answer in time", true);
+            let failure = BatchFailure::new("no answer in time", true);
             self.applying.commits.failed(&failure);
         }
     }

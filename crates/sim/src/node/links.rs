@@ -4,12 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use raft_core::receipts::{Receipts, Secret};
 use raft_core::{Boot, ClusterId, IdRefusal, Input, Message, NodeId, Payload, Time};
-use raft_node::streams::{Fate, Lane, OutgoingStreams};
+use raft_node::streams::{Delivery, OutgoingStreams, StreamKind};
 
 use super::message::{Greeting, Wire};
 use super::process::Process;
 use super::{Ending, NodeEnv, Task, address_of};
-use crate::world::{Address, LANES};
+use crate::world::{Address, STREAM_KINDS};
 
 #[derive(Default)]
 pub(super) struct Links {
@@ -27,16 +27,16 @@ pub(super) struct Links {
 
 impl Process {
     /// Has the stream to a peer opened, if it is not. Returns whether it is open, or will be.
-    pub fn open_stream(&mut self, env: &mut NodeEnv, peer: NodeId, lane: Lane) -> bool {
+    pub fn open_stream(&mut self, env: &mut NodeEnv, peer: NodeId, kind: StreamKind) -> bool {
         let newest = self.links.newest.entry(address_of(peer)).or_insert(peer);
         *newest = peer.max(*newest);
         let is_gone = *newest > peer;
         let members = self.raft.configuration().1;
         let streams = &mut self.links.streams;
         !is_gone
-            && streams.open((peer, lane), &members, |pause| {
+            && streams.open((peer, kind), &members, |pause| {
                 let wait = (Time(0) + pause).0;
-                env.host.after(wait, Task::Open(peer, lane));
+                env.host.after(wait, Task::Open(peer, kind));
             })
     }
 
@@ -44,8 +44,8 @@ impl Process {
     /// messages never wait behind entries ("bulk"); a heartbeat on the bulk stream is a bug. If the stream is not
     /// open yet, it is opened, and `streams` keeps the message until then.
     pub fn send(&mut self, env: &mut NodeEnv, to: NodeId, message: Message) {
-        let lane = Lane::of(&message);
-        if lane == Lane::Bulk && matches!(message, Message::Heartbeat(_)) {
+        let kind = StreamKind::of(&message);
+        if kind == StreamKind::Bulk && matches!(message, Message::Heartbeat(_)) {
             env.report_bug("a heartbeat goes with the bulk (rule: heartbeats beside bulk)");
         }
         // An acknowledgement carries a receipt: a sealed statement of what this disk holds, which the peer keeps.
@@ -57,42 +57,42 @@ impl Process {
             receipts: self.sealed(env, seal),
             message,
         };
-        if self.open_stream(env, to, lane)
-            && let Fate::Sent((), wire) = self.links.streams.send(to, lane, wire)
+        if self.open_stream(env, to, kind)
+            && let Delivery::Sent((), wire) = self.links.streams.send(to, kind, wire)
         {
-            env.host.send(address_of(to), lane, wire);
+            env.host.send(address_of(to), kind, wire);
         }
     }
 
     /// A stream to a peer is open: sends the Hello and then the messages that were waiting.
-    pub fn opened(&mut self, env: &mut NodeEnv, address: Address, lane: Lane) {
+    pub fn opened(&mut self, env: &mut NodeEnv, address: Address, kind: StreamKind) {
         let peer = self.links.newest[&address];
         let hello = Wire::Hello {
             to: peer,
             cluster: self.raft.cluster_id(),
             greeting: self.greeting(env),
         };
-        env.host.send(address, lane, hello);
-        for message in self.links.streams.opened(env.now(), peer, lane) {
-            env.host.send(address, lane, message);
+        env.host.send(address, kind, hello);
+        for message in self.links.streams.opened(env.now(), peer, kind) {
+            env.host.send(address, kind, message);
         }
-        if lane == Lane::Bulk {
+        if kind == StreamKind::Bulk {
             self.step(env, Input::Connected { peer });
         }
     }
 
     /// A stream to a peer has ended or could not be opened.
-    pub fn closed(&mut self, env: &mut NodeEnv, address: Address, lane: Lane) {
+    pub fn closed(&mut self, env: &mut NodeEnv, address: Address, kind: StreamKind) {
         let peer = self.links.newest[&address];
-        let (_, is_kept) = self.links.streams.ended(env.now(), peer, lane);
+        let (_, is_kept) = self.links.streams.ended(env.now(), peer, kind);
         if is_kept {
-            self.open_stream(env, peer, lane);
+            self.open_stream(env, peer, kind);
         }
     }
 
     /// A stream that a peer had opened has ended.
-    pub fn ended(&mut self, env: &mut NodeEnv, address: Address, lane: Lane) {
-        if lane == Lane::Bulk
+    pub fn ended(&mut self, env: &mut NodeEnv, address: Address, kind: StreamKind) {
+        if kind == StreamKind::Bulk
             && !self.links.said_goodbye.remove(&address)
             && let Some(peer) = self.links.senders.get(&address).copied()
         {
@@ -100,11 +100,17 @@ impl Process {
         }
     }
 
-    /// A message has arrived at this simulated node on one of the streams (`lane`) from the peer at `address`:
+    /// A message has arrived at this simulated node on one of the streams from the peer at `address`:
     /// the Hello that begins a stream, a Raft message, or a Goodbye. Messages from another cluster, or for an
     /// earlier id of this node, are ignored. A peer that was removed, or whose disk has lost data, is told to
     /// take a new id. Everything else goes to the Raft core.
-    pub fn received(&mut self, env: &mut NodeEnv, address: Address, lane: Lane, message: Wire) {
+    pub fn received(
+        &mut self,
+        env: &mut NodeEnv,
+        address: Address,
+        kind: StreamKind,
+        message: Wire,
+    ) {
         let (from, to, cluster) = match &message {
             Wire::Raft {
                 from, to, cluster, ..
@@ -114,7 +120,7 @@ impl Process {
                 cluster,
                 greeting,
             } => (greeting.from, *to, *cluster),
-            Wire::Goodbye if lane == Lane::Bulk => {
+            Wire::Goodbye if kind == StreamKind::Bulk => {
                 // The end of this stream is intended, so it is no sign of a crash.
                 self.links.said_goodbye.insert(address);
                 return;
@@ -135,7 +141,7 @@ impl Process {
         match message {
             Wire::Hello { greeting, .. } => {
                 self.links.senders.insert(address, from);
-                if lane == Lane::Bulk {
+                if kind == StreamKind::Bulk {
                     self.links.said_goodbye.remove(&address);
                 }
                 // Show the peer what it has said about its disk before, so that it can notice a loss. (0, 0): this
@@ -232,8 +238,8 @@ impl Process {
         };
         let by = env.id;
         env.host.call(address, Wire::TakeNewId { id, by, verdict });
-        for lane in LANES {
-            env.host.refuse(address, lane);
+        for kind in STREAM_KINDS {
+            env.host.refuse(address, kind);
         }
         self.links.senders.remove(&address);
     }

@@ -50,7 +50,7 @@ use state_machine::key_value::FORMAT;
 
 use crate::party::Host;
 use crate::rng::Rng;
-use crate::world::{Address, Event, Lane, Micros, NEVER};
+use crate::world::{Address, Event, Micros, NEVER, StreamKind};
 use machine::Machine;
 use message::{Leadership, Wire};
 use power::Power;
@@ -124,7 +124,7 @@ pub enum Task {
     /// The peer has not sent the next part of a snapshot in time.
     PullTimeout(u64),
     /// A stream is opened.
-    Open(NodeId, Lane),
+    Open(NodeId, StreamKind),
     /// Ask the next peer for what is missing in the log, unless this question was answered.
     Repair(u64),
     /// Ask the other nodes whether they have a leader without this node.
@@ -668,8 +668,8 @@ fn snapshot_options() -> SnapshotOptions {
     }
 }
 
-impl From<raft_disk::Failure> for StartError {
-    fn from(failure: raft_disk::Failure) -> StartError {
+impl From<raft_disk::DiskError> for StartError {
+    fn from(failure: raft_disk::DiskError) -> StartError {
         StartError::Disk(failure.to_string())
     }
 }

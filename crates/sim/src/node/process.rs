@@ -13,7 +13,7 @@ use raft_core::{
 use raft_disk::witness::{self, Witness, WitnessKeeper};
 use raft_disk::{Disk, Identity, LogReader, LogStore, SnapshotStore};
 use raft_node::entries::{Action, Caller, Callers, Entries, Surroundings};
-use raft_node::streams::Lane;
+use raft_node::streams::StreamKind;
 
 use super::applying::Applying;
 use super::links::Links;
@@ -259,16 +259,16 @@ impl Process {
             Event::Task(task) => self.run_task(env, task),
             Event::Received {
                 from,
-                lane,
+                kind,
                 message,
-            } => self.received(env, from, lane, message),
+            } => self.received(env, from, kind, message),
             // A "call" is a single message outside of the streams. It is refused if no process listens.
             Event::Called { from, message } => self.on_call(env, from, message),
             Event::Refused { message, .. } => self.refused(env, message),
             // A stream of this node has opened or closed, or one of a peer has ended.
-            Event::Opened { peer, lane } => self.opened(env, peer, lane),
-            Event::Closed { peer, lane } => self.closed(env, peer, lane),
-            Event::Ended { peer, lane } => self.ended(env, peer, lane),
+            Event::Opened { peer, kind } => self.opened(env, peer, kind),
+            Event::Closed { peer, kind } => self.closed(env, peer, kind),
+            Event::Ended { peer, kind } => self.ended(env, peer, kind),
         }
         let view = NodeView(&self.applying, env);
         self.raft.end_round(env.now(), &view);
@@ -299,7 +299,7 @@ impl Process {
             Task::WriteSnapshot(taken) => self.write_snapshot(env, &taken),
             // A peer has not sent a part of its snapshot in time.
             Task::PullTimeout(serial) => self.pull_late(env, serial),
-            Task::Open(peer, lane) => env.host.open(address_of(peer), lane),
+            Task::Open(peer, kind) => env.host.open(address_of(peer), kind),
             Task::Sweep => self.sweep(env),
             // Entries were read for a peer that repairs its log.
             Task::AnswerLog(requester, question, entries) => {
@@ -468,7 +468,7 @@ impl Process {
                 }
                 for node in asked {
                     if address_of(node) != env.address {
-                        self.open_stream(env, node, Lane::Small);
+                        self.open_stream(env, node, StreamKind::Small);
                     }
                 }
             }
@@ -576,7 +576,7 @@ impl Process {
         }
         if let Some(members) = self.raft.kept_open() {
             for peer in &members {
-                self.open_stream(env, *peer, Lane::Bulk);
+                self.open_stream(env, *peer, StreamKind::Bulk);
             }
             self.links.streams.kept = members;
         }
@@ -591,8 +591,8 @@ impl Process {
 
     pub fn goodbye(&mut self, env: &mut NodeEnv) {
         let _ = self.witness.renew();
-        for (peer, lane, ()) in self.links.streams.all_open() {
-            env.host.send(address_of(peer), lane, Wire::Goodbye);
+        for (peer, kind, ()) in self.links.streams.all_open() {
+            env.host.send(address_of(peer), kind, Wire::Goodbye);
         }
         self.links.streams.kept.clear();
     }

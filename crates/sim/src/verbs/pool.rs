@@ -59,7 +59,7 @@ const MUST_HAPPEN: &[&str] = &[
     "transfer",
     "truncation",
     "two leaders died",
-    "unheard heir",
+    "unheard successor",
 ];
 
 /// Only a pool with at least this many seeds must have seen all of that.

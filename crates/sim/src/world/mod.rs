@@ -23,7 +23,7 @@ use clock::Clock;
 pub use clock::NORMAL_RATE;
 pub use network::Network;
 use network::{Link, Stream};
-pub use raft_node::streams::Lane;
+pub use raft_node::streams::StreamKind;
 
 /// A simulated time, or a length of time, in microseconds.
 pub type Micros = u64;
@@ -32,7 +32,7 @@ pub type Micros = u64;
 pub const NEVER: Micros = Micros::MAX;
 
 /// A node has two streams to every other node. A message on one never waits for a message on the other.
-pub const LANES: [Lane; 2] = [Lane::Bulk, Lane::Small];
+pub const STREAM_KINDS: [StreamKind; 2] = [StreamKind::Bulk, StreamKind::Small];
 
 /// The address of a node or client.
 pub type Address = usize;
@@ -78,7 +78,7 @@ pub enum Event<M, T> {
         /// The sender.
         from: Address,
         /// The stream.
-        lane: Lane,
+        kind: StreamKind,
         /// The message.
         message: M,
     },
@@ -101,21 +101,21 @@ pub enum Event<M, T> {
         /// The other end.
         peer: Address,
         /// The stream.
-        lane: Lane,
+        kind: StreamKind,
     },
     /// The stream to `peer` has ended, or could not be opened.
     Closed {
         /// The other end.
         peer: Address,
         /// The stream.
-        lane: Lane,
+        kind: StreamKind,
     },
     /// The stream that `peer` had opened has ended.
     Ended {
         /// The other end.
         peer: Address,
         /// The stream.
-        lane: Lane,
+        kind: StreamKind,
     },
 }
 
@@ -127,10 +127,10 @@ pub struct Host<M, T> {
 }
 
 enum Output<M, T> {
-    Open(Address, Lane),
+    Open(Address, StreamKind),
 
-    Refuse(Address, Lane),
-    Send(Address, Lane, M),
+    Refuse(Address, StreamKind),
+    Send(Address, StreamKind, M),
     Call(Address, M),
     After(Micros, T),
 }
@@ -157,18 +157,18 @@ impl<M, T> Host<M, T> {
     }
 
     /// Opens a stream. [`Event::Opened`] or [`Event::Closed`] follows.
-    pub fn open(&mut self, peer: Address, lane: Lane) {
-        self.outputs.push(Output::Open(peer, lane));
+    pub fn open(&mut self, peer: Address, kind: StreamKind) {
+        self.outputs.push(Output::Open(peer, kind));
     }
 
     /// Ends a stream that `peer` has opened. `peer` gets an event.
-    pub fn refuse(&mut self, peer: Address, lane: Lane) {
-        self.outputs.push(Output::Refuse(peer, lane));
+    pub fn refuse(&mut self, peer: Address, kind: StreamKind) {
+        self.outputs.push(Output::Refuse(peer, kind));
     }
 
     /// Sends a message on a stream. If the stream is not open, the message is lost.
-    pub fn send(&mut self, peer: Address, lane: Lane, message: M) {
-        self.outputs.push(Output::Send(peer, lane, message));
+    pub fn send(&mut self, peer: Address, kind: StreamKind, message: M) {
+        self.outputs.push(Output::Send(peer, kind, message));
     }
 
     /// Sends one message on a connection of its own.
@@ -203,8 +203,8 @@ enum Scheduled<N: Node> {
 /// The address of a node, and which of its processes is meant. Events for an earlier one are dropped.
 type Process = (Address, u64);
 
-/// The two addresses and the lane of a stream.
-type StreamName = (Address, Address, Lane);
+/// The two addresses and the kind of a stream.
+type StreamName = (Address, Address, StreamKind);
 
 /// A stream, and its number: a later one may have the same name.
 type StreamId = (StreamName, u64);
@@ -418,9 +418,9 @@ impl<N: Node> World<N> {
     /// Resets the streams from `from` to `to`. Both processes go on.
     pub fn reset(&mut self, from: Address, to: Address) -> bool {
         let mut any = false;
-        for lane in LANES {
-            if self.streams.contains_key(&(from, to, lane)) {
-                self.break_stream((from, to, lane));
+        for kind in STREAM_KINDS {
+            if self.streams.contains_key(&(from, to, kind)) {
+                self.break_stream((from, to, kind));
                 any = true;
             }
         }
@@ -547,8 +547,8 @@ impl<N: Node> World<N> {
             Scheduled::Connect(stream, began) => self.connect(stream, began),
             Scheduled::Opened(stream) => {
                 self.stream(stream)?;
-                let (from, peer, lane) = stream.0;
-                self.deliver_event(from, Event::Opened { peer, lane })
+                let (from, peer, kind) = stream.0;
+                self.deliver_event(from, Event::Opened { peer, kind })
             }
             Scheduled::NextMessage(stream) => self.deliver_next(stream),
             Scheduled::Unordered(stream, message) => self.arrive(stream, message),

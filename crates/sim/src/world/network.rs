@@ -62,14 +62,14 @@ impl<N: Node> World<N> {
             Output::After(wait, task) => {
                 self.schedule_event(self.now + wait, from, Event::Task(task))
             }
-            Output::Open(to, lane) => self.open_stream((from, to, lane)),
-            Output::Refuse(peer, lane) => {
-                if self.streams.remove(&(peer, from, lane)).is_some() {
+            Output::Open(to, kind) => self.open_stream((from, to, kind)),
+            Output::Refuse(peer, kind) => {
+                if self.streams.remove(&(peer, from, kind)).is_some() {
                     let then = self.now + self.delay(from, peer);
-                    self.schedule_event(then, peer, Event::Closed { peer: from, lane });
+                    self.schedule_event(then, peer, Event::Closed { peer: from, kind });
                 }
             }
-            Output::Send(to, lane, message) => self.send((from, to, lane), message),
+            Output::Send(to, kind, message) => self.send((from, to, kind), message),
             Output::Call(to, message) => self.send_call(from, to, message),
         }
     }
@@ -94,7 +94,7 @@ impl<N: Node> World<N> {
         stream.filter(|stream| stream.serial == serial)
     }
 
-    /// Begins to open a simulated stream, whose `name` is (sender, receiver, lane). Its first packet arrives
+    /// Begins to open a simulated stream, whose `name` is (sender, receiver, kind). Its first packet arrives
     /// after the usual delay of the network. An earlier stream with the same name ends, and its receiver is told;
     /// the new serial number tells the two apart.
     fn open_stream(&mut self, name: StreamName) {
@@ -122,7 +122,7 @@ impl<N: Node> World<N> {
     /// moment.
     pub(super) fn connect(&mut self, id: StreamId, began: Micros) -> Option<Address> {
         self.stream(id)?;
-        let (from, to, lane) = id.0;
+        let (from, to, kind) = id.0;
         let is_lost =
             self.is_cut(from, to) || self.is_cut(to, from) || self.rng.per_mille(self.network.loss);
         let (retry_time, deadline) = (self.now + RETRANSMISSION, began + CONNECT_DEADLINE);
@@ -137,7 +137,7 @@ impl<N: Node> World<N> {
         } else {
             self.streams.remove(&id.0);
             let then = if is_lost { deadline } else { answer_time };
-            self.schedule_event(then, from, Event::Closed { peer: to, lane });
+            self.schedule_event(then, from, Event::Closed { peer: to, kind });
         }
         None
     }
@@ -152,9 +152,9 @@ impl<N: Node> World<N> {
     }
 
     /// The receiver of a stream is told that it has ended.
-    fn end_incoming(&mut self, (peer, to, lane): StreamName) {
+    fn end_incoming(&mut self, (peer, to, kind): StreamName) {
         let then = self.noticed(peer, to);
-        self.schedule_event(then, to, Event::Ended { peer, lane });
+        self.schedule_event(then, to, Event::Ended { peer, kind });
     }
 
     /// Resets a stream. Both ends are told.
@@ -162,15 +162,15 @@ impl<N: Node> World<N> {
         let Some(broken) = self.streams.remove(&name) else {
             return;
         };
-        let (from, peer, lane) = name;
+        let (from, peer, kind) = name;
         let then = self.noticed(peer, from);
-        self.schedule_event(then, from, Event::Closed { peer, lane });
+        self.schedule_event(then, from, Event::Closed { peer, kind });
         if broken.open {
             self.end_incoming(name);
         }
     }
 
-    /// Sends a message on the simulated stream (sender, receiver, lane); it is dropped if that is not open.
+    /// Sends a message on the simulated stream (sender, receiver, kind); it is dropped if that is not open.
     /// Normally the stream acts like TCP: the message arrives after all earlier ones, and a lost one is sent
     /// again and comes late. On a "raw" network there is no order, and a message may be lost or arrive twice.
     fn send(&mut self, name: StreamName, message: N::Message) {
@@ -214,10 +214,10 @@ impl<N: Node> World<N> {
     }
 
     fn deliver(&mut self, name: StreamName, message: N::Message) -> Option<Address> {
-        let (from, to, lane) = name;
+        let (from, to, kind) = name;
         let event = Event::Received {
             from,
-            lane,
+            kind,
             message,
         };
         self.deliver_event(to, event)

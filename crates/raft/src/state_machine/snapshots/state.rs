@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use raft_core::{Index, SessionTable, SnapshotMeta};
 use raft_disk::{
-    Disk as _, Failure, RealDisk, SnapshotError, SnapshotOptions, SnapshotReader, SnapshotStore,
+    Disk as _, DiskError, RealDisk, SnapshotError, SnapshotOptions, SnapshotReader, SnapshotStore,
 };
 use tokio::sync::oneshot;
 use tokio::task::spawn_blocking;
@@ -97,7 +97,7 @@ impl Snapshots {
                 let disk = RealDisk::open(&data)?;
                 let moved = disk.rename(&format!("{STATE_FOLDER}/{name}"), name);
                 let moved = moved.and_then(|()| disk.sync_dir());
-                moved.map_err(|reason| Failure {
+                moved.map_err(|reason| DiskError {
                     action: "move the state to",
                     path: disk.path(name),
                     reason,

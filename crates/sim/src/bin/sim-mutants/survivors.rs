@@ -61,17 +61,17 @@ const KNOWN: &[(Mutant, &str)] = &[
          a_leader_whose_program_cannot_serve_hands_over_within_a_second, of the core, fails under it",
     ),
     (
-        Mutant::AnyHeirTakesOver,
+        Mutant::AnySuccessorTakesOver,
         "a hand-over too many costs time and breaks nothing: without_a_better_one_it_leads_on, of the core, \
          fails under it",
     ),
     (
         Mutant::HandOverWithoutPause,
-        "as AnyHeirTakesOver: nobody_hands_back_soon, of the core, fails under it",
+        "as AnySuccessorTakesOver: nobody_hands_back_soon, of the core, fails under it",
     ),
     (
         Mutant::HandOverForgotten,
-        "as AnyHeirTakesOver: the_last_hand_over_is_told_on, of the core, fails under it",
+        "as AnySuccessorTakesOver: the_last_hand_over_is_told_on, of the core, fails under it",
     ),
     (
         Mutant::SlowIsLost,
