@@ -34,8 +34,8 @@ impl Transaction<'_> {
             return encode_answer(self.perform(0, order));
         }
         let answer_key = numbered(records::USED, ticket);
-        // `out!` is true only in a test that takes this rule out.
-        if !out!(TicketsOnce) {
+        // `test_removes_rule!` is true only in a test that takes this rule out.
+        if !test_removes_rule!(TicketsOnce) {
             if let Some(earlier_answer) = self.state.get(&answer_key)? {
                 return Ok(earlier_answer);
             }

@@ -12,7 +12,7 @@ use crate::records::{self, Transaction, numbered};
 impl Transaction<'_> {
     /// Ends what is due: tickets, uploads, and the parts of deleted files: about a thousand records, and the rest at the next entry.
     pub fn expire_due(&mut self) -> Result<(), StorageError> {
-        let mut left = if out!(LittleAtOnce) {
+        let mut left = if test_removes_rule!(LittleAtOnce) {
             usize::MAX
         } else {
             RECORDS

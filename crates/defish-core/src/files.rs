@@ -43,7 +43,7 @@ impl Transaction<'_> {
     fn check_bucket(&self, path: &Path) -> IndexResult<()> {
         let name = &path.bucket;
         let created = records::get_bucket(self.state, name)?.created;
-        if created == path.created || out!(BucketsByCreation) {
+        if created == path.created || test_removes_rule!(BucketsByCreation) {
             return Ok(());
         }
         refuse!(
@@ -100,8 +100,8 @@ impl Transaction<'_> {
         for (position, deletion) in (0..).zip(delete.files) {
             let key = records::in_bucket(FILE, delete.bucket.created, &deletion.key);
             match records::get::<File>(self.state, &key)? {
-                // `out!` is true only in a test that takes this rule out.
-                Some(file) if file.id == deletion.id || out!(DeleteById) => {
+                // `test_removes_rule!` is true only in a test that takes this rule out.
+                Some(file) if file.id == deletion.id || test_removes_rule!(DeleteById) => {
                     self.state.delete(&key)?;
                     self.retire_file(&file)?;
                 }
@@ -228,8 +228,9 @@ impl Transaction<'_> {
             }
             previous = number;
             let found = records::get(self.state, &records::upload_part(upload, number))?;
-            // `out!` is true only in a test that takes this rule out.
-            let is_wanted = |part: &UploadPart| part.etag == wanted.etag || out!(PartsByETag);
+            // `test_removes_rule!` is true only in a test that takes this rule out.
+            let is_wanted =
+                |part: &UploadPart| part.etag == wanted.etag || test_removes_rule!(PartsByETag);
             let Some(UploadPart { id, size, .. }) = found.filter(is_wanted) else {
                 return refuse!(
                     InvalidPart,

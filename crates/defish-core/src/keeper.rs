@@ -324,8 +324,9 @@ impl Keeper {
         report.repair_in = repair_in.as_millis().try_into().unwrap_or(u64::MAX);
         (report.bytes, report.free) = self.around.disk;
         report.turn += 1;
-        // `out!` is true only in a test that takes this rule out.
-        (self.is_report_in_doubt, self.was_report_sent) = (!out!(ReportsInOrder), true);
+        // `test_removes_rule!` is true only in a test that takes this rule out.
+        (self.is_report_in_doubt, self.was_report_sent) =
+            (!test_removes_rule!(ReportsInOrder), true);
         Task::Send(report.clone())
     }
 
@@ -422,8 +423,8 @@ impl Keeper {
             // A deleted file stays for running downloads only while there is room.
             return (disposal.ended && !self.has_room(0)).then_some(delete);
         }
-        // It is from another cluster, even if the log knows its id. `out!` is true only in a test that takes this rule out.
-        if self.is_foreign_disk && !is_new && !out!(StrangersAside) {
+        // It is from another cluster, even if the log knows its id. `test_removes_rule!` is true only in a test that takes this rule out.
+        if self.is_foreign_disk && !is_new && !test_removes_rule!(StrangersAside) {
             return Some((Job::Aside(id), None));
         }
         let Some(part) = disposal.part.filter(|_| !disposal.ended) else {
@@ -442,7 +443,7 @@ impl Keeper {
 
     /// Whether all these stores can be reached, and are sure of what they have: one that came back with an old disk may lack it.
     fn are_reliable(&self, holders: &[u64]) -> bool {
-        let is_sure = |store: &&Store| store.compared || out!(HoldersCompared);
+        let is_sure = |store: &&Store| store.compared || test_removes_rule!(HoldersCompared);
         let there = self.around.stores.iter().filter(is_sure);
         let there = there.filter(|store| self.around.reachable.contains(&store.id));
         there.filter(|store| holders.contains(&store.id)).count() == holders.len()

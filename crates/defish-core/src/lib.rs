@@ -8,7 +8,7 @@
 //! said and stored.
 
 /// Whether a test has taken out the rule with this name; always false in what is shipped.
-macro_rules! out {
+macro_rules! test_removes_rule {
     ($rule:ident) => {{
         #[cfg(test)]
         let is_out = crate::tests::rules::is_out(crate::tests::rules::Rule::$rule);

@@ -75,7 +75,7 @@ pub const FULL_FOR_UPLOADS: u64 = 90;
 
 /// Whether less than so many percent of a disk are used.
 pub fn has_room(bytes: u64, free: u64, percent: u64) -> bool {
-    bytes.saturating_sub(free) < bytes / 100 * percent || out!(RoomIsLeft)
+    bytes.saturating_sub(free) < bytes / 100 * percent || test_removes_rule!(RoomIsLeft)
 }
 
 /// Checks the name of a bucket.

@@ -776,8 +776,8 @@ impl Path {
 impl Part {
     /// Whether the log says that this store holds the part.
     pub fn is_on(&self, store: u64) -> bool {
-        let of_upload = self.upload != 0 && out!(PartsOfUploads);
-        self.holders.contains(&store) && !of_upload && !out!(HoldersRecorded)
+        let of_upload = self.upload != 0 && test_removes_rule!(PartsOfUploads);
+        self.holders.contains(&store) && !of_upload && !test_removes_rule!(HoldersRecorded)
     }
 }
 

@@ -210,8 +210,8 @@ fn disposals(keys: &dyn Keys, MayDelete { store, parts }: &MayDelete) -> IndexRe
     for id in parts {
         let part: Option<Part> = records::get(keys, &numbered(PART, *id))?;
         let is_holder = part.as_ref().is_some_and(|part| part.is_on(*store));
-        // The id of a part is its ticket. `out!` is true only in a test that takes this rule out.
-        let is_open = records::is_open(keys, &index, *id)? && !out!(OpenTicketsKeep);
+        // The id of a part is its ticket. `test_removes_rule!` is true only in a test that takes this rule out.
+        let is_open = records::is_open(keys, &index, *id)? && !test_removes_rule!(OpenTicketsKeep);
         disposals.push(Disposal {
             may_delete: !is_holder && !is_open,
             ended: is_deleted(keys, *id),

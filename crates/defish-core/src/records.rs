@@ -106,7 +106,8 @@ pub fn all<M: Message + Default>(
 
 /// Whether this ticket can still be used. Those from before the state was restored cannot.
 pub fn is_open(keys: &dyn Keys, index: &Index, ticket: u64) -> Result<bool, StorageError> {
-    let open = keys.timer(&tickets(ticket)).is_some() && (ticket >= index.first || out!(IdsLeap));
+    let open = keys.timer(&tickets(ticket)).is_some()
+        && (ticket >= index.first || test_removes_rule!(IdsLeap));
     Ok(open && keys.get(&numbered(USED, ticket))?.is_none())
 }
 

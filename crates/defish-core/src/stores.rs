@@ -56,7 +56,7 @@ impl Transaction<'_> {
     /// This state was restored from a backup into a new cluster. The lost log has given ids that the state does not know, and the
     /// disks have files with them: so the ids leap ahead.
     fn enter_cluster(&mut self, cluster: bytes::Bytes) {
-        if !self.index.cluster.is_empty() && !out!(IdsLeap) {
+        if !self.index.cluster.is_empty() && !test_removes_rule!(IdsLeap) {
             self.index.next += LEAP;
             self.index.first = self.index.next;
         }
@@ -66,7 +66,7 @@ impl Transaction<'_> {
     /// The record of a store, unless it has started again since the start that `by` names.
     fn store_in_start(&self, by: Holder) -> Result<Option<Store>, StorageError> {
         let store: Option<Store> = records::get(self.state, &numbered(STORE, by.store))?;
-        Ok(store.filter(|store| store.start == by.start || out!(StartsCount)))
+        Ok(store.filter(|store| store.start == by.start || test_removes_rule!(StartsCount)))
     }
 
     /// The same, or a refusal.
@@ -90,8 +90,8 @@ impl Transaction<'_> {
         }
         holders.truncate(COPIES);
         let stores = records::under(self.state, &[STORE], &[STORE]);
-        // `out!` is true only in a test that takes this rule out.
-        let is_meant_alone = self.index.alone || out!(TwoHolders);
+        // `test_removes_rule!` is true only in a test that takes this rule out.
+        let is_meant_alone = self.index.alone || test_removes_rule!(TwoHolders);
         match holders.len() {
             LEAST_COPIES.. => Ok(holders),
             1 if is_meant_alone && stores.count() == 1 => Ok(holders),
@@ -106,8 +106,8 @@ impl Transaction<'_> {
     /// its own it has lost (`lacks`). Reports have numbers (`turn`), and one that comes after a later one is refused.
     pub fn report(&mut self, report: Report) -> IndexResult {
         let mut store = self.check_start(report.by)?;
-        // `out!` is true only in a test that takes this rule out.
-        if report.turn <= store.turn && !out!(ReportsInOrder) {
+        // `test_removes_rule!` is true only in a test that takes this rule out.
+        if report.turn <= store.turn && !test_removes_rule!(ReportsInOrder) {
             return refuse!(Outdated, "a later report of this store has come before");
         }
         // Up to one page of each list.
@@ -195,7 +195,7 @@ fn add_holder(holders: &mut Vec<u64>, store: u64, take: &Take) {
 
 /// The store has no good copy. The last holder stays in the record, which says that there was a file.
 fn remove_holder(holders: &mut Vec<u64>, store: u64) {
-    if holders.len() > 1 || out!(LastHolderStays) {
+    if holders.len() > 1 || test_removes_rule!(LastHolderStays) {
         holders.retain(|holder| *holder != store);
     }
 }

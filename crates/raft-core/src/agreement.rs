@@ -48,7 +48,7 @@ impl Raft {
         }
         let (_, present) = self.configuration();
         let follows = next.number == present.agreement.number.saturating_add(1);
-        if !follows && !mutant!(AgreementNotCompared) {
+        if !follows && !test_injects_bug!(AgreementNotCompared) {
             return Err(Refusal::Overtaken);
         }
         if !self.may_reconfigure() || !self.hears_quorum() || present.is_joint() {

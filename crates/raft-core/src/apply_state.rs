@@ -124,7 +124,7 @@ impl ApplyState {
     ) -> ApplyState {
         let index = table.applied_index();
         let mut in_force = Configurations::default();
-        if !mutant!(SnapshotWithoutVersion) {
+        if !test_injects_bug!(SnapshotWithoutVersion) {
             in_force.append(index, configuration);
         }
         ApplyState {
@@ -161,9 +161,11 @@ impl ApplyState {
 
     /// How a state machine that has applied all entries up to `applied` fits a log from `first` to `last`.
     pub fn height(&self, applied: Index, first: Index, last: Index) -> Height {
-        if applied > last.max(self.base) && !mutant!(StateAheadIsTaken) {
+        if applied > last.max(self.base) && !test_injects_bug!(StateAheadIsTaken) {
             Height::BeyondLog
-        } else if applied < self.base.max(first.saturating_sub(1)) && !mutant!(StateBehindIsTaken) {
+        } else if applied < self.base.max(first.saturating_sub(1))
+            && !test_injects_bug!(StateBehindIsTaken)
+        {
             Height::BeforeLog
         } else {
             Height::WithinLog
@@ -207,7 +209,7 @@ impl ApplyState {
 
     /// The first entry to send to a state machine that has applied all entries up to `applied`.
     pub fn next_after(&self, applied: Index) -> Index {
-        if mutant!(LostNotSentAgain) {
+        if test_injects_bug!(LostNotSentAgain) {
             return self.recorded + 1;
         }
         applied.min(self.recorded) + 1
@@ -235,7 +237,7 @@ impl ApplyState {
                 }
                 self.admit_new(entry);
             }
-            let is_run = self.is_command(entry.index) || mutant!(RetryIsSent);
+            let is_run = self.is_command(entry.index) || test_injects_bug!(RetryIsSent);
             let command = match &entry.payload {
                 Payload::Command(command) if is_run => Some(command.bytes.clone()),
                 _ => None,
@@ -253,7 +255,7 @@ impl ApplyState {
             {
                 self.in_force.append(entry.index, next.clone());
                 current = next.clone();
-                if next.version() != version && !mutant!(VersionOfBatch) {
+                if next.version() != version && !test_injects_bug!(VersionOfBatch) {
                     break;
                 }
             }

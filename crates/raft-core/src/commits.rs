@@ -13,7 +13,7 @@ impl Raft {
         let Some(leading) = self.leading() else {
             return;
         };
-        let own_durable = if mutant!(OwnCopyBeforeDurable) {
+        let own_durable = if test_injects_bug!(OwnCopyBeforeDurable) {
             self.log.last().index
         } else {
             self.disk.durable_index
@@ -30,7 +30,7 @@ impl Raft {
             }
         });
         let of_this_term = self.log.term_at(index) == Some(self.term());
-        if index <= self.commit_index || !(of_this_term || mutant!(CommitOfEarlierTerm)) {
+        if index <= self.commit_index || !(of_this_term || test_injects_bug!(CommitOfEarlierTerm)) {
             return;
         }
         self.set_commit_index(index);
@@ -71,7 +71,7 @@ impl Raft {
 
     /// Takes over the leader's commit index, as far as this log is known to match the leader's.
     pub(crate) fn follow_commit_index(&mut self, leaders: Index) {
-        let index = if mutant!(CommitUnverified) {
+        let index = if test_injects_bug!(CommitUnverified) {
             leaders.min(self.log.last().index)
         } else {
             leaders.min(self.following.verified_index)

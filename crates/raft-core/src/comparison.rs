@@ -29,8 +29,10 @@ impl Mark {
 
     /// The hash of the state and the timer, if `program` would say the same in this state.
     pub fn said_as(&self, program: &str) -> [Option<u64>; 2] {
-        let is_same = self.program == program || mutant!(StatesOfAnyProgram);
-        let timer_ms = self.timer_ms.filter(|_| !mutant!(TimersNotCompared));
+        let is_same = self.program == program || test_injects_bug!(StatesOfAnyProgram);
+        let timer_ms = self
+            .timer_ms
+            .filter(|_| !test_injects_bug!(TimersNotCompared));
         [self.state, timer_ms].map(|said| said.filter(|_| is_same))
     }
 }
@@ -93,7 +95,8 @@ impl StateComparison {
                 result = Self::Torn { other, is_final };
             }
         }
-        let may_be_right = |node: NodeId| !wrong.contains_key(&node) || mutant!(MostAreAstray);
+        let may_be_right =
+            |node: NodeId| !wrong.contains_key(&node) || test_injects_bug!(MostAreAstray);
         if let Some((first, _)) = wrong.first_key_value()
             && !configuration.is_quorum(may_be_right)
         {
@@ -156,7 +159,7 @@ impl Majority {
         let distinct: BTreeSet<u64> = hashes.values().copied().collect();
         let mut may_be_agreed = distinct.len() < 2;
         for hash in &distinct {
-            if most_answers(&|answer| answer == Some(hash)) || mutant!(MinorityDecides) {
+            if most_answers(&|answer| answer == Some(hash)) || test_injects_bug!(MinorityDecides) {
                 return Majority::Agreed(*hash);
             }
             // The voters that have not answered yet may still give this hash a majority.

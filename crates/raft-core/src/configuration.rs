@@ -142,10 +142,10 @@ impl Configuration {
             let counted = voters.iter().chain(self.counted_learners());
             counted.filter(|voter| has(**voter)).count() >= majority_of(voters.len())
         };
-        if mutant!(JointOldHalfOnly) && self.is_joint() {
+        if test_injects_bug!(JointOldHalfOnly) && self.is_joint() {
             return majority(&self.outgoing);
         }
-        let old_half = || self.outgoing.is_empty() || mutant!(JointNewHalfOnly);
+        let old_half = || self.outgoing.is_empty() || test_injects_bug!(JointNewHalfOnly);
         majority(&self.voters) && (old_half() || majority(&self.outgoing))
     }
 
@@ -161,11 +161,11 @@ impl Configuration {
             let last_of_majority = majority_of(voters.len()) - 1;
             indices.get(last_of_majority).copied().unwrap_or(0)
         };
-        if mutant!(JointOldHalfOnly) && self.is_joint() {
+        if test_injects_bug!(JointOldHalfOnly) && self.is_joint() {
             return median(&self.outgoing);
         }
         let new = median(&self.voters);
-        if self.outgoing.is_empty() || mutant!(JointNewHalfOnly) {
+        if self.outgoing.is_empty() || test_injects_bug!(JointNewHalfOnly) {
             new
         } else {
             new.min(median(&self.outgoing))
@@ -174,7 +174,7 @@ impl Configuration {
 
     /// Empty, because no learner counts for a majority. Only a mutant makes them count.
     fn counted_learners(&self) -> impl Iterator<Item = &NodeId> {
-        let count = if mutant!(LearnersCount) {
+        let count = if test_injects_bug!(LearnersCount) {
             usize::MAX
         } else {
             0
@@ -305,7 +305,7 @@ impl Configuration {
 
 /// How many of so many voters are a majority.
 fn majority_of(voters: usize) -> usize {
-    if mutant!(QuorumOfHalf) {
+    if test_injects_bug!(QuorumOfHalf) {
         (voters / 2).max(1)
     } else {
         voters / 2 + 1

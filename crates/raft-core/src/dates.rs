@@ -72,7 +72,10 @@ impl Raft {
         let Some(leading) = self.leading() else {
             return false;
         };
-        if self.commit_index >= leading.noop_index || self.disk.sick || mutant!(EntriesBeforeDate) {
+        if self.commit_index >= leading.noop_index
+            || self.disk.sick
+            || test_injects_bug!(EntriesBeforeDate)
+        {
             return false;
         }
         let (calendar, own_ms) = (self.configuration().1.calendar, self.clock_ms(self.id));
@@ -83,7 +86,7 @@ impl Raft {
     /// What the clock of that node shows now, in milliseconds since 1970, as far as this leader knows. 0: not known.
     pub fn clock_ms(&self, node: NodeId) -> u64 {
         let at_zero = match &self.role {
-            _ if node == self.id || mutant!(LeadersClockCounts) => self.clock_at_zero_ms,
+            _ if node == self.id || test_injects_bug!(LeadersClockCounts) => self.clock_at_zero_ms,
             Role::Leader(leading) => {
                 let peer = leading.progress.get(&node);
                 peer.map_or(0, |peer| peer.clock_at_zero_ms)
@@ -135,7 +138,7 @@ impl Raft {
         let calendar = Calendar {
             begins_ms: begins_ms.filter(|ms| *ms > 0)?,
             // Dates never go back: the present date by the old calendar is the lower limit.
-            earliest_ms: match mutant!(DateGoesBack) {
+            earliest_ms: match test_injects_bug!(DateGoesBack) {
                 true => 0,
                 false => configuration.calendar.date_ms(log_time_ms),
             },

@@ -59,7 +59,7 @@ pub fn meet(ours: ClusterId, client_entry: bool, theirs: &Stranger) -> Meeting {
     if ours == theirs.cluster {
         return Meeting::Same;
     }
-    if !theirs.led && !mutant!(GivesWayToDisk) {
+    if !theirs.led && !test_injects_bug!(GivesWayToDisk) {
         return Meeting::Unled;
     }
     match (client_entry, theirs.has_client_entries) {
@@ -98,7 +98,7 @@ impl Raft {
     pub(crate) fn give_way(&mut self) {
         let settled = self.configuration().0 <= self.commit_index;
         let next = self.log.last().index + 1;
-        let may = self.log.may_end_at(next) || mutant!(ContentGivesWay);
+        let may = self.log.may_end_at(next) || test_injects_bug!(ContentGivesWay);
         if !self.is_leader() || !may || !settled || self.is_dissolving() {
             return;
         }
@@ -119,7 +119,7 @@ impl Raft {
                 && self.log.matches(*end)
                 && self.disk.durable_index >= end.index;
             let confirms = |node| has_reported(node) || (node == self.id && is_stored);
-            let is_majority = self.majority_of(confirms) || mutant!(EndedByOneWord);
+            let is_majority = self.majority_of(confirms) || test_injects_bug!(EndedByOneWord);
             is_majority && self.log.may_end_at(end.index)
         };
         let confirmed = ours().map(|report| report.at).find(is_confirmed);

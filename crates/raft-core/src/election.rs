@@ -159,7 +159,7 @@ impl Succession {
 
 impl Raft {
     pub(crate) fn arm_cold_start(&mut self) {
-        if self.is_last_resort() || mutant!(NoColdStart) {
+        if self.is_last_resort() || test_injects_bug!(NoColdStart) {
             return self.arm_election_timer();
         }
         self.succession.cold_attempts_left = COLD_ATTEMPTS;
@@ -194,14 +194,14 @@ impl Raft {
     /// Only voters of their own latest configuration campaign (rule: one change at a time), and those of
     /// [`Raft::is_last_resort`]. A node that is about to end does not (rule: graceful leave).
     fn may_campaign(&self) -> bool {
-        let stopping = self.stopping && !mutant!(StoppingCampaigns);
-        let sick = self.disk.sick && mutant!(SickNeverCampaigns);
+        let stopping = self.stopping && !test_injects_bug!(StoppingCampaigns);
+        let sick = self.disk.sick && test_injects_bug!(SickNeverCampaigns);
         let is_voter = self.configuration().1.is_voter(self.id) || self.is_last_resort();
         !self.retired
             && !self.is_aside()
             && !stopping
             && !sick
-            && (is_voter || mutant!(OutsiderCampaigns))
+            && (is_voter || test_injects_bug!(OutsiderCampaigns))
     }
 
     /// Whether this node is a voter that the latest configuration (C_new) removes, while C_new may still be
@@ -263,7 +263,7 @@ impl Raft {
             at: self.now,
             lost: false,
         });
-        if !mutant!(LossNotCleared) {
+        if !test_injects_bug!(LossNotCleared) {
             self.succession.hinted = None;
             self.succession.probe = None;
         }
@@ -295,14 +295,14 @@ impl Raft {
         // A bad network must not cause one election after another: no probe soon after a new leader, or a lost one.
         let is_recent = |time| self.now.since(time) < self.options.elect_timeout_max;
         let lost_one_lately = self.succession.last_loss.is_some_and(is_recent);
-        let too_soon =
-            (is_recent(self.following.since) || lost_one_lately) && !mutant!(LostWithoutLimit);
+        let too_soon = (is_recent(self.following.since) || lost_one_lately)
+            && !test_injects_bug!(LostWithoutLimit);
         if !is_our_leader || heard.lost || too_soon || self.succession.probe.is_some() {
             return;
         }
         let (boot, term) = (heard.boot, heard.term);
         self.succession.probe = Some((peer, boot, term, self.now + PROBE_PATIENCE));
-        if mutant!(LeaderLostUnasked) {
+        if test_injects_bug!(LeaderLostUnasked) {
             return self.on_probed(peer, boot, term, false);
         }
         self.effect(Effect::Probe { peer, boot, term });
@@ -317,7 +317,7 @@ impl Raft {
         };
         // Only the answer to the latest probe counts.
         let probed = (leader, leader_boot, leader_term);
-        if probed != (peer, boot, term) && !mutant!(AnyAnswerToProbe) {
+        if probed != (peer, boot, term) && !test_injects_bug!(AnyAnswerToProbe) {
             return;
         }
         self.succession.probe = None;
@@ -340,7 +340,7 @@ impl Raft {
         self.event(Event::LeaderLost { leader, place });
         if self.may_campaign() {
             let jitter = self.dice.between(Duration::ZERO, TURN_SPREAD);
-            let turns = match mutant!(NoOrderOfSuccession) {
+            let turns = match test_injects_bug!(NoOrderOfSuccession) {
                 true => 0,
                 false => u32::try_from(place).unwrap_or(u32::MAX),
             };
@@ -384,7 +384,7 @@ impl Raft {
     /// Asks who would vote for this node (§9.6 of the dissertation). No node changes its term or its vote for this.
     /// This node no longer follows its leader, and sets its election timer anew.
     fn pre_campaign(&mut self, hinted: bool) {
-        if mutant!(PreVoteLeftOut) {
+        if test_injects_bug!(PreVoteLeftOut) {
             return self.campaign(hinted, 0);
         }
         self.arm_election_timer();
@@ -445,7 +445,7 @@ impl Raft {
 
     pub(crate) fn count_own_vote(&mut self) {
         let uncounted = matches!(&self.role, Role::Candidate(c) if !c.votes.contains_key(&self.id));
-        if uncounted && (self.hard_state_is_durable() || mutant!(SpeakBeforeDurable)) {
+        if uncounted && (self.hard_state_is_durable() || test_injects_bug!(SpeakBeforeDurable)) {
             self.count_vote(self.id, true);
         }
     }
@@ -490,8 +490,8 @@ impl Raft {
         let (hinted, token) = (campaign.hinted, campaign.transfer_token);
         let won = configuration.is_quorum(|voter| {
             let granted = votes.get(&voter) == Some(&true)
-                || (mutant!(RefusalCounts) && votes.contains_key(&voter))
-                || (mutant!(QuorumOfTheLiving) && !votes.contains_key(&voter));
+                || (test_injects_bug!(RefusalCounts) && votes.contains_key(&voter))
+                || (test_injects_bug!(QuorumOfTheLiving) && !votes.contains_key(&voter));
             granted && !self.is_suspect(voter)
         });
         // So many voters have refused that the others are no majority.
@@ -533,13 +533,13 @@ impl Raft {
     /// Whether this node refuses all candidates because it hears a leader, or leads itself (rule: leader still
     /// heard).
     fn hears_leader(&self) -> bool {
-        if mutant!(NoRefusalBesideLeader) {
+        if test_injects_bug!(NoRefusalBesideLeader) {
             return false;
         }
         if self.is_leader() {
             return true;
         }
-        if mutant!(StartHearsLeader) && self.following.heard.is_none() {
+        if test_injects_bug!(StartHearsLeader) && self.following.heard.is_none() {
             return self.succession.cold_attempts_left > 0;
         }
         self.following.heard.as_ref().is_some_and(|heard| {
@@ -551,7 +551,7 @@ impl Raft {
     /// unless it still hears a leader, or suspects that the candidate has lost data. It grants at most one vote in a term.
     pub(crate) fn on_request_vote(&mut self, from: NodeId, request: &RequestVote) {
         let mut refusal = self.objection_to_candidate(from, request);
-        if mutant!(TermBeforeRefusal) && request.term > self.term() {
+        if test_injects_bug!(TermBeforeRefusal) && request.term > self.term() {
             self.become_follower(request.term, None);
         }
         // A pre-vote changes nothing here, not even the term. Nor does a request that is refused because a leader is heard, or
@@ -566,7 +566,7 @@ impl Raft {
         if refusal.is_none() {
             match self.hard_state().voted_for {
                 None => self.change_hard_state(|hard| hard.voted_for = Some(from)),
-                Some(voted) if voted == from || mutant!(VoteTwice) => {}
+                Some(voted) if voted == from || test_injects_bug!(VoteTwice) => {}
                 Some(_) => refusal = Some("voted for another"),
             }
         }
@@ -583,7 +583,7 @@ impl Raft {
             // The leader accepts only the token that it gave out itself.
             Some(leading) => {
                 let given = leading.transfer.and_then(|transfer| transfer.token());
-                given == Some(request.transfer_token) || mutant!(AnyTransferToken)
+                given == Some(request.transfer_token) || test_injects_bug!(AnyTransferToken)
             }
             // Others cannot check it, and accept any for the very next term. 0 is no token.
             None => request.transfer_token != 0 && request.term == current + 1,
@@ -594,9 +594,13 @@ impl Raft {
             Some(HEARS_LEADER)
         } else if self.is_suspect(from) {
             Some(SUSPECT)
-        } else if !request.last.is_up_to_date(self.log.last()) && !mutant!(UpToDateIgnored) {
+        } else if !request.last.is_up_to_date(self.log.last())
+            && !test_injects_bug!(UpToDateIgnored)
+        {
             Some("its log is behind")
-        } else if mutant!(OwnConfigurationDecides) && !self.configuration().1.is_voter(from) {
+        } else if test_injects_bug!(OwnConfigurationDecides)
+            && !self.configuration().1.is_voter(from)
+        {
             Some("it is no voter here")
         } else {
             None
@@ -608,7 +612,7 @@ impl Raft {
     /// restarts its election timer (§5.2).
     fn answer_vote(&mut self, from: NodeId, request: &RequestVote, refusal: Option<&'static str>) {
         let granted = refusal.is_none();
-        if granted && !mutant!(VoterNotQuiet) {
+        if granted && !test_injects_bug!(VoterNotQuiet) {
             self.succession.quiet_until = self.now + QUIET_AFTER_GRANT;
             if !request.pre_vote {
                 self.arm_election_timer();
@@ -645,8 +649,8 @@ impl Raft {
         let is_for_this_campaign = match &self.role {
             Role::PreCandidate(_) => reply.pre_vote && reply.request_term == self.term() + 1,
             Role::Candidate(_) => {
-                (!reply.pre_vote || mutant!(PreVoteCounts))
-                    && (reply.request_term == self.term() || mutant!(StaleVoteCounts))
+                (!reply.pre_vote || test_injects_bug!(PreVoteCounts))
+                    && (reply.request_term == self.term() || test_injects_bug!(StaleVoteCounts))
             }
             _ => false,
         };

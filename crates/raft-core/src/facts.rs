@@ -55,7 +55,7 @@ impl Facts {
 
     /// All entries from `index` on were dropped. The configuration before them is in force again (§6).
     pub fn truncate_from(&mut self, index: Index) {
-        if !mutant!(ConfigurationNotRolledBack) {
+        if !test_injects_bug!(ConfigurationNotRolledBack) {
             self.configurations.truncate_from(index);
         }
         self.skips.split_off(&index);

@@ -211,7 +211,7 @@ impl Raft {
     fn due_hand_over(&self) -> Option<(Trouble, NodeId)> {
         let leading = self.leading()?;
         let due = |trouble: &Trouble| {
-            let suffers = self.suffers_from(*trouble) && !mutant!(UnfitLeadsOn);
+            let suffers = self.suffers_from(*trouble) && !test_injects_bug!(UnfitLeadsOn);
             suffers && self.may_hand_over(leading, *trouble)
         };
         let mut troubles = Trouble::ALL.into_iter().filter(due);
@@ -229,7 +229,8 @@ impl Raft {
     fn may_hand_over(&self, leading: &Leading, trouble: Trouble) -> bool {
         // If the state machine is silent, clients get no answer at all, so no pause can help them.
         let is_silent = trouble == Trouble::Program && self.program.silent;
-        let paused = self.now < self.hand_overs.next(trouble) && !mutant!(HandOverWithoutPause);
+        let paused =
+            self.now < self.hand_overs.next(trouble) && !test_injects_bug!(HandOverWithoutPause);
         // While the voters change, the successor might need this node for every commit. So the change is finished
         // first.
         let (index, configuration) = self.configuration();
@@ -263,7 +264,7 @@ impl Raft {
         };
         let may_succeed = |peer: &Progress| {
             let is_fit = !peer.health.disk_sick && is_healthier(peer);
-            !self.is_away(peer) && (is_fit || mutant!(AnySuccessorTakesOver))
+            !self.is_away(peer) && (is_fit || test_injects_bug!(AnySuccessorTakesOver))
         };
         let mut order = self.order_of_succession().into_iter();
         order.find(|voter| leading.progress.get(voter).is_some_and(may_succeed))
@@ -336,7 +337,7 @@ impl Raft {
     }
 
     pub(crate) fn hear_of_hand_overs(&mut self, theirs: &[HandOver]) {
-        if !mutant!(HandOverForgotten) {
+        if !test_injects_bug!(HandOverForgotten) {
             self.hand_overs.hear(theirs, self.now);
         }
     }

@@ -81,7 +81,7 @@ impl Raft {
         if !self.is_leader() || self.options.format < format {
             return false;
         }
-        if mutant!(FormatsNotAsked) {
+        if test_injects_bug!(FormatsNotAsked) {
             return true;
         }
         let patience = self.options.elect_timeout_max;
@@ -105,11 +105,12 @@ impl Raft {
         let peers = leading.progress.values().filter(|peer| counts(peer));
         let highest_of_all_peers = peers.map(|peer| peer.health.versions.highest).min();
         let version = match highest_of_all_peers {
-            Some(highest) if !mutant!(VersionsNotAsked) => highest.min(own.highest),
+            Some(highest) if !test_injects_bug!(VersionsNotAsked) => highest.min(own.highest),
             _ => own.highest,
         };
-        let can_run =
-            |peer: &Progress| peer.health.versions.include(version) || mutant!(VersionsNotAsked);
+        let can_run = |peer: &Progress| {
+            peer.health.versions.include(version) || test_injects_bug!(VersionsNotAsked)
+        };
         let is_newer = version > configuration.version() && own.include(version);
         (is_newer && self.all_members_can(counts, can_run)).then_some(version)
     }

@@ -68,10 +68,10 @@ impl Position {
 
     /// Whether a log that ends here is at least as up-to-date as one that ends at `other` (§5.4.1).
     pub fn is_up_to_date(self, other: Position) -> bool {
-        if mutant!(UpToDateByIndex) {
+        if test_injects_bug!(UpToDateByIndex) {
             return self.index >= other.index;
         }
-        if mutant!(UpToDateByTerm) {
+        if test_injects_bug!(UpToDateByTerm) {
             return self.term >= other.term;
         }
         (self.term, self.index) >= (other.term, other.index)

@@ -56,7 +56,11 @@ impl Leading {
     /// Adds the time since the last step to log time. A longer time than `most` means that this process did not run: all
     /// that clients have sent meanwhile, such as a sign of life, still waits (rule: log time does not jump).
     pub(crate) fn pass(&mut self, time: Duration, most: Duration) {
-        let most = if mutant!(LogTimeJumps) { time } else { most };
+        let most = if test_injects_bug!(LogTimeJumps) {
+            time
+        } else {
+            most
+        };
         self.log_time = self.log_time.saturating_add(time.min(most));
     }
 
@@ -146,7 +150,7 @@ impl Raft {
         }
         self.role = Role::Leader(Box::new(Leading {
             // Log time, the clock that entries carry, goes on from the last entry.
-            log_time: match mutant!(LogTimeBeginsAnew) {
+            log_time: match test_injects_bug!(LogTimeBeginsAnew) {
                 true => Duration::ZERO,
                 false => Duration::from_millis(self.log.last_log_time_ms),
             },
@@ -162,7 +166,7 @@ impl Raft {
             uncommitted_bytes,
         }));
         // Nothing of an earlier term counts as committed before this entry is (§8; rule: reads of a new leader).
-        if !mutant!(NoopLeftOut) {
+        if !test_injects_bug!(NoopLeftOut) {
             self.append_as_leader(Payload::Noop);
         }
         self.heartbeat();
@@ -182,7 +186,7 @@ impl Raft {
             payload,
         };
         if let Some(leading) = self.leading_mut() {
-            entry.log_time_ms = match mutant!(LogTimeBeginsAnew) {
+            entry.log_time_ms = match test_injects_bug!(LogTimeBeginsAnew) {
                 true => leading.log_time_ms(),
                 false => leading.log_time_ms().max(entry.log_time_ms),
             };
@@ -227,7 +231,7 @@ impl Raft {
             return None;
         };
         let is_sought = command.session != 0 && command.bytes.len() >= MIN_SOUGHT_BYTES;
-        if !is_sought || mutant!(RetryIsCopied) {
+        if !is_sought || test_injects_bug!(RetryIsCopied) {
             return None;
         }
         self.log.find(command, self.commit_index + 1)
@@ -243,17 +247,17 @@ impl Raft {
         let Some(leading) = self.leading() else {
             return Some(self.not_leader());
         };
-        if self.log.dissolved_at.is_some() && !mutant!(AcceptsAfterDissolve) {
+        if self.log.dissolved_at.is_some() && !test_injects_bug!(AcceptsAfterDissolve) {
             return Some(Refusal::Dissolved);
         }
         if !payload.is_of_client() {
             return Some(Refusal::NotForClients);
         }
-        if leading.transfer.is_some() && !mutant!(TransferTakesEntries) {
+        if leading.transfer.is_some() && !test_injects_bug!(TransferTakesEntries) {
             return Some(Refusal::Transferring);
         }
         // A new cluster waits for its second node.
-        if !self.configuration().1.grown && !mutant!(AloneTakesEntries) {
+        if !self.configuration().1.grown && !test_injects_bug!(AloneTakesEntries) {
             return Some(Refusal::Founding);
         }
         let limit = self.options.max_entry_bytes;
@@ -300,14 +304,14 @@ impl Raft {
         // The log has an entry that will fire the timer as soon as it is applied.
         let is_under_way = timer_ms <= last_entry_ms && self.program.applied < last_index;
         let may_append = leading.transfer.is_none() && !self.is_dissolving() && !self.log_full;
-        if is_under_way || !may_append || mutant!(NobodyTicks) {
+        if is_under_way || !may_append || test_injects_bug!(NobodyTicks) {
             return Time::NEVER;
         }
         let Some(earliest_ms) = last_entry_ms.checked_add(TIMER_PAUSE_MS) else {
             return Time::NEVER; // Log time cannot grow further.
         };
         let mut due_ms = timer_ms.max(earliest_ms);
-        if !mutant!(IdleTimeForgotten) {
+        if !test_injects_bug!(IdleTimeForgotten) {
             // The next leader counts from the last entry on, so the time that has passed is written down now and then.
             due_ms = due_ms.min(last_entry_ms.saturating_add(IDLE_MAX_MS));
         }
@@ -330,7 +334,7 @@ impl Raft {
         self.append_timer_entry();
         let due = self.leading_mut().map(|leading| leading.next_heartbeat);
         if due.is_some_and(|due| self.now >= due) {
-            if !self.hears_quorum() && !mutant!(NoCheckQuorum) {
+            if !self.hears_quorum() && !test_injects_bug!(NoCheckQuorum) {
                 return self.step_down("a majority has not answered for too long");
             }
             self.stop_feeding_removed();
@@ -406,6 +410,7 @@ impl Raft {
         };
         let progress = leading.progress.get(&node);
         let stops = progress.is_some_and(|progress| progress.health.stopping);
-        (stops || leading.reconfiguring.is_leaving_or_stopping(node)) && !mutant!(LeaverInherits)
+        (stops || leading.reconfiguring.is_leaving_or_stopping(node))
+            && !test_injects_bug!(LeaverInherits)
     }
 }

@@ -78,7 +78,7 @@
 /// the module `mutants`). Only builds with the feature `mutants` have this, and none of them is shipped.
 #[cfg(feature = "mutants")]
 #[macro_export]
-macro_rules! mutant {
+macro_rules! test_injects_bug {
     ($name:ident) => {
         $crate::mutants::is_on($crate::mutants::Mutant::$name)
     };
@@ -87,13 +87,13 @@ macro_rules! mutant {
 /// Always false: this build has no mutants.
 #[cfg(not(feature = "mutants"))]
 #[macro_export]
-macro_rules! mutant {
+macro_rules! test_injects_bug {
     ($name:ident) => {
         $crate::never()
     };
 }
 
-/// What `mutant!` calls. It is a function because the linter would simplify conditions with a plain `false`.
+/// What `test_injects_bug!` calls. It is a function because the linter would simplify conditions with a plain `false`.
 #[cfg(not(feature = "mutants"))]
 #[doc(hidden)]
 #[inline(always)]

@@ -173,7 +173,7 @@ impl Log {
         self.facts = Facts {
             cluster_id: Some(snapshot.cluster_id),
             format: old_facts.format.max(snapshot.configuration.format()),
-            configurations: match mutant!(ConfigurationSurvivesInstall) {
+            configurations: match test_injects_bug!(ConfigurationSurvivesInstall) {
                 true => old_facts.configurations,
                 false => Configurations {
                     by_index: BTreeMap::from([configuration]),
@@ -231,7 +231,7 @@ impl Log {
         let is_same = |entry: &&Entry| match &entry.payload {
             Payload::Command(other) => {
                 (other.session, other.sequence) == name
-                    && (other.bytes == command.bytes || mutant!(NumberAloneDecides))
+                    && (other.bytes == command.bytes || test_injects_bug!(NumberAloneDecides))
             }
             _ => false,
         };
@@ -251,5 +251,5 @@ impl Log {
 }
 
 fn may_end_at(client_entry: Option<Index>, index: Index) -> bool {
-    client_entry.is_none_or(|at| at > index) || mutant!(DissolveBehindContentObeyed)
+    client_entry.is_none_or(|at| at > index) || test_injects_bug!(DissolveBehindContentObeyed)
 }

@@ -272,6 +272,6 @@ impl Message {
     /// that they never wait behind large ones (rule: heartbeats beside bulk).
     pub fn is_bulk(&self) -> bool {
         matches!(self, Message::AppendEntries(_))
-            || (mutant!(HeartbeatsAreBulk) && matches!(self, Message::Heartbeat(_)))
+            || (test_injects_bug!(HeartbeatsAreBulk) && matches!(self, Message::Heartbeat(_)))
     }
 }

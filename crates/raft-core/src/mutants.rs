@@ -3,7 +3,7 @@
 //!
 //! Compiled only with the feature `mutants`, which no other crate turns on by default and nothing that is
 //! shipped is built with. One build holds all mutants; which of them rules is chosen at run time, for the
-//! whole process, by [`choose`]. In the code a rule is taken out by `mutant!(Name)`, which is plainly
+//! whole process, by [`choose`]. In the code a rule is taken out by `test_injects_bug!(Name)`, which is plainly
 //! `false` without the feature. The libraries that build on this one use the same macro, and have a
 //! feature of the same name that turns on this one's.
 
@@ -30,7 +30,7 @@ pub fn chosen() -> Option<Mutant> {
     Some(Mutant::ALL[number.checked_sub(1)?])
 }
 
-/// Whether this mutant is the chosen one. To be asked through `mutant!`.
+/// Whether this mutant is the chosen one. To be asked through `test_injects_bug!`.
 #[inline]
 pub fn is_on(mutant: Mutant) -> bool {
     chosen() == Some(mutant)

@@ -124,7 +124,7 @@ impl OutcomeHistory {
     /// From now on this program gives the hashes of the state, and the timers. If it is another one than before, the earlier
     /// ones are forgotten: they are not those that it would have given.
     pub fn run_by(&mut self, program: &str) {
-        if self.program != program && !mutant!(StatesOfAnyProgram) {
+        if self.program != program && !test_injects_bug!(StatesOfAnyProgram) {
             self.program = program.to_owned();
             let steps = self.steps.iter_mut();
             steps.for_each(|step| (step.state, step.timer) = (0, 0));

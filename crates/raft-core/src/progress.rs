@@ -93,7 +93,7 @@ impl Progress {
     pub(crate) fn new(next_index: Index, now: Time) -> Progress {
         Progress {
             next_index,
-            match_index: match mutant!(MatchAssumed) {
+            match_index: match test_injects_bug!(MatchAssumed) {
                 true => next_index - 1,
                 false => 0,
             },

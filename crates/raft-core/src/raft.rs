@@ -106,7 +106,8 @@ impl Reported {
         // A peer that has acknowledged an entry in a term has that term on its disk, whatever an earlier Hello said.
         let (_, acknowledged_index) = self.acknowledged;
         let lacks_entries = acknowledged_index > 0 && (term, durable_index) < self.acknowledged;
-        (boot < self.boot || term < self.term || lacks_entries) && !mutant!(RollbackUnnoticed)
+        (boot < self.boot || term < self.term || lacks_entries)
+            && !test_injects_bug!(RollbackUnnoticed)
     }
 }
 
@@ -167,7 +168,7 @@ impl DiskState {
 
 impl Raft {
     /// A node that starts as a follower, with what its disk held (`recovered`). `boot` counts the starts of this node, and `seed`
-    /// decides its random numbers. The `mutant!` branches are faults for tests, and are never taken in what is shipped.
+    /// decides its random numbers. The `test_injects_bug!` branches are faults for tests, and are never taken in what is shipped.
     pub fn new(
         id: NodeId,
         boot: Boot,
@@ -184,13 +185,13 @@ impl Raft {
             hard.current_term = log.last().term;
             hard.voted_for = None;
         }
-        if mutant!(TermForgottenByCrash) {
+        if test_injects_bug!(TermForgottenByCrash) {
             hard.current_term = log.last().term;
         }
-        if mutant!(VoteForgottenByCrash) {
+        if test_injects_bug!(VoteForgottenByCrash) {
             hard.voted_for = None;
         }
-        if mutant!(PeerMarksForgotten) {
+        if test_injects_bug!(PeerMarksForgotten) {
             hard.peers.clear();
         }
         // What a snapshot covers is committed (§7).
@@ -397,7 +398,7 @@ impl Raft {
     /// Until then its votes and acknowledgements do not count, it gets no vote, and no leader hands over to it
     /// (rule: rolled-back disk).
     pub(crate) fn is_suspect(&self, peer: NodeId) -> bool {
-        self.suspects.contains_key(&peer) && !mutant!(SuspectCounts)
+        self.suspects.contains_key(&peer) && !test_injects_bug!(SuspectCounts)
     }
 
     /// The leader of this node's term, as far as this node knows.
@@ -422,7 +423,7 @@ impl Raft {
     /// Whether this node takes no part in its cluster (rules: promised to one recovery; old nodes after a
     /// recovery).
     pub(crate) fn is_aside(&self) -> bool {
-        self.aside && !mutant!(PromisedTakesPart)
+        self.aside && !test_injects_bug!(PromisedTakesPart)
     }
 
     fn stand_aside(&mut self, aside: bool) {
@@ -471,16 +472,16 @@ impl Raft {
         if index > self.commit_index || self.log.dissolved_at.is_some() {
             return None;
         }
-        let term = match mutant!(SnapshotOfPresentTerm) {
+        let term = match test_injects_bug!(SnapshotOfPresentTerm) {
             true => self.term(),
             false => self.log.term_at(index)?,
         };
-        let (configuration_index, mut configuration) = match mutant!(SnapshotOfLatestConfiguration)
-        {
-            true => (index, self.configuration().1),
-            false => self.log.facts.configurations.as_of(index),
-        };
-        if mutant!(SnapshotWithoutTombstones) {
+        let (configuration_index, mut configuration) =
+            match test_injects_bug!(SnapshotOfLatestConfiguration) {
+                true => (index, self.configuration().1),
+                false => self.log.facts.configurations.as_of(index),
+            };
+        if test_injects_bug!(SnapshotWithoutTombstones) {
             Arc::make_mut(&mut configuration).removed.clear();
         }
         Some(SnapshotMeta {
@@ -613,7 +614,7 @@ impl Raft {
         if self.is_aside() {
             return;
         }
-        if self.hard_state_is_durable() || mutant!(SpeakBeforeDurable) {
+        if self.hard_state_is_durable() || test_injects_bug!(SpeakBeforeDurable) {
             self.effects.push(Effect::Send { to, message });
         } else {
             if self.held.len() >= MAX_HELD_MESSAGES {
@@ -685,7 +686,7 @@ impl Raft {
         self.log.install(snapshot.clone());
         let write = self.begin_generation(0);
         write.install = Some(snapshot);
-        if mutant!(VoteForgottenByInstall) {
+        if test_injects_bug!(VoteForgottenByInstall) {
             self.change_hard_state(|hard| hard.voted_for = None);
         }
     }
@@ -695,7 +696,7 @@ impl Raft {
     fn begin_generation(&mut self, durable_index: Index) -> &mut Write {
         let disk = &mut self.disk;
         disk.generation += 1;
-        if !mutant!(DurableNotLowered) {
+        if !test_injects_bug!(DurableNotLowered) {
             disk.durable_index = disk.durable_index.min(durable_index);
         }
         let generation = disk.generation;
@@ -729,7 +730,7 @@ impl Raft {
         // Each truncation begins a new generation of the log. A report from before it is about entries that may be gone (rule:
         // late reports of the disk).
         let is_current = report.generation == self.disk.generation && self.log.matches(report.last);
-        if is_current || mutant!(LateReportCounts) {
+        if is_current || test_injects_bug!(LateReportCounts) {
             let was_installing = self.is_installing();
             self.disk.durable_index = self.disk.durable_index.max(report.last.index);
             if was_installing && let Some(snapshot) = self.log.snapshot().cloned() {
@@ -763,7 +764,7 @@ impl Raft {
                 self.disk.syncs = [newest, self.disk.syncs[0]];
             }
             let is_quick = self.now.since(write.since) < self.options.elect_timeout_min / 2;
-            if is_quick && self.disk.sick && !mutant!(SickNeverHeals) {
+            if is_quick && self.disk.sick && !test_injects_bug!(SickNeverHeals) {
                 self.disk.sick = false;
                 self.event(Event::DiskHealth { sick: false });
             }
@@ -776,7 +777,7 @@ impl Raft {
         if self.now >= self.disk_deadline() {
             self.disk.sick = true;
             self.event(Event::DiskHealth { sick: true });
-            if !mutant!(SickLeads) {
+            if !test_injects_bug!(SickLeads) {
                 self.yield_leadership("its disk is sick");
             }
         }
@@ -812,7 +813,7 @@ impl Raft {
     fn finish(&mut self) -> Vec<Effect> {
         self.flush_write();
         // Rule: durable before applied.
-        let may_apply = if mutant!(AppliedBeforeDurable) {
+        let may_apply = if test_injects_bug!(AppliedBeforeDurable) {
             self.commit_index
         } else {
             self.commit_index.min(self.disk.durable_index)
@@ -864,7 +865,7 @@ impl Raft {
                 hard.voted_for = None;
             });
             self.following.new_term();
-        } else if mutant!(VoteForgottenByStepDown) {
+        } else if test_injects_bug!(VoteForgottenByStepDown) {
             self.change_hard_state(|hard| hard.voted_for = None);
         }
         let old_role = std::mem::replace(&mut self.role, Role::Follower);
@@ -954,7 +955,7 @@ impl Raft {
         let timeout = self.dice.between(min, max);
         // Rule: sick disk. A node with a sick disk lets the others go first, but does campaign. So does a voter
         // that is about to be removed.
-        match (self.disk.sick && !mutant!(SickInNoHurry)) || self.is_last_resort() {
+        match (self.disk.sick && !test_injects_bug!(SickInNoHurry)) || self.is_last_resort() {
             true => timeout * 4,
             false => timeout,
         }
@@ -982,15 +983,16 @@ impl Raft {
             other => other,
         };
         let term = message.term();
-        if term < self.hard.current_term && !mutant!(StaleTermObeyed) {
+        if term < self.hard.current_term && !test_injects_bug!(StaleTermObeyed) {
             return self.on_older_term(from, &message);
         }
         if term > self.hard.current_term {
             // A node that was removed may not know it yet, and have a higher term. Its answers must not make this
             // leader step down. Only a message of a newer leader does.
             let is_outsider = self.is_leader() && !self.others().contains(&from);
-            let is_ignored = is_outsider && !message.is_from_leader() && !mutant!(StrangerDeposes);
-            if is_ignored || mutant!(HigherTermIgnored) {
+            let is_ignored =
+                is_outsider && !message.is_from_leader() && !test_injects_bug!(StrangerDeposes);
+            if is_ignored || test_injects_bug!(HigherTermIgnored) {
                 return;
             }
             self.note_other_term(from, term);
@@ -1023,7 +1025,7 @@ impl Raft {
     /// of this node needs no reply.
     fn on_older_term(&mut self, from: NodeId, message: &Message) {
         let asks = message.is_from_leader() || matches!(message, Message::ReadIndex { .. });
-        if asks && !mutant!(HigherTermNotTold) {
+        if asks && !test_injects_bug!(HigherTermNotTold) {
             self.note_other_term(from, message.term());
             let term = self.term();
             self.send(from, Message::HigherTerm { term });
@@ -1090,7 +1092,7 @@ impl Raft {
             asked: self.now,
         };
         self.suspects.insert(peer, suspect);
-        if mutant!(CondemnedUnasked) {
+        if test_injects_bug!(CondemnedUnasked) {
             self.effect(Effect::RolledBack { peer });
         }
         self.challenge(peer);
@@ -1099,7 +1101,7 @@ impl Raft {
     /// Asks all suspects again from time to time, also those whose answer has condemned them. Perhaps somebody else
     /// answered at their address. Who has left for good is not asked.
     fn ask_suspects_again(&mut self) {
-        if self.suspects.is_empty() || mutant!(CondemnedForEver) {
+        if self.suspects.is_empty() || test_injects_bug!(CondemnedForEver) {
             return;
         }
         let (_, committed) = self.committed_configuration();

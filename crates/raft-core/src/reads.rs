@@ -182,7 +182,7 @@ impl Raft {
         if self.is_leader() {
             return self.start_read_round();
         }
-        if mutant!(ReadJoinsAsk) && self.follower_reads.asked.is_some() {
+        if test_injects_bug!(ReadJoinsAsk) && self.follower_reads.asked.is_some() {
             let reads = &mut self.follower_reads.reads;
             reads.under_way.append(&mut reads.waiting);
         }
@@ -212,11 +212,11 @@ impl Raft {
             return;
         };
         let pending = &mut leading.reads;
-        if mutant!(ReadJoinsRound) && pending.round.is_some() {
+        if test_injects_bug!(ReadJoinsRound) && pending.round.is_some() {
             pending.reads.under_way.append(&mut pending.reads.waiting);
         }
         let is_due = pending.round.is_none() && !pending.reads.waiting.is_empty();
-        if !is_due || (index < leading.noop_index && !mutant!(ReadBeforeOwnTerm)) {
+        if !is_due || (index < leading.noop_index && !test_injects_bug!(ReadBeforeOwnTerm)) {
             return;
         }
         pending.rounds += 1;
@@ -246,7 +246,7 @@ impl Raft {
             voter == self.id
                 || (!self.is_suspect(voter) && leading.progress.get(&voter).is_some_and(answered))
         });
-        if !confirmed && !mutant!(ReadWithoutRound) {
+        if !confirmed && !test_injects_bug!(ReadWithoutRound) {
             return;
         }
         let reads = self.leading_mut().map(|leading| leading.reads.end_round());
@@ -305,7 +305,7 @@ impl Raft {
             && !pending.reads.waiting.is_empty()
         {
             let number = pending.next_ask;
-            pending.next_ask += u64::from(!mutant!(ReadAsksReused));
+            pending.next_ask += u64::from(!test_injects_bug!(ReadAsksReused));
             pending.asked = Some(Ask {
                 number,
                 leader,
@@ -320,7 +320,7 @@ impl Raft {
     /// this index is applied.
     pub(crate) fn on_read_index_reply(&mut self, from: NodeId, ask: u64, index: Index) {
         let is_answered = |asked: &mut Ask| {
-            asked.leader == from && (asked.number == ask || mutant!(AnyAnswerToRead))
+            asked.leader == from && (asked.number == ask || test_injects_bug!(AnyAnswerToRead))
         };
         if self.follower_reads.asked.take_if(is_answered).is_none() {
             return;

@@ -76,7 +76,7 @@ impl Secret {
     pub fn of_start(self, boot: Boot, claim: (Term, Index)) -> Receipts {
         Receipts {
             start: self.receipt(START, (boot, claim.0)),
-            entry: match mutant!(ReceiptOfDurableIndex) {
+            entry: match test_injects_bug!(ReceiptOfDurableIndex) {
                 true => self.receipt(ENTRY, claim),
                 false => Receipt::default(),
             },
@@ -97,7 +97,7 @@ impl Secret {
             Message::AppendEntries(AppendEntries { term, .. })
             | Message::CommitNotice { term, .. }
             | Message::Heartbeat(Heartbeat { term, .. })
-                if *term == durable_term && !mutant!(LeaderWithoutReceipts) =>
+                if *term == durable_term && !test_injects_bug!(LeaderWithoutReceipts) =>
             {
                 durable
             }
@@ -115,7 +115,8 @@ impl Secret {
     /// start, and `durable` the term and the last index on the disk.
     pub fn lost(self, shown: &Receipts, boot: Boot, durable: (Term, Index)) -> Option<Receipts> {
         let is_genuine = |kind, receipt: Receipt| {
-            receipt.seal == self.seal(kind, receipt.says) || mutant!(ForeignReceiptBelieved)
+            receipt.seal == self.seal(kind, receipt.says)
+                || test_injects_bug!(ForeignReceiptBelieved)
         };
         let (shown_boot, shown_term) = shown.start.says;
         let (durable_term, _) = durable;
@@ -128,7 +129,7 @@ impl Secret {
         if lacks_entry && is_genuine(ENTRY, shown.entry) {
             lost.entry = shown.entry;
         }
-        (lost != Receipts::default() && !mutant!(RollbackUnnoticed)).then_some(lost)
+        (lost != Receipts::default() && !test_injects_bug!(RollbackUnnoticed)).then_some(lost)
     }
 }
 
@@ -159,7 +160,7 @@ impl Book {
         }
         let known = self.by_node.entry(node).or_default();
         let before = *known;
-        if mutant!(NewestReceiptOnly) {
+        if test_injects_bug!(NewestReceiptOnly) {
             *known = Receipts::default();
         }
         if new.start.says >= known.start.says {
@@ -169,7 +170,7 @@ impl Book {
             known.entry = new.entry;
         }
         known.start != before.start
-            || (known.entry != before.entry && mutant!(AcknowledgementsWrittenDown))
+            || (known.entry != before.entry && test_injects_bug!(AcknowledgementsWrittenDown))
     }
 
     /// What `node` has told this one.
@@ -188,7 +189,7 @@ impl Book {
         let mut text = String::new();
         for (node, Receipts { start, entry }) in &self.by_node {
             let _ = write!(text, "{node}");
-            let entry = Some(entry).filter(|_| mutant!(AcknowledgementsWrittenDown));
+            let entry = Some(entry).filter(|_| test_injects_bug!(AcknowledgementsWrittenDown));
             for Receipt { says, seal } in std::iter::once(start).chain(entry) {
                 let _ = write!(text, " {} {} {seal:032x}", says.0, says.1);
             }

@@ -153,8 +153,8 @@ fn is_safe(view: &View<'_>, plan: &Plan) -> bool {
         ..Configuration::default()
     };
     let healthy = view.configuration.is_quorum(answers) && next.is_quorum(answers);
-    let odd = plan.voters.len() % 2 == 1 || mutant!(EvenVoters);
-    odd && (healthy || mutant!(NoHealthyMajority))
+    let odd = plan.voters.len() % 2 == 1 || test_injects_bug!(EvenVoters);
+    odd && (healthy || test_injects_bug!(NoHealthyMajority))
 }
 
 /// Learners that could vote: they are healthy and in contact, have kept up for long enough, and are not about
@@ -167,7 +167,7 @@ fn ready_learners(view: &View<'_>) -> Vec<NodeId> {
                 measured.healthy
                     && measured.answers(view)
                     && (measured.caught_up_for.is_some_and(|time| time >= stable)
-                        || mutant!(PromotedUnproven))
+                        || test_injects_bug!(PromotedUnproven))
             })
     };
     let learners = view.configuration.learners.iter().copied();
@@ -184,7 +184,7 @@ fn plan_leaves(view: &View<'_>) -> Option<Plan> {
         return None;
     }
     let voters_before = view.configuration.voters.len();
-    let fewest_voters = match mutant!(LeavesBelowMinVoters) {
+    let fewest_voters = match test_injects_bug!(LeavesBelowMinVoters) {
         true => 1,
         false => view.options.min_voters.min(voters_before),
     };
@@ -205,7 +205,7 @@ fn plan_leaves(view: &View<'_>) -> Option<Plan> {
         plan.voters.insert(may_be_kept.next()?);
     }
     // An even number of voters survives no more losses than one voter less.
-    if plan.voters.len().is_multiple_of(2) && !mutant!(EvenVoters) {
+    if plan.voters.len().is_multiple_of(2) && !test_injects_bug!(EvenVoters) {
         if plan.voters.len() > fewest_voters {
             let quietest = longest_silent_voter(view, &plan.voters)?;
             plan.voters.remove(&quietest);
@@ -241,21 +241,22 @@ pub fn plan_stops(view: &View<'_>) -> Option<Plan> {
     promoted.truncate(old_voters.len() - voters.len());
     // Make the number odd: promote one learner less, or else drop a voter.
     let is_even = (voters.len() + promoted.len()).is_multiple_of(2);
-    if is_even && !mutant!(EvenVoters) && promoted.pop().is_none() {
+    if is_even && !test_injects_bug!(EvenVoters) && promoted.pop().is_none() {
         voters.remove(&longest_silent_voter(view, &voters)?);
     }
     voters.extend(promoted);
     let count = voters.len();
     let new_tolerance = tolerance(count, count);
-    let helps = new_tolerance > old_tolerance || (mutant!(ShrinksForNothing) && count > 0);
-    if !helps || mutant!(StopsChangeNothing) {
+    let helps =
+        new_tolerance > old_tolerance || (test_injects_bug!(ShrinksForNothing) && count > 0);
+    if !helps || test_injects_bug!(StopsChangeNothing) {
         return None;
     }
     let reason = format!("{stopping} voter(s) stop: {count} vote until they are back");
     let mut plan = unchanged_plan(view, reason);
     plan.automatic = false;
     plan.voters = voters;
-    if mutant!(StopRemoves) {
+    if test_injects_bug!(StopRemoves) {
         plan.removed = old_voters & view.stopping;
     }
     Some(plan)
@@ -271,7 +272,9 @@ pub fn patience_of_stops(view: &View<'_>, waiting: &BTreeSet<NodeId>) -> Duratio
         let may_restart = |node| view.nodes.get(node).is_some_and(was_just_heard);
         let mut dropped = view.configuration.voters.difference(&plan.voters);
         let one_may_return = dropped.any(|node| !waiting.contains(node) && may_restart(node));
-        let waits = plan.voters.len() == 1 && one_may_return && !mutant!(AloneWhileAnotherRestarts);
+        let waits = plan.voters.len() == 1
+            && one_may_return
+            && !test_injects_bug!(AloneWhileAnotherRestarts);
         return if waits { STARTING_TIME } else { Duration::ZERO };
     }
     let stays = |node: &NodeId| !view.is_leaving_or_stopping(*node);
@@ -309,7 +312,7 @@ fn silent_voters(view: &View<'_>, limit: Duration) -> Vec<NodeId> {
 /// Replaces each voter that has been silent for `dead_server_timeout` by a learner that has caught up, as far as there are such
 /// learners (rule: dead voter). The silent voter is not removed: the caller makes it a learner. `None` if nobody can be replaced.
 fn plan_replacement(view: &View<'_>) -> Option<Plan> {
-    let limit = match mutant!(VoterDeadAtOnce) {
+    let limit = match test_injects_bug!(VoterDeadAtOnce) {
         true => view.options.elect_timeout_max,
         false => view.options.dead_server_timeout,
     };
@@ -324,7 +327,7 @@ fn plan_replacement(view: &View<'_>) -> Option<Plan> {
     let mut plan = unchanged_plan(view, reason);
     for (dead, learner) in swaps {
         plan.voters.remove(&dead);
-        if mutant!(ReplacedIsRemoved) {
+        if test_injects_bug!(ReplacedIsRemoved) {
             plan.removed.insert(dead);
         }
         plan.voters.insert(learner);
@@ -367,10 +370,10 @@ fn plan_promotion(view: &View<'_>) -> Option<Plan> {
     let before = view.configuration.voters.len();
     promoted.truncate(view.options.voters.saturating_sub(before));
     let target = before + promoted.len();
-    if target.is_multiple_of(2) && !mutant!(EvenVoters) {
+    if target.is_multiple_of(2) && !test_injects_bug!(EvenVoters) {
         let absent = absent_learner(view).filter(|_| target < view.options.min_voters);
         match absent {
-            Some(absent) if !mutant!(TwoGoOnWithOneVote) => promoted.push(absent),
+            Some(absent) if !test_injects_bug!(TwoGoOnWithOneVote) => promoted.push(absent),
             _ => _ = promoted.pop(),
         }
     }
@@ -399,7 +402,7 @@ fn absent_learner(view: &View<'_>) -> Option<NodeId> {
 fn plan_joins(view: &View<'_>) -> Option<Plan> {
     let is_new = |node: &&NodeId| {
         !view.configuration.contains(**node)
-            && (!view.configuration.removed.contains(node) || mutant!(RemovedReturns))
+            && (!view.configuration.removed.contains(node) || test_injects_bug!(RemovedReturns))
             && !view.is_leaving_or_stopping(**node)
     };
     let joining = view
@@ -412,7 +415,7 @@ fn plan_joins(view: &View<'_>) -> Option<Plan> {
     plan.learners.extend(&joining);
     make_room(view, &mut plan);
     while plan.learners.len() > MAX_LEARNERS
-        && !mutant!(LearnersWithoutLimit)
+        && !test_injects_bug!(LearnersWithoutLimit)
         && let Some(node) = joining.pop()
     {
         plan.learners.remove(&node);
@@ -431,7 +434,7 @@ fn make_room(view: &View<'_>, plan: &mut Plan) {
     let mut silent: Vec<_> = silent.filter(|(silence, _)| *silence >= limit).collect();
     silent.sort_unstable();
     while plan.learners.len() > LEARNER_PLACES
-        && !mutant!(NoRoomForNewcomers)
+        && !test_injects_bug!(NoRoomForNewcomers)
         && let Some((_, node)) = silent.pop()
     {
         plan.learners.remove(&node);

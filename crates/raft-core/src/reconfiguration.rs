@@ -245,7 +245,7 @@ impl Raft {
         };
         let changes = &mut leading.reconfiguring;
         let is_void = |node: &NodeId, stop: &mut Stop| {
-            let over = now >= stop.until && !mutant!(GraceOfStopIgnored);
+            let over = now >= stop.until && !test_injects_bug!(GraceOfStopIgnored);
             over || has_begun_again(boots, *node, stop.boot)
         };
         let stops: Vec<_> = changes.stops.extract_if(.., is_void).collect();
@@ -253,7 +253,9 @@ impl Raft {
             // The order of a person still counts after a restart.
             let boot = leaving.boot.filter(|_| !leaving.by_person);
             let runs_again = boot.is_some_and(|boot| has_begun_again(boots, *node, boot));
-            runs_again || now.since(leaving.since) >= LEAVE_PATIENCE && !mutant!(GraceOfStopIgnored)
+            runs_again
+                || now.since(leaving.since) >= LEAVE_PATIENCE
+                    && !test_injects_bug!(GraceOfStopIgnored)
         };
         let leaves: Vec<_> = changes.leaves.extract_if(.., is_void).collect();
         for (_, stop) in stops {
@@ -309,7 +311,7 @@ impl Raft {
         self.leave(request, node);
         let leaving = self.changes().and_then(|it| it.leaves.get_mut(&node));
         if let Some(leaving) = leaving {
-            leaving.by_person = !mutant!(ExpulsionForgotten);
+            leaving.by_person = !test_injects_bug!(ExpulsionForgotten);
         }
     }
 
@@ -360,8 +362,10 @@ impl Raft {
         let Some(leading) = self.leading() else {
             return false;
         };
-        let known = self.commit_index >= leading.noop_index || mutant!(ChangeBeforeOwnTerm);
-        let settled = known && (self.configuration().0 <= self.commit_index || mutant!(TwoChanges));
+        let known =
+            self.commit_index >= leading.noop_index || test_injects_bug!(ChangeBeforeOwnTerm);
+        let settled =
+            known && (self.configuration().0 <= self.commit_index || test_injects_bug!(TwoChanges));
         settled && leading.transfer.is_none() && self.log.dissolved_at.is_none()
     }
 
@@ -382,7 +386,7 @@ impl Raft {
             return;
         }
         let configuration = self.configuration().1;
-        if configuration.is_joint() && mutant!(JointNotEnded) {
+        if configuration.is_joint() && test_injects_bug!(JointNotEnded) {
             return;
         }
         let dated = self.with_corrected_date(&configuration);
@@ -450,7 +454,8 @@ impl Raft {
         let first_leave = undecided.map(|leaving| leaving.since).min();
         let since_first_leave = first_leave.map_or(Duration::MAX, |since| now.since(since));
         // Rule: graceful leave. No other change is made while leaves are gathered.
-        if since_first_leave < options.leave_gathering_time && !mutant!(LeavesNotGathered) {
+        if since_first_leave < options.leave_gathering_time && !test_injects_bug!(LeavesNotGathered)
+        {
             changes.needs_plan = true;
             return None;
         }
@@ -465,7 +470,7 @@ impl Raft {
             contact: since_first_leave,
             options: &options,
             automation: changes.automatic.len() < options.automatic_changes_per_hour as usize
-                || mutant!(ChangesWithoutBudget),
+                || test_injects_bug!(ChangesWithoutBudget),
         };
         if self.gathers_stops(&view) || self.hands_over_before_stop() || self.holds_stops(&view) {
             return None;
@@ -486,13 +491,15 @@ impl Raft {
         let max_silence = first_stop.map_or(options.elect_timeout_min, |since| now.since(since));
         let a_voter_is_unheard = plan.iter().flat_map(|plan| &plan.voters).any(|voter| {
             let silence = view.nodes.get(voter).map(|node| node.silent_for);
-            silence.is_some_and(|silence| silence >= max_silence) && !mutant!(StaleContactCounts)
+            silence.is_some_and(|silence| silence >= max_silence)
+                && !test_injects_bug!(StaleContactCounts)
         });
         // Further requests matter only if the voters will change, or if the leader itself stops and must choose a successor.
         let own_stop = changes.stops.get(&view.leader);
         let is_useful = plan.is_some() || own_stop.is_some_and(|stop| !stop.handed_over);
         let until = first_stop.map(|since| since + options.leave_gathering_time);
-        let until = until.filter(|until| now < *until && is_useful && !mutant!(StopsNotGathered));
+        let until =
+            until.filter(|until| now < *until && is_useful && !test_injects_bug!(StopsNotGathered));
         let begins_now = until.is_some() && changes.gathers_until.is_none();
         changes.gathers_until = until;
         let waits = until.is_some() || a_voter_is_unheard;
@@ -545,20 +552,20 @@ impl Raft {
             return self.event(Event::ConfigurationFull { nodes, tombstones });
         }
         let next = self.mark_expelled(Configuration {
-            outgoing: match voters_change && !mutant!(JointLeftOut) {
+            outgoing: match voters_change && !test_injects_bug!(JointLeftOut) {
                 true => current.voters.clone(),
                 false => BTreeSet::new(),
             },
             voters: plan.voters,
             learners: plan.learners,
-            removed: match mutant!(TombstonesForgotten) {
+            removed: match test_injects_bug!(TombstonesForgotten) {
                 true => plan.removed,
                 false => &current.removed | &plan.removed,
             },
             // A new cluster takes entries of clients once it has had a second node.
             grown: current.grown || nodes > 1,
             reason,
-            agreement: match mutant!(AgreementForgotten) {
+            agreement: match test_injects_bug!(AgreementForgotten) {
                 true => Agreement::default(),
                 false => current.agreement.clone(),
             },
@@ -614,7 +621,7 @@ impl Raft {
             leading.reconfiguring.look_again();
         }
         // Rule: one change at a time. A leader that is no voter any more steps down.
-        let is_no_voter = !configuration.is_voter(self.id) && !mutant!(OutsiderLeads);
+        let is_no_voter = !configuration.is_voter(self.id) && !test_injects_bug!(OutsiderLeads);
         if is_no_voter && self.is_leader() {
             self.step_down("it is no voter of the new configuration");
         }
@@ -667,7 +674,7 @@ impl Raft {
 /// Whether the node has started again since start number `boot`. Then nothing that it said about its end before counts
 /// (rule: late news of a stop).
 fn has_begun_again(boots: &BTreeMap<NodeId, Boot>, node: NodeId, boot: Boot) -> bool {
-    boots.get(&node).is_some_and(|heard| *heard > boot) && !mutant!(LateStopCounts)
+    boots.get(&node).is_some_and(|heard| *heard > boot) && !test_injects_bug!(LateStopCounts)
 }
 
 /// A peer that fell silent cannot reset its `caught_up_since`, so ignore that time once the log has gone on

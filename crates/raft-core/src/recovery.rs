@@ -36,7 +36,7 @@ pub enum Objection {
 /// Whether a node may promise itself to the recovery that begins the cluster `successor`. `held`: the cluster that begins
 /// with the recovery to which it has promised itself already (rule: promised to one recovery).
 pub fn may_promise(held: Option<ClusterId>, successor: ClusterId) -> bool {
-    held.is_none_or(|held| held == successor) || mutant!(PromisesTwice)
+    held.is_none_or(|held| held == successor) || test_injects_bug!(PromisesTwice)
 }
 
 /// The survivor with the best log: the highest last term, then the highest last index (rule: best log for a
@@ -44,7 +44,7 @@ pub fn may_promise(held: Option<ClusterId>, successor: ClusterId) -> bool {
 pub fn best(survivors: &BTreeMap<NodeId, Survivor>, first: Option<NodeId>) -> Option<NodeId> {
     let ahead = |(node, survivor): &(&NodeId, &Survivor)| {
         let Position { index, term } = survivor.ends;
-        match mutant!(LongestLogIsBest) {
+        match test_injects_bug!(LongestLogIsBest) {
             true => (index, term, Some(**node) == first),
             false => (term, index, Some(**node) == first),
         }
@@ -62,7 +62,7 @@ pub fn may_begin(source: NodeId, survivors: &BTreeMap<NodeId, Survivor>) -> Resu
     let newest = survivors.get(&best).map(|survivor| &survivor.configuration);
     let may_vote = |node| survivors.get(&node).is_some_and(|one| one.may_vote);
     let majority = newest.is_some_and(|newest| newest.is_quorum(may_vote));
-    if majority && !mutant!(RecoveryBesideMajority) {
+    if majority && !test_injects_bug!(RecoveryBesideMajority) {
         return Err(Objection::Majority);
     }
     match best == source {

@@ -51,7 +51,7 @@ impl Refusals {
 
     /// Those of `voters` who refuse this node, if they are most of them.
     fn majority_among(&self, voters: &BTreeSet<NodeId>) -> Option<Vec<NodeId>> {
-        let counts = |node: &NodeId| voters.contains(node) || mutant!(AnybodyRefuses);
+        let counts = |node: &NodeId| voters.contains(node) || test_injects_bug!(AnybodyRefuses);
         let refusing: Vec<NodeId> = self.by.keys().copied().filter(counts).collect();
         (refusing.len() * 2 > voters.len()).then_some(refusing)
     }
@@ -81,7 +81,7 @@ impl Raft {
     pub(crate) fn note_acceptance(&mut self) {
         let is_accepted = self.following.leader().is_some() && self.refusals.is_empty();
         if is_accepted && self.now.since(self.following.since) >= self.options.dead_server_timeout {
-            self.options.trusts_one &= mutant!(OneTrustedForEver);
+            self.options.trusts_one &= test_injects_bug!(OneTrustedForEver);
         }
     }
 
@@ -91,7 +91,7 @@ impl Raft {
     pub(crate) fn on_refused(&mut self, by: NodeId, mut refusal: IdRefusal) {
         let (now, leader) = (self.now, self.leader());
         // An older program names no voters.
-        let is_older_program = refusal.voters.is_none() && !mutant!(OlderNotBelieved);
+        let is_older_program = refusal.voters.is_none() && !test_injects_bug!(OlderNotBelieved);
         if let Some(voters) = &mut refusal.voters {
             voters.remove(&self.id);
         }
@@ -104,7 +104,7 @@ impl Raft {
         // such proofs until now, the leader's word is enough.
         let leader_is_believed =
             leader == Some(by) && (is_older_program || self.options.trusts_one);
-        let convincing = if leader_is_believed || mutant!(OneRefusalIsEnough) {
+        let convincing = if leader_is_believed || test_injects_bug!(OneRefusalIsEnough) {
             Some(vec![by])
         } else if leader.is_some() {
             None // While this node hears a leader, it has not left the cluster, whoever says so.
@@ -161,5 +161,5 @@ impl Raft {
 /// know who votes, because it has no log.
 pub fn most<T>(answers: &[T], says_so: impl Fn(&T) -> bool) -> bool {
     let count = answers.iter().filter(|answer| says_so(answer)).count();
-    count * 2 > answers.len() || (count > 0 && mutant!(OneRefusalIsEnough))
+    count * 2 > answers.len() || (count > 0 && test_injects_bug!(OneRefusalIsEnough))
 }

@@ -168,7 +168,7 @@ impl Repair {
         if !answer.holds_previous {
             return self.look_further_back(previous, answer.hint);
         }
-        let holds_anchor = answer.holds_anchor || mutant!(UnverifiedEntries);
+        let holds_anchor = answer.holds_anchor || test_injects_bug!(UnverifiedEntries);
         if holds_anchor && previous.index == self.lost.last {
             return self.mend();
         }
@@ -179,7 +179,8 @@ impl Repair {
                 return Step::Useless("its entries are no row");
             }
             last = entry.position();
-            let committed = last.index <= answer.commit_index || mutant!(UncommittedBelieved);
+            let committed =
+                last.index <= answer.commit_index || test_injects_bug!(UncommittedBelieved);
             if last.index > self.lost.anchor.index || !(holds_anchor || committed) {
                 break;
             }
@@ -212,7 +213,7 @@ impl Repair {
         let (last, anchor) = (self.question().previous, self.lost.anchor);
         // A peer with the anchor has entries that lead to it. If these do not, the peer is broken.
         let leads_there = last.term <= anchor.term && (last.index < anchor.index || last == anchor);
-        if !leads_there && !mutant!(UnverifiedEntries) {
+        if !leads_there && !test_injects_bug!(UnverifiedEntries) {
             return Step::Useless("its entries do not lead to those that are intact here");
         }
         let (intact, entries) = (self.intact, std::mem::take(&mut self.entries));

@@ -146,7 +146,7 @@ impl Raft {
         };
         let offers_snapshot = matches!(progress.mode, Mode::Snapshot);
         match self.log.position_at(progress.next_index - 1) {
-            Some(last_sent) if !offers_snapshot && !mutant!(SlowIsLost) => {
+            Some(last_sent) if !offers_snapshot && !test_injects_bug!(SlowIsLost) => {
                 progress.asked(now);
                 self.send_append(peer, last_sent, Vec::new());
             }
@@ -184,7 +184,7 @@ impl Raft {
                 self.advance_commit_index();
                 self.tell_commit_index();
             }
-            AppendOutcome::Conflict { refused, .. } if mutant!(ConflictAcknowledges) => {
+            AppendOutcome::Conflict { refused, .. } if test_injects_bug!(ConflictAcknowledges) => {
                 progress.acknowledged(refused.min(last), now);
                 self.advance_commit_index();
             }
@@ -251,7 +251,7 @@ impl Raft {
         if reply.round <= leading.reads.rounds() {
             progress.round = progress.round.max(reply.round);
         }
-        if progress.is_stuck(&self.options, now) && !mutant!(LostAppendNotRepeated) {
+        if progress.is_stuck(&self.options, now) && !test_injects_bug!(LostAppendNotRepeated) {
             self.ask_what_arrived(from);
         }
         self.note_catching_up(from);
@@ -316,7 +316,7 @@ impl Raft {
         }
         // Rule: heartbeats beside bulk. Every message of the leader resets the election timer, even one that is
         // refused.
-        if !mutant!(RefusedAppendIsNoWord) || self.log.matches(append.previous) {
+        if !test_injects_bug!(RefusedAppendIsNoWord) || self.log.matches(append.previous) {
             self.hear_leader(from, None);
         }
         if !is_well_formed(append.previous, &append.entries, self.term()) {
@@ -329,7 +329,7 @@ impl Raft {
         };
         // Rule 2: refuse if the entry before the first one is not here with that term.
         let logs_match = self.log.matches(previous)
-            || (mutant!(LogMatchingByIndex) && previous.index <= self.log.last().index);
+            || (test_injects_bug!(LogMatchingByIndex) && previous.index <= self.log.last().index);
         if !logs_match {
             let outcome = AppendOutcome::Conflict {
                 refused: previous.index,
@@ -342,14 +342,17 @@ impl Raft {
         }
         let last_sent = previous.index + entries.len() as Index;
         for entry in entries {
-            let is_here = self.log.matches(entry.position()) && !mutant!(TruncateWithoutConflict);
+            let is_here =
+                self.log.matches(entry.position()) && !test_injects_bug!(TruncateWithoutConflict);
             let index_is_taken = entry.index <= self.log.last().index;
-            if is_here || (index_is_taken && mutant!(ConflictKept)) {
+            if is_here || (index_is_taken && test_injects_bug!(ConflictKept)) {
                 continue; // The message was repeated or overtaken.
             }
             // Rule 3: an entry of another term at the same index is dropped, with all that follow it.
             if index_is_taken {
-                if entry.index <= self.last_settled_index() && !mutant!(TruncateWithoutConflict) {
+                if entry.index <= self.last_settled_index()
+                    && !test_injects_bug!(TruncateWithoutConflict)
+                {
                     return self.nonsense(from, contradiction);
                 }
                 let (from, to) = (entry.index, self.log.last().index);
@@ -370,7 +373,7 @@ impl Raft {
     /// No correct leader replaces the entries up to here. They are committed, or known to match the present leader's log, or
     /// the founding entry at index 1 (rule: bound to a cluster).
     fn last_settled_index(&self) -> Index {
-        let is_founded = self.cluster_id().is_some() && !mutant!(FoundingReplaced);
+        let is_founded = self.cluster_id().is_some() && !test_injects_bug!(FoundingReplaced);
         let settled = self.commit_index.max(self.following.verified_index);
         settled.max(Index::from(is_founded))
     }
@@ -401,9 +404,9 @@ impl Raft {
         let Some(leader) = following.leader() else {
             return;
         };
-        let index = if mutant!(AckBeforeDurable) {
+        let index = if test_injects_bug!(AckBeforeDurable) {
             following.verified_index
-        } else if mutant!(AckUnverified) {
+        } else if test_injects_bug!(AckUnverified) {
             self.disk.durable_index
         } else {
             following.verified_index.min(self.disk.durable_index)

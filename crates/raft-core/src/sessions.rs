@@ -254,7 +254,7 @@ impl CommandHash {
     /// Whether these are certainly two commands.
     fn differs(self, other: CommandHash) -> bool {
         let both = self.hash.zip(other.hash);
-        both.is_some_and(|(one, other)| one != other) && !mutant!(NumberAloneDecides)
+        both.is_some_and(|(one, other)| one != other) && !test_injects_bug!(NumberAloneDecides)
     }
 
     /// As in a snapshot. 0: there is none.
@@ -330,11 +330,11 @@ impl SessionRoom {
     pub fn register(&mut self) -> Result<(), Refusal> {
         let appended: usize = self.appended.iter().map(|(_, count)| count).sum();
         let taken = self.open + appended + self.batch;
-        if taken >= MAX_SESSIONS && !mutant!(SessionsPushedOut) {
+        if taken >= MAX_SESSIONS && !test_injects_bug!(SessionsPushedOut) {
             return Err(Refusal::NoSessionFree);
         }
         let found = usize::try_from(self.found.saturating_sub(self.applied)).unwrap_or(usize::MAX);
-        if taken.saturating_add(found) >= MAX_SESSIONS && !mutant!(SessionsPushedOut) {
+        if taken.saturating_add(found) >= MAX_SESSIONS && !test_injects_bug!(SessionsPushedOut) {
             return Err(Refusal::Overloaded);
         }
         self.batch += 1;
@@ -384,7 +384,7 @@ impl SessionTable {
         let session = self.sessions.get(&command.session);
         let kept = session.and_then(|session| session.outcomes.get(&command.sequence));
         let executing = kept.is_some_and(|kept| kept.outcome.is_none());
-        executing && !mutant!(SameBatchNotAwaited)
+        executing && !test_injects_bug!(SameBatchNotAwaited)
     }
 
     /// Whether the table can take in this sequence, and no other one that was never applied falls out of the session for it
@@ -399,7 +399,7 @@ impl SessionTable {
         let first = open.max(session.acked_below).max(1);
         let mut pushed_out = first..=sequence.saturating_sub(SESSION_WINDOW as u64);
         let is_applied = |sequence| session.outcomes.contains_key(&sequence);
-        Some(pushed_out.all(is_applied) || mutant!(OpenNumbersPushedOut))
+        Some(pushed_out.all(is_applied) || test_injects_bug!(OpenNumbersPushedOut))
     }
 
     /// Decides what to do with the next committed entry, and updates the sessions (§6.3): a command is run unless it is a retry;
@@ -414,7 +414,7 @@ impl SessionTable {
         self.applied_index = entry.index;
         match &entry.payload {
             Payload::Command(command) => {
-                let skipped = self.skipped.remove(&entry.index) && !mutant!(SkippedRuns);
+                let skipped = self.skipped.remove(&entry.index) && !test_injects_bug!(SkippedRuns);
                 self.admit_command(command, entry, skipped)
             }
             Payload::RegisterSession => {
@@ -436,7 +436,7 @@ impl SessionTable {
                 // Rule: idle sessions. Nothing happens if the session was used after the leader looked.
                 let idle = self.sessions.get(session);
                 if idle.is_some_and(|session| session.last_activity <= *seen_activity)
-                    || mutant!(ExpiresTheActive)
+                    || test_injects_bug!(ExpiresTheActive)
                 {
                     self.end(*session);
                 }
@@ -479,17 +479,19 @@ impl SessionTable {
         }
         self.note_use(command.session, command.acked_below, entry);
         let Some(session) = self.sessions.get_mut(&command.session) else {
-            return match mutant!(ExpiredRuns) {
+            return match test_injects_bug!(ExpiredRuns) {
                 true => first_attempt,
                 false => Admission::Refused(SessionRefusal::Expired),
             };
         };
         // The client has said that it got the answers to all commands below this number.
-        if command.sequence < session.acked_below && !mutant!(StaleSequenceRuns) {
+        if command.sequence < session.acked_below && !test_injects_bug!(StaleSequenceRuns) {
             return Admission::Refused(SessionRefusal::Stale);
         }
         let last = session.outcomes.last_key_value();
-        if mutant!(LastSequenceOnly) && last.is_some_and(|(last, _)| command.sequence < *last) {
+        if test_injects_bug!(LastSequenceOnly)
+            && last.is_some_and(|(last, _)| command.sequence < *last)
+        {
             return Admission::Known(Outcome::forgotten());
         }
         let kept = Kept {
@@ -500,7 +502,7 @@ impl SessionTable {
             },
         };
         if let Some(known) = session.outcomes.get(&command.sequence)
-            && !mutant!(RetryRuns)
+            && !test_injects_bug!(RetryRuns)
         {
             // The hashes show whether this is a retry, or another command under the same number.
             if known.command.differs(kept.command) {
@@ -515,7 +517,7 @@ impl SessionTable {
         while session.outcomes.len() > SESSION_WINDOW {
             if let Some((oldest, kept)) = session.outcomes.pop_first() {
                 self.outcome_bytes -= kept.bytes();
-                if !mutant!(SessionWindowForgets) {
+                if !test_injects_bug!(SessionWindowForgets) {
                     session.acked_below = session.acked_below.max(oldest + 1);
                 }
             }
@@ -630,7 +632,7 @@ impl SessionTable {
         out.put_u64(self.applied_index);
         out.put_u64(self.chain.hash);
         out.put_u8(u8::from(self.chain.is_broken));
-        let leave_out = mutant!(SnapshotWithoutSessions);
+        let leave_out = test_injects_bug!(SnapshotWithoutSessions);
         let count = if leave_out { 0 } else { self.sessions.len() };
         out.put_u32(u32::try_from(count).unwrap_or(u32::MAX));
         for (id, session) in self.sessions.iter().take(count) {

@@ -36,7 +36,7 @@ impl Raft {
         let covered = snapshot.position.index;
         let trailing = self.options.snapshot_trailing_entries;
         let unneeded_up_to = covered.saturating_sub(trailing).min(self.least_needed());
-        let no_room_up_to = match mutant!(CutBeyondSnapshot) {
+        let no_room_up_to = match test_injects_bug!(CutBeyondSnapshot) {
             true => self.commit_index,
             false => keep_from.saturating_sub(1).min(covered),
         };
@@ -101,11 +101,13 @@ impl Raft {
         let foreign = our_cluster.is_some_and(|our_cluster| our_cluster != snapshot.cluster_id);
         let position = snapshot.position;
         let impossible = foreign || position.term > self.term() || position.index > MAX_INDEX;
-        let older = position.index <= self.commit_index && !mutant!(OlderSnapshotInstalled);
+        let older =
+            position.index <= self.commit_index && !test_injects_bug!(OlderSnapshotInstalled);
         if impossible || self.is_leader() || older {
             return;
         }
-        let keeps_log = mutant!(ConflictingLogStays) && position.index <= self.log.last().index;
+        let keeps_log =
+            test_injects_bug!(ConflictingLogStays) && position.index <= self.log.last().index;
         if self.log.matches(position) || keeps_log {
             self.log.set_snapshot(snapshot);
         } else if position.index <= self.following.verified_index {

@@ -108,7 +108,8 @@ impl Raft {
             return self.give_up_transfer(transfer, successor_goes);
         }
         let match_index = self.progress_of(to).map(|peer| peer.match_index);
-        let has_all = match_index == Some(self.log.last().index) || mutant!(TransferBeforeCaughtUp);
+        let has_all =
+            match_index == Some(self.log.last().index) || test_injects_bug!(TransferBeforeCaughtUp);
         // A suspect's disk may have lost entries that it has acknowledged.
         if has_all && !transfer.is_told && !self.is_suspect(to) {
             self.send_timeout_now(transfer);

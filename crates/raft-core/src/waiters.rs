@@ -81,7 +81,7 @@ impl<Reply> Waiters<Reply> {
             && first.key().0 <= position.index
         {
             let ((index, term, _), waiter) = first.remove_entry();
-            let same_term = term == position.term || mutant!(WokenByIndex);
+            let same_term = term == position.term || test_injects_bug!(WokenByIndex);
             if index != position.index || !same_term {
                 tell(waiter.reply, Answer::Replaced);
                 continue;

@@ -9,7 +9,7 @@
 
 use std::sync::Arc;
 
-use raft_core::{Boot, ClusterId, NodeId, mutant};
+use raft_core::{Boot, ClusterId, NodeId, test_injects_bug};
 
 use crate::disk::{Disk, DiskError, names, replace};
 use crate::fields::{self, Fields, sealed};
@@ -151,7 +151,7 @@ impl Identity {
         }
         if let Some(cluster_id) = content.cluster_id
             && !has_log(&names)
-            && !mutant!(StartsWithoutLog)
+            && !test_injects_bug!(StartsWithoutLog)
         {
             return Err(IdentityError::WithoutLog { path, cluster_id });
         }
@@ -201,7 +201,7 @@ impl Identity {
     pub fn settle(&mut self, log: Option<ClusterId>) -> Result<(), IdentityError> {
         match (self.content.cluster_id, log) {
             (_, Some(cluster_id)) => self.bind(cluster_id),
-            (Some(_), None) if mutant!(StartsWithoutLog) => Ok(()),
+            (Some(_), None) if test_injects_bug!(StartsWithoutLog) => Ok(()),
             (Some(cluster_id), None) => {
                 let path = self.disk.path(IDENTITY_FILE);
                 Err(IdentityError::WithoutLog { path, cluster_id })
@@ -219,7 +219,7 @@ impl Identity {
     pub fn bind(&mut self, cluster_id: ClusterId) -> Result<(), IdentityError> {
         match self.content.cluster_id {
             Some(ours) if ours == cluster_id => Ok(()),
-            Some(ours) if !mutant!(IdentityBoundAnew) => {
+            Some(ours) if !test_injects_bug!(IdentityBoundAnew) => {
                 let path = self.disk.path(IDENTITY_FILE);
                 Err(IdentityError::OtherCluster {
                     path,
@@ -239,7 +239,7 @@ impl Identity {
     /// # Errors
     /// The disk refused: the node must stop.
     pub fn next_boot(&mut self) -> Result<Boot, IdentityError> {
-        let boot = match mutant!(BootNotCounted) {
+        let boot = match test_injects_bug!(BootNotCounted) {
             true => 1,
             false => self.content.boot.saturating_add(1),
         };

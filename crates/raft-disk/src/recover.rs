@@ -9,7 +9,7 @@ mod survey;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use raft_core::{ClusterId, Index, Position, SnapshotMeta, mutant};
+use raft_core::{ClusterId, Index, Position, SnapshotMeta, test_injects_bug};
 
 use crate::damaged_log::DamagedLog;
 use crate::disk::{Disk, DiskError, Doing, NamedFile, names, sync_name};
@@ -323,7 +323,9 @@ fn replay_segment(
                 // A segment gets its name when its first batch is durable. The next segment is begun when all
                 // batches of this one are durable.
                 let must_be_intact = next.is_some() || offset == first_batch;
-                if !must_be_intact && (!rest.was_durable || mutant!(DamageTakenForTornTail)) {
+                if !must_be_intact
+                    && (!rest.was_durable || test_injects_bug!(DamageTakenForTornTail))
+                {
                     return Ok(rest.dirty_end);
                 }
                 let Some(intact) = rest.next_intact else {
@@ -362,16 +364,18 @@ fn read_batch(
     };
     // Each batch repeats its segment's random number, its own offset, and the checksum of the batch before it. So old
     // bytes of a reused file are not taken for a batch. `synced`, what was durable before it, cannot lie after it.
-    let is_of_segment = header.generation == segment.generation || mutant!(BatchOfAnySegmentTaken);
+    let is_of_segment =
+        header.generation == segment.generation || test_injects_bug!(BatchOfAnySegmentTaken);
     if !is_of_segment || header.offset != offset {
         return Ok(Err("the batch belongs to another segment or place"));
     }
-    let continues = header.previous == segment.checksum || mutant!(BatchOfAnySegmentTaken);
+    let continues =
+        header.previous == segment.checksum || test_injects_bug!(BatchOfAnySegmentTaken);
     if !continues || header.synced > offset {
         return Ok(Err("the batch does not continue the one before"));
     }
     let body = window.body_of(&header)?;
-    let is_intact = crc32c::crc32c(&body) == header.body_crc || mutant!(ChecksumIgnored);
+    let is_intact = crc32c::crc32c(&body) == header.body_crc || test_injects_bug!(ChecksumIgnored);
     if body.len() != header.body_bytes as usize || !is_intact {
         return Ok(Err("the batch fails its checksum"));
     }
@@ -427,13 +431,13 @@ fn make_end_durable(disk: &dyn Disk, last: &OpenSegment, dirty_end: u64) -> Resu
     let (file, end) = (&last.file, last.end);
     let piece = |from: u64, to: u64| (to - from).min(READ_BYTES as u64) as usize;
     let zeros = vec![0; piece(end, dirty_end)];
-    if !mutant!(TornTailKept) {
+    if !test_injects_bug!(TornTailKept) {
         for offset in (end..dirty_end).step_by(READ_BYTES) {
             file.write(offset, &zeros[..piece(offset, dirty_end)])?;
         }
     }
     let mut offset = last.synced;
-    while offset < end && !mutant!(CacheBelieved) {
+    while offset < end && !test_injects_bug!(CacheBelieved) {
         let bytes = file.read(offset, piece(offset, end))?;
         if bytes.is_empty() {
             return Err(file.too_short());

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use raft_core::facts::Facts;
 use raft_core::terms::{Terms, UNKNOWN_TERM};
-use raft_core::{HardState, Index, Payload, Position, mutant};
+use raft_core::{HardState, Index, Payload, Position, test_injects_bug};
 
 use crate::catalog::Catalog;
 use crate::format::{Flaw, LogState, Record, SegmentHeader};
@@ -106,7 +106,7 @@ impl Replay {
         }
         let promised = LogState::new(log_state.last, &self.hard_state);
         if !self.ends_with(log_state.last)
-            || (promised != *log_state && !mutant!(VoteForgottenByRepair))
+            || (promised != *log_state && !test_injects_bug!(VoteForgottenByRepair))
         {
             return Err(Flaw::Damaged(
                 "the batch does not go on where the log stands",
@@ -151,7 +151,7 @@ impl Replay {
 
     /// Uses the term and the vote that the first intact batch after the damage names.
     fn take_promises(&mut self, log_state: &LogState) {
-        if !mutant!(VoteForgottenByRepair) {
+        if !test_injects_bug!(VoteForgottenByRepair) {
             self.hard_state.current_term = log_state.current_term;
             self.hard_state.voted_for = log_state.voted_for;
         }

@@ -28,7 +28,7 @@ use std::sync::Arc;
 
 use raft_core::{
     ClusterId, Configuration, Index, MAX_INDEX, NodeId, Position, Recovered, SessionTable,
-    SnapshotMeta, Term, mutant,
+    SnapshotMeta, Term, test_injects_bug,
 };
 
 use crate::disk::{Disk, DiskError, names, remove, sync_name};
@@ -54,7 +54,7 @@ pub const TERM_LEAP: Term = 1 << 16;
 
 /// Where the new log begins if the restored state ends here.
 fn new_beginning(Position { index, term }: Position) -> Position {
-    if mutant!(IndicesGoOn) {
+    if test_injects_bug!(IndicesGoOn) {
         return Position { index, term };
     }
     Position {

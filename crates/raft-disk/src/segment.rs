@@ -12,7 +12,7 @@ use std::sync::mpsc::{Receiver, Sender, TryRecvError, channel};
 use std::thread::JoinHandle;
 use std::time::Instant;
 
-use raft_core::mutant;
+use raft_core::test_injects_bug;
 
 use crate::disk::{Disk, DiskError, DiskFile, NamedFile, remove};
 use crate::format::{BatchHeader, LogState, SegmentHeader};
@@ -222,7 +222,7 @@ impl Supplier {
         if bytes <= self.bytes && !self.old.is_empty() {
             // Its temporary name must be durable before it is written. Otherwise it could have its old name again after a power
             // cut, and no longer its old content.
-            if self.renamed && !mutant!(OldSegmentLost) {
+            if self.renamed && !test_injects_bug!(OldSegmentLost) {
                 self.disk.sync_dir()?;
             }
             self.renamed = false;

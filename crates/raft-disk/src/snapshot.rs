@@ -12,7 +12,7 @@ use std::io;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use bytes::Bytes;
-use raft_core::{ClusterId, Index, Position, SnapshotMeta, Term, mutant};
+use raft_core::{ClusterId, Index, Position, SnapshotMeta, Term, test_injects_bug};
 
 use crate::disk::{
     Disk, DiskError, Doing, NamedFile, is_full, locked, names, remove, rename, sync_name,
@@ -405,7 +405,7 @@ impl SharedStore {
         let name = snapshot_name(position);
         let _changing = self.changing();
         rename(disk, half_made, &name)?;
-        if !mutant!(SnapshotDirectoryNotSynced) {
+        if !test_injects_bug!(SnapshotDirectoryNotSynced) {
             sync_name(disk, &name)?;
         }
         let mut kept = self.kept();

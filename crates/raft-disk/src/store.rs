@@ -9,7 +9,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use raft_core::terms::Terms;
-use raft_core::{ClusterId, HardState, Index, Payload, Persisted, Position, Write, mutant};
+use raft_core::{
+    ClusterId, HardState, Index, Payload, Persisted, Position, Write, test_injects_bug,
+};
 
 use crate::disk::{Disk, DiskError, Doing, NamedFile, is_full, locked, rename, sync_name};
 use crate::format::{self, BATCH_HEADER_BYTES, LogState, MAX_BATCH_BYTES, SegmentHeader};
@@ -423,7 +425,7 @@ impl LogStore {
             last: self.terms.end(),
             previous_end,
             previous_checksum,
-            hard_state: match mutant!(HardStateNotRepeated) {
+            hard_state: match test_injects_bug!(HardStateNotRepeated) {
                 true => HardState::default(),
                 false => self.hard_state.clone(),
             },
@@ -484,7 +486,7 @@ fn write_and_name(
     name: &str,
 ) -> Result<NamedFile, WriteError> {
     let mut written = file.write(0, content);
-    if !mutant!(NamedBeforeDurable) {
+    if !test_injects_bug!(NamedBeforeDurable) {
         written = written.and_then(|()| file.sync());
     }
     if let Err(failure) = written {
@@ -493,7 +495,7 @@ fn write_and_name(
         return Err(full_or_poisoned(failure));
     }
     rename(disk, &file.name, name).map_err(poisoned)?;
-    if !mutant!(SegmentDirectoryNotSynced) {
+    if !test_injects_bug!(SegmentDirectoryNotSynced) {
         sync_name(disk, name).map_err(poisoned)?;
     }
     Ok(file.renamed(disk, name))
@@ -501,11 +503,11 @@ fn write_and_name(
 
 /// Syncs once, and never again after a failure (rule: failed sync).
 fn sync(file: &NamedFile) -> Result<(), DiskError> {
-    if mutant!(GroupNotSynced) {
+    if test_injects_bug!(GroupNotSynced) {
         return Ok(());
     }
     match file.sync() {
-        Err(_) if mutant!(SyncTriedAgain) => file.sync(),
+        Err(_) if test_injects_bug!(SyncTriedAgain) => file.sync(),
         synced => synced,
     }
 }

@@ -35,7 +35,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
 use raft_core::receipts::Receipts;
-use raft_core::{Boot, ClusterId, Index, NodeId, Position, Term, mutant};
+use raft_core::{Boot, ClusterId, Index, NodeId, Position, Term, test_injects_bug};
 
 use crate::disk::{Disk, DiskError, locked, names, replace};
 use crate::fields::{self, Fields, sealed};
@@ -255,7 +255,7 @@ impl MemoryLost {
             let is_over = has_nothing && answer.past.contains(&self.cluster_id);
             answer.is_led && (is_over || answer.cluster_id == Some(self.cluster_id))
         });
-        led || mutant!(NewIdUnasked)
+        led || test_injects_bug!(NewIdUnasked)
     }
 
     /// Whether a person took this node out while it was away. Then it does not join again by itself (rule: an
@@ -290,12 +290,12 @@ pub fn missing(
             member: witness.node_id,
         });
     }
-    let witness = witness.filter(|_| !mutant!(WitnessIgnored));
+    let witness = witness.filter(|_| !test_injects_bug!(WitnessIgnored));
     let told = witness.map_or(0, |witness| witness.boot);
     let missing = match identity.map(|identity| identity.boot) {
         Some(held) if has_log && held < told => Missing::Starts { held, told },
         _ if has_log => return Ok(None),
-        Some(_) if mutant!(StartsWithoutLog) => return Ok(None),
+        Some(_) if test_injects_bug!(StartsWithoutLog) => return Ok(None),
         Some(_) => Missing::Log,
         None => Missing::Folder,
     };
@@ -328,9 +328,10 @@ pub(crate) fn end_is_missing(
     let promised = witness.promised;
     // With either of these mutants, `missing` lets a node start without any log. This function would stop that node
     // all the same, and the tests would never see what the mutant breaks. So it accepts an empty log, too.
-    let mutant_accepts_no_log = mutant!(WitnessIgnored) || mutant!(StartsWithoutLog);
+    let mutant_accepts_no_log =
+        test_injects_bug!(WitnessIgnored) || test_injects_bug!(StartsWithoutLog);
     let is_kept = promised.is_kept_by(term, last)
-        || mutant!(OlderCopyTaken)
+        || test_injects_bug!(OlderCopyTaken)
         || (last == Position::ZERO && mutant_accepts_no_log);
     (!is_kept).then(|| MemoryLost {
         node_id: witness.node_id,

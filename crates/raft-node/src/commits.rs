@@ -41,7 +41,7 @@ use std::time::Duration;
 use raft_core::apply_state::{ApplyState, Doubted, Height, Sent};
 use raft_core::sessions::{Outcome, SESSIONS_EASY};
 use raft_core::waiters::Answer;
-use raft_core::{Boot, Entry, Index, Position, Term, Time, Versions, mutant};
+use raft_core::{Boot, Entry, Index, Position, Term, Time, Versions, test_injects_bug};
 
 pub use snapshots::{Fetch, SNAPSHOT_BACKOFF, Taking, apply_state_behind, check_fetched};
 
@@ -394,7 +394,7 @@ impl Commits {
     /// version in force). `None` if it can.
     fn version_mismatch(&self, hello: &Hello, index: Index) -> Option<Over> {
         let version = self.apply_state.version_at(index);
-        if hello.versions.include(version) || mutant!(OldProgramRuns) {
+        if hello.versions.include(version) || test_injects_bug!(OldProgramRuns) {
             return None;
         }
         let Versions { lowest, highest } = hello.versions;
@@ -456,7 +456,9 @@ impl Commits {
         };
         let Position { index, term } = epoch.hello.applied;
         self.stage = match known {
-            Some(known) if known == term || mutant!(OtherHistoryTaken) => Stage::Ready(epoch),
+            Some(known) if known == term || test_injects_bug!(OtherHistoryTaken) => {
+                Stage::Ready(epoch)
+            }
             Some(known) => Stage::Over(Over::Unusable(format!(
                 "it has applied entry {index} of term {term}, and this node's log has term {known} there: its \
                  state is of another history. Give it an empty data directory"
@@ -551,7 +553,7 @@ impl Commits {
     /// because no state goes back. `None` if nothing is in the way.
     fn replace_state(&mut self, hello: &Hello, now: Time, log: &impl Log) -> Option<Next> {
         let wrong_up_to = self.astray?.max(hello.applied.index);
-        if self.apply_state.base() > wrong_up_to || mutant!(AstrayGoesOn) {
+        if self.apply_state.base() > wrong_up_to || test_injects_bug!(AstrayGoesOn) {
             return None; // Such a snapshot has arrived.
         }
         if !hello.formats.is_empty() {
@@ -634,7 +636,7 @@ impl Commits {
         let Stage::Open(epoch) = &mut self.stage else {
             return;
         };
-        if epoch.next < log.range().0 && !mutant!(EpochOutlivesLog) {
+        if epoch.next < log.range().0 && !test_injects_bug!(EpochOutlivesLog) {
             let sentence = "a snapshot took the place of the log".to_owned();
             self.stage = Stage::Over(Over::Ended(sentence));
         } else {
@@ -670,7 +672,7 @@ impl Commits {
             return;
         };
         epoch.next += epoch.sent.len() as Index;
-        if mutant!(BatchesOverlap) && epoch.sent.len() > 1 {
+        if test_injects_bug!(BatchesOverlap) && epoch.sent.len() > 1 {
             epoch.next -= 1;
         }
         for (position, outcome) in epoch.sent.drain(..).zip(outcomes) {
@@ -743,7 +745,7 @@ impl Commits {
     fn is_settled(&self, epoch: &Epoch) -> bool {
         let sessions_fit =
             self.apply_state.is_settled() && self.apply_state.recorded == epoch.applied;
-        (sessions_fit || mutant!(SnapshotWhileOpen))
+        (sessions_fit || test_injects_bug!(SnapshotWhileOpen))
             && epoch.applied + 1 == epoch.next
             && !epoch.hello.formats.is_empty()
     }
@@ -782,7 +784,7 @@ pub(crate) fn doubled((first, longest): (Duration, Duration), times: u32) -> Dur
 /// The pause before a state is replaced that was found to be wrong so often in a row.
 fn pause_before_replacement(times: u32) -> Duration {
     match times.checked_sub(2) {
-        Some(times) if !mutant!(ReplacedWithoutPause) => doubled(ASTRAY_PAUSE, times),
+        Some(times) if !test_injects_bug!(ReplacedWithoutPause) => doubled(ASTRAY_PAUSE, times),
         _ => Duration::ZERO,
     }
 }

@@ -18,7 +18,7 @@ use raft_core::sessions::SessionRoom;
 use raft_core::waiters::Answer;
 use raft_core::{
     Boot, Effect, Entry, Format, Index, Input, Message, NodeId, Payload, Position, Proposal, Raft,
-    Refusal, RequestId, RoleName, Time, Versions, mutant,
+    Refusal, RequestId, RoleName, Time, Versions, test_injects_bug,
 };
 
 /// If so many entries wait, they become a batch even while the disk is still writing the last one.
@@ -445,7 +445,7 @@ impl<C: Callers> Entries<C> {
             let is_skip = matches!(payload, Payload::Skip { .. });
             if !is_skip
                 && let Err(sentence) = node.admit(payload.encoded_len() as u64)
-                && !mutant!(FullLogGrows)
+                && !test_injects_bug!(FullLogGrows)
             {
                 let full = Action::Answer(caller, Answer::LogFull(sentence));
                 self.actions.push_back(full);
@@ -475,7 +475,7 @@ impl<C: Callers> Entries<C> {
             return;
         }
         let count = batch.len();
-        if mutant!(BatchAppendedTwice) {
+        if test_injects_bug!(BatchAppendedTwice) {
             self.step(now, Input::PutEntries(batch.clone()));
         }
         self.step(now, Input::PutEntries(batch));
@@ -579,7 +579,7 @@ impl<C: Callers> Entries<C> {
                 if self.notices.is_empty() {
                     self.notices_due = now + NOTICE_PAUSE;
                 }
-                if !mutant!(NoticeForgotten) {
+                if !test_injects_bug!(NoticeForgotten) {
                     self.notices.insert(to, message);
                 }
                 return None;
@@ -594,5 +594,5 @@ impl<C: Callers> Entries<C> {
 }
 
 fn has_given_up(caller: &impl Caller, now: Time) -> bool {
-    caller.gave_up(now) && !mutant!(AppendedForNobody)
+    caller.gave_up(now) && !test_injects_bug!(AppendedForNobody)
 }

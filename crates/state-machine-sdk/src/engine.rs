@@ -288,15 +288,15 @@ impl Engine {
         let applied = self.header.applied_index;
         if let Some(first) = batch.entries.first()
             && first.entry.index > applied.saturating_add(1)
-            && !mutant!(AppliedInAnyOrder)
+            && !test_injects_bug!(AppliedInAnyOrder)
         {
             let given = first.entry.index;
             return Err(Refusal::OutOfOrder { given, applied }.into());
         }
         // The indices are consecutive, so the entries that were applied before come first.
-        let old_count = batch
-            .entries
-            .partition_point(|entry| entry.entry.index <= applied && !mutant!(AppliedAgain));
+        let old_count = batch.entries.partition_point(|entry| {
+            entry.entry.index <= applied && !test_injects_bug!(AppliedAgain)
+        });
         let (old, new) = batch.entries.split_at(old_count);
         self.refuse_falling_term(new)?;
         let mut outcomes = self.recall(old)?;
@@ -447,7 +447,7 @@ impl Engine {
                 // A record's key is its last index, so a record that is partly above the floor stays.
                 transaction.remove_records(old_floor.saturating_add(1), header.results_floor)?;
             }
-            if !mutant!(IndexNotWithState) {
+            if !test_injects_bug!(IndexNotWithState) {
                 transaction.put_record(HEADER_KEY, &header.encode())?;
             }
             Ok(Finish::Commit)
@@ -503,7 +503,7 @@ fn run_entries(
     for BatchEntry { entry, command } in entries {
         let index = entry.index;
         let timer_is_due = effects.timer.is_some_and(|timer| timer <= entry.log_time)
-            && (effects.outcomes.is_empty() || !mutant!(TimerOfBatch));
+            && (effects.outcomes.is_empty() || !test_injects_bug!(TimerOfBatch));
         let (outcome, events) = match command {
             None if !timer_is_due => (Outcome::Ok(Bytes::new()), Vec::new()),
             command => run_entry(transaction, entry, command.as_ref(), timer_is_due)?,
@@ -512,7 +512,7 @@ fn run_entries(
         if !events.is_empty() {
             effects.changes.push(Change { index, events });
         }
-        if index > results_floor && !mutant!(OutcomesNotKept) {
+        if index > results_floor && !test_injects_bug!(OutcomesNotKept) {
             to_store.push((index, entry.term), &outcome, transaction)?;
         }
         effects.outcomes.push(Applied::Outcome(outcome));

@@ -102,10 +102,10 @@ extern crate self as state_machine_sdk;
 struct AuthorsGuide;
 
 /// Whether a test has switched off the rule that the mutant names; always false without the feature `mutants`.
-macro_rules! mutant {
+macro_rules! test_injects_bug {
     ($name:ident) => {{
         #[cfg(feature = "mutants")]
-        let is_out = raft_core::mutant!($name);
+        let is_out = raft_core::test_injects_bug!($name);
         #[cfg(not(feature = "mutants"))]
         let is_out = false;
         is_out

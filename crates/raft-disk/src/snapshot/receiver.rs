@@ -9,7 +9,7 @@ use std::io;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use raft_core::{ClusterId, Position, SnapshotMeta, mutant};
+use raft_core::{ClusterId, Position, SnapshotMeta, test_injects_bug};
 
 use super::file::{CheckError, Checked};
 use super::format::{self, CHUNK_HEAD_BYTES, MIN_FILE_BYTES};
@@ -232,7 +232,7 @@ impl SnapshotReceiver {
 
     /// Checks the received file: it must be intact, the one that was offered, and of the right cluster.
     fn verify(&self, file: &NamedFile) -> Result<Checked, CheckError> {
-        let checked = match mutant!(ReceivedSnapshotUnchecked) {
+        let checked = match test_injects_bug!(ReceivedSnapshotUnchecked) {
             true => file.check_ends()?,
             false => file.verify()?,
         };
@@ -254,7 +254,7 @@ fn sync(shared: &SharedStore, receiving: &mut Receiving) -> Result<(), SnapshotE
     let Some(partial) = &mut receiving.partial else {
         return Err(SnapshotError::GivenUp);
     };
-    if !mutant!(SnapshotNotSynced)
+    if !test_injects_bug!(SnapshotNotSynced)
         && let Err(failure) = partial.file.sync()
     {
         // If it cannot be removed either, the next receiver writes all of it once more.

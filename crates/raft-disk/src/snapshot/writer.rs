@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use raft_core::{SnapshotMeta, mutant};
+use raft_core::{SnapshotMeta, test_injects_bug};
 
 use super::format::{self, Footer, Head};
 use super::{
@@ -163,7 +163,7 @@ impl SnapshotWriter {
 
     /// A failed sync is not tried again: the file is removed (rule: failed sync).
     fn sync(&mut self) -> Result<(), DiskError> {
-        if mutant!(SnapshotNotSynced) {
+        if test_injects_bug!(SnapshotNotSynced) {
             return Ok(());
         }
         self.file.sync()?;

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use raft_core::{Position, Recovered, SnapshotMeta, Write, mutant};
+use raft_core::{Position, Recovered, SnapshotMeta, Write, test_injects_bug};
 
 use super::{LogStore, MIN_SEGMENT_BYTES, Options, WriteError};
 use crate::disk::{Disk, DiskError, Doing};
@@ -41,9 +41,9 @@ impl LogStore {
         let (mut replay, snapshot) = recover(&*disk, WithLost::Refuse, witness)?;
         // A snapshot that the log does not reach. It was installed, and the process ended before the log was
         // replaced. So nothing of the old log counts.
-        let half_installed = snapshot
-            .as_ref()
-            .filter(|snapshot| !replay.holds(snapshot.position) && !mutant!(HalfInstallLeft));
+        let half_installed = snapshot.as_ref().filter(|snapshot| {
+            !replay.holds(snapshot.position) && !test_injects_bug!(HalfInstallLeft)
+        });
         if let Some(snapshot) = half_installed {
             replay.drop_facts();
             replay.base_log_time_ms = snapshot.log_time_ms;

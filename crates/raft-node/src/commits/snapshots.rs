@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use raft_core::apply_state::ApplyState;
 use raft_core::{
-    Index, MAX_INDEX, NodeId, Position, SessionTable, SnapshotMeta, Term, Time, mutant,
+    Index, MAX_INDEX, NodeId, Position, SessionTable, SnapshotMeta, Term, Time, test_injects_bug,
 };
 
 use super::Log;
@@ -148,7 +148,7 @@ impl Fetch {
     pub fn check_offer(&self, offer: Position, committed: Index, term: Term) -> Result<(), String> {
         // The core would ignore an older snapshot, and the leader would offer it again.
         let needed = match self.at_least {
-            0 if mutant!(OlderOfferTaken) => 0,
+            0 if test_injects_bug!(OlderOfferTaken) => 0,
             0 => committed + 1,
             at_least => at_least,
         };

@@ -58,7 +58,7 @@ impl Engine {
     /// # Errors
     /// The call belongs to another epoch.
     pub fn check_epoch(&self, given: u64) -> Result<(), Refusal> {
-        if (given == self.epoch || mutant!(AnyEpochObeyed)) && given != 0 {
+        if (given == self.epoch || test_injects_bug!(AnyEpochObeyed)) && given != 0 {
             return Ok(());
         }
         let latest = self.epoch;

@@ -56,7 +56,7 @@ impl<'a> Encoder<'a> {
         self.out.write_all(&0_u32.to_be_bytes())?;
         self.out.write_all(&self.pairs.to_be_bytes())?;
         let mut timers = timers.into_iter().peekable();
-        if timers.peek().is_none() || mutant!(SnapshotWithoutEnds) {
+        if timers.peek().is_none() || test_injects_bug!(SnapshotWithoutEnds) {
             return Ok(());
         }
         for (key, at) in timers {

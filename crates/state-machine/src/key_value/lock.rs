@@ -47,7 +47,7 @@ pub(super) fn renew(
     let old_end = store.timer(key);
     // A lock is a key that ends, and whose value begins with the token.
     let is_held = old_end.is_some() && !token.is_empty() && split_word(&value).0 == token;
-    if !is_held && !mutant!(AnyTokenRenews) {
+    if !is_held && !test_injects_bug!(AnyTokenRenews) {
         let (key, token) = (shown(key), shown(token));
         let sentence = format!("{key} is not locked with the token {token}: nothing was changed");
         return Ok(Outcome::Rejected(sentence));
