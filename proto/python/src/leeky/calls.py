@@ -130,11 +130,9 @@ class Failure:
 
 
 _ErrorDetail = wire.message("raft.v1.ErrorDetail")
-_NUMBERS: dict[str, int] = {
-    value.name[len("ERROR_KIND_") :]: value.number for value in wire.enum("raft.v1.ErrorKind").values if value.number
-}
+_NUMBERS = wire.numbers("raft.v1.ErrorKind", "ERROR_KIND_")
 _KINDS = {number: name for name, number in _NUMBERS.items()}
-_RESULTS = {value.name[len("RESULT_KIND_") :]: value.number for value in wire.enum("raft.v1.ResultKind").values}
+_RESULTS = wire.numbers("raft.v1.ResultKind", "RESULT_KIND_")
 
 #: A node may say these after it has appended the entry. All others promise that this attempt has appended nothing.
 _DOUBT = {"NO_QUORUM", "OUTCOME_UNKNOWN", "STATE_MACHINE_DOWN", "STALE_SEQUENCE"}

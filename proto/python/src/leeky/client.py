@@ -103,6 +103,13 @@ class _Base:
         self._begin()
         return self._calls_here
 
+    def _failed(self, address: str, error: Exception) -> Failure:
+        failure = _failure(error)
+        if not failure.kind:
+            # No node has answered. A call on another thread may use the channel: it is closed when nobody does.
+            self._nodes.pop(address, None)
+        return failure
+
     def __reduce__(self) -> Any:
         # Another process gets a client of its own.
         return type(self), self._arguments
@@ -175,11 +182,7 @@ class Client(_Base):
         try:
             return node.call(ask.method, ask.request, until)
         except (grpc.RpcError, ValueError) as error:
-            failure = _failure(error)
-        if not failure.kind:
-            # A call on another thread may use the channel: it is closed when nobody does.
-            self._nodes.pop(ask.address, None)
-        return failure
+            return self._failed(ask.address, error)
 
     def _reach(self, address: str, seconds: float) -> None:
         with socket.create_connection(_place(address), min(CONNECT_SECONDS, seconds)) as stream:
@@ -251,10 +254,7 @@ class AsyncClient(_Base):
                 future.cancel()
             return future.result()
         except (grpc.RpcError, ValueError) as error:
-            failure = _failure(error)
-        if not failure.kind:
-            self._nodes.pop(ask.address, None)
-        return failure
+            return self._failed(ask.address, error)
 
     async def _reach(self, address: str, seconds: float) -> None:
         opened = asyncio.open_connection(*_place(address))

@@ -94,9 +94,9 @@ class Machine(ABC):
         """The last entry that a crash would leave."""
         return 0
 
-    @abstractmethod
     def bind(self, cluster: bytes, node: bytes) -> None:
         """Remember the owner of the state."""
+        self.cluster, self.node = cluster, node
 
     @abstractmethod
     def execute(self, entries: list[Committed], floor: int) -> list[Outcome]:
@@ -242,9 +242,9 @@ class Machine(ABC):
             outcome = OK, result
         except BaseException as error:
             trouble = self.trouble or trouble_behind(error)
-            if trouble and version:
-                raise trouble from None
-            self.take_back()
+            # A command that has met trouble ends the process, so it is not taken back.
+            if not (trouble and version):
+                self.take_back()
             if trouble:
                 raise trouble from None
             outcome = NOT_FOUND if isinstance(error, NotFound) else REJECTED, tell(error, what)
@@ -319,6 +319,11 @@ class Answers:
         os.truncate(self._file, 0)
 
 
+def pieces_of(file: IO[bytes]) -> Iterator[bytes]:
+    """The rest of a file, a megabyte at a time."""
+    return iter(lambda: file.read(1 << 20), b"")
+
+
 def _write_and_exit(content: dict[str, Any], output: int) -> NoReturn:
     """Write down a state in a child process. Threads, and whatever locks they held, are only in its parent."""
     code = 1
@@ -366,9 +371,6 @@ class Memory(Machine):
         vars(program)["_leeky_entry"] = Entry(0, 0)
         return program
 
-    def bind(self, cluster: bytes, node: bytes) -> None:
-        self.cluster, self.node = cluster, node
-
     def execute(self, entries: list[Committed], floor: int) -> list[Outcome]:
         outcomes = []
         for entry in entries:
@@ -407,13 +409,9 @@ class Memory(Machine):
         os.close(its_input)
         has_ended = False
         try:
-            with open(output, "rb") as pieces:
+            with open(output, "rb") as pipe:
                 yield b""
-                while True:
-                    piece = pieces.read(1 << 20)
-                    if not piece:
-                        break
-                    yield piece
+                yield from pieces_of(pipe)
             has_ended = True
         finally:
             if not has_ended:

@@ -10,12 +10,13 @@ import tempfile
 import threading
 import time
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 from typing import IO, Any, Callable
 
 from . import state
 from .errors import Refused
-from .machine import OUTCOME_BYTES, OUTCOMES_BYTES_MAX, Committed, LostBatch, Machine, Outcome
+from .machine import OUTCOME_BYTES, OUTCOMES_BYTES_MAX, Committed, LostBatch, Machine, Outcome, pieces_of
 from .replicated import Program, Replicated, is_trouble_of_this_node
 
 #: How long a commit may wait for the disk. What a crash takes back until then comes again from the log.
@@ -281,8 +282,7 @@ class OnDisk(Machine):
         """Write all commits to the disk. Needs no lock."""
         applied = self.applied
         try:
-            with open(self.folder / "state.sqlite-wal", "rb") as log:
-                os.fsync(log.fileno())
+            _sync(self.folder / "state.sqlite-wal")
         except OSError as error:
             # After a failed sync nobody knows what is on the disk, and the next one may succeed without it.
             print(f"leeky: the disk failed, so this process ends: {error}", file=sys.stderr, flush=True)
@@ -308,7 +308,7 @@ class OnDisk(Machine):
 
     def bind(self, cluster: bytes, node: bytes) -> None:
         self._store(cluster=cluster, node=node)
-        self.cluster, self.node = cluster, node
+        super().bind(cluster, node)
         self.sync()
 
     def execute(self, entries: list[Committed], floor: int) -> list[Outcome]:
@@ -400,31 +400,21 @@ class OnDisk(Machine):
         return tempfile.NamedTemporaryFile(dir=self.folder, prefix="snapshot-")
 
     def snapshot(self) -> Iterator[bytes]:
-        state = sqlite3.connect(self.folder / "state.sqlite", isolation_level=None, check_same_thread=False)
-        try:
+        with closing(_connect(self.folder / "state.sqlite")) as state:
             state.execute("BEGIN")
             state.execute("SELECT * FROM leeky_place").fetchone()
             yield b""  # From here on this connection sees the state as it was now.
             with self.scratch() as file:
-                copy = sqlite3.connect(file.name, isolation_level=None, check_same_thread=False)
-                try:
+                with closing(_connect(file.name)) as copy:
                     state.backup(copy)
                     copy.execute("PRAGMA journal_mode = DELETE")
                     copy.execute("DROP TABLE leeky_outcomes")
                     copy.execute("UPDATE leeky_place SET cluster = x'', node = x'', floor = 0")
-                finally:
-                    copy.close()
                 with open(file.name, "rb") as written:
-                    while True:
-                        piece = written.read(1 << 20)
-                        if not piece:
-                            break
-                        yield piece
-        finally:
-            state.close()
+                    yield from pieces_of(written)
 
     def read(self, snapshot: IO[bytes]) -> sqlite3.Connection:
-        new = sqlite3.connect(snapshot.name, isolation_level=None, check_same_thread=False)
+        new = _connect(snapshot.name)
         if new.execute("PRAGMA quick_check").fetchone()[0] != "ok":
             raise ValueError("the database in it is damaged")
         _complete(new.execute)
@@ -439,6 +429,11 @@ class OnDisk(Machine):
         new.close()
         self._load()
         self.sync()
+
+
+def _connect(path: str | Path) -> sqlite3.Connection:
+    # For snapshots: any thread may use it, and Python begins no transaction by itself.
+    return sqlite3.connect(path, isolation_level=None, check_same_thread=False)
 
 
 def _complete(execute: Callable[[str], Any]) -> None:
@@ -464,8 +459,8 @@ def _retired(data: Path) -> bytes:
         return b""
 
 
-def _sync(folder: Path) -> None:
-    descriptor = os.open(folder, os.O_RDONLY)
+def _sync(file_or_folder: Path) -> None:
+    descriptor = os.open(file_or_folder, os.O_RDONLY)
     try:
         os.fsync(descriptor)
     finally:

@@ -219,9 +219,9 @@ class StateList(list[Any]):
         del self[:]
 
     def __setitem__(self, place: Any, value: Any) -> None:
+        journal = _changes()
         if isinstance(place, slice):
             self._note_all()
-            journal = _changes()
             journal.unplaced += 1
             try:
                 list.__setitem__(self, place, _ordered(value))
@@ -229,7 +229,6 @@ class StateList(list[Any]):
                 self._place(0)
                 journal.unplaced -= 1
         else:
-            journal = _changes()
             journal.undo.append((list.__setitem__, self, place, self[place]))
             journal.placed.append((self, place, value))
             list.__setitem__(self, place, value)

@@ -21,9 +21,10 @@ def message(name: str) -> Any:
     return message_factory.GetMessageClass(_pool.FindMessageTypeByName(f"leeky.{name}"))
 
 
-def enum(name: str) -> Any:
-    """The descriptor of an enum."""
-    return _pool.FindEnumTypeByName(f"leeky.{name}")
+def numbers(enum: str, prefix: str) -> dict[str, int]:
+    """The number of each value of an enum, by its name without the prefix. 0, which means "not set", is left out."""
+    values = _pool.FindEnumTypeByName(f"leeky.{enum}").values
+    return {value.name[len(prefix) :]: value.number for value in values if value.number}
 
 
 def methods(service: str) -> dict[str, tuple[str, Any, Any, bool, bool]]:
