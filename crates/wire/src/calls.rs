@@ -144,7 +144,7 @@ impl Calls {
                 continue; // The stream has just ended, so the next one is asked.
             }
             match reply.await {
-                // The node has not got the request.
+                // The node has not executed the request, so it is safe to send it again.
                 Ok(None) => {}
                 Ok(Some(reply)) => return Some(reply),
                 Err(_) => return Some(Err(Status::unavailable("the stream has ended"))),
@@ -232,12 +232,14 @@ async fn run_stream(
     is_unary: Arc<AtomicBool>,
 ) {
     let (messages, outgoing) = mpsc::channel(1);
+    // Whether the node has accepted the stream. After a failure, this tells an old or unreachable node from a stream that broke later.
     let was_opened = AtomicBool::new(false);
     let opening = raft.call_many(ReceiverStream::new(outgoing));
     let opening = opening.inspect_ok(|_| was_opened.store(true, Relaxed));
+    // One stream for both: an error of opening the call arrives as its first item.
     let mut replies = pin!(opening.map_ok(Response::into_inner).try_flatten_stream());
     let mut unanswered = Unanswered::default();
-    let why = loop {
+    let end_status = loop {
         tokio::select! {
             message = replies.next() => match message {
                 Some(Ok(message)) => for reply in message.replies {
@@ -249,6 +251,8 @@ async fn run_stream(
                 Some(Err(status)) => break status,
                 None => break Status::unavailable("the node has ended the stream"),
             },
+            // Wait for room in the stream first, and only then take a request: `select!` may cancel this future, and must not lose
+            // one.
             (Ok(permit), Some(first)) = async { (messages.reserve().await, queue.recv().await) },
                 if unanswered.callers.len() < REQUESTS_MAX =>
             {
@@ -263,17 +267,17 @@ async fn run_stream(
         }
     };
     let was_opened = was_opened.load(Relaxed);
-    let is_unsupported = !was_opened && why.code() == Code::Unimplemented;
+    let is_unsupported = !was_opened && end_status.code() == Code::Unimplemented;
     is_unary.store(is_unsupported, Relaxed);
     // These requests were sent, and may have been carried out, unless the node does not know the call.
     for caller in unanswered.callers.into_values() {
-        let _ = caller.send((!is_unsupported).then(|| Err(why.clone())));
+        let _ = caller.send((!is_unsupported).then(|| Err(end_status.clone())));
     }
     // These were never sent. They go to the next stream, unless the node cannot even be reached.
     let is_down = !was_opened && !is_unsupported;
     queue.close();
     while let Ok(queued) = queue.try_recv() {
-        let _ = queued.caller.send(is_down.then(|| Err(why.clone())));
+        let _ = queued.caller.send(is_down.then(|| Err(end_status.clone())));
     }
 }
 

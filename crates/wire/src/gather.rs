@@ -78,6 +78,7 @@ impl<IO: AsyncWrite + Unpin> AsyncWrite for Gather<IO> {
         for slice in slices {
             self.gathered.extend_from_slice(slice);
         }
+        // Tells the next flush that the buffer has grown. The flush then yields once, so that other tasks can add their bytes.
         self.grown = true;
         Poll::Ready(Ok(bytes))
     }

@@ -39,13 +39,13 @@ enum Answer {
     Secure,
 }
 
-/// Called by a new node that has no certificate, before it joins: asks its introducers (the nodes that its configuration names) again
-/// and again, until one says that it belongs to an *open* cluster, which is one without TLS. `introducers` are hosts, whose ports are
-/// not used. `own` is where the `raft` of this node is to listen: that of an introducer most likely has the same port.
+/// Called by a new node without a certificate before it joins. Polls its introducers (seed nodes from its configuration) until one
+/// says that it belongs to an *open* cluster, which is one without TLS. Only then may the node go on without TLS. `own` is the address
+/// at which this node's Raft daemon will listen. The introducers are called at that same port, not at the ports in `introducers`.
 ///
 /// # Errors
-/// The cluster is secure or becomes so; the introducers belong to several clusters; or, with the sentence `refusal`, none of them
-/// belongs to a cluster within half a minute.
+/// The cluster uses TLS or is switching to it, or the introducers belong to different clusters. The error is the caller's text
+/// `refusal` if this node is the only introducer, or if none belongs to a cluster within half a minute.
 pub async fn find_open_cluster(
     introducers: &[(String, u16)],
     own: SocketAddr,
@@ -55,6 +55,7 @@ pub async fn find_open_cluster(
     let names: Vec<&str> = introducers.iter().map(|(host, _)| host.as_str()).collect();
     let names = names.join(", ");
     for round in 0.. {
+        // Resolves the host names anew in each round. `None`: there is no introducer but this node.
         let Some(addresses) = addresses_of(introducers, own).await else {
             return Err(refusal);
         };

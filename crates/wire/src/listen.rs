@@ -165,11 +165,14 @@ impl Port {
             };
             match accepted {
                 Ok((stream, ends)) => {
+                    // `ends` are the two addresses. If the port is full, `enter` closes another connection; `None`: the new one is
+                    // refused.
                     if let Some(slot) = self.enter(ends).await {
                         spawn_connection(Box::new(stream), slot, &routers, &closing_seen);
                     }
                 }
                 Err(error) => {
+                    // If the process is out of file descriptors, this closes a connection. The pause avoids a busy loop.
                     self.not_accepted(&error);
                     sleep(ACCEPT_RETRY).await;
                 }
@@ -215,11 +218,11 @@ fn spawn_connection(io: Box<dyn Socket>, slot: Slot, routers: &Routers, closing:
 /// Changes when the port closes. The port waits until every copy is dropped.
 type Closing = watch::Receiver<()>;
 
-/// The task of one accepted connection. First it finds out who calls, by TLS if the port is secure. Then it serves HTTP requests
-/// until the connection ends, or until the port gives it up to make room for others.
+/// The task of one accepted connection. If the port has a certificate (`identity`), it first does the TLS handshake, unless the caller
+/// speaks plain text. Then it serves HTTP until the connection ends, or the port drops it (`given_up`), for example to make room.
 ///
-/// When the port closes or the caller's certificate expires, the connection takes no new requests, and finishes the open ones.
-/// After an expired certificate these have only [`LAST_CALLS`].
+/// When the port closes or the caller's certificate expires, the connection shuts down gracefully: it only finishes its open requests.
+/// After an expiry these have at most [`LAST_CALLS`]. `slot` counts the connection against the port's limit until this returns.
 async fn serve_connection(
     io: Box<dyn Socket>,
     slot: Slot,
@@ -228,9 +231,12 @@ async fn serve_connection(
 ) {
     let connection = slot.connection.clone();
     let (port, from) = (&connection.port, connection.ends.from);
+    // The deadline for the TLS handshake and the first bytes of HTTP. It keeps silent callers from using up the slots.
     let mut greeting = Box::pin(sleep(port.limits.greeting));
+    // `first` is a byte that was read to tell TLS from plain text, and that HTTP must still get.
     let (io, first) = match port.identity() {
         None => {
+            // Records who calls: without a certificate, only whether the caller is on this machine.
             connection.introduce(without_certificate(connection.ends));
             (Either::Left(io), None)
         }
@@ -244,8 +250,10 @@ async fn serve_connection(
             _ = closing.changed() => return,
         },
     };
+    // The time until the caller's certificate expires; `None` without a certificate.
     let certificate_life = may_speak(&io);
     let mut certificate_timer = pin!(sleep(certificate_life.unwrap_or_default()));
+    // `Gather` joins small writes. `CallerSocket` replays `first`, and enforces the `greeting` deadline.
     let io = TokioIo::new(Gather::new(CallerSocket {
         io,
         first,
@@ -253,8 +261,8 @@ async fn serve_connection(
         connection: connection.clone(),
         greeting: Some(greeting),
     }));
-    let of_requests = connection.clone();
-    let service = tower::service_fn(move |request| route(request, &of_requests, &mut routers));
+    let for_requests = connection.clone();
+    let service = tower::service_fn(move |request| route(request, &for_requests, &mut routers));
     let settings = port.http_settings();
     let mut served = pin!(settings.serve_connection(io, TowerToHyperService::new(service)));
     let (mut is_finishing, mut has_expired) = (false, false);
@@ -300,6 +308,7 @@ impl CallerSocket {
     /// deadline. If it has not when the deadline passes, this closes the connection and returns an error. Else it stays pending.
     fn await_greeting(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let port = &self.connection.port;
+        // HTTP/2 begins with a fixed preface. On a port for HTTP/1 alone, any first byte is enough.
         let greeting_bytes = match port.protocol {
             Protocol::Grpc | Protocol::Both => PREFACE_BYTES,
             Protocol::Web => 1,
@@ -318,8 +327,8 @@ impl CallerSocket {
 }
 
 impl AsyncRead for CallerSocket {
-    /// Reads from the socket of an accepted connection, beginning with the byte that was read before. It also looks at the first
-    /// bytes to see whether the caller speaks HTTP/1, and fails if the caller stays silent for too long at the beginning.
+    /// Reads from the socket of an accepted connection. `self.first` is a byte that was read earlier, to tell TLS from plain text; it
+    /// is delivered first. Fails if a new caller does not send its first bytes before the deadline `self.greeting`.
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -331,11 +340,13 @@ impl AsyncRead for CallerSocket {
             buf.put_slice(&[first]);
         }
         let read = match Pin::new(&mut self.io).poll_read(cx, buf) {
+            // The socket has nothing, but `first` is in the buffer, so the read has succeeded.
             Poll::Pending if first.is_some() => Poll::Ready(Ok(())),
             read => read,
         };
         let new = &buf.filled()[before..];
-        // An HTTP/1 caller may stop reading for a while, so the kernel must not give it up as soon as other connections.
+        // If the first bytes are not the HTTP/2 preface, the caller speaks HTTP/1. Such a caller may stop reading for a while (a slow
+        // terminal), so its socket gets a longer TCP user timeout than the usual few seconds.
         if self.received == 0 && !HTTP_2.starts_with(&new[..new.len().min(HTTP_2.len())]) {
             give_up_after(&socket(&self.io), self.connection.port.limits.reading_pause);
         }
@@ -391,9 +402,9 @@ fn is_grpc<B>(request: &http::Request<B>, protocol: Protocol) -> bool {
 type Responding =
     Pin<Box<dyn Future<Output = Result<http::Response<AnswerBody>, Infallible>> + Send>>;
 
-/// Passes one HTTP request of a connection on to the router for gRPC or to that for web pages. Wraps the bodies of the request and
-/// of the response, so that their bytes count as memory of the connection. The handlers find the caller's address and the [`Call`]
-/// in the extensions of the request. The details of a gRPC error are put into the form that the caller's library reads.
+/// Passes one HTTP request to the router for gRPC or to the router for other HTTP. Wraps the bodies of the request and of the
+/// response, so that their bytes count against the port's memory limit. Handlers find the caller's address and the [`Call`] (their
+/// handle for the connection) in the extensions of the request.
 fn route<B>(
     request: http::Request<B>,
     connection: &Arc<Connection>,
@@ -403,6 +414,8 @@ where
     B: Body<Data = Bytes, Error: Into<StdError>> + Send + Unpin + 'static,
 {
     let call = Call::begin(connection.clone());
+    // gRPC libraries expect the details of an error in different formats. `reader` is the caller's, chosen by its `User-Agent`;
+    // `translate` below converts to it.
     let reader = Reader::of(request.headers());
     let is_grpc = is_grpc(&request, connection.port.protocol);
     let mut request = request.map(|body| RequestBody::new(body, call.clone(), is_grpc));

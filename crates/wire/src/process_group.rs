@@ -76,14 +76,19 @@ impl ProcessGroup {
         Self::try_start(words, set_up).map_err(|error| explain_start(program, error))
     }
 
-    /// Starts a program (`words` are its command line) under a *guard*, a process that kills it when this process ends. The better guard is a
-    /// copy of this program, which also finds processes that have left the group. Where that is not possible, it is a shell script.
+    /// Starts a child program (`words` are its command line) under a *guard*: a process that kills the child and its descendants when
+    /// this process ends. `set_up` sets the directory, environment and standard streams.
+    ///
+    /// The preferred guard is a copy of our own executable, which also finds descendants that have left the process group. It starts
+    /// the child itself, and kills when the pipe `lifeline` closes. The fallback is a shell script that leads a new process group, in
+    /// which the child is started here.
     fn try_start(
         words: &[impl AsRef<OsStr>],
         set_up: impl FnOnce(&mut Command),
     ) -> io::Result<ProcessGroup> {
         #[cfg(target_os = "linux")]
         if guard::is_possible() {
+            // `NO_GROUP`: the guard makes a new process group for the child.
             let (guard, lifeline) = guard::start(guard::NO_GROUP, words, set_up)?;
             return Ok(ProcessGroup {
                 guard,
@@ -133,13 +138,14 @@ impl ProcessGroup {
         let _ = kill_process_group(Pid::from_child(&self.guard), signal);
     }
 
-    /// Kills the program and all that it has started, and returns when they have ended. A guard that is a copy of this program does the
-    /// killing when its pipe closes. With a shell as guard, the whole group gets SIGKILL.
+    /// Kills the child program and its descendants, and waits for their end. They run under a *guard* process, which leads their
+    /// process group. If there is a `lifeline` pipe, the guard does the killing when that pipe closes. Otherwise the guard is only a
+    /// shell, and the whole group gets SIGKILL from here.
     pub fn end(&mut self) {
         let signal = match self.lifeline.take() {
             Some(lifeline) => {
                 drop(lifeline);
-                // The guard may have been stopped, and must run to notice it.
+                // The guard may be suspended (SIGSTOP), and must run to notice the closed pipe.
                 Signal::CONT
             }
             None => Signal::KILL,
@@ -149,7 +155,7 @@ impl ProcessGroup {
         let options = WaitIdOptions::EXITED | WaitIdOptions::NOWAIT;
         let _ = waitid(WaitId::Pid(Pid::from_child(&self.guard)), options);
         if let Some(program) = &mut self.program {
-            // It may have left the group.
+            // With a shell as guard, the child is our own. It may have left the group, and then the signal has missed it.
             let _ = program.kill();
             let _ = program.wait();
         }

@@ -25,12 +25,10 @@ const DOMAIN: &str = "leeky.raft.v1";
 /// whoever takes these details for an `ErrorDetail` gets an error, and not another kind of error.
 const NO_ERROR_DETAIL: [u8; 3] = [0x12, 1, 7];
 
-/// The gRPC code that goes with a kind of error, and whether that kind promises that the entry was not written. Nobody else
-/// decides this.
+/// For each kind of error: its gRPC code, and whether it guarantees that the client's entry was not written to the log.
 ///
-/// Codes are what software that knows nothing of [`ErrorDetail`] (proxies, generic clients) acts
-/// on: they repeat a call after `Unavailable` and `ResourceExhausted` by themselves. So these two
-/// belong only to kinds that say that nothing was appended, or that never speak of an entry.
+/// Proxies and generic clients see only the code, not our [`ErrorDetail`], and may retry by themselves after `Unavailable` and
+/// `ResourceExhausted`. A retry must not write an entry twice, so `OutcomeUnknown` has neither code.
 fn meaning_of(kind: ErrorKind) -> (Code, bool) {
     use ErrorKind::*;
     const UNWRITTEN: bool = true;
@@ -44,8 +42,9 @@ fn meaning_of(kind: ErrorKind) -> (Code, bool) {
         Overloaded | LogFull => (Code::ResourceExhausted, UNWRITTEN),
         WatchCompacted => (Code::OutOfRange, UNWRITTEN),
         Unsupported => (Code::Unimplemented, UNWRITTEN),
-        // A node can say these after it has appended the entry.
+        // These two come from reads, which are safe to retry. They make no promise about an entry.
         NoQuorum | StateMachineDown => (Code::Unavailable, UNKNOWN),
+        // This attempt was not applied, but an earlier attempt of the same entry may have been.
         SessionExpired | StaleSequence => (Code::FailedPrecondition, UNKNOWN),
         OutcomeUnknown | Unspecified => (Code::Unknown, UNKNOWN),
     }
@@ -152,7 +151,8 @@ fn common_details(status: &Status, detail: &ErrorDetail) -> Vec<u8> {
         details.push(RetryInfo::new(Some(delay)).into());
     }
     let common = Status::with_error_details_vec(status.code(), status.message(), details);
-    // Libraries ignore this prefix. It makes sure that nobody can decode these bytes as an `ErrorDetail` by mistake.
+    // The prefix is a protobuf field that the real message overwrites, so standard libraries ignore it. But it makes decoding these
+    // bytes as our own `ErrorDetail` fail, instead of giving a wrong kind of error.
     [&NO_ERROR_DETAIL[..], common.details()].concat()
 }
 

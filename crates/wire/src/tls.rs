@@ -265,20 +265,20 @@ impl Authority {
         gossip_keys + &life.unwrap_or_default() + &self.issuer.key().serialize_pem()
     }
 
-    /// Reads the key of the cluster's certificate authority from the data directory of a node. `None`: the cluster is not secure, and
-    /// speaks plain text.
+    /// Reads the private key of the cluster's certificate authority from a node's data directory. `None`: the cluster does not use
+    /// TLS.
     ///
     /// # Errors
-    /// The file cannot be read, or is damaged. If it is missing, and its folder or the [`SECURED_FILE`] is there, that is an
-    /// error, too: perhaps a volume is not mounted yet, and the node must not go on in plain text.
+    /// The file is unreadable or damaged. Or it is missing, although its folder or the marker [`SECURED_FILE`] shows that the node has
+    /// used TLS: perhaps a volume is not mounted yet, and the node must not fall back to plain text.
     pub fn read(data: &Path) -> Result<Option<Authority>, TlsError> {
         if let Some(authority) = Authority::read_file(data, AUTHORITY_FILE)? {
             return Ok(Some(authority));
         }
         let path = data.join(AUTHORITY_FILE).display().to_string();
-        // The folder may be a link to a place that does not exist yet.
+        // `symlink_metadata`, because a link to a volume that is not mounted yet must count, too.
         let is_there = |name: &str| data.join(name).symlink_metadata().is_ok();
-        // The node has a certificate that another node has signed. Only voters have the key.
+        // This node has only a certificate that another node has signed. The error says that only voters have the authority's key.
         if is_there(newcomers::NODE_FILE) {
             return Err(TlsError::OfVoters { path });
         }
@@ -527,6 +527,8 @@ pub struct Credential {
 impl Credential {
     /// The TLS settings of a caller that trusts only nodes with a certificate of this `authority`. `own_certificate` is what the caller shows
     /// to them; a new node has none yet. `is_endless`: that certificate never expires.
+    ///
+    /// For such a certificate, `connect` does not wait for the node to accept it.
     fn new(
         authority: &CertificateDer<'_>,
         own_certificate: Option<Arc<OwnCertificate>>,
@@ -545,6 +547,7 @@ impl Credential {
         Ok(Credential {
             config: Arc::new(config),
             is_endless,
+            // The server name to verify when any node may answer. Every node's certificate has this name.
             any: ANY_NODE,
         })
     }
@@ -652,6 +655,7 @@ pub fn is_plain_text(error: &io::Error) -> bool {
 fn explained(error: io::Error) -> io::Error {
     let cause = error.get_ref();
     let sentence = match cause.and_then(|cause| cause.downcast_ref()) {
+        // The node's answer was not TLS at all.
         Some(rustls::Error::InvalidMessage(_)) => {
             return io::Error::new(PermissionDenied, PlainText);
         }
@@ -674,10 +678,12 @@ fn explained(error: io::Error) -> io::Error {
             );
             return io::Error::new(PermissionDenied, sentence);
         }
+        // The arms above are our refusals of the node. An alert is the node's refusal of us. "Has ended" means "has expired".
         Some(rustls::Error::AlertReceived(AlertDescription::CertificateExpired)) => {
             "the credential has ended, by the clock there. Make a new one (raft-client credentials create); or, if it \
              should still be good, compare the clocks of the two machines"
         }
+        // Current nodes allow callers without a certificate, because a joining node has none. Older versions demand one.
         Some(rustls::Error::AlertReceived(AlertDescription::CertificateRequired)) => {
             "its program is too old for join tokens. Start the present one there, or copy secure/authority.pem from it"
         }
@@ -754,11 +760,13 @@ impl Identity {
         let callers = WebPkiClientVerifier::builder_with_provider(roots, provider());
         let mut config = ServerConfig::builder_with_provider(provider())
             .with_protocol_versions(&[&TLS13])?
-            // A new node has no certificate yet. What others may do without one is decided behind the port.
+            // Callers without a certificate pass the handshake, because a joining node has none yet. The services check what each may
+            // do.
             .with_client_cert_verifier(callers.allow_unauthenticated().build()?)
             .with_cert_resolver(own_certificate.clone());
         config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
-        // The ticket tells a client that its certificate was accepted: see `await_acceptance`. It is good for nothing else.
+        // In TLS 1.3 a client is not told that its certificate was accepted, so our clients wait for this ticket as the sign.
+        // `NoSessions` prevents resuming with it, which would skip the check of the certificate.
         config.send_tls13_tickets = 1;
         config.session_storage = Arc::new(NoSessions);
         Ok(Identity {
@@ -803,7 +811,7 @@ impl Identity {
     /// handshake was read from `io` already, to see that this is TLS.
     ///
     /// # Errors
-    /// If no handshake comes about, also returns the connection. The caller may not have read the reason yet.
+    /// If the handshake fails, `io` is returned with the error, so that it can stay open until the peer has read the TLS alert.
     pub(crate) async fn accept<IO>(
         &self,
         first: u8,
@@ -819,8 +827,9 @@ impl Identity {
         });
         let stream = accepting.into_fallible().await?;
         let speaker = match certificate_of(stream.get_ref().1) {
+            // TLS without a client certificate: this is how a new node asks for its first one.
             None => Speaker::Newcomer,
-            // A newer program may have made a certificate of a kind that this one does not know.
+            // A newer version may make certificates with names that this version cannot read. Such a caller counts as unauthenticated.
             Some(certificate) => speaker(certificate).unwrap_or(Speaker::Stranger),
         };
         Ok((stream, speaker))

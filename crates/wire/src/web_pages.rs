@@ -37,6 +37,7 @@ impl CalledNames {
     /// request without any host name is not from a browser.
     pub fn refusal(&self, request: &Parts) -> Option<&'static str> {
         let headers = &request.headers;
+        // "same-site" also means another origin, such as another port or subdomain.
         let is_elsewhere = |site: &HeaderValue| site == "cross-site" || site == "same-site";
         if headers.contains_key(ORIGIN) || headers.get(SITE_HEADER).is_some_and(is_elsewhere) {
             return Some(
@@ -47,14 +48,17 @@ impl CalledNames {
         // A caller with a certificate speaks TLS, and has checked the name of the node by itself.
         let call = request.extensions.get::<Arc<Call>>();
         let speaker = call.and_then(|call| call.connection().speaker());
+        // A caller with a client certificate speaks TLS, and has verified the node's name itself, so rebinding cannot work.
         if let Some(Speaker::Node(_) | Speaker::Client(..)) = speaker {
             return None;
         }
         // HTTP/2 has the name in the address instead of a header.
         let called = headers.get(HOST).map(|it| it.to_str().unwrap_or_default());
         let called = called.or_else(|| request.uri.authority().map(Authority::as_str))?;
-        let ends = request.extensions.get::<TcpConnectInfo>();
-        let to = ends.and_then(|ends| ends.local_addr);
+        let tcp_info = request.extensions.get::<TcpConnectInfo>();
+        let to = tcp_info.and_then(|tcp_info| tcp_info.local_addr);
+        // Private names (without a dot, or such as `.local`) are accepted, but not on a loopback address: no real node has such a name
+        // there.
         let is_loopback = to.is_none_or(|to| to.ip().to_canonical().is_loopback());
         (!self.contains(called, is_loopback)).then_some(
             "this node does not know the name that it was called by: nothing was done. Use its IP address, or add the \

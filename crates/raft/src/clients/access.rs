@@ -46,8 +46,8 @@ pub fn guard(shared: &Arc<DaemonState>, Routers { grpc, web }: Routers) -> Route
     }
 }
 
-/// The layer before all gRPC services: lets a call through, or refuses it, by who calls (the `Speaker`, known from TLS) and by the name
-/// of the call. Members of the cluster have the role `Admin`. Clients need a credential that is not revoked and has the right role.
+/// Middleware before all gRPC services: lets a call through or refuses it, by the caller's identity (`Speaker`, known from TLS) and
+/// the name of the call. Member nodes have the role `Admin`. A client needs a role that allows the call, and must not be revoked.
 async fn check_call(
     State(shared): State<Arc<DaemonState>>,
     request: Request,
@@ -55,17 +55,19 @@ async fn check_call(
 ) -> response::Response {
     let path = request.uri().path();
     let (service, call) = service_and_call(path);
-    // A certificate comes with secret keys, so nobody gets one in plain text.
+    // A reply of the certificate service can contain secret keys, so that service is never served in plain text.
     let needs_tls = service == certificates_server::SERVICE_NAME;
-    // `raft-client` asks all nodes for their status before any command, so that call says nothing of who uses this node.
+    // Plain-text callers are recorded, to show who will need a credential. `Status` is left out: `raft-client` sends it to all nodes.
     let note_caller = call != "Status";
+    // While the cluster still accepts plain text, a caller without a certificate may do everything.
     if !needs_tls && passes_without_certificate(&shared, request.extensions(), note_caller) {
         return next.run(request).await;
     }
     let role = role_of(&shared, request.extensions());
     let allowed = match speaker(request.extensions()) {
-        // A node with a certificate that is no member.
+        // A node that has a certificate but is not a member may only ask for certificates, and make a few peer calls.
         Some(Speaker::Node(_)) if role != Role::Admin => check_outsider_call(path),
+        // A member forwards a client's call. That is refused if the member may lack the latest list of revoked clients.
         Some(Speaker::Node(id)) if is_forwarded(path) => check_forwarder(&shared, NodeId(*id)),
         Some(Speaker::Node(_)) => Ok(()),
         speaker => match revocation(&shared, speaker) {
@@ -99,8 +101,10 @@ fn speaker(extensions: &Extensions) -> Option<&Speaker> {
     extensions.get::<Arc<Call>>()?.connection().speaker()
 }
 
-/// Whether this caller has shown no certificate, and may do everything all the same, because the cluster is still open. With
-/// `note_caller`, its address is noted, so that `status` can say who needs a credential before plain text ends.
+/// Whether the caller has shown no certificate and may do everything anyway, because this node still accepts plain text (no TLS).
+///
+/// With `note_caller`, such a caller on another machine (`Stranger`) is recorded. So `status` can list who needs a credential before
+/// plain text is switched off.
 fn passes_without_certificate(
     shared: &DaemonState,
     extensions: &Extensions,
@@ -109,11 +113,12 @@ fn passes_without_certificate(
     let speaker = speaker(extensions);
     let passes = shared.trusts_without_certificate(speaker);
     if passes && note_caller && speaker == Some(&Speaker::Stranger) {
+        // Recorded twice. The mark on the connection lasts while that is open; the IP address is also remembered after it closes.
         if let Some(call) = extensions.get::<Arc<Call>>() {
             call.connection().note_caller();
         }
-        let ends = extensions.get::<TcpConnectInfo>();
-        if let Some(from) = ends.and_then(|ends| ends.remote_addr()) {
+        let tcp_info = extensions.get::<TcpConnectInfo>();
+        if let Some(from) = tcp_info.and_then(|tcp_info| tcp_info.remote_addr()) {
             shared.note_caller(from.ip().to_canonical());
         }
     }

@@ -62,8 +62,8 @@ impl Caller {
 /// A reply that is ready, with its size and the memory that it uses.
 type ReadyReply = (pb::NumberedReply, usize, Option<Held>);
 
-/// Starts a task that answers all requests of a client's stream (`CallMany`), and returns the stream of the replies. `role` says what
-/// the client may do.
+/// Serves the gRPC call `CallMany`, a stream that carries many puts and queries of a client. Starts a task that answers them, and
+/// returns the stream of replies. `role` says what the client may do.
 pub fn serve(
     clients: Arc<ClientService>,
     role: Role,
@@ -72,14 +72,18 @@ pub fn serve(
     let (sender, replies) = mpsc::channel(1);
     let caller = Caller {
         role,
+        // The port's handle for this call, with which the stream's memory is counted against the port's limit.
         call: requests.extensions().get::<Arc<Call>>().cloned(),
+        // The client's gRPC deadline, if it has set one.
         until: wire::patience(requests.metadata()).map(|it| Instant::now() + it),
     };
     let requests = requests.into_inner();
     tokio::spawn(answer_all(clients, caller, requests, sender));
-    // The memory of a message counts against the port's limit until the message is taken here.
+    // Each message comes with guards that count its memory. The `map` drops them when gRPC takes the message.
     let replies = ReceiverStream::new(replies);
-    replies.map(|next| next.map(|(message, _)| message)).boxed()
+    replies
+        .map(|next| next.map(|(message, _guards)| message))
+        .boxed()
 }
 
 /// Serves one stream of requests. Each request goes through three stages: `waiting` (read), `running`, and `finished` (its reply is not
@@ -97,23 +101,25 @@ async fn answer_all(
     let mut running = FuturesUnordered::new();
     let (mut waiting, mut finished) = (VecDeque::new(), VecDeque::new());
     // How the stream of requests has ended, once it has.
-    let mut end = None;
+    let mut input_end = None;
     loop {
         while running.len() + finished.len() < REQUESTS_MAX
             && let Some(request) = waiting.pop_front()
         {
             running.push(answer(&clients, &caller, &bytes_held, request));
         }
-        if let Some(end) = &end
+        if let Some(input_end) = &input_end
             && running.is_empty()
             && finished.is_empty()
         {
-            if let Err(status) = end {
+            // An error ends the stream only now, after the replies to all earlier requests.
+            if let Err(status) = input_end {
                 let _ = replies.send(Err(Status::clone(status))).await;
             }
             return;
         }
         tokio::select! {
+            // In this order: finish and send what is in memory before more is read.
             biased;
             () = replies.closed() => return,
             () = take_ready(&mut running, &mut finished), if !running.is_empty() => {}
@@ -121,21 +127,23 @@ async fn answer_all(
                 slot.send(Ok(next_message(&mut finished, &bytes_held)));
             }
             message = requests.message(), if waiting.is_empty()
-                && end.is_none()
+                && input_end.is_none()
                 && bytes_held.load(Relaxed) < STREAM_BYTES => match message {
                 Ok(Some(message)) if message.requests.len() > REQUESTS_MAX => {
                     let sentence = format!(
                         "a message has more than {REQUESTS_MAX} requests: none of them was carried out"
                     );
-                    end = Some(clients.refuse(ErrorKind::Invalid, &sentence));
+                    input_end = Some(clients.refuse(ErrorKind::Invalid, &sentence));
                 }
                 Ok(Some(message)) => waiting.extend(message.requests.into_iter().map(|request| {
+                    // `REQUEST_BYTES` is the fixed overhead of one request.
                     let bytes = REQUEST_BYTES + request.encoded_len();
                     bytes_held.fetch_add(bytes, Relaxed);
+                    // `hold` also counts the bytes against the memory limit of the whole port, until its guard is dropped.
                     (request, bytes, caller.call.as_ref().map(|call| call.hold(bytes)))
                 })),
-                Ok(None) => end = Some(Ok(())),
-                Err(status) => end = Some(Err(status)),
+                Ok(None) => input_end = Some(Ok(())),
+                Err(status) => input_end = Some(Err(status)),
             },
         }
     }
@@ -159,8 +167,10 @@ async fn take_ready<F: Future>(
     .await;
 }
 
-/// Answers one request of a stream. `request_bytes` of memory are counted for it, both in the stream's `bytes_held` and, by `held`,
-/// in the limit of the port. When the reply is ready, both count the size of the reply instead.
+/// Executes one request of a client's stream, and returns the reply, its size, and the guard `held`.
+///
+/// Memory is counted twice: in `bytes_held` for this stream, and by the guard `held` for the whole port. Both count `request_bytes` at
+/// first. When the reply is ready, both count the size of the reply instead.
 async fn answer(
     clients: &ClientService,
     caller: &Caller,
@@ -173,7 +183,7 @@ async fn answer(
         reply: Some(result.unwrap_or_else(|status| error_of(&status))),
     };
     let mut bytes = reply.encoded_len();
-    // The margin leaves room for the message around the reply.
+    // `REQUEST_BYTES` serves as a margin here, for the gRPC message that wraps the reply.
     if bytes > MAX_MESSAGE_BYTES - REQUEST_BYTES {
         // The client would refuse the message, and that would end the stream for all its callers.
         let sentence = "the reply is too large for a stream: a call of its own may bring it";
@@ -189,7 +199,9 @@ async fn answer(
     (reply, bytes, held)
 }
 
-/// Carries out a put or a query of a stream, by the function that answers the same request as a call of its own.
+/// Executes one put or query from a client's stream, with the same function that answers the unary gRPC call. `patience_ms` gives a
+/// request without a timeout the time that is left until the stream's deadline. `None`: a newer client sent an unknown kind of
+/// request.
 async fn carry_out(
     clients: &ClientService,
     caller: &Caller,
@@ -198,9 +210,10 @@ async fn carry_out(
     match request {
         Some(Body::PutEntry(mut request)) => {
             request.timeout_ms = caller.patience_ms(request.timeout_ms);
-            // The stream was checked when it was opened, but a node that forwards may have fallen behind since.
+            // If the caller is a node that forwards for clients, it must know the latest list of revoked clients. That was checked
+            // when the stream was opened, but the list may have changed since.
             access::check_again(&clients.shared, caller.call.as_deref())?;
-            // In a box, so that a query does not take the memory of a put.
+            // The future of a put is large. Without the box, the future of every query would be as large.
             let reply = Box::pin(clients.put(caller.role, request)).await?;
             Ok(Reply::PutEntry(reply.into_inner()))
         }
@@ -228,8 +241,9 @@ fn error_of(status: &Status) -> Reply {
     })
 }
 
-/// Takes replies from the front of the queue for one message: as many as fit into [`REPLIES_BYTES`], and at least one. Their memory no
-/// longer counts for the stream. It still counts for the port, until the returned guards are dropped.
+/// Takes replies from the front of `finished` for one gRPC message: as many as fit into [`REPLIES_BYTES`], and at least one. Their
+/// sizes are subtracted from `bytes_held`, the memory count of this stream. Each reply also has a guard (`held`) that counts it
+/// against the memory limit of the whole port; the guards are returned with the message.
 fn next_message(finished: &mut VecDeque<ReadyReply>, bytes_held: &AtomicUsize) -> Outgoing {
     let mut total = 0;
     let fits = |(_, bytes, _): &&ReadyReply| {
@@ -238,8 +252,8 @@ fn next_message(finished: &mut VecDeque<ReadyReply>, bytes_held: &AtomicUsize) -
         is_first || total <= REPLIES_BYTES
     };
     let count = finished.iter().take_while(fits).count();
-    let first = finished.drain(..count);
-    let sent = first.map(|(reply, bytes, held)| {
+    let batch = finished.drain(..count);
+    let sent = batch.map(|(reply, bytes, held)| {
         bytes_held.fetch_sub(bytes, Relaxed);
         (reply, held)
     });

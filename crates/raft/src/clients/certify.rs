@@ -60,9 +60,9 @@ fn behind() -> CallError {
 }
 
 impl CertificateService {
-    /// Answers a node that asks for a certificate. `speaker` is who it has proved to be on the connection, and `from` its address.
-    /// Only a node that holds the key of the cluster's certificate authority can answer. A node that has its certificate already
-    /// asks for keys instead.
+    /// Signs a TLS certificate for another node, if that node proves its right to one in one of the four ways in the `match` below.
+    /// `speaker` is the caller's identity from the TLS handshake, and `from` its IP address. Only a node that has the private key of
+    /// the cluster's certificate authority (CA) can answer.
     async fn answer(
         &self,
         speaker: Option<Speaker>,
@@ -74,8 +74,10 @@ impl CertificateService {
         let secrets = shared.secrets();
         let Some(Secrets::Authority(authority)) = secrets.as_deref() else {
             let sentence = "this node has not got the key of the authority itself";
+            // The caller then tries another node.
             return Err((ErrorKind::NotLeader, sentence.to_owned()));
         };
+        // A node that already connects with its own certificate asks for keys (of the CA, or for gossip), not for a certificate.
         if speaker == Some(Speaker::Node(node.0)) {
             return self.give_keys(authority, node, &request.secret).await;
         }
@@ -84,16 +86,18 @@ impl CertificateService {
             Some((id, public_key)) => (Some(NodeId(id)), public_key),
             None => (None, request.public_key.to_vec()),
         };
+        // The certificate of a node that an operator has removed proves nothing.
         let earlier_id = earlier_id.filter(|earlier| !shared.is_taken_out(*earlier));
         let lacks_tls = || shared.members_without_tls().contains(&node);
         match earlier_id {
             // It renews its certificate.
             Some(earlier) if earlier == node => {}
-            // It has taken a new id.
+            // The same machine has a new node id. That id must not belong to a node that the cluster knows.
             Some(_) => self.check_new(node).await?,
-            // It is a member of an open cluster that becomes secure.
+            // It is a member of a running cluster that is switching from plain text to TLS. It is called back to confirm its key.
             None if request.secret.is_empty() && lacks_tls() => {
-                // After a start, this node may not know yet that plain text has ended.
+                // After a restart, this node may not know yet that the switch is over. So confirm that its log is current, and check
+                // again.
                 if !self.is_up_to_date().await || !lacks_tls() {
                     return Err(behind());
                 }
@@ -117,9 +121,9 @@ impl CertificateService {
         })
     }
 
-    /// Answers a node that has shown its certificate, and asks for keys. A voter gets the key of the certificate authority. Every member
-    /// gets the keys that encrypt gossip. A node that is no member gets those only for the `secret` of a join token; without one it hears
-    /// just their numbers, and so learns whether its own are out of date.
+    /// Answers a `node` that has authenticated with its certificate, and asks for keys. A voter gets the private key of the
+    /// certificate authority. Every member gets the keys that encrypt gossip. A non-member gets the gossip keys only for the `secret`
+    /// of a join token. Without a token it gets just the keys' version numbers, which tell it whether its own keys are out of date.
     async fn give_keys(
         &self,
         authority: &Authority,
@@ -127,8 +131,10 @@ impl CertificateService {
         secret: &[u8],
     ) -> Result<CertifyReply, CallError> {
         let (shared, keys) = (&self.shared, authority.gossip_keys());
+        // The cluster-wide settings in this node's log. They list the version numbers of the gossip keys.
         let agreement = shared.decode_agreement(&shared.core().latest.agreement)?;
-        // If this node's keys are newer than its log, the log may not say yet who was taken out before the keys were made.
+        // Keys are replaced to lock out a removed node. If this node's keys are newer than its log, the log may still show that node
+        // as a member. So give out nothing unless the log is confirmed to be current.
         if is_newer(&numbers(keys), &agreement.gossip_keys) && !self.is_up_to_date().await {
             return Err(behind());
         }

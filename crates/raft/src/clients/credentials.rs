@@ -17,16 +17,17 @@ pub fn order(changed: Option<&ListedCredential>) -> String {
     }
 }
 
-/// Returns the list of clients' credentials, which all nodes share through the log. With `changed`, first adds that credential to the
-/// list or revokes its name, and waits until this is committed. This node leads.
+/// On the leader: returns the list of client credentials, which is in the agreement (cluster-wide settings, replicated through the
+/// Raft log). With `changed`, first adds or revokes that credential, and waits until the change is committed.
 pub async fn answer(
     shared: &DaemonState,
     changed: Option<ListedCredential>,
     deadline: Instant,
 ) -> Result<pb::CredentialsReply, CallError> {
     let credentials = match changed {
-        // What is not committed may be taken back.
+        // Only the committed list is shown: a change of leader could undo a newer one.
         None => shared.committed_agreement()?.credentials,
+        // The name has a form that no client credential can have. The reserved name `LOCAL_CLIENT` is such a name.
         Some(credential) if !may_be_client(&credential.name) => {
             let sentence = format!(
                 "no client has the name {:?}: nothing was changed. Whoever can read the data directory of a node is \
@@ -36,7 +37,7 @@ pub async fn answer(
             return Err((ErrorKind::Invalid, sentence));
         }
         Some(credential) => {
-            // Expired credentials leave the list for good. So this uses the date of the log, if it has one: the clock of one
+            // `update_list` also deletes expired credentials. So prefer the date that the cluster keeps in its log: the clock of one
             // machine may be wrong.
             let now_ms = shared.date_ms().await.unwrap_or_else(wire::unix_ms);
             let changed = agreement::change(shared, deadline, |agreement| {

@@ -136,8 +136,10 @@ impl Forwarder {
         }
         let mut core = self.shared.core.subscribe();
         let found = core.wait_for(|core| core.leader.is_some());
+        // The box keeps this function's future small for the usual case, which does not wait.
         match Box::pin(timeout_at(deadline, found)).await {
             Ok(Ok(core)) if core.role == RoleName::Leader => Ok(Route::Here),
+            // `wait_for` has made sure that there is a leader, so the default is never used.
             Ok(Ok(core)) => Ok(core.leader.map_or(Route::Here, Route::There)),
             _ => Err(self.status(
                 ErrorKind::NoLeader,
@@ -165,6 +167,7 @@ impl Forwarder {
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
+        // `another_leader` resolves when this node learns that a different node leads.
         let connected = tokio::select! {
             connected = self.connect(leader, deadline) => connected,
             () = self.another_leader(leader) => Err("another node leads now".to_owned()),
@@ -174,10 +177,12 @@ impl Forwarder {
                 let left = deadline.saturating_duration_since(Instant::now());
                 let left_ms = convert::millis_u32(left).max(1); // 0 would mean "not given".
                 let answer = tokio::select! {
+                    // The margin lets the leader's own timeout error, which says more, arrive first.
                     answer = timeout_at(deadline + ANSWER_MARGIN, call(calls.clone(), left_ms)) => {
                         answer.unwrap_or_else(|_| Err(Status::deadline_exceeded("the leader did not answer")))
                     }
-                    // If a leader hangs, there is another one long before the deadline.
+                    // If the leader hangs, another is elected long before the deadline, so stop waiting then. But a call that must not
+                    // be repeated (`Unknown`) keeps waiting: only this leader can answer it.
                     () = self.another_leader(leader), if if_broken != IfBroken::Unknown => {
                         Err(Status::unavailable("another node leads now"))
                     }
@@ -192,6 +197,7 @@ impl Forwarder {
             Err(reason) => {
                 let sentence = format!("the leader {leader} cannot be reached: {reason}");
                 say!(debug, "CONNERROR", "{sentence}");
+                // Nothing was sent, so a retry is always safe.
                 Retry::Untouched
             }
         };
@@ -199,9 +205,10 @@ impl Forwarder {
         Ok(Err(retry))
     }
 
-    /// A forwarded call to `leader` has failed with `status`. Decides whether to try again, and says whether the leader may have received
-    /// the call. A status with an [`ErrorKind`] comes from the leader. One without means that the connection (`calls`) broke, which is then
-    /// forgotten. [`IfBroken::Unknown`] marks a call that must not arrive twice.
+    /// A call that was forwarded to `leader` has failed with `status`. Decides whether to retry: `Untouched` means that the leader did
+    /// nothing, `MaybeSent` that it may have executed the call. [`IfBroken::Unknown`] marks a call that must not be executed twice.
+    ///
+    /// A status with an [`ErrorKind`] is the leader's own answer. A status without one means that the connection (`calls`) broke.
     ///
     /// # Errors
     ///
@@ -216,8 +223,8 @@ impl Forwarder {
     ) -> Result<Retry, Status> {
         match detail_of(&status).map(|detail| detail.kind()) {
             Some(ErrorKind::NotLeader | ErrorKind::NoLeader) => return Ok(Retry::Untouched),
-            // Close to the deadline there is no time for another attempt. The leader's own sentence says
-            // most, so the client gets that.
+            // Retry only if that is safe, and there is time for the pause before it. Otherwise the next arm returns the leader's
+            // error.
             Some(ErrorKind::OutcomeUnknown)
                 if if_broken != IfBroken::Unknown && Instant::now() + FORWARD_RETRY < deadline =>
             {
@@ -232,7 +239,7 @@ impl Forwarder {
             }
             None => {}
         }
-        // Many callers see the same failure, and one of them may have opened a new connection already. That one stays.
+        // Remove the broken connection from the cache, unless another task has already replaced it with a new one.
         self.forget(leader, |open| {
             open.as_ref().is_ok_and(|open| open.is(calls))
         });

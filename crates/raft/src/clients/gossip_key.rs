@@ -19,11 +19,12 @@ use crate::limits::{CERTIFY_DEADLINE, GOSSIP_KEY_PATIENCE, GOSSIP_KEY_PAUSE, MAX
 use crate::node::agreement;
 use crate::shared::{CallError, DaemonState};
 
-/// Finishes the replacement of the key that encrypts gossip, while this node leads. Runs as long as the daemon.
+/// Background task that, on the leader, completes a rotation of the key that encrypts gossip.
 ///
-/// The agreement (settings that all nodes share through the log) lists the keys in force, and has more than one during a replacement.
-/// When the list has not changed for a while, and all running nodes have stored it, this takes the next [`step`]: first the new key
-/// moves to the front, then the old ones go. Nodes that lag are waited for up to [`GOSSIP_KEY_PATIENCE`].
+/// The version numbers of the valid keys are listed in the agreement (cluster-wide settings, replicated through the Raft log). Nodes
+/// encrypt with the first key, and decrypt with all. A rotation begins with a second key in the list, and has two more [`step`]s: the
+/// new key moves to the front, then the old keys are removed. Before each step the list must stay unchanged for a pause, so that nodes
+/// can fetch the keys.
 pub async fn run(shared: Arc<DaemonState>) {
     let mut agreement = shared.agreement.subscribe();
     let mut last_change = Instant::now();
@@ -35,12 +36,14 @@ pub async fn run(shared: Arc<DaemonState>) {
                 last_change = Instant::now();
                 continue;
             }
+            // The daemon stops.
             Ok(Err(_)) => return,
-            // The list has stayed the same for the whole pause.
+            // The list has not changed for the whole pause. With fewer than two keys, no rotation is in progress.
             Err(_) if keys.len() < 2 || !shared.leads() => continue,
             Err(_) => {}
         }
-        // A node that lacks the list, perhaps because it still fetches a snapshot, would not understand the others after the step.
+        // A running node that has not stored the list (`uninformed`) could not decrypt gossip after the step. Wait for such nodes, but
+        // no longer than `GOSSIP_KEY_PATIENCE`.
         let running = running_nodes(&shared).await;
         let all_know = running.is_disjoint(&shared.core().uninformed);
         if !all_know && last_change.elapsed() < GOSSIP_KEY_PATIENCE {
@@ -48,6 +51,7 @@ pub async fn run(shared: Arc<DaemonState>) {
         }
         let deadline = Instant::now() + CERTIFY_DEADLINE;
         let stepped = agreement::change(&shared, deadline, |agreement| {
+            // If the list has changed meanwhile, the pause must begin again.
             if agreement.gossip_keys == keys {
                 step(&mut agreement.gossip_keys);
             }
@@ -59,19 +63,21 @@ pub async fn run(shared: Arc<DaemonState>) {
     }
 }
 
-/// A person orders a new key for encrypting gossip. Adds its number to the list in the agreement (settings that all nodes share through
-/// the log), and answers when that is committed. [`run`] takes the later steps. This node leads.
+/// On the leader: begins a rotation of the key that encrypts gossip, at an operator's request. Adds the version number of a new key to
+/// the list in the agreement (cluster-wide settings, replicated through the Raft log), and answers when that is committed. The
+/// background task [`run`] later retires the old keys.
 pub async fn answer(shared: &DaemonState, deadline: Instant) -> Result<pb::SecureReply, CallError> {
     let refuse = |sentence: &str| Err((ErrorKind::Unsupported, sentence.to_owned()));
     let own_keys = shared.secrets().map(|it| numbers(it.gossip_keys()));
     let own_keys = own_keys.unwrap_or_default();
     agreement::change(shared, deadline, |agreement| {
-        // This is set only while an open cluster becomes secure.
+        // `authority_key` is set only while the cluster is switching from plain text to TLS.
         if !agreement.authority_key.is_empty() {
             return refuse(
                 "the cluster only becomes secure. First end plain text (raft-client secure close). Nothing was changed",
             );
         }
+        // After a restore from a snapshot, the list may be older than this node's `own_keys`. Then `add` continues from `own_keys`.
         add(&mut agreement.gossip_keys, &own_keys, new_number());
         if agreement.gossip_keys.len() > MAX_GOSSIP_KEYS {
             return refuse(

@@ -26,6 +26,8 @@ pub struct Listeners {
 
 /// Starts a task that serves the port for clients and peers until `closing` resolves: the gRPC `routes`, and the HTTP API of `raft`.
 /// In a secure cluster, each caller is first checked for what it may ask.
+///
+/// `health` feeds the standard gRPC health service.
 pub fn serve_rpc(
     shared: &Arc<DaemonState>,
     listener: TcpListener,

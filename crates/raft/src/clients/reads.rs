@@ -38,9 +38,9 @@ impl Reads {
         }
     }
 
-    /// Answers a client's query from the state machine beside this node. For a linearizable answer it gets the commit index from the
-    /// leader (ReadIndex), and waits until that is applied; `stale` leaves this out. If the connection to the state machine (an epoch) ends
-    /// meanwhile, the query is repeated on the next one, until `deadline`.
+    /// Answers a client's query from this node's state machine, which is a separate process. For a linearizable read, gets the commit
+    /// index from the leader (ReadIndex), and waits until that is applied. A `stale` read skips this. If the connection to the state
+    /// machine (called an epoch) breaks, the query is retried until `deadline`.
     pub async fn query(
         &self,
         query: Bytes,
@@ -52,6 +52,7 @@ impl Reads {
             return Err((ErrorKind::Overloaded, sentence.to_owned()));
         };
         let index = match stale {
+            // Index 0 is always applied.
             true => 0,
             false => self.read_index(deadline).await?,
         };
@@ -64,8 +65,8 @@ impl Reads {
                 None => Err(Status::unavailable("the epoch is over")),
             };
             match asked {
-                // A state machine is in quarantine, and must not answer, if its state differs from the others'. That may have been
-                // found meanwhile (rule: deviating state).
+                // A state machine whose state differs from that of the other nodes is put in quarantine. If that has happened during
+                // the query, the reply is dropped (rule: deviating state).
                 Ok(reply) if self.shared.machine.borrow().quarantine.is_none() => {
                     return Ok(reply);
                 }
@@ -77,7 +78,7 @@ impl Reads {
                     tracing::debug!("a query is asked again: {}", net::status_line(&status));
                 }
             }
-            // The epoch has ended, or another instance answered.
+            // No usable reply. Pause and retry, if there is time for that.
             if Instant::now() + QUERY_RETRY >= deadline {
                 return Err(late());
             }
@@ -95,8 +96,9 @@ impl Reads {
         }
     }
 
-    /// Turns the core's refusal to confirm a read into an error for the client. "No majority" is said only if this node leads and really
-    /// does not reach one. Otherwise the confirmation was just late.
+    /// The Raft core has refused to confirm a linearizable read (ReadIndex). Makes the error for the client. `NoQuorum` is returned
+    /// only if this node leads and really does not reach a majority. Otherwise, if a leader is known, its confirmation was just too
+    /// late.
     async fn explain_refusal(&self, refusal: &Refusal) -> CallError {
         let leader = self.shared.leader();
         match (refusal, leader) {
@@ -108,6 +110,7 @@ impl Reads {
             ),
             (_, Some(leader)) => {
                 let facts = Facts::gather(&self.shared, self.shared.inspect_core().await.as_ref());
+                // `facts.voters` is `Some` only on the leader.
                 if let Some((answering, voters, is_majority)) = facts.voters
                     && !is_majority
                 {

@@ -50,8 +50,9 @@ pub fn is_closed(shared: &DaemonState) -> bool {
     shared.settled_agreement().is_some_and(|it| it.closed)
 }
 
-/// Begins to make an open cluster secure: writes into the agreement (settings that all nodes share through the log) which certificate
-/// authority counts, and which node holds its key. Each node then asks for its certificate. Does nothing if this has begun already.
+/// On the leader: begins to switch a running plain-text ("open") cluster to TLS. Writes into the agreement (cluster-wide settings,
+/// replicated through the Raft log) the public key of the certificate authority, and which node (`holder`) has its private key. Each
+/// node then asks for a certificate. Does nothing if the switch has already begun.
 async fn begin(
     shared: &DaemonState,
     request: pb::SecureRequest,
@@ -60,13 +61,14 @@ async fn begin(
     let key = request.authority_key;
     let authority = fingerprint_of(&key).map_err(invalid)?;
     let holder = convert::node_id("key_holder", &request.key_holder).map_err(invalid)?;
+    // `authority_key` is set during the switch, and `closed` means that the cluster uses TLS for good.
     let is_open =
         |agreement: &pb::Agreement| !agreement.closed && agreement.authority_key.is_empty();
+    // `identity` is this node's certificate.
     if shared.identity().is_some() || !is_open(&shared.agreement.borrow()) {
-        return Ok(()); // Somebody was faster, or the answer was lost.
+        return Ok(()); // Begun already, by another request or by an earlier attempt of this one.
     }
-    // The holder must be a member, and confirm the key. Otherwise a stranger could name a key of his own, and nobody could take
-    // that back.
+    // Call the holder back: it must be a member, and confirm the key. Otherwise any caller could install its own authority for good.
     check_member(shared, holder, &holder_proof(&key)).await?;
     agreement::change_also_if_open(shared, deadline, |agreement| {
         if is_open(agreement) {
@@ -79,15 +81,16 @@ async fn begin(
     .await
 }
 
-/// The last step in making a cluster secure: ends plain text for good, by a change of the agreement (settings that all nodes share
-/// through the log). It is refused while a running member does not speak TLS yet. Members without TLS that are switched off prevent it,
-/// too, unless the person says `without_absent`.
+/// On the leader: the last step of switching a cluster to TLS. Forbids plain text for good, by a change of the agreement (cluster-wide
+/// settings, replicated through the Raft log). Refused while a running member does not speak TLS yet. Stopped members without TLS also
+/// prevent it, unless the operator passes `without_absent`.
 async fn close(
     shared: &DaemonState,
     without_absent: bool,
     deadline: Instant,
 ) -> Result<(), CallError> {
-    // The authority's key is named only while the cluster becomes secure. Without it, the cluster is open, or secure already.
+    // `authority_key` is set only during the switch. If it is empty, the switch has not begun (this node has no certificate,
+    // `identity`), or it is over (`is_closed`). If the end is not committed yet, go on, and wait for the commit below.
     if shared.agreement.borrow().authority_key.is_empty() {
         if shared.identity().is_none() {
             let sentence = "this cluster is open: nothing was changed. If you have just said `raft-client secure init`, wait until \
@@ -118,6 +121,7 @@ async fn close(
             shared.names_of(&without_tls)
         ));
     }
+    // Clearing the fields that describe the switch is what ends it.
     agreement::change(shared, deadline, |agreement| {
         agreement.authority_key.clear();
         agreement.ready.clear();
@@ -139,8 +143,9 @@ pub async fn running_nodes(shared: &DaemonState) -> BTreeSet<NodeId> {
     nodes
 }
 
-/// Checks that `public_key` really belongs to `node`, when somebody without a certificate or token claims that. The node must be a
-/// member. It is called back at its known address, and must confirm the hash of the key.
+/// While a cluster switches to TLS: checks the claim of an unauthenticated caller that `public_key` belongs to the member `node`.
+/// Calls that member back at its known address, and asks whether the hash of the key is that of its own key. So a caller cannot pose
+/// as a member.
 pub async fn check_member(
     shared: &DaemonState,
     node: NodeId,
@@ -150,6 +155,7 @@ pub async fn check_member(
         if !shared.core().latest.contains(node) {
             return Err("it is no member of the cluster".to_owned());
         }
+        // This node needs no call to itself: `key_hash` is the hash of the key that it has claimed last.
         if node == shared.id && *locked(&shared.key_hash) == hash(public_key) {
             return Ok(());
         }

@@ -40,26 +40,30 @@ pub async fn run(shared: Arc<DaemonState>, clients: Arc<ClientService>) {
     }
 }
 
-/// Takes this node's next step in making an open cluster secure, if there is one. It depends on whether the node has a certificate
-/// (`identity`), and on the agreement (settings that all nodes share through the log). `began` is when this daemon started. The error
-/// says what the node waits for.
+/// Called regularly: takes this node's next step, if any, in switching a running cluster from plain text to TLS. The step depends on
+/// whether the node has a certificate (`identity`), and on the agreement (cluster-wide settings, replicated through the Raft log).
+/// `began` is when this daemon started. An error says what the node waits for.
 async fn step(
     shared: &Arc<DaemonState>,
     clients: &ClientService,
     began: Instant,
 ) -> anyhow::Result<()> {
     let agreement = shared.agreement.borrow().clone();
+    // `authority_key` is set only during the switch.
     let becomes_secure = !agreement.authority_key.is_empty();
     match shared.identity() {
         None if becomes_secure => get_certificate(shared).await,
-        // The others have ended plain text, so this node can no longer get a certificate.
+        // The other nodes have finished the switch and refuse plain text. This node can no longer get a certificate, so it exits.
         None if is_closed(shared) => {
             let sentence = without_certificate(&shared.config.data_dir);
             shared.end(Ending::Failed(sentence));
             Ok(())
         }
+        // If an operator has put the key of a certificate authority on this node, ask the leader to begin the switch.
         None => begin_if_ordered(shared, clients).await,
+        // The leader records which members speak TLS already.
         Some(_) if becomes_secure && shared.leads() => note_tls_nodes(shared).await,
+        // The switch is over, but this node still accepts plain text. Open calls get a grace period, at most the time since `began`.
         Some(_) if agreement.closed && *shared.hears_plain_text.borrow() => {
             end_plain_text(shared, began).await;
             Ok(())
@@ -84,10 +88,11 @@ async fn begin_if_ordered(shared: &DaemonState, clients: &ClientService) -> anyh
     Ok(())
 }
 
-/// Gets this node its first certificate while an open cluster becomes secure, and switches TLS on. If a person has put the key of the
-/// agreed certificate authority on this node, it signs for itself. Otherwise it asks the other nodes. Does nothing before the choice of
-/// the authority is committed.
+/// While a running cluster switches from plain text to TLS: gets this node its first certificate, and turns TLS on. If an operator has
+/// put the private key of the chosen certificate authority (CA) on this node, the node signs its own certificate. Otherwise it asks
+/// the other nodes. Does nothing until the choice of the CA is committed.
 async fn get_certificate(shared: &Arc<DaemonState>) -> anyhow::Result<()> {
+    // The committed cluster-wide settings. `authority_key` is the public key of the chosen CA.
     let agreement = shared.settled_agreement().unwrap_or_default();
     let key = agreement.authority_key;
     if key.is_empty() {
@@ -99,10 +104,10 @@ async fn get_certificate(shared: &Arc<DaemonState>) -> anyhow::Result<()> {
             certificates::write(data, AUTHORITY_FILE, authority.text()).await?;
             Secrets::Authority(Box::new(authority))
         }
-        // Perhaps two people have ordered it at two nodes. Then that authority counts which the agreement names.
+        // This node has no CA key, or that of a CA that was not chosen: two operators may have begun the switch on two nodes.
         _ => {
             let applicant = Applicant::of_member(&key)?;
-            // The signer calls this node back, and asks whether this key is really its own.
+            // The signing node calls this node back to ask whether the public key is really its own. The answer comes from `key_hash`.
             *locked(&shared.key_hash) = hash(&applicant.request.public_key);
             let asked = certificates::apply_for(shared, &applicant).await;
             let file = asked.with_context(|| {
@@ -119,19 +124,21 @@ async fn get_certificate(shared: &Arc<DaemonState>) -> anyhow::Result<()> {
         }
     };
     shared.become_secure(secrets)?;
-    // The key that a person has put here is not needed any more. If it cannot be removed, it does no harm.
+    // The operator's file is no longer needed. If it cannot be removed, it does no harm.
     let _ = std::fs::remove_file(data.join(NEW_AUTHORITY_FILE));
     say!(
         info,
         "SELF",
         "this node has a certificate, and speaks TLS to all nodes that can"
     );
+    // This task renews the certificate from now on.
     tokio::spawn(certificates::keep(shared.clone()));
     Ok(())
 }
 
-/// While an open cluster becomes secure, tries a TLS connection to each member that is not known to speak TLS yet. Those that do are
-/// added to the list `ready` in the agreement (settings that all nodes share through the log). This node leads.
+/// On the leader, while the cluster switches from plain text to TLS: tries a TLS connection to each member that is not known to speak
+/// TLS yet. Adds those that do to the list `ready` in the agreement (cluster-wide settings, replicated through the Raft log). That
+/// list tells when plain text can be switched off.
 async fn note_tls_nodes(shared: &DaemonState) -> anyhow::Result<()> {
     let Some(identity) = shared.identity() else {
         return Ok(());
@@ -151,6 +158,7 @@ async fn note_tls_nodes(shared: &DaemonState) -> anyhow::Result<()> {
     }
     let deadline = Instant::now() + CERTIFY_DEADLINE;
     let noted = agreement::change(shared, deadline, |agreement| {
+        // If `authority_key` is empty, the switch has ended meanwhile, and the list must stay empty.
         if !agreement.authority_key.is_empty() {
             agreement.ready.extend(ready.iter().cloned());
             agreement.ready.sort();

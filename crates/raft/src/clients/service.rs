@@ -127,34 +127,36 @@ impl ClientService {
         answer.or_else(|(kind, sentence)| self.refuse(kind, &sentence))
     }
 
-    /// The checks before every request that the leader carries out: the client's `role` must allow this `call`, and if the request names a
-    /// cluster, it must be this one. Returns what [`ClientService::at_leader`] needs. `forwarded` is the role of the original client if
-    /// another node has forwarded the request, and 0 otherwise.
+    /// The checks before a request that the leader must execute: the caller's `role` must allow this `call`, and if the request names
+    /// a cluster, it must be this node's. Returns what [`ClientService::at_leader`] needs to execute or forward the request.
     async fn admit(
         &self,
         call: &'static str,
         role: Role,
         request: &mut impl Fields,
     ) -> Result<Admitted, Status> {
+        // A node that forwards a request writes its client's role into this field; that role must allow the call, too. 0: not
+        // forwarded.
         let forwarded = request.forwarded().copied().unwrap_or_default();
         access::check(call, role, forwarded)?;
+        // Not every type of request has these fields. A timeout of 0 means the default, and an empty id means any cluster.
         let timeout_ms = request.timeout_ms().copied().unwrap_or_default();
         let deadline = self.deadline(timeout_ms, MAX_CLIENT_WAIT);
-        let pinned = request.cluster_id().cloned().unwrap_or_default();
+        let wanted_cluster = request.cluster_id().cloned().unwrap_or_default();
         Ok(Admitted {
             call,
-            cluster: self.check_cluster(&pinned, deadline).await?,
+            cluster: self.check_cluster(&wanted_cluster, deadline).await?,
             role,
             is_forwarded: forwarded != 0,
             deadline,
         })
     }
 
-    /// Returns the cluster of this node. Fails if it has none, or if the client names another one in `wanted`, which may be empty
-    /// (rule: only the first introducer founds). If the node already has a leader but is still writing down its cluster, this waits
-    /// until it has done so.
+    /// Returns the id of this node's cluster. Fails if the node has none, or if the client expects another cluster: `wanted` is that
+    /// id, or empty for any (rule: only the first introducer founds).
     async fn check_cluster(&self, wanted: &Bytes, deadline: Instant) -> Result<ClusterId, Status> {
         let wanted = self.id_in("cluster_id", wanted)?.map(ClusterId);
+        // A node that is just joining knows its leader a moment before it has stored the cluster's id. Wait for that.
         if self.shared.cluster_id().is_none() && self.shared.leader().is_some() {
             // If the deadline passes, there is no cluster, and the client is told so.
             let _ = Box::pin(timeout_at(deadline, self.shared.wait_for_cluster())).await;
@@ -167,8 +169,10 @@ impl ClientService {
         let Some(other) = wanted.filter(|wanted| *wanted != ours) else {
             return Ok(ours);
         };
+        // After the loss of a majority, an operator can replace a cluster by a new one (a recovery). This node has left its old
+        // cluster for that reason.
         if recovery::stands_aside(&self.shared) {
-            // The client may mean the cluster that has replaced this one in a recovery. NO_LEADER sends it to another node.
+            // The client may well mean the new cluster. NO_LEADER makes it try another node instead of giving up.
             let sentence = format!("this node takes no part in its cluster, {ours}, any more");
             return self.refuse(ErrorKind::NoLeader, &sentence);
         }
@@ -191,8 +195,9 @@ impl ClientService {
         self.refuse(ErrorKind::Invalid, &sentence)
     }
 
-    /// Appends an entry to the log of this node, which leads, and waits until the state machine has applied it. Returns its position and
-    /// its outcome. It is refused at once if too many entries wait. At the `deadline` the outcome is unknown: the entry may yet be applied.
+    /// On the leader: appends an entry to the log, and waits until the state machine has applied it. Returns its position and its
+    /// outcome. Refused at once if too many entries are waiting. At the `deadline` the outcome is unknown: the entry may still be
+    /// applied later.
     async fn append(
         &self,
         payload: Payload,
@@ -205,7 +210,7 @@ impl ClientService {
                 "too much waits already: try again shortly",
             );
         };
-        // The driver may be busy; the deadline covers that too.
+        // The driver is the task that runs the Raft core. The deadline also covers the wait in its queue.
         let asked = self.shared.ask_driver(|reply| Ask::Put {
             payload,
             arrived,
@@ -214,12 +219,15 @@ impl ClientService {
         let answer = timeout_at(deadline, asked).await;
         let (metrics, now) = (&self.shared.metrics, Instant::now());
         metrics.put_seconds.observe((now - arrived).as_secs_f64());
+        // A metric for the last stage: the time from applying the entry until this task has the answer.
         if let Ok(Some((Answer::Outcome(..), applied_at))) = &answer {
             metrics.stages.observe(Stage::Answer, *applied_at, now);
         }
         match answer {
+            // `None`: the driver has dropped the request without an answer.
             Ok(answer) => self.outcome_of(answer.map_or(Answer::Unknown, |(answer, _)| answer)),
             Err(_) => {
+                // Lets the list of waiting requests clean out those that have timed out.
                 self.shared.waiters.gave_up();
                 let reason = Box::pin(self.why_no_answer()).await;
                 say!(info, "PUTENTRY-X", "timed out: {reason}");
@@ -232,9 +240,11 @@ impl ClientService {
         }
     }
 
-    /// Appends an operator's order that all nodes skip the entry at `index`, and answers with the index of that order. Only the entry at
-    /// which this node's state machine keeps failing (`poison`; 0: none) may be skipped. This node leads, or is alone in a recovery.
+    /// Appends a `Skip` entry, with which an operator makes all nodes skip the entry at `index`. Replies with the index of the `Skip`
+    /// entry. Only the entry on which this node's state machine keeps failing may be skipped. Runs on the leader, or on the node that
+    /// rebuilds a cluster after the loss of its majority.
     async fn skip_here(&self, index: Index, deadline: Instant) -> Reply<pb::SkipReply> {
+        // The index of the entry on which the state machine fails; 0: none.
         let poison = self.shared.machine.borrow().poison;
         if poison == 0 {
             let sentence = "the leader's state machine fails at no entry: there is nothing to skip";
@@ -251,10 +261,12 @@ impl ClientService {
         Ok(Response::new(pb::SkipReply { index }))
     }
 
-    /// Entries carry a date, which the leader keeps in the log. This sets it anew by the clocks of most voters, and answers with the date
-    /// before and after (0: the log has none). This node leads.
+    /// On the leader: resets the date that it stamps on new log entries to what the clocks of most voters show. That date never goes
+    /// back by itself, so an operator needs this after clocks were ahead. Replies with the date before and after (0: the log has no
+    /// date).
     async fn set_date_here(&self, deadline: Instant) -> Reply<pb::SetDateReply> {
         let before_ms = self.shared.date_ms().await.unwrap_or(0);
+        // The driver, the task that runs the Raft core, appends an entry for this. It gives `None` if it drops the request.
         let asked = self.shared.ask_driver(|reply| Ask::SetDate { reply });
         let Ok(answer) = timeout_at(deadline, asked).await else {
             return self.refuse(
@@ -295,7 +307,8 @@ impl ClientService {
         if leader == self.shared.id {
             return None;
         }
-        // Writes also need the leader's state machine.
+        // Writes also need the leader's state machine, so ask for the leader's status. There is only one attempt, and with
+        // `IfBroken::Unknown` it is not cut short when the leader changes.
         let asked = self.forwarder.call(leader, deadline, IfBroken::Unknown, {
             |mut client, _| async move { client.status(pb::StatusRequest {}).await }
         });
@@ -372,26 +385,28 @@ impl ClientService {
         Ok(())
     }
 
-    /// A session remembers the results of only [`SESSION_WINDOW`] sequences. This refuses an entry whose sequence would push out an older
-    /// one that may never have run (rule: window of a session). `acked_below` is the lowest sequence whose outcome the client still waits
-    /// for. Nothing is checked without a session, or if the client does not name that sequence (both are 0 then).
+    /// On the leader, before a put. A client numbers the puts of its session (`sequence`), and the session remembers the results of
+    /// only [`SESSION_WINDOW`] of them, to detect retries. This refuses a put that is so far ahead that it would push out a sequence
+    /// for which the client still waits (rule: window of a session). `acked_below` is the lowest such sequence.
     async fn check_window(
         &self,
         request: &pb::PutEntryRequest,
         deadline: Instant,
     ) -> Result<(), Status> {
-        let (sequence, open) = (request.sequence, request.acked_below);
-        let is_within = sequence.saturating_sub(open) < SESSION_WINDOW as u64;
-        if request.session == 0 || open == 0 || is_within {
+        let (sequence, lowest_pending) = (request.sequence, request.acked_below);
+        let is_within = sequence.saturating_sub(lowest_pending) < SESSION_WINDOW as u64;
+        // 0 means that there is no session, or that the client has not sent `acked_below`.
+        if request.session == 0 || lowest_pending == 0 || is_within {
             return Ok(());
         }
-        let numbers = (request.session, sequence, open);
-        // The session table must decide. In a box, because few requests come here, and the futures of all others would grow.
+        let numbers = (request.session, sequence, lowest_pending);
+        // The put is far ahead, so ask the session table, which knows the sequences that have run. The box keeps this rare, large
+        // future out of the future of every put.
         match Box::pin(has_room(&self.shared, numbers, deadline)).await {
             Ok(true) => Ok(()),
             Ok(false) => {
                 let sentence = format!(
-                    "sequence {sequence} is {SESSION_WINDOW} or more above the lowest that is open, {open}, and a session \
+                    "sequence {sequence} is {SESSION_WINDOW} or more above the lowest that is open, {lowest_pending}, and a session \
                      remembers no more: nothing was appended. Wait for the older ones, or open another session"
                 );
                 self.refuse(ErrorKind::SessionWindow, &sentence)
@@ -427,9 +442,10 @@ impl ClientService {
         }
     }
 
-    /// Has a request carried out by the leader. If this node leads, `here` does it. Otherwise `there` sends a copy to the leader, with the
-    /// client's role and the time that is left. That is repeated, perhaps with another leader, until there is an answer or the time is up.
-    /// `if_broken` says whether a request may be repeated when it may have arrived already.
+    /// Gets a request executed by the leader. If this node leads, it calls `here`. Otherwise `there` sends a copy of the request to
+    /// the leader, with the client's role and the remaining time. Forwarding is retried, perhaps with another leader, until there is
+    /// an answer or the deadline passes. `if_broken` says whether a retry is allowed when the leader may already have received the
+    /// request.
     async fn at_leader<Q, T, F, G>(
         &self,
         admitted: &Admitted,
@@ -444,6 +460,7 @@ impl ClientService {
         G: Future<Output = Reply<T>>,
     {
         let (forwarder, deadline) = (&self.forwarder, admitted.deadline);
+        // Whether an attempt without an answer may have taken effect. That does not matter for a `Harmless` request.
         let mut maybe_sent = false;
         let last = loop {
             let leader = match forwarder.route(admitted.is_forwarded, deadline).await {
@@ -476,6 +493,7 @@ impl ClientService {
                 break self.no_answer(maybe_sent);
             }
         };
+        // With `maybe_sent`, any error becomes "outcome unknown": the client must not believe that nothing was done.
         forwarder.final_answer(last, maybe_sent)
     }
 }
@@ -574,9 +592,11 @@ impl ClientService {
             request.session,
             request.sequence
         );
+        // Checks the client's role and the cluster id, and computes the deadline.
         let admitted = self.admit("PutEntry", role, &mut request).await?;
         self.check_entry(&request.entry)?;
-        // Only within a session may an entry be sent to the leader again after a connection broke.
+        // What to do if the connection to the leader breaks. Without a session a retry could apply the entry twice, so the client is
+        // told "outcome unknown". With a session a retry is safe.
         let mut if_broken = IfBroken::Unknown;
         if request.session != 0 {
             self.require_cluster_id("a session", &request.cluster_id)?;
@@ -586,7 +606,9 @@ impl ClientService {
             if_broken = IfBroken::Retry;
         }
         let there = |mut raft: Calls, request| async move { raft.put_entry(request).await };
+        // The last closure runs if this node leads. Otherwise `there` forwards the request.
         self.at_leader(&admitted, &request, if_broken, there, || async {
+            // Refuses a sequence that is too far ahead of the client's oldest unanswered one.
             self.check_window(&request, admitted.deadline).await?;
             let payload = Payload::Command(Command {
                 session: request.session,
@@ -617,6 +639,7 @@ impl ClientService {
         deadline: Instant,
     ) -> Reply<pb::TransferLeadershipReply> {
         let call = "TransferLeadership";
+        // `admit` checks the client's role. This request has no field for a timeout, so the deadline is the caller's.
         let admitted = Admitted {
             deadline,
             ..self.admit(call, role, &mut request).await?
@@ -628,8 +651,8 @@ impl ClientService {
             let sentence = format!("{to} is no voter of this cluster: it cannot lead");
             return self.refuse(ErrorKind::Invalid, &sentence);
         }
-        // If the connection breaks, a call without a target must not be sent again: the new leader would hand
-        // over, too.
+        // If the connection to the leader breaks, a request with a target can be retried. One without a target cannot: the new leader
+        // would hand over, too. Then the client is told "outcome unknown".
         let if_broken = match to {
             Some(_) => IfBroken::Retry,
             None => IfBroken::Unknown,
@@ -657,17 +680,21 @@ impl ClientService {
     ) -> Reply<pb::LeaveReply> {
         let wait = wait.map_or(LEAVE_WAIT, |it| it.min(MAX_CLIENT_WAIT));
         let deadline = Instant::now() + wait;
+        // `admit` checks the client's role. This request has no field for a timeout, so the deadline is set here.
         let admitted = Admitted {
             deadline,
             ..self.admit("Leave", role, &mut request).await?
         };
         let node = self.id_in("node_id", &request.node_id)?;
         let node = node.map_or(self.shared.id, NodeId);
+        // Name the node before forwarding. Otherwise the leader would take an empty id to mean itself.
         request.node_id = wire::id_bytes(node.0);
         let there = |mut raft: Calls, request| async move { raft.leave(request).await };
+        // The last closure runs if this node leads. Otherwise `there` forwards the request.
         self.at_leader(&admitted, &request, IfBroken::Retry, there, || async {
             let stay_out = request.stay_out;
             let is_voter = self.shared.core().latest.is_voter(node);
+            // The driver is the task that runs the Raft core. It answers whether the node was removed, with a text for the operator.
             let asked = self.shared.ask_driver(|reply| Ask::Leave {
                 node,
                 stay_out,
@@ -679,7 +706,8 @@ impl ClientService {
                     "the leave was not decided in time: ask again, it does no harm",
                 );
             };
-            // In a secure cluster the node has secrets on its disk, so the person is told what to do if it was stolen.
+            // In a cluster with TLS (`identity`), the removed node has secret keys on its disk. Tell the operator what to do if it was
+            // stolen.
             if removed && stay_out && self.shared.identity().is_some() {
                 let advice = match is_voter {
                     true => {
@@ -695,15 +723,16 @@ impl ClientService {
         .await
     }
 
-    /// Has the leader make or revoke a join token, or list them. The secret of a new token is drawn on the node that the client has called,
-    /// and is put into the reply there.
+    /// Has the leader create or revoke a join token, or list them. A join token is a secret with which a new node joins a cluster that
+    /// uses TLS. `request.made` describes a token to create. `there` forwards the request if another node leads.
     pub async fn tokens_for(
         &self,
         role: Role,
         mut request: pb::TokensRequest,
     ) -> Reply<pb::TokensReply> {
         let admitted = self.admit("Tokens", role, &mut request).await?;
-        // The leader learns only the hash, and a repeated request is the same token.
+        // The node that the client has called generates the secret, from its certificate (`identity`) and random bytes. The leader
+        // gets only the hash, so a retry creates no second token. If the hash is set already, the secret was generated elsewhere.
         let mut token = String::new();
         if let (Some(made), Some(identity)) = (&mut request.made, self.shared.identity())
             && made.secret_hash.is_empty()
@@ -719,6 +748,7 @@ impl ClientService {
             self.answered(answer.await)
         });
         let mut reply = answered.await?;
+        // The leader does not know the secret, so it is added to the reply here.
         reply.get_mut().token = token;
         Ok(reply)
     }
@@ -750,6 +780,7 @@ impl Raft for ClientService {
         let request = message_of(request);
         let deadline = self.deadline(request.timeout_ms, MAX_CLIENT_WAIT);
         let cluster = self.check_cluster(&request.cluster_id, deadline).await?;
+        // A query has the same limits as an entry: not empty, and not too large.
         self.check_entry(&request.query)?;
         let answer = self.reads.query(request.query, request.stale, deadline);
         let reply = self.answered(answer.await)?.into_inner();
@@ -782,13 +813,16 @@ impl Raft for ClientService {
 
     /// Opens a session for a client, by an entry in the leader's log. The session's id is the index of that entry. `there` forwards the
     /// request if another node leads.
+    ///
+    /// A session lets the cluster detect a client's retries, so that each entry is applied only once.
     async fn register_session(
         &self,
         request: Request<pb::RegisterSessionRequest>,
     ) -> Reply<pb::RegisterSessionReply> {
         let (role, mut request) = (self.role_of(&request), message_of(request));
         let admitted = self.admit("RegisterSession", role, &mut request).await?;
-        // A repetition is harmless: if an answer is lost, that session stays unused, and ends when there are too many.
+        // `IfBroken::Harmless`: a retry may open a second session. The first then stays unused, and is dropped when there are too
+        // many.
         let there = |mut raft: Calls, request| async move { raft.register_session(request).await };
         self.at_leader(&admitted, &request, IfBroken::Harmless, there, || async {
             let opened = self.append(Payload::RegisterSession, admitted.deadline);
@@ -801,15 +835,17 @@ impl Raft for ClientService {
         .await
     }
 
-    /// Keeps a client's session open while it has no entries to put, by an entry in the leader's log. `there` forwards the request if
-    /// another node leads.
+    /// Keeps the session of an idle client from expiring, by an entry in the leader's log. With `acked_below` the client says that it
+    /// has the results of all lower sequence numbers, so the session can forget them.
     async fn keep_alive(
         &self,
         request: Request<pb::KeepAliveRequest>,
     ) -> Reply<pb::KeepAliveReply> {
         let (role, mut request) = (self.role_of(&request), message_of(request));
         let admitted = self.admit("KeepAlive", role, &mut request).await?;
+        // A session's id is a log index, which means something else in another cluster.
         self.require_cluster_id("a session", &request.cluster_id)?;
+        // `there` forwards the request if another node leads. A retry after a broken connection is harmless.
         let there = |mut raft: Calls, request| async move { raft.keep_alive(request).await };
         self.at_leader(&admitted, &request, IfBroken::Harmless, there, || async {
             let payload = Payload::KeepAlive {
@@ -823,17 +859,20 @@ impl Raft for ClientService {
         .await
     }
 
-    /// An operator orders that all nodes skip the entry at which the state machine fails. The leader appends the order: `here` if that is
-    /// this node, and `there` forwards it otherwise. The daemon's log says who has ordered it, and the result.
+    /// The gRPC call with which an operator makes all nodes skip the log entry on which the state machine keeps failing. The leader
+    /// appends a `Skip` entry: `here` does that if this node leads, and `there` forwards the request otherwise. `log_order` runs the
+    /// future `skipped`, and writes an audit log of who asked and of the result.
     async fn skip(&self, request: Request<pb::SkipRequest>) -> Reply<pb::SkipReply> {
         let (who, role) = (access::name_of(&request), self.role_of(&request));
         let mut request = message_of(request);
         let order = format!("skip entry {}", request.index);
         let skipped = async {
             let admitted = self.admit("Skip", role, &mut request).await?;
+            // The same index is another entry in another cluster.
             self.require_cluster_id("an index", &request.cluster_id)?;
             let here = || self.skip_here(request.index, admitted.deadline);
-            // In a recovery there is no leader, and this node takes the order itself.
+            // A cluster that has lost its majority is being rebuilt from this node's log. There is no leader, so this node appends the
+            // entry.
             if recovery::has_begun(&self.shared) {
                 return here().await;
             }
@@ -859,8 +898,9 @@ impl Raft for ClientService {
         log_order(who, "set the date", set, describe).await
     }
 
-    /// An administrator lists the credentials of clients, adds one to the list, or revokes one. The leader carries it out: `there` forwards
-    /// the request if that is another node. The daemon's log says who has ordered it, and the result.
+    /// The gRPC call with which an administrator lists the credentials of clients, adds one, or revokes one. The leader executes it:
+    /// `there` forwards the request if another node leads. `log_order` runs the request, and writes an audit log: who asked, for what
+    /// (`order`), and the result (`done` prints a success).
     async fn credentials(
         &self,
         request: Request<pb::CredentialsRequest>,
@@ -868,7 +908,7 @@ impl Raft for ClientService {
         let (who, role) = (access::name_of(&request), self.role_of(&request));
         let mut request = message_of(request);
         let order = credentials::order(request.changed.as_ref());
-        let answered = async {
+        let execution = async {
             let admitted = self.admit("Credentials", role, &mut request).await?;
             let there = |mut raft: Calls, request| async move { raft.credentials(request).await };
             self.at_leader(&admitted, &request, IfBroken::Retry, there, || async {
@@ -878,18 +918,20 @@ impl Raft for ClientService {
             })
             .await
         };
-        log_order(who, &order, answered, done).await
+        log_order(who, &order, execution, done).await
     }
 
-    /// An administrator makes, revokes or lists join tokens. Once this node has a certificate, it makes no token for a caller that has
-    /// shown none. The daemon's log says who has ordered it, and the result.
+    /// The gRPC call with which an administrator creates (`made`), revokes or lists join tokens, the secrets with which new nodes
+    /// join. `log_order` runs the request, and writes an audit log: who asked, for what (`order`), and the result (`done` prints a
+    /// success).
     async fn tokens(&self, request: Request<pb::TokensRequest>) -> Reply<pb::TokensReply> {
         let (who, role) = (access::name_of(&request), self.role_of(&request));
-        let is_plain = access::is_plain(&request) && self.shared.identity().is_some();
+        // This node has a certificate (`identity`), but the caller has shown none. Such a caller must not get a token.
+        let is_unauthenticated = access::is_plain(&request) && self.shared.identity().is_some();
         let request = message_of(request);
         let order = tokens::order(&request);
         let carried_out = async {
-            if is_plain && request.made.is_some() {
+            if is_unauthenticated && request.made.is_some() {
                 let sentence = format!(
                     "whoever has a join token gets all data of the cluster, so show that you may read those of this node: run \
                      this as its user, with --credentials {}. No token was made",
@@ -902,23 +944,25 @@ impl Raft for ClientService {
         log_order(who, &order, carried_out, done).await
     }
 
-    /// Begins to make an open cluster secure (the request names the key of a certificate authority), or finishes that by ending plain text
-    /// (it names none). A caller on another machine that speaks plain text itself (a stranger) may not end it. The daemon's log says who
-    /// has ordered it, and the result.
+    /// The gRPC call that switches a running cluster from plain text to TLS. A request with the public key of a certificate authority
+    /// begins the switch. A request without a key finishes it, and forbids plain text. `log_order` runs the request, and writes an
+    /// audit log: who asked, for what (`order`), and the result (`done` prints a success).
     async fn secure(&self, request: Request<pb::SecureRequest>) -> Reply<pb::SecureReply> {
         let (who, role) = (access::name_of(&request), self.role_of(&request));
-        let is_stranger = access::is_stranger(&request);
+        let is_remote_plain_text = access::is_stranger(&request);
         let request = message_of(request);
         let order = match request.authority_key.is_empty() {
             true => "end plain text",
             false => "make the cluster secure",
         };
         let carried_out = async {
-            if is_stranger && request.authority_key.is_empty() {
+            // A caller that uses plain text from another machine would lock itself out.
+            if is_remote_plain_text && request.authority_key.is_empty() {
                 let sentence = "you would cut yourself off. Say this on the machine of a node, or with the credential of an \
                                 administrator";
                 return self.refuse(ErrorKind::Denied, sentence);
             }
+            // Executes the request on the leader.
             self.secure_for(role, request).await
         };
         log_order(who, order, carried_out, done).await
@@ -950,13 +994,15 @@ impl Raft for ClientService {
 
     type SaveSnapshotStream = SavedParts;
 
-    /// Sends a snapshot of this node's state to a client. It contains everything that was committed before the request, which the leader
-    /// must confirm soon (ReadIndex). With `stale` it is just the present state of this node. The daemon's log says who has ordered it.
+    /// Streams a snapshot of this node's state to a client. It contains everything that was committed before the request (ReadIndex).
+    /// With `stale` it is just the present state of this node. `log_order` writes an audit log of who asked, and of the result.
     async fn save_snapshot(&self, request: Request<pb::SaveSnapshotRequest>) -> Reply<SavedParts> {
         let (who, client) = (access::name_of(&request), Saver::of(&request));
         let request = message_of(request);
         let deadline = self.deadline(request.timeout_ms, MAX_SAVE_WAIT);
+        // Saving may take long, but the leader must confirm the index quickly. If it does not, the client can soon try another node.
         let confirm_by = deadline.min(Instant::now() + SAVE_CONFIRM);
+        // This future only runs inside `sent`, after the check of the cluster's id.
         let saved = async {
             if request.stale {
                 return self.snapshots.save_stale(deadline).await;
@@ -972,14 +1018,14 @@ impl Raft for ClientService {
         log_order(who, "save a snapshot", sent, describe).await
     }
 
-    /// An administrator orders the leader to hand over, to the node `to` or to any voter. Answers when another node leads. The daemon's log
-    /// says who has ordered it, and the result.
+    /// The gRPC call with which an administrator makes the leader hand over to the node `to`, or to any voter. Answers when another
+    /// node leads. `log_order` runs the transfer, and writes an audit log: who asked, for what (`order`), and the result (`describe`).
     async fn transfer_leadership(
         &self,
         request: Request<pb::TransferLeadershipRequest>,
     ) -> Reply<pb::TransferLeadershipReply> {
         let (who, role) = (access::name_of(&request), self.role_of(&request));
-        // A transfer that has not succeeded after `TRANSFER_DEADLINE` has failed, so no client waits longer.
+        // The client's gRPC timeout, capped: a transfer that has not succeeded after `TRANSFER_DEADLINE` has failed.
         let wait = wire::patience(request.metadata());
         let wait = wait.map_or(TRANSFER_DEADLINE, |it| it.min(TRANSFER_DEADLINE));
         let request = request.into_inner();

@@ -24,16 +24,18 @@ pub fn order(request: &pb::TokensRequest) -> String {
     }
 }
 
-/// Answers an administrator's request about join tokens: adds the token `made`, or revokes the one named `revoked`, or neither. Then
-/// lists all tokens. They are in the agreement (settings that all nodes share through the log). This node leads.
+/// On the leader: answers an administrator's request about join tokens, the secrets with which new nodes join. Adds the token `made`,
+/// or revokes the one named `revoked`, or does neither. Then lists all tokens. They are stored in the agreement (cluster-wide
+/// settings, replicated through the Raft log).
 pub async fn answer(
     shared: &DaemonState,
     request: pb::TokensRequest,
     deadline: Instant,
 ) -> Result<pb::TokensReply, CallError> {
+    // Tokens expire by the clock that the leader keeps in the log, so a wrong system clock cannot end them early.
     let now_ms = log_time_ms(shared).await?;
     let present = match (&request.made, request.revoked.as_str()) {
-        // Only a list is wanted. It is the committed one, because a newer one may be taken back.
+        // Only a list is wanted. It is the committed one: a change of leader could undo a newer one.
         (None, "") => shared.committed_agreement()?,
         (made, revoked) => {
             agreement::change(shared, deadline, |agreement| {
@@ -55,11 +57,13 @@ pub async fn answer(
     })
 }
 
-/// Checks the `secret` of the join token that a new node shows, and counts this use of the token in the log. Returns when that is
-/// committed. The cluster must not know the node yet. This node leads.
+/// On the leader: checks the `secret` of the join token that a new node shows, and records this use of the token in the agreement
+/// (cluster-wide settings, replicated through the Raft log). Returns when that is committed. `check_new` fails for a node that is or
+/// was a member: a stolen token must not give anybody a member's identity.
 pub async fn redeem(shared: &DaemonState, node: NodeId, secret: &[u8]) -> Result<(), CallError> {
     let deadline = Instant::now() + CERTIFY_DEADLINE;
-    // Without a token, it is a member that has lost its certificate, or a node whose certificate no longer counts.
+    // Without a token the request is always denied; only the message differs. A member has lost its certificate, and gets the advice
+    // of `check_new`. Any other node is told that it was removed.
     if secret.is_empty() {
         if shared.core().latest.contains(node) {
             check_new(shared, node)?;
@@ -67,6 +71,7 @@ pub async fn redeem(shared: &DaemonState, node: NodeId, secret: &[u8]) -> Result
         let sentence = format!("a person took this node out of the cluster. {MAKE_ONE}");
         return Err((ErrorKind::Denied, sentence));
     }
+    // This file holds the cluster's first token until the founding node has added that token to the log.
     if shared.config.data_dir.join(FIRST_FILE).exists() {
         let sentence = "the cluster is being founded, and does not know its first token yet";
         return Err((ErrorKind::Founding, sentence.to_owned()));
@@ -75,6 +80,7 @@ pub async fn redeem(shared: &DaemonState, node: NodeId, secret: &[u8]) -> Result
     agreement::change(shared, deadline, |agreement| {
         check_new(shared, node)?;
         let users = |token: &JoinToken| users(shared, token);
+        // `spend` finds the token, checks that it is still valid, and counts the use. `users` names its earlier users, for the error.
         let used = spend(&mut agreement.tokens, &hash(secret), node, now_ms, users);
         used.map_err(|sentence| (ErrorKind::Denied, sentence))
     })
@@ -118,15 +124,16 @@ fn is_used_up(token: &JoinToken) -> bool {
     token.uses != 0 && token.used_by.len() >= token.uses as usize
 }
 
-/// Adds a token to the list. In `made`, `ends_ms` is how long it is valid; in the list it is the time at which it ends. In both, 0 means
-/// for ever. Tokens that have ended or are used up are removed only when the list is full.
+/// Adds the join token `made` to the list. In `made`, `ends_ms` is a duration: how long the token is valid. In the list it is the time
+/// at which the token expires. In both, 0 means that it never expires.
 fn add(tokens: &mut Vec<JoinToken>, made: JoinToken, now_ms: u64) -> Result<(), String> {
     // The same request may arrive twice.
     if tokens.iter().any(|it| it.secret_hash == made.secret_hash) {
         return Ok(());
     }
     if tokens.len() >= MAX_TOKENS {
-        // Until then, who shows such a token hears why it is not good any more.
+        // Expired and used-up tokens are removed only now that the list is full. While they are listed, a node that shows one can be
+        // told exactly why it is refused.
         tokens.retain(|it| !has_ended(it, now_ms) && !is_used_up(it));
     }
     if tokens.len() >= MAX_TOKENS {

@@ -81,12 +81,14 @@ impl Watch {
         }
     }
 
-    /// Turns a reply of the state machine into one for the client, and notes how far the client has come. Fails if the index goes back,
-    /// which is an error of the state machine.
+    /// A watch streams changes from the state machine to a client. This converts one reply of the state machine into one for the
+    /// client, and advances `self.next`, the first log index that the client has not seen. Fails if the index goes back: that is a bug
+    /// of the state machine.
     fn pass_on(&mut self, reply: machine::WatchReply) -> Result<pb::WatchReply, String> {
-        // `next` is one above the last index. A reply without events may repeat that index; one with events may not.
+        // A reply with events must have at least the index `next`. One without events only reports progress, and may repeat `next -
+        // 1`.
         let may_repeat = reply.events.is_empty();
-        if reply.index.saturating_add(may_repeat.into()) < self.next {
+        if reply.index.saturating_add(u64::from(may_repeat)) < self.next {
             return Err(format!(
                 "the state machine told of index {} after index {}, and its indices must rise",
                 reply.index,
@@ -97,6 +99,7 @@ impl Watch {
         Ok(pb::WatchReply {
             index: reply.index,
             events: reply.events,
+            // Only the first reply of a watch names the cluster.
             cluster_id: bytes::Bytes::new(),
         })
     }
@@ -105,15 +108,18 @@ impl Watch {
 impl Stream for Replies {
     type Item = Result<pb::WatchReply, Status>;
 
-    /// The next item for the client of a watch: the `first` reply, and then the replies of the state machine (`source`). The watch ends
-    /// when the state machine ends it, or when `epoch_end` resolves. Then the client gets one error that says why, and from which index it
-    /// can go on at another node.
+    /// The next item for the client of a watch (a stream of changes): the `first` reply, then the replies of the state machine
+    /// (`source`). When the watch ends, the client gets one error with the reason and the index at which it can resume, and then the
+    /// stream ends.
+    ///
+    /// `watch.end` drops `source` and stores the reason in `watch.why`.
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let this = &mut *self;
         let mut watch = locked(&this.watch);
         if let Some(first) = watch.first.take() {
             return Poll::Ready(Some(Ok(first)));
         }
+        // `epoch_end` resolves when the state machine is disconnected, the daemon stops, or no leader was known for too long.
         if watch.source.is_some()
             && let Poll::Ready(why) = this.epoch_end.as_mut().poll(cx)
         {
@@ -133,6 +139,7 @@ impl Stream for Replies {
             };
             watch.end(why);
         }
+        // The watch has ended. The error is sent only once.
         if std::mem::replace(&mut watch.is_end_sent, true) {
             return Poll::Ready(None);
         }
@@ -173,10 +180,12 @@ impl Watches {
         }
     }
 
-    /// Returns a future that resolves, with the reason, when all watches of this epoch (one connection to the state machine) must
-    /// end. They share one task that waits for this. It is started here if there is none for this epoch, or if it has ended.
+    /// Returns a future that resolves, with the reason, when all watches (clients' streams of changes) of this `epoch` must end. An
+    /// epoch numbers one connection to the state machine. `must_end` waits until that connection breaks, the daemon stops, or no
+    /// leader was known for too long. All watches share one task for this, whose result channel is cached in `self.epoch_end`.
     fn wait_for_epoch_end(&self, epoch: u64) -> impl Future<Output = String> + use<> {
         let (watched_epoch, reason) = &mut *locked(&self.epoch_end);
+        // Start a new task if the cached one is for another epoch, or has already given its reason.
         if *watched_epoch != epoch || reason.borrow().is_some() {
             let (sender, receiver) = watch::channel(None);
             (*watched_epoch, *reason) = (epoch, receiver);
@@ -197,9 +206,9 @@ impl Watches {
     /// reply is there when this returns. With `call`, the client's connection, the watch ends if the client stops reading.
     ///
     /// # Errors
-    /// WATCH_COMPACTED with the first index that can be watched; UNSUPPORTED when the state machine has no watches; INVALID when it does
-    /// not understand the query, or the log does not reach so far; TOO_LARGE when that is over MaxEntryBytes; OVERLOADED; NO_LEADER;
-    /// STATE_MACHINE_DOWN.
+    /// WATCH_COMPACTED, with the first index that can be watched. UNSUPPORTED: the state machine has no watches. INVALID: it does not
+    /// understand the query, or `from_index` is beyond the log. TOO_LARGE: the query is over MaxEntryBytes. Also OVERLOADED, NO_LEADER
+    /// and STATE_MACHINE_DOWN. (In `self.status`, a last argument of 0 means that the error names no index.)
     pub async fn open(
         &self,
         mut request: pb::WatchRequest,
@@ -216,16 +225,18 @@ impl Watches {
             let sentence = format!("{} watches are open here: ask another node", self.most);
             self.status(ErrorKind::Overloaded, &sentence, 0)
         })?;
-        let patience = (Instant::now() + MACHINE_PATIENCE).min(deadline);
-        self.wait_for_leader(patience).await?;
-        let machine = machine_in_use(&self.shared, patience).await;
+        // Wait only briefly for a leader and for the state machine. Without a leader this node may be cut off, and would miss changes.
+        let short_deadline = (Instant::now() + MACHINE_PATIENCE).min(deadline);
+        self.wait_for_leader(short_deadline).await?;
+        let machine = machine_in_use(&self.shared, short_deadline).await;
         let machine = machine.map_err(|(kind, sentence)| self.status(kind, &sentence, 0))?;
         let machine = machine.borrow().clone();
-        // Without an index, the watch shows only what is committed from now on.
+        // `from_index` 0 means: only what is committed from now on.
         let first_new_index = self.next_unknown_index(&machine);
         if request.from_index == 0 {
             request.from_index = first_new_index;
         }
+        // The index is beyond what this node knows. Ask the leader whether this node only lags, or the index is wrong.
         if request.from_index > first_new_index {
             self.check_log_reaches(request.from_index, deadline).await?;
         }
@@ -235,7 +246,8 @@ impl Watches {
             let sentence = "the state machine did not answer in time";
             Err(self.status(ErrorKind::StateMachineDown, sentence, 0))
         })?;
-        // The first reply has no events. Its nonce shows that the same process answers, and its index is the one before the watch.
+        // The first reply must be a marker: no events, the index just before the watch, and the `nonce` (the id of one run of the
+        // state machine's process) that this node knows. Otherwise another process has answered, or it starts at a wrong index.
         let is_marker = first.nonce == machine.nonce && first.events.is_empty();
         if !is_marker || first.index.saturating_add(1) != next {
             let sentence = "the state machine began the watch with something else than a mark of this \
@@ -262,6 +274,7 @@ impl Watches {
         Ok(Replies {
             shared: self.shared.clone(),
             watch,
+            // Ends the watch if, for example, the connection to the state machine (numbered by `epoch`) breaks.
             epoch_end: Box::pin(self.wait_for_epoch_end(machine.epoch)),
         })
     }
@@ -313,17 +326,19 @@ impl Watches {
         known.saturating_add(1)
     }
 
-    /// Opens a connection to the state machine for this watch alone, and asks for the changes. Returns the first reply, and the stream of
-    /// the later ones.
+    /// Opens a watch (a stream of changes) at the state machine, which is a separate process. Returns the first reply, and the stream
+    /// of the later ones. Each watch has its own connection, so that a slow client does not delay the applying of entries.
     async fn open_source(
         &self,
         machine: &MachineView,
         request: pb::WatchRequest,
     ) -> Result<(machine::WatchReply, Streaming<machine::WatchReply>), Status> {
+        // The 0 means that the error names no log index.
         let down = |sentence: &str| self.status(ErrorKind::StateMachineDown, sentence, 0);
         let client = connect_beside(&self.shared).await;
         let mut client = client.map_err(|reason| down(&reason))?;
         let request = machine::WatchRequest {
+            // The number of the daemon's main connection to the state machine. The watch is valid only as long as that connection.
             epoch: machine.epoch,
             from_index: request.from_index,
             query: request.query,

@@ -174,6 +174,7 @@ async fn put_in_session<R: Raft>(
         cluster_id,
         ..pb::PutEntryRequest::default()
     };
+    // `call` wraps the request for the gRPC service. `WritesOnce` says that a retry is safe, which decides the HTTP status of errors.
     web.put(call(caller, request), Effect::WritesOnce).await
 }
 
@@ -207,13 +208,13 @@ async fn open_session<R: Raft>(
 }
 
 /// `GET /v1/watch?query=...`: sends the changes in the state machine as server-sent events. The id of each event is its index, `-`, and
-/// the cluster. A client that connects again names the last id in `Last-Event-ID`, and the watch goes on behind it.
+/// the cluster. A client that connects again names the last id in `Last-Event-ID`, and the watch resumes after it.
 async fn watch<R: Raft>(State(web): WebState<R>, caller: Caller, request: Request) -> Answer {
     let Some(query) = parameter(request.uri(), "query") else {
         return Err(invalid("say what is to be watched: /v1/watch?query=..."));
     };
     let (from_index, cluster_id) = match request.headers().get(LAST_EVENT_HEADER) {
-        // Index 0 means "from now on".
+        // Index 0 means "from now on". `pinned_cluster` is the cluster id that the client demands in a header, if any.
         None => (0, pinned_cluster(request.headers())?),
         Some(last) => {
             let last = last.to_str().ok().and_then(number_of_cluster);
@@ -236,8 +237,10 @@ async fn watch<R: Raft>(State(web): WebState<R>, caller: Caller, request: Reques
     let replies = match web.raft.watch(call(caller, request)).await {
         Ok(replies) => replies,
         Err(status) => {
+            // `of_read` converts the gRPC error of a read-only call into an HTTP error.
             let refusal = of_read(status);
-            // A browser's `EventSource` gives up for good after an error code, but tries again after a stream that ends.
+            // A browser's `EventSource` never reconnects after an error status, but does after a stream that ends. So it gets a
+            // temporary error as a stream with one last event.
             return match is_event_source && refusal.is_temporary() {
                 true => Ok(event_stream(once(ready(end_of_watch(&refusal))))),
                 false => Err(refusal),
@@ -255,7 +258,7 @@ async fn watch<R: Raft>(State(web): WebState<R>, caller: Caller, request: Reques
             cluster = hex(&reply.cluster_id);
         }
         let event = Event::default().id(format!("{}-{cluster}", reply.index));
-        // Clients remember the id of an event without data, and do nothing else with it.
+        // A reply without changes only reports progress. Clients remember the id of an event without data, for resuming.
         match reply.events.is_empty() {
             true => event,
             false => event.data(reply.events.iter().map(text).collect::<Value>().to_string()),
@@ -313,6 +316,7 @@ impl<R: Raft> Web<R> {
             let limit = self.max_entry_bytes;
             let sentence =
                 format!("the body is larger than MaxEntryBytes, {limit}: nothing was done");
+            // `Effect::Reads` makes the error say that nothing was written.
             refusal_of(ErrorKind::TooLarge, sentence, Effect::Reads)
         };
         if request.body().size_hint().lower() > self.max_entry_bytes as u64 {
@@ -463,8 +467,10 @@ fn refusal_of(kind: ErrorKind, message: String, effect: Effect) -> Refusal {
     }
 }
 
-/// The HTTP status for an error of this `kind`. Common tools repeat a request by themselves after 408, 429 and 5xx. So these codes are
-/// used only if nothing was appended, or if a repetition does no harm, which `effect` says (rule: tools that repeat).
+/// The HTTP status for an error of this `kind`. Tools such as proxies and `curl --retry` repeat a request by themselves after 408, 429
+/// and 5xx. So these codes are used only if nothing was appended to the log, or if a retry does no harm (rule: tools that repeat).
+/// `effect` says what the request was: a read, a write in a session that detects retries (`WritesOnce`), or a write that a retry would
+/// apply twice (`Writes`).
 fn code_of(kind: ErrorKind, effect: Effect) -> StatusCode {
     match kind {
         ErrorKind::Invalid | ErrorKind::SessionWindow | ErrorKind::NoRecovery => {

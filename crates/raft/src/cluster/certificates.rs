@@ -32,12 +32,12 @@ use crate::shared::DaemonState;
 /// Name of the alarm while this node gets no new certificate, or no keys.
 const ALARM: &str = "no new certificate";
 
-/// Sends `request` to one node after the other, until `read` accepts an answer: first to the leader, then to the introducers (the
-/// nodes that the configuration names), then to all known nodes. `credential` is what this node shows on the connection. No single
-/// node, whatever it answers, can keep this one from getting a certificate or keys.
+/// Asks other nodes for a certificate or keys: sends `request` to one node after the other, until `read` accepts a reply. The order is
+/// the leader, the introducers (seed nodes from the configuration), then all known nodes. `credential` has this node's TLS client
+/// settings. After any failure the next node is tried, so one faulty node cannot block this one.
 ///
 /// # Errors
-/// Why the first node that denied the request did so, or else why the last attempt failed.
+/// The first denial, because it says most. If no node denied the request, the last failure.
 async fn ask<T>(
     shared: &DaemonState,
     credential: &Credential,
@@ -47,40 +47,43 @@ async fn ask<T>(
     request.node_id = wire::id_bytes(shared.id.0);
     let mut addresses = signer_addresses(shared).await;
     let mut asked = BTreeSet::new();
-    let mut why = "no other node is known here: Introducers names where to look".to_owned();
+    let mut last_failure =
+        "no other node is known here: Introducers names where to look".to_owned();
     let mut denial = None;
     while let Some(address) = addresses.pop_front() {
+        // Ask each address once, and only a limited number of them.
         if asked.len() >= MAX_DISCOVERED || !asked.insert(address) {
             continue;
         }
         let one = [address];
+        // `None`: it does not matter which node id answers at this address.
         let opened = shared.connect_as(Some(credential), None, &one, CERTIFY_DEADLINE);
         let mut client = match opened.await {
             Ok(channel) => CertificatesClient::new(channel),
             Err(reason) => {
-                why = reason;
+                last_failure = reason;
                 continue;
             }
         };
         match timeout(CERTIFY_DEADLINE, client.certify(request.clone())).await {
             Ok(Ok(reply)) => match read(reply.get_ref()) {
                 Ok(accepted) => return Ok(accepted),
-                Err(error) => why = format!("{address} is of no use: {error}"),
+                Err(error) => last_failure = format!("{address} is of no use: {error}"),
             },
             Ok(Err(status)) => {
-                why = format!("{address} says: {}", status_line(&status));
+                last_failure = format!("{address} says: {}", status_line(&status));
                 let detail = detail_of(&status).unwrap_or_default();
                 if detail.kind() == ErrorKind::Denied {
-                    denial.get_or_insert(why.clone());
+                    denial.get_or_insert(last_failure.clone());
                 }
                 // Only the leader can let a new node in, and the error may say where it is.
                 let leader = detail.leader.map(|it| it.address.parse::<SocketAddr>());
                 addresses.extend(leader.and_then(Result::ok));
             }
-            Err(_) => why = format!("{address} does not answer in time"),
+            Err(_) => last_failure = format!("{address} does not answer in time"),
         }
     }
-    Err(anyhow::Error::msg(denial.unwrap_or(why)))
+    Err(anyhow::Error::msg(denial.unwrap_or(last_failure)))
 }
 
 /// Where a node may be that signs certificates, with the likeliest first.
@@ -115,7 +118,7 @@ pub async fn write(data: &Path, name: &'static str, text: String) -> anyhow::Res
             let disk = RealDisk::open(data.join(folder))?;
             return anyhow::Ok(replace(&disk, file, text.as_bytes())?);
         }
-        // If the power went now, and the folder was there without a certificate, this node would not start again.
+        // A node refuses to start if the folder exists without a certificate in it. So a crash must not leave the folder empty.
         let half_made = format!("{folder}.new");
         let disk = RealDisk::open(data.join(&half_made))?;
         replace(&disk, file, text.as_bytes())?;
@@ -126,9 +129,10 @@ pub async fn write(data: &Path, name: &'static str, text: String) -> anyhow::Res
     tokio::task::spawn_blocking(write).await?
 }
 
-/// Runs as long as the daemon of a node with a certificate. Renews the certificate when half of its life is over. Also fetches the
-/// key of the certificate authority once the node is a voter, and newer keys for encrypting gossip. It looks again whenever the
-/// leader or the configuration changes. After many failures in a row there is an alarm.
+/// Background task of a node with a TLS certificate (`identity`; `left()` is its remaining lifetime). Renews the certificate when half
+/// of that time has passed. Also fetches the key of the certificate authority once the node is a voter, and newer keys for encrypting
+/// gossip. Checks again whenever the Raft state (`core`) or the cluster-wide settings (`agreement`) change. Raises an alarm after many
+/// failures in a row.
 pub async fn keep(shared: Arc<DaemonState>) {
     let Some(identity) = shared.identity().cloned() else {
         return;
@@ -143,11 +147,13 @@ pub async fn keep(shared: Arc<DaemonState>) {
             let core = core.borrow_and_update();
             (core.committed.is_voter(shared.id), core.leader.is_some())
         };
+        // A node without a leader for this long may have missed a new gossip key, so it asks the other nodes for one.
         let is_cut_off = !has_leader && leaderless_since.elapsed() >= LEADERLESS_PATIENCE;
         let is_due = identity.left() <= renew_when_left;
+        // `Ok(true)`: there is a new certificate. `Ok(false)`: none was needed.
         let mut renewed = renew(&shared, &identity, is_voter, is_due).await;
         if !matches!(renewed, Ok(true)) {
-            // Also if that has failed: perhaps this node finds the others only with these keys.
+            // Also after a failed renewal: this node may need newer gossip keys to find the other nodes at all.
             let taken = take_gossip_keys(&shared, &identity, is_cut_off).await;
             renewed = taken.and(renewed);
         }
@@ -165,7 +171,8 @@ pub async fn keep(shared: Arc<DaemonState>) {
             renew_when_left = identity.left() / 2;
             continue; // Perhaps it still lacks the key of the authority.
         }
-        // Never longer than an hour: if the machine sleeps, the clock moves, and the timer does not.
+        // Check again soon without a leader, or while the settings are not committed. Otherwise after an hour at the latest: timers
+        // stand still while a machine is suspended, but the certificate still ages.
         let longest = match has_leader && shared.settled_agreement().is_some() {
             true => Duration::from_secs(3600),
             false => CERTIFY_PAUSE,
@@ -175,7 +182,8 @@ pub async fn keep(shared: Arc<DaemonState>) {
             _ = agreement.changed() => {}
             () = sleep(identity.left().saturating_sub(renew_when_left).min(longest)) => {}
         }
-        // There was a leader until now, or the others were asked for their keys just before.
+        // Restart the leaderless timer if there was a leader, or if the other nodes were just asked for keys: do not ask in every
+        // round.
         if has_leader || is_cut_off {
             leaderless_since = Instant::now();
         }
@@ -192,11 +200,11 @@ fn not_renewed(identity: &Identity, reason: &anyhow::Error) -> String {
     )
 }
 
-/// Brings this node's keys for encrypting gossip up to date, and saves them (rule: another gossip key). The log lists the numbers of the
-/// keys in force. If that list is newer than this node's, it derives the keys itself if it can, or else asks the other nodes.
+/// Brings this node's keys for encrypting gossip up to date, and saves them (rule: another gossip key). The committed log lists the
+/// version numbers of the valid keys (`agreed`). If that list is newer than this node's, the node gets those keys.
 ///
-/// It also asks if it `is_cut_off`: it has heard no leader for a while, so its log may be old, and the others may use a key that it
-/// lacks. A node that is no member gets no keys at first, and asks again with its join token.
+/// `is_cut_off`: the node has had no leader for a while, so its log may be old. Then it asks the other nodes for newer keys in any
+/// case.
 async fn take_gossip_keys(
     shared: &DaemonState,
     identity: &Identity,
@@ -208,13 +216,16 @@ async fn take_gossip_keys(
     let own = numbers(secrets.gossip_keys());
     let agreed = shared.settled_agreement().unwrap_or_default().gossip_keys;
     let is_outdated = is_newer(&agreed, &own);
+    // `Some`: this node has the agreed keys, or can derive them from the key of the certificate authority.
     let keys = match secrets.gossip_keys_with(&agreed) {
         Some(keys) if is_outdated => keys,
         _ if is_outdated || is_cut_off => {
+            // `to_signers`: trust only nodes that have the key of the certificate authority.
             let (credential, request) =
                 (identity.credential.to_signers(), CertifyRequest::default());
             let read = |reply: &CertifyReply| secrets.newer_gossip_keys(reply, &agreed);
             match ask(shared, &credential, request, read).await {
+                // Newer keys exist, but were withheld because this node is not a member. Ask again with the join token.
                 Ok(keys) if keys.is_empty() => {
                     let Ok(applicant) = Applicant::with_token(&shared.config.join_token) else {
                         anyhow::bail!(
@@ -239,8 +250,9 @@ async fn take_gossip_keys(
     Ok(())
 }
 
-/// Gets what this node lacks, and puts it to use: the key of the certificate authority if it `is_voter`, or a new certificate if that
-/// `is_due`. A node with the authority's key signs its own certificate. Returns whether there is a new certificate.
+/// Fetches and installs what this node lacks: the private key of the certificate authority (CA) if it `is_voter`, or a new certificate
+/// if renewal `is_due`. Returns whether the node has a new certificate now. `Secrets::Node` is a certificate that another node has
+/// signed. `Secrets::Authority` is the CA key, with which the node signs its own.
 async fn renew(
     shared: &DaemonState,
     identity: &Identity,
@@ -252,7 +264,7 @@ async fn renew(
         return Ok(false);
     };
     let newer = match &*present {
-        // Only a certificate that is still valid gets the key.
+        // The CA key is given only to a caller with an unexpired certificate. With an expired one, the next arm renews that first.
         Secrets::Node(file) if is_voter && !identity.left().is_zero() => {
             let (credential, request) = (&identity.credential, CertifyRequest::default());
             let authority = ask(shared, credential, request, |reply| {
@@ -263,11 +275,13 @@ async fn renew(
             Arc::new(Secrets::Authority(Box::new(authority)))
         }
         Secrets::Node(file) if is_due => {
+            // The old certificate is proof enough, so no join token is sent.
             let no_token = "";
             let file = apply_for(shared, &file.applicant(no_token)?).await?;
             write(data, NODE_FILE, file.text.clone()).await?;
             Arc::new(Secrets::Node(file))
         }
+        // The secrets stay the same: `newer.identity` below signs a fresh certificate with the CA key.
         Secrets::Authority(_) if is_due => present.clone(),
         _ => return Ok(false),
     };

@@ -97,19 +97,21 @@ impl FoundingFacts {
         self.heard_cluster.get_or_insert(cluster);
     }
 
-    /// Decides what a node without a cluster does at the time `now`: found a cluster, or wait. Two clusters must not arise. So only the
-    /// first of the introducers (the nodes that the configuration names) founds one, and only after it has seen a second empty node and
-    /// then heard of no cluster for a whole `window`. `Joining` means to wait until a leader takes this node in.
+    /// Decides what a node without a cluster does, `now` after its start: found a cluster, or wait. Two clusters must not arise. So
+    /// only the first of the introducers (seed nodes from the configuration) founds one, and only after it has seen a second node with
+    /// an empty disk, and then heard of no cluster for a whole `window`. `Joining` means to wait until a leader adds this node.
     pub fn decide(&self, now: Duration) -> FoundingStep {
         if self.heard_cluster.is_some() {
             return FoundingStep::Joining;
         }
-        let patience = self.window * UNANNOUNCED_WINDOWS;
-        if self.gave_way && now < patience {
+        let longest_wait = self.window * UNANNOUNCED_WINDOWS;
+        // This node's previous cluster dissolved itself in favour of another cluster. Give that one time to show up.
+        if self.gave_way && now < longest_wait {
             return FoundingStep::Wait(
                 "waiting for the cluster that the last one here gave way to",
             );
         }
+        // The node is configured to be a single-node cluster.
         if self.may_found_alone {
             return FoundingStep::Found { alone: true };
         }
@@ -128,7 +130,8 @@ impl FoundingFacts {
         if since < self.window {
             return FoundingStep::Wait("listening for a cluster before one is founded");
         }
-        if self.has_silent_node && since < patience {
+        // Gossip shows a live node whose Raft daemon has not reported yet. Its disk may hold a cluster.
+        if self.has_silent_node && since < longest_wait {
             return FoundingStep::Wait("waiting for a node that has not said what is on its disk");
         }
         FoundingStep::Found { alone: false }
@@ -140,22 +143,26 @@ impl FoundingFacts {
     }
 }
 
-/// Runs while this node has no cluster. Collects what gossip (`view`) and the other nodes say, and lets [`FoundingFacts::decide`]
-/// whether to found a cluster or to wait. Returns when the node belongs to a cluster. Ends the daemon if a person takes the node
-/// out while it waits to be taken in.
+/// Runs while this node has no cluster. Collects `facts` from gossip (`view`) and from the other nodes, and lets
+/// [`FoundingFacts::decide`] whether to found a cluster or to wait. Returns when the node belongs to a cluster. Ends the daemon if an
+/// operator removes the node while it waits to join.
 pub async fn run(shared: Arc<DaemonState>, mut view: watch::Receiver<Arc<MemberView>>) {
-    // `raft-client secure init` leaves this file, as the order to found a cluster.
+    // With this file, `raft-client secure init` tells this node to found a cluster.
     let is_ordered = shared.config.data_dir.join(FIRST_FILE).exists();
     let mut facts = facts_at_start(&shared, is_ordered);
     let began = Instant::now();
     let mut cluster = shared.cluster.subscribe();
     let mut founded = false;
+    // `show` puts the reason for waiting into `status`, and logs it if it differs from this one.
     let mut logged = String::new();
+    // While gossip finds nobody, this future calls the seed nodes directly, so that an alarm can say why they refuse this node. It
+    // ends only when `view` is closed.
     let asks_introducers = ask_introducers(&shared, view.clone());
     tokio::pin!(asks_introducers);
     while cluster.borrow().is_none() {
         let members = view.borrow_and_update().clone();
         note_gossip(&mut facts, shared.id, &members, is_ordered);
+        // `asks`: this node is the one that may found a cluster, and has not heard of an existing one.
         if facts.asks() && !founded {
             ask_everyone(&mut facts, &shared, &members, began).await;
         }
@@ -174,8 +181,10 @@ pub async fn run(shared: Arc<DaemonState>, mut view: watch::Receiver<Arc<MemberV
             }
             FoundingStep::Wait(why) => show(&shared, "lobby", why, &mut logged),
         }
-        // Answers of other nodes, or time alone, may still change the decision.
+        // Whether to poll: new answers may change the decision, and so may time alone, if a single node waits for the cluster that has
+        // replaced its previous one (`gave_way`).
         let may_change = facts.asks() || (facts.may_found_alone && facts.gave_way);
+        // `is_taken_out` sleeps before it asks the other nodes, so this is no busy loop.
         let taken_out = async { while !is_taken_out(&shared, &members).await {} };
         tokio::select! {
             _ = cluster.changed() => {}
@@ -195,21 +204,25 @@ pub async fn run(shared: Arc<DaemonState>, mut view: watch::Receiver<Arc<MemberV
     locked(&shared.founding).clear();
 }
 
-/// What the configuration and the data directory say about founding. `is_ordered`: a person has ordered this node to found a cluster.
+/// Collects, from the configuration and the data directory, the facts by which a node without a cluster decides whether to found one.
+/// `is_ordered`: an operator has told this node to found a cluster with TLS (`raft-client secure init`).
 fn facts_at_start(shared: &DaemonState, is_ordered: bool) -> FoundingFacts {
     let config = &shared.config;
     // A join token or a certificate shows that the node is meant for an existing cluster.
     let is_to_join = !config.join_token.is_empty() || config.data_dir.join(NODE_FILE).exists();
     let may_found = is_ordered || !is_to_join;
+    // Only an introducer (a seed node) may found a cluster, or a node that is configured to run alone.
     let mut facts = FoundingFacts::new(
         is_ordered || (may_found && config.introducer),
         may_found && config.found_alone,
         config.discovery_window,
     );
     if is_ordered {
-        // It needs no second node: the others get their certificates only when there is a cluster.
+        // A founder normally waits until it has seen a second empty node. Pretend that it has: the other nodes get their certificates
+        // only when the cluster exists.
         facts.see_empty(Duration::ZERO);
     }
+    // An earlier cluster of this node dissolved itself in favour of another cluster. The node then first waits for that one.
     if !locked(&shared.others.ended).is_empty() {
         facts.gave_way();
     }
@@ -281,12 +294,14 @@ fn note_gossip(facts: &mut FoundingFacts, own: NodeId, view: &MemberView, is_ord
     }
 }
 
-/// Asks all other nodes what is on their disks, and notes the answers in `facts`.
+/// Before this node founds a cluster: asks the other live nodes whether their disks hold a cluster or are empty, and records the
+/// answers in `facts`. Only nodes whose Raft daemon has `announced` itself in gossip (`view`) can be asked. Times in `facts` count
+/// from `began`.
 async fn ask_everyone(
     facts: &mut FoundingFacts,
     shared: &DaemonState,
     view: &MemberView,
-    opened: Instant,
+    began: Instant,
 ) {
     let asked = view
         .nodes
@@ -297,7 +312,7 @@ async fn ask_everyone(
     for answer in join_all(asked).await.into_iter().flatten() {
         match answer.cluster {
             Some(cluster) => facts.see_cluster(cluster),
-            None => facts.see_empty(opened.elapsed()),
+            None => facts.see_empty(began.elapsed()),
         }
     }
 }

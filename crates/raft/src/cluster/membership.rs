@@ -97,8 +97,8 @@ async fn back_off(pause: &mut Duration) {
     *pause = (*pause * 2).min(MEMBER_PAUSE_MAX);
 }
 
-/// Asks the daemon `member` on this machine which id this node has, again and again until it answers. While `member` still has the
-/// `retired` id, which this node has given up, it has not started again yet, and its answer does not count.
+/// Asks `member`, the gossip daemon on this machine, for this node's id, and retries until it answers. `retired` is an id that this
+/// node has given up. If `member` still answers with that id, it has not restarted with a new one yet, so this keeps waiting.
 pub async fn ask_own_id(config: &Config, retired: Option<NodeId>) -> NodeId {
     let mut pause = MEMBER_PAUSE_MIN;
     let mut logged_at: Option<Instant> = None;
@@ -126,8 +126,9 @@ pub async fn ask_own_id(config: &Config, retired: Option<NodeId>) -> NodeId {
     }
 }
 
-/// Whether the daemon `member` on this machine says within `patience` that this node is the first of the introducers, the nodes that the
-/// configuration names. Only that one may found a cluster. It may take a moment until their names are resolved, so this waits for a yes.
+/// Whether `member`, the gossip daemon on this machine, says within `patience` that this node is the first of the introducers (seed
+/// nodes from the configuration). Only that node may found a cluster. `member` says no until it has resolved their host names, so this
+/// waits for a yes, and the timeout means no. `within` puts a timeout on one call.
 pub async fn is_first_introducer(config: &Config, patience: Duration) -> bool {
     let says_so = async || {
         let mut client = connect(config).await?;
@@ -149,21 +150,23 @@ pub async fn is_first_introducer(config: &Config, patience: Duration) -> bool {
     tokio::time::timeout(patience, asked).await.is_ok()
 }
 
-/// Keeps `view` up to date with what the daemon `member` on this machine knows of all nodes, for as long as this daemon runs. When
-/// the connection to `member` ends, notes in the view since when it is silent, and connects again after a pause.
+/// Background task that keeps `view` up to date with what `member`, the gossip daemon on this machine, knows of all nodes. When the
+/// connection to `member` fails, records in the view since when it is down (`silent_since`), and reconnects with exponential backoff.
 pub async fn run(shared: Arc<DaemonState>, view: watch::Sender<Arc<MemberView>>) {
     let mut pause = MEMBER_PAUSE_MIN;
     let subscriber = Subscriber { shared, view };
     loop {
         let began = Instant::now();
+        // `follow` returns only when the connection fails.
         let Err(reason) = subscriber.follow().await;
         let view = &subscriber.view;
+        // Warn only at the first failure of an outage. The next update from `member` clears `silent_since`.
         if view.borrow().silent_since.is_none() {
             let address = net::listed(&addresses(&subscriber.shared.config));
             say!(warn, "CONNERROR", "member at {address}: {reason}");
             view.send_modify(|view| Arc::make_mut(view).silent_since = Some(Instant::now()));
         }
-        // After a connection that has lasted for a while, the pauses begin anew.
+        // The connection has lasted for a while, so reset the backoff.
         if began.elapsed() > MEMBER_PAUSE_MAX {
             pause = MEMBER_PAUSE_MIN;
         }
@@ -177,13 +180,18 @@ struct Subscriber {
 }
 
 impl Subscriber {
-    /// Opens one connection to the daemon `member`, and takes every change of its member map until the connection breaks. Returns only
-    /// why it did. At the beginning, and whenever this node's cluster or configuration changes, tells `member` what it must know of that.
+    /// Connects to `member`, the gossip daemon on this machine, and applies each update of its list of nodes until the connection
+    /// fails. Returns only the reason of that failure.
+    ///
+    /// In the other direction, `announce` tells `member` this daemon's port, its cluster id, and whether all gossip must be encrypted.
+    /// That depends on `cluster`, on the Raft state (`core`), and on whether `plain_text` is accepted. So it is repeated when one of
+    /// them changes.
     async fn follow(&self) -> Result<std::convert::Infallible, String> {
         let mut client = connect(&self.shared.config).await?;
         let mut cluster = self.shared.cluster.subscribe();
         let mut core = self.shared.core.subscribe();
         let mut plain_text = self.shared.hears_plain_text.subscribe();
+        // The next line announces the current value.
         cluster.mark_unchanged();
         self.announce(&mut client).await?;
         let mut changes = within(client.watch(pb::WatchRequest {})).await?;
@@ -224,13 +232,15 @@ impl Subscriber {
         within(client.announce(request)).await.map(|_| ())
     }
 
-    /// Takes a new member map from the daemon `member`: publishes it as the view, and saves addresses that have changed. If `member` has
-    /// the id of another node, the folders of two nodes were mixed up, and this daemon ends.
+    /// Applies an update from `member`, the gossip daemon on this machine: publishes its list of nodes as the new view, and saves
+    /// changed addresses to disk. If `member` reports another node id than this daemon has, the data folders of two nodes were mixed
+    /// up, and this daemon ends.
     async fn update(&self, reply: pb::SelfReply) -> Result<(), String> {
-        let us = convert::node_id("node_id", &reply.node_id).map_err(|error| error.to_string())?;
-        if us != self.shared.id {
+        let reported_id =
+            convert::node_id("node_id", &reply.node_id).map_err(|error| error.to_string())?;
+        if reported_id != self.shared.id {
             self.shared.end(Ending::Failed(format!(
-                "member says that this node is {us}, but the folder of raft says {}: the two folders \
+                "member says that this node is {reported_id}, but the folder of raft says {}: the two folders \
                  are of different nodes. Put back the one that belongs here, or remove the whole data \
                  directory to begin as a new node",
                 self.shared.id
@@ -244,7 +254,7 @@ impl Subscriber {
             strangers: strangers(&reply.strangers),
             ..MemberView::default()
         };
-        // Strangers are members of other clusters.
+        // "Strangers" are nodes of other clusters whose gossip `member` has heard. Their addresses are kept to tell peers that ask.
         let heard = reply.strangers.iter().map(|one| one.address.clone());
         *locked(&self.shared.others.strangers) = heard.collect();
         let (mut must_save, members) = (false, self.shared.core().latest);
@@ -253,7 +263,8 @@ impl Subscriber {
                 continue;
             };
             match address {
-                Some(address) if id != us => {
+                Some(address) if id != reported_id => {
+                    // `learn` records the address, and returns whether the file of addresses must be written again.
                     must_save |= self.shared.addresses.learn(id, address, &members);
                 }
                 Some(address) => self.shared.addresses.set_own_ip(address.address.ip()),
@@ -274,8 +285,8 @@ impl Subscriber {
         Ok(())
     }
 
-    /// Reads one node of the member map: its id, its state, and the address of its `raft` if that is known. This node itself always
-    /// counts as alive. `None` if an id is not valid.
+    /// Converts one node of the gossip daemon's list: its id, its state, and the address of its Raft daemon if gossip knows that. This
+    /// node itself always counts as alive. `None` if the node id or the cluster id is malformed.
     fn read_node(&self, node: pb::MemberNode) -> Option<(NodeId, Member, Option<Address>)> {
         let id = convert::node_id("node_id", &node.node_id).ok()?;
         let cluster = wire::optional_id_from_bytes("cluster_id", &node.cluster_id).ok()?;
@@ -291,6 +302,7 @@ impl Subscriber {
         let member = Member {
             alive,
             health,
+            // Whether the node's Raft daemon has reported to gossip. Until then its port is 0.
             announced: node.raft_announced,
             cluster: cluster.map(ClusterId),
         };

@@ -24,11 +24,13 @@ struct Newcomers {
     attempts: BTreeMap<NodeId, u32>,
 }
 
-/// While this node leads, tells the core which other nodes are alive and could be members. Gossip (`view`) shows the candidates, and
-/// each new one is first asked what is on its disk. The core hears only of changes. Runs as long as the daemon.
+/// Background task. While this node leads, it sends the Raft core `hints`: the live nodes that are members or could be added. Gossip
+/// (`view`) shows the candidates. Gossip may be late or forged, so each new node is first asked directly whether its disk is empty or
+/// belongs to this cluster. Hints are sent only when they have changed.
 pub async fn run(shared: Arc<DaemonState>, mut view: watch::Receiver<Arc<MemberView>>) {
     let mut core = shared.core.subscribe();
     let mut cluster = shared.cluster.subscribe();
+    // `attempts` has the new nodes that must still be asked, and `answered` those that may join.
     let mut newcomers = Newcomers::default();
     let mut last_sent = None;
     loop {
@@ -44,6 +46,7 @@ pub async fn run(shared: Arc<DaemonState>, mut view: watch::Receiver<Arc<MemberV
                 shared.send_to_core(Input::Members(hints)).await;
             }
         } else {
+            // The answers may be out of date when this node leads again, so it starts afresh then.
             newcomers = Newcomers::default();
             last_sent = None;
         }
@@ -82,8 +85,9 @@ impl Newcomers {
         }
     }
 
-    /// Asks some of the new nodes what is on their disks: first those with the fewest `attempts`, so that nobody waits behind a crowd that
-    /// never answers. A node whose disk is empty, or of the cluster `ours`, moves to `answered`.
+    /// On the leader: asks a limited number of the nodes that want to join which cluster their disks belong to. A node whose disk is
+    /// empty (`None`), or of the cluster `ours`, moves from `attempts` to `answered`, and may then be added. For any other node, its
+    /// count of failed attempts rises. Nodes with the lowest counts are asked first, so that many dead nodes cannot starve a good one.
     async fn ask(&mut self, shared: &DaemonState, ours: ClusterId) {
         let attempts = self.attempts.iter();
         let mut next: Vec<_> = attempts.map(|(node, count)| (*count, *node)).collect();
@@ -103,8 +107,9 @@ impl Newcomers {
     }
 }
 
-/// The list of living nodes for the core: members of the cluster `ours`, and new nodes that have `answered` what is on their disks. The
-/// core does not hear of other nodes that gossip (`view`) shows, because a stranger can invent thousands of them.
+/// The live nodes that the leader's Raft core may keep or add as members: nodes in the configuration, and new nodes that have
+/// `answered` directly that their disk is empty or of the cluster `ours`. Other nodes in gossip (`view`) are left out, because an
+/// attacker can invent thousands of them. `could_join`: the node is alive, its Raft daemon is known, and it is not in another cluster.
 fn hints(
     shared: &DaemonState,
     view: &MemberView,

@@ -32,9 +32,9 @@ use crate::shared::DaemonState;
 /// Name of the alarm while there is another cluster.
 const ALARM: &str = "other-cluster";
 
-/// Searches for other clusters where there should be only one, for as long as the daemon runs, once this node belongs to a cluster.
-/// Each round asks some nodes to which cluster they belong, and acts on the answers. A cluster may "give way" (dissolve, so that its nodes
-/// join the other one) only while it holds no entry of a client.
+/// Background task that detects a second cluster among nodes that should form only one. Each round asks some nodes to which cluster
+/// they belong. Then `handle_other_clusters` raises an alarm, or makes this cluster "give way": dissolve, so that its nodes join the
+/// other one. A cluster may give way only while its log has no entry of a client.
 pub async fn run(shared: Arc<DaemonState>, mut view: watch::Receiver<Arc<MemberView>>) {
     let Some(ours) = shared.wait_for_cluster().await else {
         return;
@@ -44,16 +44,18 @@ pub async fn run(shared: Arc<DaemonState>, mut view: watch::Receiver<Arc<MemberV
     loop {
         let heard = view.borrow_and_update().strangers.clone();
         let asker = *asked_by.borrow_and_update();
-        // Gossip has heard members of other clusters there, or a node that is no member has called from there.
+        // The IP addresses at which gossip has heard nodes of other clusters, and the one from which such a node has last called this
+        // one. Their Raft daemons probably use the same port as this one.
         let suspects = at_our_port(&shared, heard.into_keys().chain(asker)).collect();
         // `client_entry` is the index of the first entry of a client, or 0.
         let may_give_way = shared.core().client_entry == 0;
         let is_led = shared.leader().is_some();
-        // Such a leader also looks for clusters of which it has not heard. So does each node without a leader,
-        // because its cluster may have ended.
+        // Ask all known nodes, not only the suspects, if this node leads a cluster that may have to give way. Do so without a leader,
+        // too: this node's cluster may have dissolved while the node was down.
         let ask_all = !is_led || (may_give_way && shared.leads());
         let found = search(&shared, ours, suspects, ask_all).await;
-        let found_other = act(&shared, ours, &found).await;
+        let found_other = handle_other_clusters(&shared, ours, &found).await;
+        // A minimum pause, so that frequent changes of gossip cannot cause a flood of searches.
         tokio::time::sleep(SEARCH_PAUSE_MIN).await;
         // Look again soon if something is to be decided, and otherwise more and more rarely.
         pause = match found_other || !is_led {
@@ -66,7 +68,8 @@ pub async fn run(shared: Arc<DaemonState>, mut view: watch::Receiver<Arc<MemberV
                 changed = asked_by.changed() => changed.is_ok(),
             }
         };
-        // A cluster that is led and has entries of clients looks again only when it hears of another cluster.
+        // A cluster with a leader and with entries of clients searches again only after a change. Any other also does so after
+        // `pause`. `false`: a channel is closed, because the daemon stops.
         let goes_on = match may_give_way || found_other || !is_led {
             true => timeout(pause, changed).await.unwrap_or(true),
             false => changed.await,
@@ -86,8 +89,9 @@ struct Found {
     ended: Vec<Ended>,
 }
 
-/// Asks the nodes at the `suspects` addresses to which cluster they belong. With `ask_all` it also asks the introducers and every node
-/// whose address is known. Returns the nodes of other clusters than `ours`, and the reports that `ours` has ended.
+/// Searches for other clusters: asks the nodes at the `suspects` addresses to which cluster they belong. With `ask_all` it also asks
+/// the introducers (seed nodes from the configuration) and every node with a known address. Returns the nodes of other clusters than
+/// `ours`, and the reports of nodes that say that `ours` has dissolved ("ended").
 async fn search(
     shared: &DaemonState,
     ours: ClusterId,
@@ -102,8 +106,10 @@ async fn search(
         let known = shared.addresses.nodes().into_iter();
         next.extend(known.filter_map(|node| Some(shared.addresses.get(node)?.address)));
     }
-    // The first round also shows where this cluster's own members have heard others. They are asked in the second.
+    // Two rounds. In the first, members of `ours` may report IP addresses at which they have heard other clusters (`strangers`). The
+    // second round asks those addresses.
     for _ in 0..2 {
+        // Ask each address once, and limit the total. The chunks limit how many calls run at the same time.
         next.retain(|address| asked.len() < MAX_LOOKED_AT && asked.insert(*address));
         let mut reported = Vec::new();
         for chunk in next.chunks(MAX_DISCOVERED) {
@@ -113,6 +119,7 @@ async fn search(
             });
             let answers = futures_util::future::join_all(answers).await;
             for (address, disk) in answers.into_iter().flatten() {
+                // `disk.ended` lists the dissolved clusters to which that node has belonged. One report for each node is enough.
                 let newest_of_ours = disk.ended.iter().rfind(|ended| ended.cluster == ours);
                 found.ended.extend(newest_of_ours);
                 if disk.cluster.is_some_and(|theirs| theirs != ours) {
@@ -141,13 +148,13 @@ const AFTER_RECOVERY: &str = "which took the place of this one in a recovery: wh
     missing in the other. Choose one. On each node of the other, save what you need (raft-client snapshot save), \
     stop it, delete its data directory and start it: it joins";
 
-/// Acts on what a search for other clusters has `found`, and returns whether there is one that this node must deal with.
+/// Reacts to the other clusters that a search has `found`, where there should be only the cluster `ours`. Raises an alarm about the
+/// most serious one, or clears the alarm. Returns whether there is such an alarm.
 ///
-/// - If this cluster (`ours`) must give way to another, which [`meet`] decides, its leader begins to dissolve it.
-/// - If other nodes say that it has ended, and this node has no leader, the core is told.
-/// - If another cluster has replaced it in a recovery, this node stops taking part ("stands aside").
-/// - An alarm tells a person about the most serious case, or is cleared.
-async fn act(shared: &DaemonState, ours: ClusterId, found: &Found) -> bool {
+/// [`meet`] compares two clusters. `GivesWay` means that ours, which has no entries of clients, must dissolve so that its nodes can
+/// join the other. A node "stands aside" when it keeps its data but takes no more part in its cluster.
+async fn handle_other_clusters(shared: &DaemonState, ours: ClusterId, found: &Found) -> bool {
+    // `client_entry` is the index of the first entry of a client, or 0.
     let holds_entries = shared.core().client_entry != 0;
     let meetings = found.others.iter().filter_map(|(address, disk)| {
         let stranger = Stranger {
@@ -170,12 +177,13 @@ async fn act(shared: &DaemonState, ours: ClusterId, found: &Found) -> bool {
         );
         shared.send_to_core(Input::GiveWay).await;
     }
-    // Without a leader, this node may have missed that its cluster has ended.
+    // Other nodes may report that our cluster has already dissolved. A node without a leader may have missed that.
     let is_led = shared.leader().is_some();
     if !is_led && !found.ended.is_empty() {
         shared.send_to_core(Input::Ended(found.ended.clone())).await;
     }
-    // A cluster that began in a recovery may have taken the place of this one.
+    // An operator may have replaced our cluster by a new one after the loss of a majority (a recovery). Then `give_way_to` makes this
+    // node stand aside, unless its cluster still works.
     let mut others = found.others.values();
     if !stands_aside(shared)
         && let Some(replaced) = others.find_map(|disk| replaced_by(shared, disk))
@@ -200,8 +208,9 @@ async fn act(shared: &DaemonState, ours: ClusterId, found: &Found) -> bool {
     worst.is_some()
 }
 
-/// What a person must do about another cluster, for an alarm. `meeting` says how the two compare: one without entries of clients
-/// dissolves by itself ("gives way"). `is_led`: this node's own cluster has a leader.
+/// The text of an alarm: what an operator must do when this node has found a second cluster. `meeting` compares the two clusters.
+/// `Unled`: the other has no leader. `GivesWay`: ours has no entries of clients, and dissolves by itself. `Stays`: the other does so.
+/// `Both`: both have such entries. `is_led`: this node's own cluster has a leader.
 fn advice(meeting: Meeting, is_led: bool) -> &'static str {
     match (meeting, is_led) {
         (Meeting::Same, _) => "they are one",

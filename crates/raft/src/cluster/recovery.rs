@@ -204,23 +204,26 @@ pub fn replaced_by(shared: &DaemonState, disk: &DiskReport) -> Option<Recovery> 
     })
 }
 
-/// Raises the alarm that says which part this node has in a recovery, or clears it if there is none or it is done. In a recovery, a
-/// person begins a new cluster (the `successor`) with the log of one surviving node, because most nodes of the old one are gone.
+/// Raises the alarm that tells the operator this node's part in a recovery, or clears it if no recovery is in progress. In a recovery,
+/// an operator replaces a cluster that has lost its majority by a new one (`successor`), which starts from the log of one surviving
+/// node.
 fn show(shared: &DaemonState, recovery: Option<&Recovery>) {
     let recovery = recovery.filter(|recovery| recovery.stage != Stage::Done);
     let sentence = recovery.map(|recovery| match recovery.stage {
+        // This node has missed the recovery, and has found the new cluster afterwards.
         Stage::Replaced => format!(
             "this node's cluster was given up for lost, and cluster {} took its place. This node keeps its data, and \
              takes no part. Give it an empty data directory, and it joins the new cluster. To go on with the old one \
              instead, stop the new one, and say `raft-client recover --withdraw --yes`",
             recovery.successor
         ),
+        // This node has agreed to the recovery, and has stopped taking part in the old cluster.
         Stage::Promised => format!(
             "{}. It takes no part in its cluster any more. Once the new cluster serves, give this node an empty data \
              directory, and it joins. Until then `raft-client recover --withdraw` takes the promise back",
             describe_promise(shared, recovery)
         ),
-        // `Begun`: this is the node with that log.
+        // `Begun`: the new cluster starts from this node's log.
         _ => format!("cluster {} begins with the log of this node, as soon as its state machine has applied all of it and has \
              written down its state",
             recovery.successor
@@ -241,7 +244,7 @@ fn describe_promise(shared: &DaemonState, recovery: &Recovery) -> String {
     )
 }
 
-/// Carries out one step of `raft-client recover` on this node, and describes the node. A recovery begins a new cluster (`successor`)
+/// Executes one step of `raft-client recover` on this node, and describes the node. A recovery begins a new cluster (`successor`)
 /// with the log of one survivor (`source`), when most nodes of the old one are gone. The steps are:
 ///
 /// - `Look`: only describe.
@@ -263,14 +266,17 @@ pub async fn answer(
     if matches!(step, RecoverStep::Look | RecoverStep::Unspecified) {
         return describe(shared, cluster_id).await;
     }
+    // The recovery that the request names: the old cluster, the new cluster and the source.
     let asked = recovery_in(shared.id, &request).map_err(invalid)?;
     if asked.cluster_id != cluster_id {
         let sentence = format!("this node belongs to cluster {cluster_id}");
         return Err((ErrorKind::OtherCluster, sentence));
     }
-    // This only waits until the driver runs. Before it does, `drive` needs the lock below, and the steps need the driver.
+    // Wait until the task of the Raft core runs, before taking the lock. That task may need the same lock while it starts, and the
+    // steps below need that task: this would be a deadlock.
     shared.read_core(|_, _| ()).await.ok_or_else(stopping)?;
-    let _one = shared.others.recovering.lock().await;
+    let _one_step_at_a_time = shared.others.recovering.lock().await;
+    // The recovery that this node has already agreed to, if any. It refuses steps of any other recovery.
     let promised = shared.recovery_promise();
     if let Some(promised) = &promised
         && !may_promise(Some(promised.successor), asked.successor)
@@ -279,6 +285,7 @@ pub async fn answer(
     }
     match (step, promised) {
         (RecoverStep::Promise, None) => {
+            // If a majority still follows a leader, there is nothing to recover.
             refuse_if_led(shared).await?;
             store(shared, Some(asked)).await?;
             let told = shared.tell_core(Input::StandAside(true)).await;
@@ -298,18 +305,22 @@ pub async fn answer(
         }
         (RecoverStep::Withdraw, Some(promised)) => {
             refuse_if_it_exists(shared, &promised, request.source_is_gone).await?;
+            // Normally the stored promise is deleted. If the operator only asserts that the source is gone, the new cluster may exist.
+            // Then a record is stored that keeps this node in the old cluster even if the new one appears.
             let withdrawn = request.source_is_gone.then(|| withdrawn(shared, &promised));
             store(shared, withdrawn).await?;
             let told = shared.tell_core(Input::StandAside(false)).await;
             told.ok_or_else(stopping)?;
         }
+        // A repeated `Promise` or `Withdraw`.
         _ => {}
     }
     describe(shared, cluster_id).await
 }
 
-/// Begins the new cluster of a recovery with the log of this node, as it has `promised`. Writes to the disk that this has begun, with
-/// the person's `note`, and starts a task that does the work. Repeating the order changes nothing.
+/// In a recovery, a cluster that has lost its majority is replaced by a new one (`successor`), which starts from the log of one
+/// survivor. This runs on that survivor; `promised` is its stored record of the recovery. Stores the stage `Begun` with the operator's
+/// `note`, and starts the task that does the work (`carry_out`). A repeated call changes nothing.
 async fn begin(
     shared: &Arc<DaemonState>,
     snapshots: &Snapshots,
@@ -319,8 +330,8 @@ async fn begin(
     if promised.stage != Stage::Promised {
         return Ok(());
     }
-    // The state machine must be able to write a snapshot. If its state is ahead of this log, it answers no clients, so that cannot
-    // be checked.
+    // `Begun` cannot be undone, so first check that the state machine can write a snapshot. `beyond_log` is not 0 if its state is
+    // ahead of this node's log. Then it answers no requests, and the check must be skipped.
     if shared.machine.borrow().beyond_log.index == 0 {
         let deadline = Instant::now() + SAVE_CONFIRM;
         snapshots.check_machine(deadline).await?;
@@ -354,20 +365,25 @@ async fn refuse_if_led(shared: &DaemonState) -> Result<(), CallError> {
     Ok(())
 }
 
-/// Checks that this node may withdraw what it has `promised` to a recovery: the new cluster (`successor`) must not exist. That cluster
-/// begins on the node `source`, which answers nobody while it does so, perhaps for minutes. So the source must answer, and must have
-/// withdrawn its own promise, unless a person says that it `is_gone`.
+/// A recovery replaces a cluster that has lost its majority by a new one (`successor`), which starts on the node `source`. This node
+/// has agreed to one (`promised`), and is now asked to withdraw and return to the old cluster. Fails if the new cluster exists or may
+/// still start, because two clusters would then run.
+///
+/// The source answers nobody while it starts the new cluster, perhaps for minutes. So it must answer, and must have withdrawn first,
+/// unless the operator asserts that it `is_gone` for good.
 async fn refuse_if_it_exists(
     shared: &DaemonState,
     promised: &Recovery,
     is_gone: bool,
 ) -> Result<(), CallError> {
     let refuse = |sentence: String| Err((ErrorKind::NoRecovery, sentence));
+    // Asks the other members and the seed nodes whether they belong to a cluster that has replaced this one.
     if let Some((address, Recovery { successor, .. })) = successor(shared).await {
         return refuse(format!(
             "the new cluster, {successor}, exists: {address} belongs to it"
         ));
     }
+    // This node is the source, and the caller has checked that it has not begun.
     if promised.source == shared.id {
         return Ok(());
     }
@@ -386,7 +402,8 @@ async fn refuse_if_it_exists(
     }
 }
 
-/// Asks another node of this cluster about its part in a recovery. None: it does not answer, or has another id or cluster now.
+/// Asks another `node` of this cluster which recovery (replacement of a cluster that has lost its majority) it has agreed to, if any.
+/// The step `Look` changes nothing there. `None`: no answer in time, or the node at that address now has another id or cluster.
 async fn ask_about_recovery(shared: &DaemonState, node: NodeId) -> Option<pb::RecoverReply> {
     let addresses = shared.addresses.all_of(node);
     let asked = async {
@@ -441,13 +458,14 @@ fn stopping() -> CallError {
     (ErrorKind::NoRecovery, "this daemon is stopping".to_owned())
 }
 
-/// Describes this node to `raft-client recover`, which chooses the survivor with the best log to begin a new cluster: where its log
-/// `ends`, its members, and the recovery that it has promised itself to (the new cluster, `successor`, and the chosen node, `source`).
+/// Describes this node to `raft-client recover`. That command replaces a cluster that has lost its majority, and starts the new one
+/// from the survivor with the best log. The reply says where this node's log `ends`, and lists its members. If the node has already
+/// agreed to a recovery (`promised`), it also names the new cluster (`successor`) and the chosen survivor (`source`).
 async fn describe(
     shared: &DaemonState,
     cluster_id: ClusterId,
 ) -> Result<pb::RecoverReply, CallError> {
-    // Only what the disk has: a power cut could take the rest, after the survivors have compared their logs.
+    // Report only entries that are on disk: a power cut could lose the others after the logs were compared.
     let stored = shared.read_core(|raft, _| {
         let index = raft.durable_index();
         let term = raft.term_at(index).unwrap_or_default();
@@ -455,7 +473,8 @@ async fn describe(
     });
     let last = stored.await.ok_or_else(stopping)?;
     let beyond_log = shared.machine.borrow().beyond_log;
-    // The state machine may have applied entries that this log has lost. Then its state is the best that this node has.
+    // The state machine may have applied entries that this log has lost; `beyond_log` is then the last of them. Report the later
+    // position.
     let ends = match beyond_log.is_up_to_date(last) {
         true => beyond_log,
         false => last,
@@ -479,13 +498,13 @@ async fn describe(
     })
 }
 
-/// Starts the task that begins the new cluster of a recovery. It lets the state machine apply the whole log and write its state into the
-/// data directory, and then ends the daemon. When the daemon starts again, the new cluster begins with that state. Writing is repeated
-/// until it succeeds, because a recovery that has begun cannot be withdrawn.
+/// Starts the task that rebuilds a cluster that has lost its majority (a recovery) from this node's log. The state machine applies the
+/// whole log, and its snapshot is written to `RESTORE_FILE`. Then the daemon ends, gives up its node id, and at its next start founds
+/// the new cluster from that file. The snapshot is retried until it succeeds, because a recovery that has begun cannot be cancelled.
 pub fn carry_out(shared: &Arc<DaemonState>, snapshots: &Snapshots) {
     let (shared, snapshots) = (shared.clone(), snapshots.clone());
     tokio::spawn(async move {
-        // From now on the whole log counts as committed.
+        // Treat the whole log as committed: its last entries may have been acknowledged to clients.
         shared.tell_core(Input::TakeWhole).await;
         let Some(last) = shared.read_core(|raft, _| raft.last().index).await else {
             return; // The daemon is stopping, and continues at its next start.

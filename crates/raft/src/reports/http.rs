@@ -78,6 +78,7 @@ async fn log_level(
     body: String,
 ) -> (StatusCode, String) {
     let config = &pages.shared.config;
+    // A caller on this machine comes from a loopback address, or from this node's own IP address.
     let own = pages.shared.addresses.own_ip().unwrap_or(config.bind_ip);
     if !wire::is_local(caller.ip(), own) {
         return (StatusCode::FORBIDDEN, "only from this machine\n".to_owned());
@@ -108,6 +109,7 @@ fn metrics(shared: &DaemonState, status: &StatusReply) -> String {
     let (leads, has_leader) = (core.role == RoleName::Leader, core.leader.is_some());
     let (voters, learners) = (core.latest.voters.len(), core.latest.learners.len());
     let machine_answers = machine.queries.is_some();
+    // `Survey` is what `raft-client status` makes of the replies of nodes. Here it gets only this node's reply.
     let alarms = Survey::of_one(status.clone()).alarms.len();
     gauge("term", "Current term", core.term);
     gauge("is_leader", "1 while this node leads", leads.into());

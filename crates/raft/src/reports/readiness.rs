@@ -41,15 +41,17 @@ pub struct Facts {
 }
 
 impl Facts {
-    /// Gathers the facts that decide whether this node serves requests. `inspection` is what the core says of the peers, if it was asked.
-    /// With it, a leader also counts the voters that have answered within an election timeout.
+    /// Gathers the facts that decide whether this node can serve requests, for `/readyz` and `status`. `inspection` is the Raft core's
+    /// view of the peers, if the caller has fetched it. With it, a leader fills in `voters`: how many voters have answered within an
+    /// election timeout, how many there are, and whether the first are a quorum.
     pub fn gather(shared: &DaemonState, inspection: Option<&Inspection>) -> Facts {
         let core = shared.core();
         let machine = shared.machine.borrow().clone();
         let leads = core.role == RoleName::Leader;
-        let patience = shared.config.elect_timeout_max;
+        let election_timeout = shared.config.elect_timeout_max;
         let voters = inspection.filter(|_| leads).map(|inspection| {
-            let is_recent = |peer: &PeerView| inspection.now.since(peer.last_contact) < patience;
+            let is_recent =
+                |peer: &PeerView| inspection.now.since(peer.last_contact) < election_timeout;
             let answers =
                 |node| node == shared.id || inspection.peers.get(&node).is_some_and(is_recent);
             count(&core.latest, answers)
@@ -57,15 +59,20 @@ impl Facts {
         Facts {
             stopping: *shared.stopping.borrow(),
             in_cluster: shared.cluster_id().is_some(),
+            // What a node without a cluster waits for.
             founding: crate::locked(&shared.founding).clone(),
             has_leader: core.leader.is_some(),
+            // A new cluster takes writes only once it has had a second node, unless it was founded as a single node.
             takes_entries: core.latest.grown,
             voters,
+            // Why the state machine is no longer used, if its state differs from that of the other nodes.
             quarantine: machine.quarantine,
             machine_answers: machine.queries.is_some(),
-            // Both the state machine and the session table (`recorded`) must have come so far. After a restart they may differ.
+            // An entry is done when it is applied, and its result is `recorded` in the table of client sessions. After a restart these
+            // differ.
             applied: machine.applied.min(machine.recorded),
             committed: core.commit,
+            // Being one batch behind the commit index is normal.
             usual_lag: shared.config.max_batch_entries as u64,
         }
     }
@@ -95,6 +102,7 @@ impl Facts {
                 "the cluster takes no entries before a second node has joined".to_owned()
             }
             Facts {
+                // Its state was found to differ from that of the other nodes.
                 quarantine: Some(reason),
                 ..
             } => format!("the state machine is in quarantine: {reason}"),

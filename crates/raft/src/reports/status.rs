@@ -30,22 +30,24 @@ const OPEN_WARNING: &str = "whoever reaches this node over the network may do ev
                          LEEKY_INSECURE=true in the environment of all nodes. Without that, a node with an empty data \
                          directory starts only while one of its Introducers answers";
 
-/// The answer to `raft-client status`: this node, all nodes that it knows, and the alarms that a person should look at. `view` is what
-/// gossip knows. It needs no leader, and also works while the core does not run.
+/// The reply to `raft-client status`: this node, all nodes that it knows, and the alarms for the operator. `view` is what gossip
+/// knows. It needs no leader. `inspection` has details from the Raft core, and is `None` while the core does not run.
 pub async fn status(shared: &DaemonState, view: &MemberView) -> pb::StatusReply {
     let core = shared.core();
     let inspection = shared.inspect_core().await;
     let configuration = &core.latest;
     let not_serving = Facts::gather(shared, inspection.as_ref()).why_not();
     let machine = shared.machine.borrow().clone();
-    let sync = inspection.as_ref().map(|inspection| inspection.health.sync);
+    let fsync_time = inspection.as_ref().map(|inspection| inspection.health.sync);
     let mut alarms = alarms(shared, configuration, view);
     alarms.extend(inspection.as_ref().and_then(|it| newer_version(shared, it)));
     alarms.extend(inspection.iter().flat_map(|it| wrong_dates(shared, it)));
+    // Cluster-wide warnings come only from the leader: credentials that expire soon, and an unfinished switch to TLS.
     if shared.leads() {
         alarms.extend(expiry_warnings(&shared.agreement.borrow(), wire::unix_ms()));
         alarms.extend(shared.securing_progress());
     }
+    // During that switch: the clients that still call without TLS.
     let plain_callers = shared.plain_callers();
     pb::StatusReply {
         node: Some(shared.reference(shared.id)),
@@ -57,13 +59,16 @@ pub async fn status(shared: &DaemonState, view: &MemberView) -> pb::StatusReply 
         durable_index: core.durable,
         commit_index: core.commit,
         applied_index: machine.applied,
+        // How often the daemon has started on this data directory.
         boot: shared.boot,
         nodes: nodes(shared, configuration, view, inspection.as_ref()),
         joint: configuration.is_joint(),
         alarms,
+        // What a node without a cluster waits for.
         founding: locked(&shared.founding).clone(),
         version: env!("CARGO_PKG_VERSION").to_owned(),
         state_machine: machine.title,
+        // The version is 0 while none is known.
         machine_version: machine.version.max(FIRST_VERSION),
         first_index: core.first,
         snapshot_index: core.snapshot,
@@ -72,9 +77,11 @@ pub async fn status(shared: &DaemonState, view: &MemberView) -> pb::StatusReply 
         leader_for_ms: millis(core.led_since.elapsed()),
         log_bytes: core.log_bytes,
         max_log_bytes: shared.config.max_log_bytes,
-        disk_ms: millis_u32(sync.unwrap_or_default()),
+        disk_ms: millis_u32(fsync_time.unwrap_or_default()),
+        // These two are about a recovery: the replacement of a cluster that has lost its majority by a new one.
         recovered: recovery::what_was_done(shared).unwrap_or_default(),
         takes_no_part: recovery::stands_aside(shared),
+        // Whether other machines can call this node without TLS.
         is_open: is_open(shared),
         plain_callers: plain_callers.iter().map(IpAddr::to_string).collect(),
     }
@@ -127,30 +134,33 @@ fn is_open(shared: &DaemonState) -> bool {
     *shared.hears_plain_text.borrow() && shared.config.is_open_to_network()
 }
 
-/// All alarms of this node, as sentences: those that the tasks of this daemon have raised, those of the daemon `member` (from `view`),
-/// and a warning if the node is open to the network although nobody has said that this is wanted.
+/// The alarms of this node for `status`, as sentences: those that the tasks of this daemon have raised, those of the gossip daemon
+/// `member` (from `view`), and a warning if other machines can call this node without TLS although the setting `insecure` does not
+/// allow that.
 fn alarms(shared: &DaemonState, configuration: &Configuration, view: &MemberView) -> Vec<String> {
     let mut alarms = shared.alarms();
     if view.member_is_silent() {
         alarms.push("the member daemon beside this node does not answer".to_owned());
     }
-    // A single node that has a cluster of its own need not wait for others.
+    // `waits_for` says that gossip reaches no other node. That is no problem for a single-node cluster.
     let alone = configuration.members().iter().all(|it| *it == shared.id);
     if !view.waits_for.is_empty() && (shared.cluster_id().is_none() || !alone) {
         alarms.push(view.waits_for.clone());
     }
+    // `trouble` says that a setting keeps other nodes from reaching this one.
     if !view.trouble.is_empty() {
         alarms.push(view.trouble.clone());
     }
-    // It may stay for long, so it comes after all others.
+    // This warning may stay for a long time, so it comes last.
     if is_open(shared) && !shared.config.insecure {
         alarms.push(OPEN_WARNING.to_owned());
     }
     alarms
 }
 
-/// A newer version of the state machine comes into force only when all nodes can run it (rule: version in force). If some nodes hold
-/// that up, this is a sentence that names them. Only the leader knows the versions of its peers.
+/// A warning for `status` during a rolling upgrade. The cluster switches to a newer version of the state machine only when all nodes
+/// can run it (rule: version in force). Returns a sentence that names the nodes that block the switch, if any. Only the leader knows
+/// the `highest` version that each peer can run.
 fn newer_version(shared: &DaemonState, inspection: &Inspection) -> Option<String> {
     let peers = inspection.peers.iter();
     let highest = peers.map(|(node, peer)| (*node, peer.health.versions.highest));
@@ -158,7 +168,8 @@ fn newer_version(shared: &DaemonState, inspection: &Inspection) -> Option<String
     let highest: Vec<(NodeId, Version)> = highest.chain([own]).collect();
     let newest = highest.iter().map(|(_, version)| *version).max()?;
     let in_force = shared.machine.borrow().version.max(FIRST_VERSION);
-    // Version 0 means that a node has reported none. After a while that is taken for an old program.
+    // Version 0 means that a node has not reported one. A new leader waits a while for reports. After that, such a node is assumed to
+    // run old software.
     let may_be_old = shared.core().led_since.elapsed() >= REPORTS_PATIENCE;
     let holds_up = |version: Version| version < newest && (version > 0 || may_be_old);
     let nodes = highest.iter().filter(|(_, version)| holds_up(*version));
@@ -172,13 +183,14 @@ fn newer_version(shared: &DaemonState, inspection: &Inspection) -> Option<String
     })
 }
 
-/// The leader's warnings about clocks (rule: dates). Entries carry a date (`date_ms`), which follows the clocks of most voters
-/// (`by_clocks_ms`), but never goes back. There is one warning for each voter whose clock is far off (0: it has reported none), and one
-/// if the date stands still because the clocks were set back.
+/// The leader's warnings about wrong clocks, for `status` (rule: dates). `by_clocks_ms` is the time that the clocks of most voters
+/// agree on. `date_ms` is the date that the leader stamps on new entries: it follows `by_clocks_ms`, but never goes back. There is one
+/// warning for each voter whose clock is far from `by_clocks_ms`, and one if `date_ms` is far ahead, because the clocks were set back.
 fn wrong_dates(shared: &DaemonState, inspection: &Inspection) -> Vec<String> {
     let Some((date_ms, by_clocks_ms)) = inspection.date_ms else {
         return Vec::new();
     };
+    // 0 means that the voter has not reported its clock.
     let is_off = |shown_ms: u64| shown_ms != 0 && shown_ms.abs_diff(by_clocks_ms) > CLOCK_OFF_MS;
     let clocks = inspection.clocks_ms.iter();
     let wrong = clocks.filter(|(_, shown_ms)| is_off(**shown_ms));

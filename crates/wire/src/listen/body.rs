@@ -93,8 +93,9 @@ impl Head {
 }
 
 impl<B> RequestBody<B> {
-    /// Wraps the body (`inner`) of a request from which nothing was read yet. Only if the request `is_grpc` are its messages held back
-    /// until they are complete.
+    /// Wraps the body (`inner`) of a new request, to count its memory for `call` and to enforce a read timeout. If the request
+    /// `is_grpc`, each message is buffered until it is complete, so that the decoder reserves no memory for a message that never
+    /// arrives. Other bodies are passed through (`is_unchecked`). All buffers and counters start empty.
     pub(super) fn new(inner: B, call: Arc<Call>, is_grpc: bool) -> RequestBody<B> {
         RequestBody {
             inner,
@@ -129,25 +130,28 @@ impl<B> RequestBody<B> {
         let (mut seen, mut complete) = (0, 0);
         while seen < data.len() {
             let was_in_head = self.head.filled < HEAD_BYTES;
+            // `take` consumes bytes of the head, or else of the message. `head.left` is how many bytes the message still lacks.
             seen += self.head.take(&data[seen..]);
             if self.head.filled < HEAD_BYTES {
                 break;
             }
             // With `was_in_head`, the head has just become complete, so `left` is the length of the whole message.
             if was_in_head && self.head.left > max_message_bytes {
-                // The decoder refuses the message as soon as it sees this length.
+                // Too large. Stop buffering and pass everything on: the decoder refuses the message as soon as it sees this length.
                 self.is_unchecked = true;
                 self.pass_on_incomplete();
                 self.complete.push_back(data);
                 return Ok(());
             }
             if was_in_head && self.head.left > data.len() - seen {
-                // The end of the message comes later.
+                // The message does not end in `data`. Add its length to the connection's sum of announced bytes; `false`: over the
+                // limit.
                 self.announced = self.head.left;
                 if !self.call.connection.announce(self.announced) {
                     return Err(self.refuse(Reason::Announced));
                 }
             }
+            // The message is complete. Its length is taken off that sum again.
             if self.head.left == 0 {
                 complete = seen;
                 self.head = Head::default();
@@ -156,6 +160,7 @@ impl<B> RequestBody<B> {
         }
         if complete > 0 {
             self.pass_on_incomplete();
+            // The buffered start of the first message was queued just above, so the order is kept.
             self.complete.push_back(data.slice(..complete));
         }
         let rest = data.slice(complete..);
@@ -163,6 +168,7 @@ impl<B> RequestBody<B> {
             self.call.connection.hold(rest.len());
             self.incomplete_bytes += rest.len();
             self.incomplete.push(match rest.len() {
+                // Copy a short rest: a slice would keep the whole receive buffer in memory.
                 short if short < COPIED_BYTES => Bytes::copy_from_slice(&rest),
                 _ => rest,
             });
@@ -193,8 +199,9 @@ impl<B> RequestBody<B> {
         self.call.connection.end_announced(announced);
     }
 
-    /// Stops reading a request, because its message is too late or there is no room for it. Reports that to the port, and returns the gRPC
-    /// error for the caller. Nothing of the request was done, because its message was never complete.
+    /// Stops reading a gRPC or HTTP request, and returns the error for the caller. `Reason::Announced`: the incomplete messages on
+    /// this connection announce too many bytes together. Otherwise the caller has stopped sending in the middle of a message (a
+    /// timeout). The port logs and counts the event. Nothing was executed, because the message was never complete.
     fn refuse(&mut self, reason: Reason) -> Status {
         self.is_over = true;
         let connection = &self.call.connection;
@@ -255,6 +262,7 @@ where
                 return Poll::Ready(None);
             }
             let Poll::Ready(frame) = Pin::new(&mut self.inner).poll_frame(cx) else {
+                // No bytes now. Stay pending, unless the read timeout has passed.
                 let late = ready!(self.poll_deadline(cx));
                 return Poll::Ready(Some(Err(late.into())));
             };
@@ -271,18 +279,21 @@ where
                     continue;
                 }
             };
-            // A slow caller may take long in all, if enough bytes come before each deadline.
+            // Each `BODY_PIECE` bytes restart the timeout. So a slow caller may take long in total, but one that sends a trickle is
+            // cut off.
             self.recent_bytes += data.len();
             if self.recent_bytes >= BODY_PIECE {
                 self.recent_bytes = 0;
                 self.deadline = None;
             }
-            // No gRPC, or a message that the decoder will refuse: nothing is held back, but the bytes still count as memory.
+            // Not gRPC, or a message so large that the decoder will refuse it: pass the bytes on at once. The handler collects them,
+            // so they still count against the port's memory limit (`hold`).
             if self.is_unchecked {
                 self.call.connection.hold(data.len());
                 self.incomplete_bytes += data.len();
                 return Poll::Ready(Some(Ok(Frame::data(data))));
             }
+            // Moves complete messages to `self.complete`, and buffers the rest.
             if let Err(refused) = self.split_messages(data) {
                 return Poll::Ready(Some(Err(refused.into())));
             }
@@ -346,14 +357,14 @@ impl Body for AnswerBody {
     type Data = Bytes;
     type Error = axum::Error;
 
-    /// Gives the HTTP connection the next piece of a response. Large data are cut into pieces, and the connection asks for the next piece
-    /// only when it has sent the one before. So the port knows how much the caller has not read yet, and counts that as memory in use.
-    /// Trailers have the details of a gRPC error, which are put into the form that the caller's library reads.
+    /// Gives the HTTP connection the next piece of a response. Large data are cut into pieces; `self.rest` is what remains. The
+    /// connection asks for a piece only when it has sent the previous one. So unsent bytes can count against the port's memory limit,
+    /// from `hold` to `release`.
     fn poll_frame(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
-        // The connection asks for more, so the last piece was sent.
+        // `given` is the size of the previous piece. The connection asks for more, so that piece was sent.
         let given = std::mem::take(&mut self.given);
         if given > 0 {
             self.call.connection.release(given);
@@ -366,6 +377,8 @@ impl Body for AnswerBody {
             self.rest = match frame.into_data() {
                 Ok(data) => data,
                 Err(mut trailers) => {
+                    // Trailers may have the details of a gRPC error. Convert them to the format that the caller's gRPC library
+                    // expects.
                     if let Some(headers) = trailers.trailers_mut() {
                         self.reader.translate(headers);
                     }

@@ -166,16 +166,18 @@ fn choose_to_close(
     connections: &BTreeMap<u64, Arc<Connection>>,
     share: impl Fn(&Connection) -> usize,
 ) -> Option<Arc<Connection>> {
-    let may_go =
+    // Never a connection that the node needs (`kept`, such as a peer's), or one that is already being closed (`lost`).
+    let may_close =
         |it: &&Arc<Connection>| !it.kept.load(Relaxed) && !it.lost.load(Relaxed) && share(it) > 0;
-    let candidates = connections.values().filter(may_go);
+    let candidates = connections.values().filter(may_close);
     let mut sums: HashMap<IpAddr, usize> = HashMap::new();
     for connection in candidates.clone() {
         *sums.entry(connection.origin).or_default() += share(connection);
     }
     let most = sums.values().max()?;
-    let of_most = candidates.filter(|it| sums.get(&it.origin) == Some(most));
-    let idlest = of_most.min_by_key(|it| (it.used.load(Relaxed), it.serial));
+    let of_greediest = candidates.filter(|it| sums.get(&it.origin) == Some(most));
+    // `used` is the time of the last use. In a tie, the older connection has the lower `serial`.
+    let idlest = of_greediest.min_by_key(|it| (it.used.load(Relaxed), it.serial));
     idlest.cloned()
 }
 
@@ -185,8 +187,8 @@ impl Port {
         Port::secured(key, protocol, limits, None)
     }
 
-    /// A port without connections, on which callers may speak TLS if the node has an `identity` (its certificate). `key` is the name of
-    /// the port in the configuration, for the log and the metrics.
+    /// Makes the state of a listening port, without connections yet. With an `identity` (the node's certificate), callers may speak
+    /// TLS; it can also be set later, once. `key` is the name of the port in the configuration, for the log and the metrics.
     pub fn secured(
         key: &'static str,
         protocol: Protocol,
@@ -199,10 +201,14 @@ impl Port {
             limits,
             identity: identity.map_or_else(OnceLock::new, OnceLock::from),
             began: Instant::now(),
+            // One permit for each open connection.
             slots: Arc::new(Semaphore::new(limits.connections)),
             open: Mutex::default(),
+            // Counters of closed and refused connections, by reason.
             ended: Default::default(),
+            // When each warning was last logged, to limit repeats.
             logged: Mutex::default(),
+            // The last warning about a lack of slots or memory.
             shortage: Mutex::default(),
         })
     }
@@ -241,7 +247,8 @@ impl Port {
         u64::try_from(self.began.elapsed().as_millis()).map_or(u64::MAX, |now| now + 1)
     }
 
-    /// Adds a new connection to those of the port. It has no permit for its slot yet.
+    /// Adds a newly accepted connection to the port's table; `ends` are its two addresses. Dropping the returned `Slot` removes it
+    /// again. The caller must still get the slot's `permit` from the semaphore that limits the number of connections.
     fn register(self: &Arc<Self>, ends: Ends) -> Slot {
         let mut open = locked(&self.open);
         open.last_serial += 1;
@@ -250,15 +257,20 @@ impl Port {
             port: self.clone(),
             serial,
             ends,
+            // Limits are per origin: an IPv4 address, or an IPv6 /64 network.
             origin: origin(ends.from.ip()),
+            // Who calls is known only after the TLS handshake.
             speaker: OnceLock::new(),
             used: AtomicU64::new(self.now()),
+            // Three counts of bytes: memory in use, the part of it that is in the port's sum, and the lengths of incomplete messages.
             held: AtomicUsize::new(0),
             charged: AtomicUsize::new(0),
             announced: AtomicUsize::new(0),
+            // Three flags: protected from being closed for room; has made a call in plain text; is being closed.
             kept: AtomicBool::new(false),
             is_caller: AtomicBool::new(false),
             lost: AtomicBool::new(false),
+            // Wakes the connection's task when the port closes the connection.
             given_up: Notify::new(),
         });
         open.connections.insert(serial, connection.clone());
@@ -274,12 +286,14 @@ impl Port {
         let mut slot = self.register(ends);
         slot.permit = self.slots.clone().try_acquire_owned().ok();
         if slot.permit.is_none() {
-            // The new connection is among the candidates. It is chosen only if all others must be kept.
+            // Picks the longest-idle connection of the IP address with the most connections (each counts 1). If it picks the new one,
+            // no other may be closed: the node needs them (`Kept`), as it does those of its peers.
             let loser = choose_to_close(&locked(&self.open).connections, |_| 1);
             let Some(loser) = loser.filter(|it| it.serial != slot.connection.serial) else {
                 self.close(&slot.connection, Reason::Kept);
                 return None;
             };
+            // `Places` is the reason "all slots are taken". The permit is free only when the task of the closed connection has ended.
             self.close(&loser, Reason::Places);
             let permit = tokio::time::timeout(GIVING_WAY, self.slots.clone().acquire_owned());
             slot.permit = Some(permit.await.ok()?.ok()?);
@@ -317,16 +331,16 @@ impl Port {
         }
     }
 
-    /// Counts a closed connection or a refused call for the metrics, and writes it to the log. The log gets the same reason for the
-    /// same address only once in [`LOG_REPEAT_INTERVAL`], so that a client cannot flood it. If the reason is a lack of room, the sentence is
-    /// also kept for [`Port::shortage`].
+    /// Counts a closed connection or a refused call for the metrics, and logs it. The same reason for the same address (`origin`) is
+    /// logged only once in [`LOG_REPEAT_INTERVAL`], so that a client cannot flood the log. If the reason is a lack of slots, memory or
+    /// files (a shortage), the sentence and its time are also stored, so that [`Port::shortage`] can show a current warning.
     pub(super) fn report(&self, connection: &Connection, reason: Reason) {
         self.ended[reason as usize].fetch_add(1, Relaxed);
         let event = (connection.origin, reason);
         let is_recent = |time: &Instant| time.elapsed() < LOG_REPEAT_INTERVAL;
         let mut logged = locked(&self.logged);
         if logged.get(&event).is_some_and(is_recent) {
-            // The shortage that was logged continues.
+            // Not logged again, but the stored warning must stay current.
             if reason.is_shortage()
                 && let Some((time, _)) = &mut *locked(&self.shortage)
             {
@@ -334,6 +348,7 @@ impl Port {
             }
             return;
         }
+        // Bound the table, too: if very many addresses were logged recently, further ones are only counted.
         logged.retain(|_, time| is_recent(time));
         if logged.len() >= LOGGED_MAX {
             return;
@@ -349,8 +364,9 @@ impl Port {
         }
     }
 
-    /// The log line about a closed connection or a refused call: what happened, who caused it, and what to
-    /// do.
+    /// The log line about a closed connection or a refused call: what happened, who caused it, and what the operator can do. `key` is
+    /// the name of the port. In the texts, a "place" is one of the port's limited slots for connections, and a certificate that "has
+    /// ended" has expired.
     fn sentence(&self, connection: &Connection, reason: Reason) -> String {
         let (key, limits) = (self.key, &self.limits);
         let from = connection.ends.from.ip().to_canonical();
@@ -361,6 +377,7 @@ impl Port {
         };
         let files_max = descriptors::in_force();
         match reason {
+            // A new connection did not complete its handshake in time.
             Reason::Silent => format!(
                 "a connection of {from} to {key} was closed: it said nothing that makes sense for {} s",
                 limits.greeting.as_secs_f32()
@@ -391,6 +408,7 @@ impl Port {
                 "a request of {from} to {key} was ended: it stopped in its middle for {} s",
                 limits.body.as_secs_f32()
             ),
+            // The incomplete gRPC messages of one connection announce too many bytes together.
             Reason::Announced => format!(
                 "a request of {from} to {key} was refused: more than {} MiB are on their way on its connection. Have \
                  fewer large calls under way at the same time",
@@ -408,11 +426,12 @@ impl Port {
         self.limits.held_bytes / 2
     }
 
-    /// Brings the port's sum of memory up to date with what this connection uses now (`held`). The part of it that is in the sum is
-    /// its `charged`. While the sum is above the limit of the port, closes connections of the addresses that use most.
+    /// Enforces the port's memory limit after the memory use of `connection` has changed. `connection.held` is what it uses now, and
+    /// `connection.charged` is the amount that was last added to the port's total, `open.held`. This updates the total. While the
+    /// total is over the limit, it closes connections (`losers`) of the IP addresses that use most.
     fn charge(&self, connection: &Connection) {
         let mut open = locked(&self.open);
-        // A call may end later than its connection.
+        // A call may outlive its connection. A connection that is closed, or being closed (`lost`), no longer counts.
         let gone = !open.connections.contains_key(&connection.serial);
         if gone || connection.lost.load(Relaxed) {
             return;
@@ -428,9 +447,10 @@ impl Port {
             loser.lost.store(true, Relaxed);
             losers.push(loser);
         }
-        // The report takes this lock, too.
+        // `report` takes this lock, too.
         drop(open);
         for loser in losers {
+            // Wakes the connection's task, which then ends.
             loser.given_up.notify_one();
             self.report(&loser, Reason::Bytes);
         }
@@ -605,6 +625,7 @@ pub fn exposition(prefix: &str, ports: &[&Port]) -> String {
          # TYPE {prefix}_refused counter\n"
     );
     for port in ports {
+        // `port.ended` has one counter for each reason, in the order of `Reason::ALL`.
         for ((_, reason), count) in Reason::ALL.iter().zip(&port.ended) {
             let (key, count) = (port.key, count.load(Relaxed));
             text +=

@@ -54,11 +54,11 @@ pub(super) fn without_certificate(Ends { from, to }: Ends) -> Speaker {
     }
 }
 
-/// Begins a connection to a secure port. Its first byte shows whether the caller speaks TLS or plain text. For TLS, answers the
-/// handshake with the node's `identity`. In both cases, notes in `connection` who the caller is.
+/// Begins an accepted connection on a port that has a certificate (`identity`). The first byte shows whether the caller speaks TLS or
+/// plain text. For TLS, does the server's handshake. In both cases, `introduce` records who the caller is.
 ///
-/// Returns the stream, and for plain text also that first byte, which belongs to the request. There is no deadline here: whoever calls
-/// this function has one.
+/// Returns the stream, and for plain text also that first byte, which belongs to the request. The calling function must apply a
+/// timeout.
 pub(super) async fn open(
     mut io: Box<dyn Socket>,
     identity: &Identity,
@@ -69,8 +69,8 @@ pub(super) async fn open(
         connection.introduce(without_certificate(connection.ends));
         return Ok((Either::Left(io), Some(first)));
     }
-    // The handshake counts as memory of the connection. If this future is dropped before the release, the connection ends, and
-    // that releases all its memory.
+    // Count the handshake's buffers against the port's memory limit. If this future is dropped before `release`, the connection ends,
+    // and that releases everything.
     connection.hold(HANDSHAKE_BYTES);
     let accepted = identity.accept(first, io).await;
     connection.release(HANDSHAKE_BYTES);
@@ -80,10 +80,12 @@ pub(super) async fn open(
             Ok((Either::Right(Box::new(tls)), None))
         }
         Err((error, io)) => {
-            // Only an error of TLS is a refusal. With any other, the caller has just broken off, perhaps because its time was up.
+            // Only a TLS error is reported as a refusal. Any other error means that the caller has just disconnected.
             let cause = error.get_ref();
             if cause.is_some_and(|cause| cause.is::<rustls::Error>()) {
                 connection.port.report(connection, Reason::Untrusted);
+                // Keep reading for a moment. Closing with unread data would reset the connection, and the caller could lose the TLS
+                // alert.
                 linger(io).await;
             }
             Err(error)

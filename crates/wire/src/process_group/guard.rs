@@ -69,10 +69,12 @@ const PASSED_ON: [Signal; 11] = [
 /// Whether `main` of this process begins with [`begin_if_asked`].
 static IS_OFFERED: AtomicBool = AtomicBool::new(false);
 
-/// Called at the beginning of `main`. If this process was started as a *guard*, a copy of the program that watches over another program,
-/// it does that work and never returns. Otherwise it only notes that this program can be started as one.
+/// Called at the beginning of `main`. This executable can start a copy of itself as a *guard*: a process that runs a child program,
+/// and kills it when the guard's parent ends. If this process was started as a guard, this does that work, and exits as the child did
+/// (`end_like`). Otherwise it returns, and `IS_OFFERED` records that this executable can be used as a guard.
 ///
-/// The arguments of a guard are [`WORD`], the path of a pipe to its parent, a process group, and the command line to run.
+/// The arguments of a guard are the flag [`WORD`], the path of a pipe to its parent (`report`), a process group id, and the child's
+/// command line.
 pub(super) fn begin_if_asked() {
     IS_OFFERED.store(true, Ordering::Relaxed);
     let mut words = env::args_os().skip(1);
@@ -99,11 +101,12 @@ pub(super) fn is_possible() -> bool {
     IS_OFFERED.load(Ordering::Relaxed) && is_shown()
 }
 
-/// Starts a copy of this program as a *guard*: a process that runs the command line `words`, ends as that program does, and kills
-/// everything below it when the returned pipe is closed. `group` is the process group for the program, or [`NO_GROUP`] for the first of
-/// the two guards. `set_up` sets folder, variables, input and output.
+/// Starts a copy of our own executable as a *guard*: a process that runs the command line `words` as its child, exits as the child
+/// does, and kills all its descendants when the returned pipe (`lifeline`) is closed. `set_up` sets directory, environment and
+/// standard streams. `group` is the process group for the child. With [`NO_GROUP`], the guard starts a second guard in between, in
+/// case one is killed.
 ///
-/// Waits until the guard reports through the pipe whether the program could be started: 0, or an error number.
+/// Waits until the guard reports through the pipe whether the child could be started: 0, or an `errno`.
 pub(super) fn start(
     group: i32,
     words: &[impl AsRef<OsStr>],
@@ -112,6 +115,7 @@ pub(super) fn start(
     let (mut lifeline, report) = io::pipe()?;
     // The guard opens the writing end by this path, so the program does not inherit it.
     let report_path = format!("/proc/{}/fd/{}", process::id(), report.as_raw_fd());
+    // The flag `WORD` makes `main` act as a guard. `arg0` keeps our name in `ps`.
     let mut command = Command::new(THIS_PROGRAM);
     command
         .arg0(env::args_os().next().unwrap_or_default())
@@ -120,6 +124,8 @@ pub(super) fn start(
         .process_group(0);
     set_up(&mut command);
     let mut guard = command.spawn()?;
+    // Poll, because a blocking read would hang if the guard died: this process still has the writing end open. NOWAIT does not reap
+    // the guard.
     let options = WaitIdOptions::EXITED | WaitIdOptions::NOWAIT | WaitIdOptions::NOHANG;
     loop {
         // The guard may end right after its report. So first look whether it has ended, and then whether the pipe has bytes.
@@ -129,7 +135,8 @@ pub(super) fn start(
         }
         match end {
             None => thread::sleep(PAUSE),
-            // A program that kills its group at once kills this guard, too, before it has reported that the program runs.
+            // A child that at once kills its own process group kills the guard, too, before the report. The child did start, so this
+            // is a success.
             Some(end) if end.terminating_signal().is_some() => return Ok((guard, lifeline)),
             Some(_) => {
                 let status = guard.wait()?;
@@ -148,11 +155,12 @@ pub(super) fn start(
     }
 }
 
-/// The work of a guard process. It starts the program (`words`), passes signals on to it, and waits until it ends or the guard's own
-/// parent is gone. Then it kills every process that is left below it, and returns how the program has ended.
+/// The main function of a *guard*, a process that keeps a child program from outliving the guard's parent. Starts the child (`words`),
+/// forwards signals to it, and waits until the child ends or the parent closes its pipe. Then kills all remaining descendants, and
+/// returns the child's exit status.
 ///
-/// There are two guards, in case one is killed: the first, with [`NO_GROUP`], starts the second, which starts the program in `group`.
-/// `report` is the path of a pipe to the parent, which gets the error number of the start, or 0.
+/// There are two guards, in case one is killed: the first, with [`NO_GROUP`], starts the second, which starts the program in `group`,
+/// the process group of the first. `report` is the path of the pipe to the parent, which gets the `errno` of the start, or 0.
 #[tokio::main(flavor = "current_thread")]
 async fn guard(report: &OsStr, group: i32, words: &[OsString]) -> io::Result<ExitStatus> {
     let mut caller = pipe::OpenOptions::new().open_sender(report)?;
@@ -160,20 +168,21 @@ async fn guard(report: &OsStr, group: i32, words: &[OsString]) -> io::Result<Exi
     // A process below this one whose parent ends becomes a child of this one, so none can escape.
     set_child_subreaper(Some(getpid()))?;
     let child_ended = signal(SignalKind::child())?;
+    // Install the handlers before the child starts, so that these signals cannot end the guard.
     let mut passed_on = Vec::new();
     for number in PASSED_ON {
         passed_on.push((number, signal(SignalKind::from_raw(number.as_raw()))?));
     }
-    let own = getpid().as_raw_nonzero().get();
+    let own_pid = getpid().as_raw_nonzero().get();
     let started = match group {
-        NO_GROUP => start(own, words, |_| ()).map(|(guard, lifeline)| (guard, Some(lifeline))),
+        NO_GROUP => start(own_pid, words, |_| ()).map(|(guard, lifeline)| (guard, Some(lifeline))),
         group => command(words)
             .and_then(|mut command| command.process_group(group).spawn())
             .map(|program| (program, None)),
     };
     let code = |error: &io::Error| error.raw_os_error().unwrap_or(Errno::INVAL.raw_os_error());
     let code = started.as_ref().err().map_or(0, code);
-    // If the caller has ended, `wait_for_child` notices.
+    // If the parent has ended, this fails, and `wait_for_child` notices that below.
     let _ = caller.write_all(&code.to_ne_bytes()).await;
     let Ok((child, _lifeline)) = started else {
         // The parent reports the error. This is the status of exit code 1.
@@ -187,15 +196,16 @@ async fn guard(report: &OsStr, group: i32, words: &[OsString]) -> io::Result<Exi
     for (number, mut signals) in passed_on {
         tokio::spawn(async move {
             while signals.recv().await.is_some() {
-                // It fails if the child leads no group.
+                // This fails if the child leads no group. Then it is in the first guard's group, to which the signal was sent.
                 let _ = kill_process_group(child, number);
             }
         });
     }
     let status = wait_for_child(child, child_ended, &caller).await;
-    let rest = kill_all_children(child);
+    let status_if_killed = kill_all_children(child);
+    // If the child's status was never seen, report it as killed.
     let killed = || ExitStatus::from_raw(Signal::KILL.as_raw());
-    Ok(status.or(rest).unwrap_or_else(killed))
+    Ok(status.or(status_if_killed).unwrap_or_else(killed))
 }
 
 /// Waits in a guard process until its `child` has ended, and returns how. `child_ended` is SIGCHLD, which also comes for orphans that the

@@ -191,13 +191,13 @@ fn node_in(
     certificate: &CertificateDer<'_>,
     authority: &CertificateDer<'_>,
 ) -> Option<(u128, Vec<u8>)> {
-    // Strangers can send anything, so what costs least comes first.
+    // `speaker` reads the owner's name. The input is untrusted, so the cheap checks come before the costly one of the signature.
     let Speaker::Node(id) = speaker(certificate)? else {
         return None;
     };
     let public_key = PublicKey::of(certificate)?;
     let verifier = WebPkiClientVerifier::builder_with_provider(roots(authority).ok()?, provider());
-    // All our certificates are valid from 1970 on. So a check at that time ignores their end.
+    // All our certificates are valid from 1970 on. So verifying at that time checks the signature, and ignores the expiry.
     let then = UnixTime::since_unix_epoch(Duration::ZERO);
     let verifier = verifier.build().ok()?;
     verifier.verify_client_cert(certificate, &[], then).ok()?;
@@ -244,8 +244,9 @@ impl Applicant {
         Applicant::new(&PublicKey::new(authority_key)?, Vec::new())
     }
 
-    /// A node that asks for its first certificate. It makes a new key pair, and trusts only nodes of the `authority` with this public key.
-    /// `secret` is that of its join token; empty for a member of an open cluster that becomes secure.
+    /// Prepares a node's request for its first certificate, with a new key pair. `authority` is the public key of the cluster's
+    /// certificate authority: only nodes that it has signed are trusted. `secret` is that of the node's join token. It is empty for an
+    /// existing member of a cluster that is switching to TLS.
     fn new(authority: &PublicKey, secret: Vec<u8>) -> Result<Applicant, TlsError> {
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
         let request = CertifyRequest {
@@ -253,23 +254,27 @@ impl Applicant {
             secret: secret.into(),
             ..CertifyRequest::default()
         };
+        // TLS needs a root certificate, so build one around the public key.
         let authority = authority.authority()?;
+        let (own_certificate, is_endless) = (None, false);
         Ok(Applicant {
-            credential: Credential::new(authority.der(), None, false)?,
+            credential: Credential::new(authority.der(), own_certificate, is_endless)?,
             request,
             key,
             authority,
+            // Empty: the keys that encrypt gossip come with the reply.
             gossip_keys: GossipKeys::new(),
         })
     }
 
-    /// Checks the `reply` to the request of the node `id` for a certificate, and makes the content of its [`NODE_FILE`]: gossip keys, its
-    /// private key, the new certificate, and that of the authority. The authority is the one that the node knew before it asked, and never
-    /// one from the reply: any node can answer, and the file is kept for good.
+    /// Checks the `reply` to this node's request for a certificate, and builds the content of its [`NODE_FILE`]: the keys that encrypt
+    /// gossip, its private key, the new certificate, and that of the certificate authority. The authority is the one that the node
+    /// knew before it asked. It is never taken from the reply, or a lying node could make this one trust a false authority for good.
     ///
     /// # Errors
-    /// The answer holds no certificate of that authority for this node, or one that has ended.
+    /// The reply has no certificate of that authority for the node `id` and its key, or the certificate has already expired.
     pub fn file(&self, id: u128, reply: &CertifyReply) -> Result<NodeFile, TlsError> {
+        // A new node takes the gossip keys from the reply. A node that renews its certificate keeps its own.
         let gossip_keys = match self.gossip_keys.is_empty() {
             true => gossip::keys_of(reply),
             false => self.gossip_keys.clone(),
@@ -278,10 +283,12 @@ impl Applicant {
         let (key, authority) = (self.key.serialize_pem(), self.authority.pem());
         let text = format!("{gossip_keys}{key}{}{authority}", reply.certificate);
         let file = NodeFile::parse(text).ok_or(TlsError::NotSigned)?;
+        // `node_in` verifies the signature, and returns the node id and the public key in the certificate.
         let signed = node_in(&file.certificate, &file.authority);
         if signed != Some((id, self.key.public_key_raw().to_vec())) {
             return Err(TlsError::NotSigned);
         }
+        // No lifetime is left on a new certificate, so the clocks of the two machines must differ.
         if left(&file.certificate).is_zero() {
             let now = date(unix_ms());
             return Err(TlsError::Clocks { now });
@@ -345,20 +352,23 @@ impl NodeFile {
         authority.ok_or(TlsError::NotSigned)
     }
 
-    /// Prepares the request with which this node asks for a new certificate for its present key. It shows its old certificate as proof. It
-    /// also sends the secret of its join `token`, unless that is empty: if the node has a new id, its old one may have been removed from the
-    /// cluster, and then only the token counts.
+    /// Prepares the request with which this node asks for a new certificate for its present key. The old certificate is in the request
+    /// as proof. The secret of the join `token` is sent too, unless `token` is empty: the old certificate proves nothing if an
+    /// operator has removed its node id from the cluster.
     ///
     /// # Errors
-    /// The file is damaged, or the token is not whole.
+    /// The file is damaged, or the token is malformed.
     pub fn applicant(&self, token: &str) -> Result<Applicant, TlsError> {
         let secret = match token {
             "" => Vec::new(),
             token => token.parse::<JoinToken>()?.secret.to_vec(),
         };
         let authority = PublicKey::of(&self.authority).ok_or(TlsError::NoCredential)?;
+        // The TLS connection itself shows no certificate, because the old one may have expired.
+        let (own_certificate, is_endless) = (None, false);
         Ok(Applicant {
-            credential: Credential::new(&self.authority, None, false)?,
+            credential: Credential::new(&self.authority, own_certificate, is_endless)?,
+            // The certificate of the certificate authority, rebuilt from its public key.
             authority: authority.authority()?,
             request: CertifyRequest {
                 certificate: self.certificate.to_vec().into(),
@@ -385,7 +395,7 @@ impl Secrets {
     /// will get new ones.
     ///
     /// # Errors
-    /// See [`Authority::read`].
+    /// A file is unreadable or damaged. Or the secrets are missing although the node has used TLS before, and there is no token.
     pub fn read(data: &Path, token: &str) -> Result<Option<Secrets>, TlsError> {
         match Authority::read(data) {
             // The node has no key of the authority, but a certificate of its own, which is read below.
