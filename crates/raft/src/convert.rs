@@ -187,8 +187,11 @@ pub fn from_receipts(receipts: Option<&pb::Receipts>) -> Receipts {
     }
 }
 
-/// Converts a message of the core to its protobuf form, field by field, so that it can be sent to a peer. `encoded` keeps entries
-/// that were encoded for another peer. The `receipts` stay empty here: the sender fills them in ([`receipts_field`]).
+/// Converts a message of the Raft core to its protobuf form, field by field, so that it can be sent to a peer. `encoded` caches
+/// encoded entries, so that an entry for several peers is encoded only once.
+///
+/// The `receipts` (signed statements of what the sender has on its disk) stay `None` here. The caller has the signing secret, and
+/// fills them in through [`receipts_field`].
 pub fn to_wire(message: Message, encoded: &mut EncodedEntries) -> pb::PeerMessage {
     let body = match message {
         Message::RequestVote(m) => Body::RequestVote(pb::RequestVote {
@@ -216,8 +219,11 @@ pub fn to_wire(message: Message, encoded: &mut EncodedEntries) -> pb::PeerMessag
             term: m.term,
             commit_index: m.commit_index,
             round: m.round,
+            // The order in which the followers should campaign if this leader is lost.
             succession: m.succession.iter().map(|it| wire::id_bytes(it.0)).collect(),
+            // The leader's restart counter.
             boot: m.boot,
+            // When and why leaders have lately transferred their leadership.
             hand_overs: hand_overs_to_wire(&m.hand_overs),
             receipts: None,
         }),
@@ -253,6 +259,7 @@ pub fn to_wire(message: Message, encoded: &mut EncodedEntries) -> pb::PeerMessag
             transfer_token: token,
             hand_overs: hand_overs_to_wire(&hand_overs),
         }),
+        // `ask` identifies the request, and comes back in the reply.
         Message::ReadIndex { term, ask } => Body::ReadIndex(pb::ReadIndex { term, ask }),
         Message::ReadIndexReply { term, ask, index } => {
             Body::ReadIndexReply(pb::ReadIndexReply { term, ask, index })
@@ -298,12 +305,13 @@ fn reply_to_wire(reply: AppendEntriesReply) -> pb::AppendEntriesReply {
     }
 }
 
-/// Converts a message of a peer for the core.
+/// Converts a protobuf message from a peer into a message for the Raft core, field by field.
 ///
 /// # Errors
 /// [`BadMessage`] if no correct node would send this message.
 pub fn from_wire(message: pb::PeerMessage) -> Result<Message, BadMessage> {
     let message = match message.body.ok_or(BadMessage::Empty)? {
+        // These two begin and end a stream. The code that reads the stream handles them, so they are not valid here.
         Body::Hello(_) => return Err(BadMessage::Misplaced("Hello")),
         Body::Goodbye(_) => return Err(BadMessage::Misplaced("goodbye")),
         Body::RequestVote(m) => Message::RequestVote(RequestVote {
@@ -325,6 +333,7 @@ pub fn from_wire(message: pb::PeerMessage) -> Result<Message, BadMessage> {
             outcome: if m.success {
                 AppendOutcome::Durable { index: m.index }
             } else {
+                // `hint` tells the leader where to look next for a matching entry.
                 AppendOutcome::Conflict {
                     refused: m.index,
                     hint: required_position("AppendEntriesReply.hint", m.hint)?,
@@ -348,7 +357,7 @@ pub fn from_wire(message: pb::PeerMessage) -> Result<Message, BadMessage> {
                 },
                 clock_ms: m.clock_ms,
             },
-            // Older programs do not send a format.
+            // The newest log format that the peer can read. Older daemons do not send it, so it arrives as 0.
             format: m.format.max(OLDEST_FORMAT),
         }),
         Body::CommitNotice(m) => Message::CommitNotice {
@@ -364,6 +373,7 @@ pub fn from_wire(message: pb::PeerMessage) -> Result<Message, BadMessage> {
             token: m.transfer_token,
             hand_overs: hand_overs_from_wire(&m.hand_overs),
         },
+        // `ask` identifies the request, and comes back in the reply.
         Body::ReadIndex(m) => Message::ReadIndex {
             term: m.term,
             ask: m.ask,
@@ -485,11 +495,13 @@ fn hand_overs_to_wire(hand_overs: &[HandOver]) -> Vec<pb::HandOver> {
     hand_overs.iter().map(to_wire).collect()
 }
 
-/// Converts the leader's record of hand-overs: for each kind of trouble, how long ago a leader last gave up its leadership for it,
-/// and how often. Kinds that this version does not know are left out, and the list is cut to the number of kinds.
+/// Converts the list of past leadership transfers ("hand-overs") in a leader's message from protobuf. A leader transfers its
+/// leadership when it has a `Trouble`: its state machine is stuck (`Program`), its log is full (`Room`), or its disk is slow (`Disk`).
+/// For each kind of trouble, the list says how long ago that last happened, and how often.
 fn hand_overs_from_wire(hand_overs: &[pb::HandOver]) -> Vec<HandOver> {
     let convert = |hand_over: &pb::HandOver| {
         let trouble = match hand_over.trouble() {
+            // A kind that this version does not know is decoded as `Unspecified`, too.
             pb::Trouble::Unspecified => return None,
             pb::Trouble::Program => Trouble::Program,
             pb::Trouble::Room => Trouble::Room,
@@ -502,6 +514,7 @@ fn hand_overs_from_wire(hand_overs: &[pb::HandOver]) -> Vec<HandOver> {
         })
     };
     let known = hand_overs.iter().filter_map(convert);
+    // A correct leader sends at most one item for each kind. The limit protects against a faulty peer.
     known.take(Trouble::ALL.len()).collect()
 }
 

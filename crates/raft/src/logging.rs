@@ -60,8 +60,8 @@ where
     S: Subscriber + for<'a> LookupSpan<'a>,
     N: for<'a> FormatFields<'a> + 'static,
 {
-    /// Writes one line of the log for people: `time level [RAFT] [PID=n] [EVENT]: message field=value`. A line without an event name has
-    /// its module there.
+    /// Writes one `tracing` event as a line of text: `time level [RAFT] [PID=n] [EVENT]: message field=value`. If the event has no
+    /// field `event`, its module path stands in the place of `EVENT`.
     fn format_event(
         &self,
         _: &FmtContext<'_, S, N>,
@@ -69,9 +69,11 @@ where
         event: &Event<'_>,
     ) -> fmt::Result {
         SystemTime.format_time(&mut writer)?;
+        // This visitor collects the event name, the message and the other fields.
         let mut line = Line::default();
         event.record(&mut line);
         write!(writer, " {:>5} [RAFT]", event.metadata().level())?;
+        // Not a process id: a hash of the node id, which is known only after the first steps of the start.
         if let Some(pid) = PID.get() {
             write!(writer, " [PID={pid:016x}]")?;
         }

@@ -31,8 +31,10 @@ const TAKEN_OUT: u8 = 76;
 /// Reads the configuration, runs the daemon, and turns its end into an exit code that tells a supervisor what
 /// to do.
 fn main() -> ExitCode {
+    // If the closure returns `Err((code, sentence))`, `output::run` prints the sentence, and returns that exit code.
     output::run(|| {
-        // In the Go program that this one began as, this variable made the same program a client.
+        // An earlier version, written in Go, acted as a client if `CLIENT` was set. Tell such users the new command, and exit with the
+        // code for a usage error (2).
         if std::env::var_os("CLIENT").is_some_and(|client| client != "0" && !client.is_empty()) {
             let words: Vec<_> = std::env::args().skip(1).collect();
             let words = words.join(" ");
@@ -51,18 +53,22 @@ fn main() -> ExitCode {
     })
 }
 
-/// Runs the daemon. Unless it was told to stop, returns the exit code and a sentence that says why it ended.
+/// Runs the daemon until it ends. Returns `Ok` after a normal stop by a signal. Otherwise returns a message for the operator, and the
+/// exit code by which a supervisor decides whether to restart the daemon.
 fn run(config: config::Config) -> Result<(), output::FatalError> {
     Err(match raft::run(config) {
         Ok(Ending::Stopped) => return Ok(()),
+        // This node's id may never be used in the cluster again.
         Ok(Ending::Retired(sentence)) => {
             let sentence = format!("raft ends: {sentence}. Started again, it takes a new id");
             (START_AGAIN, sentence)
         }
+        // The data directory has changed, or has lost data, and must be read anew.
         Ok(Ending::Again(sentence)) => {
             let sentence = format!("raft ends: {sentence}. Started again, it looks at that");
             (START_AGAIN, sentence)
         }
+        // An operator has removed this node from the cluster.
         Ok(Ending::TakenOut(sentence)) => {
             let then = "Started again, it stays out, and says how to bring it back";
             (TAKEN_OUT, format!("raft ends: {sentence}. {then}"))

@@ -36,8 +36,9 @@ pub async fn dial(address: SocketAddr, bind: IpAddr, deadline: Duration) -> io::
     Ok(stream)
 }
 
-/// Opens a TCP connection to the first of `addresses` that accepts one. They should all belong to the same process, and the caller
-/// must check who answers. The attempts overlap: each begins [`NEXT_ADDRESS`] after the one before it. `bind` is the local address.
+/// Opens a TCP connection to the first of `addresses` that accepts one. They are alternative addresses of one process. The attempts
+/// overlap, so that a dead address does not cost a whole timeout: each begins [`NEXT_ADDRESS`] after the one before it. `bind` is the
+/// local address, and `deadline` the timeout of each attempt.
 pub async fn dial_any(
     addresses: &[SocketAddr],
     bind: IpAddr,
@@ -52,6 +53,7 @@ pub async fn dial_any(
         })
     });
     match addresses {
+        // `select_ok` would panic without any attempt.
         [] => Err(io::ErrorKind::AddrNotAvailable.into()),
         [one] => dial(*one, bind, deadline).await,
         _ => select_ok(attempts).await.map(|(stream, _)| stream),

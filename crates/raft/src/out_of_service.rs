@@ -64,24 +64,33 @@ impl OutOfService {
         self.shared.alarm(self.role, Some(sentence));
     }
 
-    /// Runs `work`, and returns its result. Meanwhile this serves both ports, which tell clients that this node is out of service,
-    /// follows what the daemon `member` knows, and keeps the node's certificate valid. It fails early if the daemon must end.
+    /// Runs `work` while this node is out of service (its Raft core cannot run, for example because its log is damaged), and returns
+    /// the result. Meanwhile the RPC port and the web port are served, so that operators can see why. Fails early if the daemon must
+    /// end.
     pub async fn serve_during<T>(
         self: &Arc<Self>,
         listeners: &Listeners,
         work: impl Future<Output = anyhow::Result<T>>,
     ) -> anyhow::Result<T> {
         let shared = &self.shared;
-        // If this future is dropped, the ports close, too.
+        // Closes the ports also if this future is dropped.
         let _closes = self.closing.clone().drop_guard();
+        // Follows the gossip daemon, to learn the addresses of the other nodes.
         let members = tokio::spawn(membership::run(shared.clone(), self.view.clone()));
-        // The node may have been away for so long that the others do not accept its certificate any more.
+        // Renews the TLS certificate, which may have expired while the node was down.
         let certificate = tokio::spawn(certificates::keep(shared.clone()));
         let rpc = self.serve(&listeners.rpc).await?;
+        // The socket is cloned, because the daemon uses it again when it goes into service.
         let web = TcpListener::from_std(listeners.web.try_clone()?)?;
         let this = self.clone();
-        let why = move || std::future::ready(Some(locked(&this.why).clone()));
-        let pages = http::router(shared.clone(), self.clone(), why, listeners.level.clone());
+        // The readiness check always fails, with the current reason. `level` lets a web request change the log level.
+        let not_ready = move || std::future::ready(Some(locked(&this.why).clone()));
+        let pages = http::router(
+            shared.clone(),
+            self.clone(),
+            not_ready,
+            listeners.level.clone(),
+        );
         let closing = self.closing.clone().cancelled_owned();
         let web = tokio::spawn(shared.ports.web.clone().serve(web, pages, closing));
         let result = tokio::select! {

@@ -113,27 +113,30 @@ pub fn run(config: Config) -> anyhow::Result<Ending> {
     ending
 }
 
-/// The life of the daemon: takes its ports and its data directory, gets a certificate if it needs one, opens the log, and serves.
-/// Returns when `shutdown` resolves, which it may at each of these steps, or when the daemon must end by itself.
+/// The whole life of the daemon: binds the ports, locks the data directory, gets a TLS certificate if needed, opens the log, and
+/// serves. Returns when `shutdown` resolves, or when the daemon must end by itself. A step that returns `Break` has found a reason to
+/// end early. `level` is the handle for changing the log level.
 async fn run_until(
     mut config: Config,
     level: LevelHandle,
     shutdown: impl Future<Output = ()>,
 ) -> anyhow::Result<Ending> {
     tokio::pin!(shutdown);
+    // Raises the limit of open files.
     descriptors::raise();
-    // A node without certificates that the network can reach needs permission to start. Without that, it may still join a cluster
-    // that runs in this way already.
+    // A new node without TLS that is reachable over the network needs the operator's explicit permission. Without the permission, it
+    // may only join a cluster that already runs without TLS (an "open" one).
     if Secrets::read(&config.data_dir, &config.join_token)?.is_none()
         && let Err(refusal) = config::may_be_open(&config)
     {
         let own = SocketAddr::new(config.bind_ip, config.rpc_port);
+        // The configured seed nodes.
         let introducers = config.introducer_addresses();
         tokio::select! {
             found = find_open_cluster(&introducers, own, refusal) => found.map_err(anyhow::Error::msg)?,
             () = shutdown.as_mut() => return Ok(Ending::Stopped),
         }
-        // If that cluster vanishes meanwhile, nobody has allowed this node to found another one.
+        // This node may only join: it must not create a new cluster if the one just found disappears.
         (config.introducer, config.found_alone) = (false, false);
     }
     let config = Arc::new(config);
@@ -141,6 +144,7 @@ async fn run_until(
         Continue(prepared) => prepared,
         Break(ending) => return Ok(ending),
     };
+    // `new_id` is the id for a node with an empty disk. `join` returns at once if no certificate is needed.
     if let Some(id) = directory.node_id()?.or(new_id) {
         tokio::select! {
             joined = joining::join(id, &config, &listeners) => joined?,
@@ -154,28 +158,32 @@ async fn run_until(
         Break(ending) => return Ok(ending),
     };
     let daemon = Daemon::start(config, &directory, opened, began)?;
+    // Each damage that was found has been repaired, so both counters get the same number.
     daemon.shared.metrics.log_damages.inc_by(repairs);
     daemon.shared.metrics.log_repairs.inc_by(repairs);
     // `directory` stays locked until this returns.
     daemon.serve_until(listeners, shutdown).await
 }
 
-/// Everything before the log is opened: takes the ports, locks the data directory, and, if the disk is empty, asks the daemon `member`
-/// for the id of this node. `Continue` has these three.
+/// The steps of the start before the log is opened: binds the ports, and locks the data directory. `Continue` has the directory, the
+/// id for a node whose disk is empty, and the listeners. `level` is the handle for changing the log level.
 ///
-/// `Break` says how the daemon must end instead. A node whose log is missing, or that a person took out of its cluster, does not start:
-/// it waits here until that has changed.
+/// `Break` says how the daemon must end instead. A node that has lost its log, or that an operator has removed from its cluster, does
+/// not start: it waits here until that changes.
 async fn prepare(
     config: &Arc<Config>,
     level: LevelHandle,
     mut shutdown: Pin<&mut impl Future<Output = ()>>,
 ) -> anyhow::Result<ControlFlow<Ending, (Directory, Option<NodeId>, Listeners)>> {
+    // At boot the network may not be up yet, so wait until this machine has the address.
     tokio::select! {
         () = wire::await_address(config.bind_ip, |sentence| say!(warn, "SELF", "{sentence}")) => {}
         () = shutdown.as_mut() => return Ok(Break(Ending::Stopped)),
     }
+    // Has an operator removed this node?
     match taken_out::read(config)? {
         Standing::In => {}
+        // Yes, but has since deleted the marker file. The node gives up its id, and restarts as a new one.
         Standing::WantedBack(node) => {
             return taken_out::come_back(config.clone(), node).await.map(Break);
         }
@@ -185,7 +193,7 @@ async fn prepare(
             return ending.map(Break);
         }
     }
-    // The folder is read before the ports are taken, and a node without its folder still answers `status` there.
+    // A lost log is handled only after the ports are bound, because such a node must still answer `status` requests.
     let directory = match lost_log::detect(config)? {
         Some(lost) => Err(lost),
         None => Ok(Directory::open(config)?),
@@ -203,9 +211,11 @@ async fn prepare(
             ));
         }
     };
+    // An interrupted disaster recovery may need this node to give up its id and restart.
     if let Some(ending) = recovery::continue_at_start(config, directory.node_id()?)? {
         return Ok(Break(ending));
     }
+    // A node with an empty disk gets its id from the gossip daemon. It must differ from an id that was given up (`retired`).
     let new_id = match directory.node_id()? {
         Some(_) => None,
         None => tokio::select! {
@@ -213,7 +223,7 @@ async fn prepare(
             () = shutdown.as_mut() => return Ok(Break(Ending::Stopped)),
         },
     };
-    // A person has put a saved snapshot here. Only a node that may found a cluster may begin one with it.
+    // An operator has put a saved snapshot into the data directory. Restoring it creates a cluster, which not every node may do.
     if let Some(snapshot) = directory.to_restore(config)? {
         tokio::select! {
             allowed = founding::may_restore(config, &snapshot) => allowed?,
@@ -223,11 +233,8 @@ async fn prepare(
     Ok(Continue((directory, new_id, listeners)))
 }
 
-/// Opens identity and log. If the log is damaged, fetches the missing entries from other nodes, and opens it again. `Continue` also
-/// says how often that was necessary. `new_id` is the id for a node whose disk is empty.
-///
-/// If the log turns out to be older than this node's votes and acknowledgements, the node waits here until that has changed. Then
-/// `Break` says how the daemon must end.
+/// Opens the node's identity file and its log. If the log is damaged, fetches the missing entries from other nodes, and opens it
+/// again. `Continue` has the result and the number of repairs. `new_id` is the id for a node whose disk is empty.
 async fn open_or_repair(
     config: &Arc<Config>,
     directory: &Arc<Directory>,
@@ -243,6 +250,8 @@ async fn open_or_repair(
             Ok(opened) => return Ok(Continue((opened, repairs))),
             Err(error) => error,
         };
+        // The log is missing, or is an old copy that lacks votes or acknowledged entries. That cannot be repaired. The node waits
+        // until the log is back or it can give up its id, and then the daemon ends (`Break`).
         let error = match lost_log::from_error(error) {
             Ok(lost) => {
                 return Ok(Break(
@@ -251,6 +260,7 @@ async fn open_or_repair(
             }
             Err(error) => error,
         };
+        // `repair` returns the error unchanged if it is not a damage that peers can repair.
         tokio::select! {
             repaired = repair::repair(error, config, directory.disk(), listeners) => repaired?,
             () = shutdown.as_mut() => return Ok(Break(Ending::Stopped)),
@@ -275,8 +285,8 @@ struct Daemon {
 }
 
 impl Daemon {
-    /// Makes all parts of the daemon from the log that was opened, and starts the tasks that run as long as the daemon. `began` is
-    /// when the log began to open.
+    /// Builds all parts of the daemon from the `opened` log, and starts its background tasks. The ports are not served yet. `began` is
+    /// when the opening of the log began, and is only logged.
     fn start(
         config: Arc<Config>,
         directory: &Directory,
@@ -284,12 +294,16 @@ impl Daemon {
         began: Instant,
     ) -> anyhow::Result<Daemon> {
         let (identity, recovered) = (opened.identity, opened.recovered);
+        // `boot` is the restart counter.
         let (id, boot) = (identity.node_id(), identity.boot());
+        // The queue of requests for the driver, the event loop that owns the Raft core.
         let (sender, inbox) = mpsc::channel(INBOX);
         let mut shared = load_state(&config, &identity, &recovered)?;
         (shared.inbox, shared.receipts) = (sender, opened.receipts);
         let shared = Arc::new(shared);
         let (disk, durable) = Disk::start(identity, opened.store, opened.witness, shared.clone())?;
+        // These two tasks keep the files up to date by which lost data is detected: the witness for this node's own log, and the
+        // receipts for the logs of its peers.
         tokio::spawn(disk.clone().keep_witness(durable.clone()));
         tokio::spawn(receipts::write(shared.clone(), directory.disk()));
         say!(
@@ -314,13 +328,16 @@ impl Daemon {
             fetch_snapshot: Box::new(move |from, position| fetcher.pull(from, position)),
         };
         let options = core_options(&shared);
+        // The core's clock starts at 0. The last argument seeds its random numbers.
         let raft = Raft::new(id, boot, options, recovered, Time(0), rand::random());
         let driver = Driver::new(raft, parts);
+        // Gives committed entries to the state machine.
         let apply = Apply::new(shared.clone(), disk.clone(), snapshots.clone());
-        // A recovery had begun when the daemon last ended. It goes on now.
+        // Resume a disaster recovery that the last stop has interrupted.
         if recovery::has_begun(&shared) {
             recovery::carry_out(&shared, &snapshots);
         }
+        // `view` is the gossip daemon's list of nodes.
         let view = spawn_tasks(&shared, driver, apply, disk.clone());
         Ok(Daemon {
             clients: ClientService::new(shared.clone(), snapshots.clone(), view),
@@ -330,8 +347,8 @@ impl Daemon {
         })
     }
 
-    /// Serves clients, peers and web pages until `shutdown` resolves or the daemon must end by itself. Then it writes down what the
-    /// next start must know, and returns why it ends.
+    /// Serves clients, peers and web pages until `shutdown` resolves or the daemon must end by itself. Then saves what the next start
+    /// must know, and returns why the daemon ends. `level` lets a web request change the log level.
     async fn serve_until(
         self,
         Listeners { rpc, web, level }: Listeners,
@@ -340,16 +357,20 @@ impl Daemon {
         let (shared, clients) = (&self.shared, &self.clients);
         let (rpc, web) = (TcpListener::from_std(rpc)?, TcpListener::from_std(web)?);
         let server = self.serve(rpc).await;
+        // Security tasks: renew the TLS certificate, rotate the gossip key, register a new cluster's first join token, and carry out a
+        // switch to TLS.
         tokio::spawn(certificates::keep(shared.clone()));
         tokio::spawn(gossip_key::run(shared.clone()));
         tokio::spawn(make_first_token(shared.clone(), clients.clone()));
         tokio::spawn(securing_steps::run(shared.clone(), clients.clone()));
+        // For the readiness endpoint: says why the node cannot serve, if it cannot.
         let checker = clients.clone();
         let not_ready = move || {
             let checker = checker.clone();
             async move { checker.not_ready().await }
         };
         let pages = http::router(shared.clone(), clients.clone(), not_ready, level);
+        // `pending()` as the shutdown signal: this server runs until it is aborted below.
         let web = tokio::spawn(shared.ports.web.clone().serve(web, pages, pending()));
         let ended_by_itself = tokio::select! {
             ending = shared.wait_for_ending() => ending,
@@ -359,15 +380,17 @@ impl Daemon {
             Some(ending) => ending,
             None => self.stop().await,
         };
-        // The witness says how far this node has voted and acknowledged, so that the next start notices a lost log.
+        // Update the witness, the file that records how far this node has voted and acknowledged, so that the next start notices a
+        // lost log. `FAREWELL` is a short time limit for the steps of a shutdown.
         let _ = tokio::time::timeout(FAREWELL, self.disk.renew_witness()).await;
         if let Ending::Retired(_) = &ending {
-            // The next start takes a new id.
+            // This node's id has left the cluster for good. Record that, so that the next start takes a new id.
             directory::retire_async(shared.config.clone(), shared.id).await?;
-            // The client that asked for this must still get its answer.
+            // Give the reply to the client that has requested the removal time to be sent.
             tokio::time::sleep(FAREWELL).await;
         }
         if let Ending::TakenOut(_) = &ending {
+            // An operator has removed this node. Record that, so that it stays out after a restart, and wait as above.
             taken_out::write(shared.config.clone(), shared.id).await?;
             tokio::time::sleep(FAREWELL).await;
         }
@@ -376,13 +399,14 @@ impl Daemon {
         Ok(ending)
     }
 
-    /// Starts the task that serves the port for clients and peers, with all gRPC services, and returns it. Health checks hear "serving",
-    /// which does not mean that there is a leader.
+    /// Starts the task that serves all gRPC services on `listener`, for clients and peers, and returns the task. The standard health
+    /// service reports "serving" from now on, even while there is no leader.
     async fn serve(&self, listener: TcpListener) -> JoinHandle<()> {
         let (health, health_service) = tonic_health::server::health_reporter();
         health.set_serving::<RaftServer<ClientService>>().await;
         let clients = RaftServer::from_arc(self.clients.clone())
             .max_decoding_message_size(MAX_MESSAGE_BYTES)
+            // No limit here: the state machine decides how large a reply to a client is.
             .max_encoding_message_size(usize::MAX);
         let peers = PeerServer::new(self.peers.clone())
             .max_decoding_message_size(MAX_MESSAGE_BYTES)
@@ -395,46 +419,53 @@ impl Daemon {
             .add_service(clients)
             .add_service(peers);
         let (shared, raft) = (&self.shared, self.clients.clone());
+        // `pending()` as the shutdown signal: the server runs until its task is aborted.
         serve_rpc(shared, listener, routes, raft, health, pending())
     }
 
-    /// Stops the daemon after a signal. If `LeaveOnTerminate` is set, the node leaves the cluster for good. Otherwise it tells the leader
-    /// that it stops, or hands over if it leads. Then it stops the driver, and answers the clients that wait. Returns how the daemon ends.
+    /// The graceful shutdown after a signal. If `LeaveOnTerminate` is set, the node leaves the cluster for good. Otherwise it tells
+    /// the leader that it stops for a while; a leader first transfers its leadership. Then it stops the Raft core, and answers the
+    /// waiting clients. Returns how the daemon ends.
     async fn stop(&self) -> Ending {
         say!(info, "SELF", "stopping");
-        // From now on no leader hands over to this node (rule: graceful leave).
+        // From now on no leader transfers its leadership to this node (rule: graceful leave).
         self.shared.send_to_core(Input::Stopping).await;
         let mut left = self.shared.config.leave_on_terminate && self.leave().await;
-        // If this node led, it may have learned from its own log that it was removed.
+        // A leader may learn of its own removal from its log instead of from the reply. `ending` is then `Retired`.
         left |= matches!(*self.shared.ending.borrow(), Some(Ending::Retired(_)));
         if !left && self.shared.cluster_id().is_some() {
             let sentence = stopping::tell_leader(&self.shared).await;
             say!(info, "SELF", "stop: {sentence}");
         }
         self.shared.stopping.send_replace(true);
+        // The driver is the task that owns the core. It takes up to `FAREWELL` to close the streams to the peers, so wait longer.
         let asked = self.shared.ask_driver(|done| Ask::Stop { done });
         let _ = tokio::time::timeout(FAREWELL * 2, asked).await;
         self.clients.tell_waiting_clients().await;
+        // Gives the clients' watch streams time to end.
         self.clients.wait_for_watches().await;
         // A node that has left takes a new id at its next start.
         let (config, id) = (&self.shared.config, self.shared.id);
         if left && let Err(error) = directory::retire_async(config.clone(), id).await {
             return Ending::Failed(format!("{error:#}"));
         }
+        // An operator has removed this node meanwhile. That is reported instead of a normal stop.
         if let Some(Ending::TakenOut(sentence)) = &*self.shared.ending.borrow() {
             return Ending::TakenOut(sentence.clone());
         }
         Ending::Stopped
     }
 
-    /// Asks the leader to remove this node from the cluster for good, and logs its decision (rule: graceful leave). Returns whether the
-    /// node was removed.
+    /// During a shutdown, asks the leader to remove this node from the cluster for good, and logs the result (rule: graceful leave).
+    /// Returns whether the node was removed. A node without a cluster has nothing to leave.
     async fn leave(&self) -> bool {
         if self.shared.cluster_id().is_none() {
             return false;
         }
+        // A request without a node id means this node.
         let request = pb::LeaveRequest::default();
-        // A request without an id means this node. The box keeps this large future out of that of the whole daemon.
+        // Uses the handler for an operator's `leave` request, which forwards it to the leader. `None`: no client deadline. The future
+        // is large, and is boxed so that it does not enlarge the futures of all callers.
         let leaving = Box::pin(self.clients.take_out(Role::Admin, request, None));
         match tokio::time::timeout(LEAVE_DEADLINE, leaving).await {
             Ok(Ok(reply)) => {
@@ -455,37 +486,41 @@ impl Daemon {
     }
 }
 
-/// Fills the state that all tasks share with what is on the disk: the addresses of other nodes, the newest configuration, the
-/// cluster, and the file of a recovery. Fails if the cluster is secure and this node has no certificate.
+/// At the start, creates the state that all tasks of the daemon share, and fills it from the disk. `recovered` is what was read from
+/// the log. Fails if the cluster requires TLS and this node has no certificate.
 fn load_state(
     config: &Arc<Config>,
     identity: &Identity,
     recovered: &Recovered,
 ) -> anyhow::Result<DaemonState> {
     let (id, data) = (identity.node_id(), &config.data_dir);
+    // Log lines now name this node.
     logging::set_pid(id);
     let addresses = directory::addresses(config);
     let shared = DaemonState::new(id, identity.boot(), config.clone(), addresses)?;
     if let Some((index, newest)) = recovered.configurations.last() {
+        // Each configuration carries the cluster's security settings (the "agreement").
         shared.adopt_agreement(&newest.agreement);
-        // Nodes that are no members are refused from the beginning, before the driver has published anything.
+        // Publish the members now, so that other nodes are refused even before the Raft core runs.
         shared.core.send_modify(|core| {
             (core.configuration_index, core.latest) = (*index, newest.clone());
         });
     }
+    // `closed`: the cluster requires TLS. `shared.identity()` is this node's certificate.
     if shared.agreement.borrow().closed && shared.identity().is_none() {
-        // So `raft-client secure init` knows that this cluster is not an open one.
+        // Leave a marker file, from which `raft-client secure init` learns that this cluster already uses TLS.
         note_plain_text(data, false);
         anyhow::bail!(without_certificate(data));
     }
     shared.cluster.send_replace(identity.cluster_id());
+    // The records of dissolved clusters to which this node belonged, and of a disaster recovery, if there are any.
     *locked(&shared.others.ended) = raft_disk::ended::read(data)?;
     *locked(&shared.others.recovery) = Recovery::read(&RealDisk::open(data)?)?;
     Ok(shared)
 }
 
-/// Starts the tasks that run as long as the daemon. If one of them panics, the daemon ends. Returns a receiver of what the
-/// daemon `member` knows of the other nodes.
+/// Starts the background tasks that run as long as the daemon. `guard` ends the daemon if a task panics, and names the task in the
+/// error. Returns a receiver of the gossip daemon's list of nodes.
 fn spawn_tasks(
     shared: &Arc<DaemonState>,
     driver: Driver,
@@ -494,17 +529,24 @@ fn spawn_tasks(
 ) -> watch::Receiver<Arc<MemberView>> {
     let (view_sender, view) = watch::channel(Arc::default());
     let guard = |name, task| end_on_panic(name, task, shared.clone());
+    // The event loop of the Raft core. `drive` keeps it passive if a disaster recovery replaces this node's cluster.
     let driver = recovery::drive(shared.clone(), driver);
     guard("the driver", tokio::spawn(driver));
+    // Gives committed entries to the state machine.
     guard("digest_commits", tokio::spawn(apply.run()));
+    // Follows the gossip daemon, and fills `view`.
     let members = membership::run(shared.clone(), view_sender);
     guard("the view of the members", tokio::spawn(members));
+    // Tells the core about the nodes in `view`, so that a leader can adjust the membership.
     let newcomers = newcomers::run(shared.clone(), view.clone());
     guard("the hints for the reconciler", tokio::spawn(newcomers));
+    // While this node has no cluster, waits to be added to one, or creates one.
     let founding = founding::run(shared.clone(), view.clone());
     guard("the lobby", tokio::spawn(founding));
+    // Checks that this node's state machine gives the same results as the others.
     let comparison = Comparison::new(shared.clone(), disk);
     guard("the comparison of outcomes", tokio::spawn(comparison.run()));
+    // Looks for other clusters among the known addresses.
     let others = other_clusters::run(shared.clone(), view.clone());
     guard("the watch for other clusters", tokio::spawn(others));
     view
@@ -525,10 +567,13 @@ fn end_on_panic(name: &'static str, task: JoinHandle<()>, shared: Arc<DaemonStat
     });
 }
 
-/// Translates the configuration into the options of the core.
+/// Copies the settings of the daemon's configuration into the options of the Raft core.
 fn core_options(shared: &DaemonState) -> Options {
     let config = &shared.config;
     Options {
+        // Not a setting. Normally several voters must confirm that this node's id is no longer valid. The leader alone is believed if
+        // the node ran before it got its present key for signing receipts (`is_late`), since peers may then have no proof of lost
+        // data.
         trusts_one: shared.receipts.is_late(),
         elect_timeout_min: config.elect_timeout_min,
         elect_timeout_max: config.elect_timeout_max,

@@ -102,30 +102,38 @@ pub struct CoreView {
 }
 
 impl CoreView {
-    /// The state before the driver has published anything: a follower with an empty log, which knows no leader.
+    /// The initial value of the view that other tasks have of the Raft core, before the core has published anything: a follower with
+    /// an empty log, which knows no leader. An index of 0 means "none".
     fn new() -> CoreView {
         CoreView {
             role: RoleName::Follower,
             term: 0,
             leader: None,
+            // When the leader or the term last changed, and whether any leader was known since the start.
             led_since: Instant::now(),
             was_led: false,
             commit: 0,
             first: 0,
             last: 0,
             durable: 0,
+            // The durable term and last index, as reported to peers.
             claim: (0, 0),
             snapshot: 0,
+            // The index of the first client entry.
             client_entry: 0,
             log_bytes: 0,
             log_format: 0,
             log_cluster: None,
             is_dissolving: false,
             configuration_index: 0,
+            // The latest configuration, and the latest committed one.
             latest: Arc::default(),
             committed: Arc::default(),
+            // Peers whose disks have lost data.
             rolled_back: Arc::default(),
+            // Peers that lack the newest security settings.
             uninformed: Arc::default(),
+            // Entries that an operator has ordered to skip.
             skips: Arc::default(),
         }
     }
@@ -301,8 +309,8 @@ impl DaemonState {
         DaemonState::with_secrets(secrets, id, boot, config, addresses)
     }
 
-    /// Makes the state that all tasks of the daemon share, for the node `id` at its start number `boot`. Most fields begin empty, and the
-    /// tasks fill them. `secrets` are the node's certificate and keys; `None`: it has none, and speaks plain text.
+    /// Creates the state that all tasks of the daemon share, for the node `id`. `boot` is its restart counter. Most fields begin
+    /// empty, and the tasks fill them. `secrets` are the node's TLS certificate and keys; `None`: it runs without TLS.
     ///
     /// # Errors
     /// The secrets are those of another node.
@@ -315,12 +323,14 @@ impl DaemonState {
     ) -> anyhow::Result<DaemonState> {
         let identity = secrets.as_ref().map(|secrets| secrets.identity(id.0));
         let identity = identity.transpose()?.map(Arc::new);
+        // Whether callers without TLS are accepted: this node has no certificate, or a marker file says that the cluster is still
+        // switching to TLS.
         let hears_plain_text = identity.is_none() || heard_plain_text(&config.data_dir);
         Ok(DaemonState {
             id,
             boot,
             config,
-            // No driver runs yet. The daemon replaces this channel when it starts one.
+            // A closed placeholder. The daemon replaces it when it starts the task of the Raft core.
             inbox: mpsc::channel(1).0,
             committed: Committed::default(),
             waiters: Waiters::default(),
@@ -329,13 +339,15 @@ impl DaemonState {
             cluster: watch::Sender::new(None),
             machine: watch::Sender::default(),
             agreement: watch::Sender::default(),
+            // Recent results of the state machine, for comparing it with those of other nodes.
             history: Mutex::new(OutcomeHistory::new(COMPARED_INDICES)),
             sessions: OnceLock::new(),
             ending: watch::Sender::new(None),
             stopping: watch::Sender::new(false),
             founding: Mutex::default(),
             addresses,
-            // The daemon brings its own, once it has opened its folder.
+            // Signed statements of nodes about their disks. This is an empty placeholder, which the daemon replaces with the saved
+            // ones.
             receipts: ReceiptBook::new((Secret(rand::random()), false), Book::default()),
             others: OtherClusters::default(),
             metrics: Metrics::default(),
@@ -345,6 +357,7 @@ impl DaemonState {
             hears_plain_text: watch::Sender::new(hears_plain_text),
             key_hash: Mutex::default(),
             plain_callers: Mutex::default(),
+            // A random hash key, from which the tokens that authenticate this node to its peers are derived.
             words: RandomState::new(),
             alarms: Mutex::default(),
         })
@@ -427,22 +440,26 @@ impl DaemonState {
         self.decode_agreement(&self.core().committed.agreement)
     }
 
-    /// Puts an agreement into force on this node. An agreement holds the security settings of the cluster, and comes with each
-    /// configuration in the log. Clients whose credentials it revokes lose their connections.
+    /// Applies the cluster's security settings (the "agreement") on this node. They are part of each configuration in the log, and
+    /// this is called when the latest configuration changes. It updates whether callers without TLS are accepted (`hears_plain_text`),
+    /// and disconnects clients whose credentials are revoked.
     pub fn adopt_agreement(&self, encoded: &Agreement) {
         let agreement = match self.decode_agreement(encoded) {
             Ok(agreement) => Arc::new(agreement),
             Err((_, sentence)) => return tracing::error!("{sentence}"),
         };
+        // The public key of the CA is in the agreement only while the cluster switches to TLS.
         let is_becoming_secure = !agreement.authority_key.is_empty();
         if is_becoming_secure {
             self.hears_plain_text.send_replace(true);
         } else if encoded.number > 0 && !agreement.closed {
-            // The change to a secure cluster began under an earlier certificate authority, and all nodes have a new one now.
+            // An agreement exists (`number` is its version), and the switch was never finished (`closed`), yet there is no key. So the
+            // CA was replaced during the switch, and `decode_agreement` has dropped the old key. A node with a certificate now
+            // requires TLS.
             let has_no_certificate = self.identity().is_none();
             self.hears_plain_text.send_replace(has_no_certificate);
         }
-        // New calls are refused before the open ones end.
+        // Publish first, so that a revoked client cannot call again after `turn_out` has closed its connection.
         self.agreement.send_replace(agreement.clone());
         self.ports.rpc.turn_out(
             |speaker| matches!(speaker, Speaker::Client(name, _) if is_revoked(&agreement, name)),
@@ -550,10 +567,12 @@ impl DaemonState {
         self.set_alarm(name.into(), sentence, None);
     }
 
-    /// Raises the alarm `name` with this sentence, or clears it (`None`). With `until` it ends by itself at that time. The log gets
-    /// a line only when something changes. While [`MAX_ALARMS`] are raised, new sentences are dropped.
+    /// Raises the alarm `name` with the text `sentence`, or clears it (`None`). An alarm is a warning that operators see in `status`.
+    /// With `until` it expires at that time. Only changes are logged, so callers may repeat the call. While [`MAX_ALARMS`] alarms are
+    /// raised, new or changed texts are dropped.
     fn set_alarm(&self, name: Cow<'static, str>, sentence: Option<String>, until: Option<Instant>) {
         let mut alarms = locked(&self.alarms);
+        // Drop the expired alarms.
         alarms.retain(|_, alarm| !alarm.is_over());
         let Some(sentence) = sentence else {
             if alarms.remove(&name).is_some() {
@@ -567,6 +586,7 @@ impl DaemonState {
             }
             tracing::warn!(alarm = &*name, "{sentence}");
         }
+        // Also done for an unchanged text, to renew `until`.
         alarms.insert(name, Alarm { sentence, until });
     }
 

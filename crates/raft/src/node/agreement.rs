@@ -12,20 +12,22 @@ use crate::shared::{CallError, DaemonState};
 /// A program that reads only older formats of the log would forget the keys of gossip.
 const FORMAT_WITH_GOSSIP_KEYS: Format = 6;
 
-/// Changes the agreement (the security settings that all nodes share through the log), and returns what `change` has returned once
-/// that is committed. This node must lead, and must have a certificate.
+/// On the leader, changes the agreement: the security settings (join tokens, credentials, keys) that all nodes share through the log.
+/// This function only checks that the node has a TLS certificate, and [`change_also_if_open`] does the work.
 ///
-/// `change` edits the present agreement. It is called again if the configuration is changing, or if somebody else was faster, and then
-/// only its last call counts. If it returns an error, nothing is changed.
+/// The closure `change` edits the current agreement. It is called again after a conflict with another change, and only its last call
+/// counts. Its result is returned once the new agreement is committed. If it returns an error, nothing is changed.
 ///
 /// # Errors
-/// The error of `change`, or why the log does not have the new agreement. `OUTCOME_UNKNOWN`: it may have it.
+/// The error of `change`, or why the new agreement was not committed. After `OUTCOME_UNKNOWN` it may still be committed.
 pub async fn change<T>(
     shared: &DaemonState,
     deadline: Instant,
     change: impl FnMut(&mut pb::Agreement) -> Result<T, CallError>,
 ) -> Result<T, CallError> {
+    // `identity` is this node's TLS certificate.
     if shared.identity().is_none() {
+        // `None`: the cluster runs without TLS (it is "open"). `Some`: it is in the middle of switching to TLS.
         let sentence = match shared.securing_progress() {
             None => {
                 "this cluster is open, and has no join tokens, credentials or keys: see raft-client secure init --help"
@@ -38,9 +40,12 @@ pub async fn change<T>(
     change_also_if_open(shared, deadline, change).await
 }
 
-/// Changes the agreement (the security settings that all nodes share through the log), also in a cluster without certificates. This
-/// node must lead. It is a compare-and-swap: `change` edits the committed agreement, and the core appends the result only if no other
-/// one came between. Otherwise this tries again until `deadline`. Returns what `change` has returned, once the entry is committed.
+/// On the leader, changes the agreement: the security settings that all nodes share through the log. Unlike [`change`], this also
+/// works in an "open" cluster, which has no TLS certificates.
+///
+/// It is a compare-and-swap. The closure `change` edits the committed agreement, and the Raft core appends the result only if no other
+/// agreement was appended meanwhile. Otherwise this tries again until `deadline`. Returns the closure's result once the entry is
+/// committed.
 ///
 /// # Errors
 /// See [`change`].
@@ -55,19 +60,22 @@ pub async fn change_also_if_open<T>(
         if !shared.leads() {
             return failed(ErrorKind::NotLeader, "this node does not lead");
         }
-        // One that is not committed may be taken back, and then another one gets its number.
+        // Start from the committed agreement. An uncommitted one could be replaced by another with the same version number, and the
+        // compare-and-swap would not notice that.
         let present =
             shared.read_core(|raft, _| raft.committed_configuration().1.agreement.clone());
         let present = present.await.unwrap_or_default();
         let mut next = shared.decode_agreement(&present)?;
         let result = change(&mut next)?;
-        // The authority's key is named only while an open cluster becomes secure. Without it, plain text has ended for good.
+        // `closed` means that the cluster refuses connections without TLS for good. `authority_key`, the public key of the CA, is set
+        // only during the switch to TLS, while both kinds of connections are allowed.
         next.closed = next.authority_key.is_empty();
-        // The oldest format of the log whose programs keep all of this agreement; 0: any.
+        // The log format that all daemons must know, so that none drops a field of this agreement. 0: no special demand.
         let format = match next.gossip_keys.is_empty() {
             true => 0,
             false => FORMAT_WITH_GOSSIP_KEYS,
         };
+        // The driver is the task that owns the Raft core.
         let asked = shared.ask_driver(|reply| Ask::Agree {
             after: present.number,
             content: (next.encode_to_vec().into(), format),
@@ -94,8 +102,9 @@ pub async fn change_also_if_open<T>(
             None => return failed(ErrorKind::NoLeader, "this node is stopping"),
         };
         let is_temporary = match refusal {
+            // For example, the configuration is changing, or another agreement was appended first.
             Refusal::NotNow | Refusal::Overtaken => true,
-            // A new leader does not know yet what the programs of the others can read.
+            // Some daemon may be too old for `format`. A new leader does not know the versions of the others yet, so wait a little.
             Refusal::NotRead => began.elapsed() < shared.config.elect_timeout_max,
             _ => false,
         };

@@ -38,8 +38,8 @@ pub struct Directory {
 }
 
 impl Directory {
-    /// Locks the folder `<data>/raft`. If it belongs to a node id that was retired (given up for good), it is first moved aside, and a new,
-    /// empty folder is locked in its stead.
+    /// Locks this daemon's folder, `<data>/raft`, at the start. If the folder belongs to a retired node id (one that may never be used
+    /// in the cluster again), it is renamed, and a new, empty folder is locked instead. The node then starts as a new one.
     pub fn open(config: &Config) -> anyhow::Result<Directory> {
         let data = &config.data_dir;
         let directory = Directory::lock(data)?;
@@ -49,12 +49,13 @@ impl Directory {
         };
         let is_empty = Identity::is_empty_on(&*directory.disk)?;
         let name = format!("{FOLDER}-retired-{id}");
+        // Renames the folder to `name`, and returns its new path.
         let aside = config::move_aside(data, FOLDER, &name, IDENTITY_FILE)
             .with_context(|| format!("cannot move {} aside", data.join(FOLDER).display()))?;
-        // The lock has moved with the folder.
+        // The lock file has moved with the folder, so release the old lock.
         drop(directory);
-        // Only the last folder that was moved aside is kept, unless that one is empty: then the older one may have
-        // data that a person still wants.
+        // To save space, delete the folders of earlier retired ids. Keep them if the folder just renamed is empty, because an operator
+        // may still want their data.
         if !is_empty && let Err(error) = config::remove_older_aside(FOLDER, &aside) {
             tracing::warn!("an older folder of this node cannot be removed: {error}");
         }
@@ -117,11 +118,12 @@ pub struct Opened {
     pub receipts: ReceiptBook,
 }
 
-/// Opens identity, log and snapshots in the locked `directory`, and counts this start. `member` is the id that the daemon `member`
-/// reports for this node. If a saved snapshot waits in the data directory, a new cluster begins with it, and its file is removed.
+/// At the start of the daemon, opens the identity file (node id, cluster id, restart counter), the log and the snapshots in the locked
+/// `directory`. `member` is this node's id according to the gossip daemon `member`; both daemons of a node use the same id. If a saved
+/// snapshot was put into the data directory, a new cluster is created from it, and its file is removed.
 ///
-/// The witness is a file in another folder that says how far this node has voted and acknowledged. The log is checked against it,
-/// so that a lost log is noticed, and then it is written anew.
+/// The witness is a small file in another folder that records how far this node has voted and acknowledged. The log is checked against
+/// it, so that a lost or outdated log is noticed.
 ///
 /// # Errors
 ///
@@ -135,9 +137,11 @@ pub fn open(
     if let Some(lost) = witness::missing(&*folder, old_witness.as_ref())? {
         return Err(lost.into());
     }
+    // Without an id from the caller, read it from the file of the gossip daemon.
     let member = member.or_else(|| id_of_member(config));
     let mut identity = Identity::open_or_create(folder.clone(), member)?;
-    // A person has put the snapshot there, or a recovery, which has also chosen the id of the new cluster.
+    // The snapshot comes from an operator, or from a recovery (the procedure that replaces a cluster which has lost its majority). A
+    // recovery has already chosen the id of the new cluster. Otherwise the id is random.
     let restore = waiting_snapshot(config)?;
     let mut recovery = None;
     if let Some(restore) = &restore {
@@ -145,16 +149,19 @@ pub fn open(
         let chosen = recovery.as_ref().map(|recovery| recovery.successor);
         let cluster = chosen.unwrap_or_else(|| ClusterId(rand::random()));
         let (options, is_recovery) = (SnapshotOptions::default(), recovery.is_some());
+        // Writes the first snapshot and the log of the new cluster.
         restore.begin_anew(&identity, folder.clone(), options, cluster, is_recovery)?;
     }
     let options = raft_disk::Options {
         segment_bytes: config.segment_bytes,
         tail_cache_bytes: config.log_cache_bytes,
+        // Prepare the next segment file in the background.
         lay_out_ahead: true,
     };
     let (store, recovered) =
         LogStore::open_witnessed(folder.clone(), options, old_witness.as_ref())?;
     let snapshots = SnapshotStore::open(folder.clone(), SnapshotOptions::default())?;
+    // The identity file and the log must name the same cluster.
     identity.settle(recovered.cluster_id)?;
     if let Some(recovery) = &mut recovery {
         recovery.stage = Stage::Done;
@@ -172,8 +179,9 @@ pub fn open(
     let boot = identity.next_boot()?;
     let witness_folder = Arc::new(RealDisk::open(config.data_dir.join(WITNESS_FOLDER))?);
     let witness = WitnessKeeper::new(witness_folder, identity.node_id(), &store, old_witness);
-    // Older versions have left no witness. After this, the node may vote and acknowledge.
+    // Write the witness before the node votes or acknowledges: older versions of the daemon did not write one.
     witness.renew()?;
+    // Receipts are signed statements of what a node has on its disk. `secret` signs ours, and the book keeps those of the peers.
     let secret = receipts::secret(&*folder, boot)?;
     Ok(Opened {
         identity,

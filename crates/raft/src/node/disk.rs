@@ -35,8 +35,8 @@ pub struct Disk {
 }
 
 impl Disk {
-    /// Starts the thread that writes the log. The returned receiver has its latest report of what is durable, which covers all
-    /// earlier ones. While the disk is full, there is an alarm. If a write fails for another reason, the daemon ends.
+    /// Starts the thread that writes the Raft log. Returns a handle for the disk, and a receiver that always holds the latest report
+    /// of what is durable. While the disk is full, an alarm is raised and the thread retries. Any other write error ends the daemon.
     pub fn start(
         identity: Identity,
         store: LogStore,
@@ -53,11 +53,13 @@ impl Disk {
         let space = DiskSpace::new(folder, config.max_log_bytes, config.segment_bytes, usage);
         let witness = Arc::new(witness);
         let (daemon, keeper) = (shared.clone(), witness.clone());
+        // The disk thread calls this with the result of its writes.
         let report = move |report: Result<Persisted, WriteError>| match report {
             Ok(persisted) => {
+                // `None` clears the alarm.
                 daemon.alarm(FULL_ALARM, None);
-                // The witness is a file in another folder, which shows later if the log was lost. It must exist before the core
-                // hears of the first write, and votes or acknowledges.
+                // The witness is a file in another folder, by which a later start notices a lost log. `begin` creates it if necessary.
+                // It must exist before this report lets the node vote or acknowledge, so wait here while the disk is full.
                 while let Err(failure) = keeper.begin() {
                     if !failure.is_for_want_of_room() || *daemon.stopping.borrow() {
                         return daemon.end(Ending::Failed(failure.to_string()));
@@ -106,8 +108,8 @@ impl Disk {
         })
     }
 
-    /// Writes into the identity file that this node belongs to this cluster. While the disk is full, this raises an alarm, and tries
-    /// again. The future borrows nothing, so that it can run in a task of its own.
+    /// Writes `cluster_id` into this node's identity file, which ties the node to that cluster. While the disk is full, this raises an
+    /// alarm, and tries again. The future borrows nothing, so that it can run in a task of its own.
     pub fn bind(&self, cluster_id: ClusterId) -> impl Future<Output = Result<(), String>> + use<> {
         let (identity, shared) = (self.identity.clone(), self.shared.clone());
         async move {
@@ -116,6 +118,7 @@ impl Disk {
                 let bind = move || locked(&identity).bind(cluster_id);
                 let written = tokio::task::spawn_blocking(bind).await;
                 match written.map_err(|error| error.to_string())? {
+                    // The disk is full.
                     Err(IdentityError::Disk(failure)) if failure.is_for_want_of_room() => {
                         shared.alarm(FULL_ALARM, Some(failure.to_string()));
                         tokio::time::sleep(ROOM_INTERVAL).await;
@@ -138,21 +141,22 @@ impl Disk {
         }
     }
 
-    /// Writes the witness anew: a file in another folder that says how far this node has voted and acknowledged, so that the next start
-    /// notices if the log was lost. Returns false, and raises an alarm, if that fails.
+    /// Rewrites the witness: a file outside the log's folder that records how far this node has voted and acknowledged, so that the
+    /// next start notices a lost log. If the write fails, raises an alarm and returns false, so that the caller can retry. Success
+    /// clears the alarm.
     pub async fn renew_witness(&self) -> bool {
         let (witness, data) = (self.witness.clone(), self.shared.config.data_dir.clone());
-        // Another node has proved that this disk has lost data. The next start must know that, too.
+        // `lost` is set if a peer has proved that this disk has lost acknowledged data. Record that in the witness for the next start.
         if let Some(lost) = self.shared.receipts.lost.get() {
             witness.remember(*lost);
         }
         let renewed = tokio::task::spawn_blocking(move || {
-            // Somebody may have removed the folder.
+            // This creates the folder again if somebody has removed it.
             RealDisk::open(data.join(WITNESS_FOLDER))?;
             witness.renew()
         });
         let Ok(renewed) = renewed.await else {
-            return true; // The daemon ends.
+            return true; // The blocking task was cancelled at shutdown, or has panicked: do not retry.
         };
         let sentence = renewed.err().map(|failure| {
             format!(

@@ -77,13 +77,17 @@ impl DiskSpace {
         self.admit_to_disk(bytes)
     }
 
-    /// Counts `bytes` as about to be written, if they fit on the disk above its reserve. Otherwise returns a sentence for people. The free
-    /// space is not measured for every call: between two measurements, the bytes that were admitted are subtracted from it.
+    /// Checks that `bytes` more fit on the disk, and counts them as used. A reserve always stays free for votes and configuration
+    /// changes. The error is a message for the operator.
+    ///
+    /// The file system is not asked on every call. `measured.free` is the space above the reserve at the last measurement, and
+    /// `measured.admitted` is the sum of the bytes that were allowed since.
     pub fn admit_to_disk(&self, bytes: u64) -> Result<(), String> {
         let mut measured = locked(&self.measured);
+        // `ROOM_MEASURED` is how long a measurement stays valid.
         let is_stale = measured.at.is_none_or(|at| at.elapsed() > ROOM_MEASURED);
-        // It is measured again as soon as an eighth of it is used, because the state machine's file may grow on the same disk by
-        // several bytes for each byte of the log.
+        // Also measure again once an eighth of the free space is used up, because the state machine's file may grow on the same disk
+        // by several bytes for each byte of the log.
         if is_stale || measured.admitted.saturating_add(bytes) > measured.free / 8 {
             self.measure(&mut measured);
         }

@@ -174,16 +174,21 @@ pub struct Driver {
 }
 
 impl Driver {
-    /// Makes the driver around `raft`, the core as it was read from the disk. Carries out what the core has decided at its start, and
-    /// publishes its state, so that other tasks see it before [`Driver::run`] begins.
+    /// Creates the driver: the event loop that owns the Raft core (`raft`, just loaded from the disk) and does its I/O. `parts` has
+    /// the disk, the request queue and the shared state. The core's first actions are carried out and its state is published here, so
+    /// that other tasks see it before [`Driver::run`] begins.
     pub fn new(raft: Raft, parts: Parts) -> Driver {
-        let usual_bytes = parts.shared.config.max_batch_bytes;
+        let max_batch_bytes = parts.shared.config.max_batch_bytes;
         let now = parts.time(Instant::now());
         let mut driver = Driver {
-            raft: Entries::new(raft, usual_bytes, now),
+            // `Entries` wraps the core, and collects the entries of clients into batches.
+            raft: Entries::new(raft, max_batch_bytes, now),
             links: Links::new(parts.shared.clone()),
+            // Whether the identity file already names this node's cluster.
             bound: parts.shared.cluster_id().is_some(),
+            // The entries that an operator has ordered to skip.
             skips: BTreeMap::new(),
+            // The peers that reject this node's id.
             refused_by: Vec::new(),
             readers: Readers::default(),
             read_permits: Arc::new(Semaphore::new(MAX_WAITING_READS)),
@@ -200,8 +205,8 @@ impl Driver {
         self.step(Input::StandAside(true));
     }
 
-    /// The main loop of the daemon. Waits for a report of the disk, for requests of other tasks, or for the core's timer, and then handles
-    /// all that waits in one [`Driver::round`]. Returns when the daemon ends.
+    /// The event loop that owns the Raft core. Waits until the disk reports a durable write, other tasks send requests, or the core's
+    /// timer fires. Then handles everything that is pending in one [`Driver::round`]. Returns when the daemon ends.
     pub async fn run(mut self) {
         let mut ending = self.parts.shared.ending.subscribe();
         let mut waiting = Vec::with_capacity(INBOX_BATCH);
@@ -221,15 +226,17 @@ impl Driver {
                     }
                 }
                 count = self.parts.inbox.recv_many(&mut waiting, INBOX_BATCH) => {
+                    // 0 means that the channel is closed.
                     if count == 0 {
                         return;
                     }
                 }
                 () = &mut timer => self.step(Input::Tick),
             }
-            // Other tasks that are ready send their inputs first. Otherwise the first of many entries that have
-            // arrived together would become a batch of its own.
+            // Let other ready tasks queue their requests first. Otherwise the first of many entries that have arrived together would
+            // become a batch of its own.
             tokio::task::yield_now().await;
+            // `Some`: a request has told the daemon to stop. Tell the peers, so that they do not suspect a crash, and then confirm.
             if let Some(done) = self.round(&mut waiting) {
                 self.links.goodbye().await;
                 let _ = done.send(());
@@ -238,10 +245,11 @@ impl Driver {
         }
     }
 
-    /// One round of the main loop: gives the core the disk's latest report and all requests that wait, carries out what it decides, and
-    /// publishes its state. The clients' entries of a round become one batch, and its reads share one ReadIndex.
+    /// One iteration of the event loop: gives the Raft core the disk's latest report and the pending requests, carries out the
+    /// resulting actions, and publishes the core's state. `waiting` has the requests that were already received. All client entries of
+    /// a round become one batch, and all its reads share one ReadIndex.
     ///
-    /// If a request orders the daemon to stop, returns its channel, which must be answered after the goodbye to the peers.
+    /// If a request tells the daemon to stop, returns its reply channel. The caller answers it after closing the streams to the peers.
     fn round(&mut self, waiting: &mut Vec<Ask>) -> Option<oneshot::Sender<()>> {
         while waiting.len() < INBOX_BATCH
             && let Ok(ask) = self.parts.inbox.try_recv()
@@ -250,8 +258,10 @@ impl Driver {
         }
         let (now, report) = (self.now(), *self.parts.durable.borrow_and_update());
         self.raft.step(now, Input::Persisted(report));
+        // Latency metrics: the entries up to the durable index have finished their fsync.
         let stages = &self.parts.shared.metrics.stages;
         stages.passed(Stage::Sync, self.raft.durable_index());
+        // Updates this node's health in the core, so that the heartbeat replies of this round report it.
         self.raft.begin_round(now, &self.parts);
         self.carry_out_all();
         let mut stop = None;
@@ -262,9 +272,11 @@ impl Driver {
             let readers = std::mem::take(&mut self.readers);
             self.raft.read(self.now(), readers.deadline, readers);
         }
+        // Appends the collected client entries as one batch, unless they should wait, for example for a busy disk.
         self.raft.end_round(self.now(), &self.parts);
         self.carry_out_all();
         self.publish();
+        // Drops the entries that were cached in encoded form for the peers.
         self.links.end_round();
         stop
     }
@@ -282,13 +294,13 @@ impl Driver {
         }
     }
 
-    /// Passes one request of another task to the core, and carries out what the core decides. Entries and reads of clients are only
-    /// collected here: [`Driver::round`] hands them over together at its end. The order to stop is not carried out: its channel is
-    /// returned.
+    /// Passes one request of another task to the Raft core, and carries out the resulting actions. Entries and reads of clients are
+    /// only collected here: [`Driver::round`] submits them together at its end. Returns `Some` only for `Ask::Stop`: the channel on
+    /// which the caller confirms the stop.
     fn handle(&mut self, ask: Ask) -> Option<oneshot::Sender<()>> {
         let now = self.now();
         match ask {
-            // Waits for the end of the round.
+            // A client's entry joins the batch of this round.
             Ask::Put {
                 payload,
                 arrived,
@@ -298,10 +310,12 @@ impl Driver {
                 return None;
             }
             Ask::Stop { done } => return Some(done),
+            // An operator sets the date that entries carry to the clocks of the voters.
             Ask::SetDate { reply } => {
                 let arrived = Instant::now();
                 self.raft.set_date(now, Request { arrived, reply });
             }
+            // Replaces the cluster's security settings, if their version is still `after`.
             Ask::Agree {
                 after,
                 content,
@@ -310,6 +324,7 @@ impl Driver {
                 let _ = reply.send(self.raft.agree(now, after, content));
             }
             Ask::Input(input) => self.raft.step(now, input),
+            // Like `Input`, but the sender waits until it is handled.
             Ask::Tell { input, done } => {
                 self.step(input);
                 let _ = done.send(());
@@ -321,8 +336,10 @@ impl Driver {
             } => {
                 events::log_received(&self.parts.shared, from, &message);
                 self.raft.step(now, Input::Message { from, message });
+                // The permit limits the bytes of peer messages that wait in the queue.
                 drop(permit);
             }
+            // A stream to a peer has opened or closed.
             Ask::Link(report) => {
                 if let Some(input) = self.links.report(now, report) {
                     self.raft.step(now, input);
@@ -333,41 +350,48 @@ impl Driver {
                 self.readers.add(&self.read_permits, deadline, Reply(reply));
                 return None;
             }
+            // The state machine has connected, disconnected, or changed its timer.
             Ask::MachineChanged => self.raft.look_at_machine(now, &self.parts),
+            // `node` is to be removed from the cluster for good.
             Ask::Leave {
                 node,
                 stay_out,
                 reply,
             } => self.raft.leave(now, node, stay_out, Reply(reply)),
+            // `node` announces a temporary stop, and can wait for `grace`.
             Ask::NodeStops {
                 node,
                 boot,
                 grace,
                 reply,
             } => self.raft.stop(now, node, boot, grace, Reply(reply)),
-            Ask::ReadCore(look) => look(&self.raft, now),
+            // Runs a closure that reads the core's state.
+            Ask::ReadCore(read) => read(&self.raft, now),
         }
         self.carry_out_all();
         None
     }
 
-    /// Carries out one action that [`Entries`], the layer around the core, has decided. Most actions answer a task that waits. Effects of
-    /// the core itself go to [`Driver::carry_out_effect`].
+    /// Carries out one action of [`Entries`], the wrapper around the Raft core that handles client requests. Most actions answer a
+    /// task that waits. `metrics.stages` measures how long each batch takes from stage to stage, and has no other effect.
     fn carry_out(&mut self, action: Action<Channels>) {
         let (metrics, waiters) = (&self.parts.shared.metrics, &self.parts.shared.waiters);
         match action {
+            // Disk writes, messages to peers, and the like.
             Action::Core(effect) => self.carry_out_effect(effect),
-            // The log has taken a client's entry. The request now waits until that is applied.
+            // A client's entry was appended. The request now waits until the entry is applied.
             Action::Wait {
                 position,
                 in_session,
                 caller,
             } => {
                 metrics.entries_accepted.inc();
+                // For the metrics: the arrival time of the batch's first entry, and the index of its last one.
                 let first = self.batch.map_or(caller.arrived, |(first, _)| first);
                 self.batch = Some((first, position.index));
                 waiters.wait(position, in_session, caller.reply);
             }
+            // The entry was not appended, or its outcome is unknown.
             Action::Answer(caller, answer) => {
                 if let Answer::Refused(reason) = &answer {
                     metrics.entries_refused.inc();
@@ -375,10 +399,10 @@ impl Driver {
                 }
                 let _ = caller.reply.send((answer, Instant::now()));
             }
-            // So many entries of clients were handed to the core as one batch.
+            // A batch of `entries` client entries is complete.
             Action::Digested(entries) => {
                 metrics.digest_entries_batch.observe(entries as f64);
-                // If all of them were refused, there is none.
+                // `batch` is `None` if all of them were refused.
                 if let Some((arrived, last)) = self.batch.take() {
                     metrics.stages.appended(last, arrived);
                 }
@@ -390,22 +414,27 @@ impl Driver {
                 );
             }
             Action::Committed { entries, index } => {
-                // The others may be a majority before the leader's own disk has the entries.
+                // The followers may form a majority before the leader's own fsync ends, so this ends both stages.
                 metrics.stages.passed(Stage::Sync, index);
                 metrics.stages.passed(Stage::Majority, index);
+                // Queue the entries for the state machine.
                 self.parts.shared.committed.hand_out(entries, index);
+                // Entries arrive again, so no snapshot is needed: clear the alarm about a failed download.
                 self.parts.shared.alarm(FETCH_ALARM, None);
             }
-            // Requests that wait for an entry behind this index may never get its outcome here.
-            Action::SteppedDown(answered) => {
+            // This node is no longer the leader. Requests in a session that wait for an entry after the index `keep_up_to` are told
+            // "outcome unknown", and can retry. If it is `None`, the last applied index is used.
+            Action::SteppedDown(keep_up_to) => {
                 metrics.stages.forget();
-                waiters.stepped_down(answered.unwrap_or(self.parts.recorded()));
+                waiters.stepped_down(keep_up_to.unwrap_or(self.parts.recorded()));
             }
+            // The result of a ReadIndex, for all reads that share it.
             Action::Read(readers, index) => {
                 for (reply, _permit) in readers.replies {
                     reply.send(index.clone());
                 }
             }
+            // The leader has decided whether a node is removed for good.
             Action::LeaveDecided {
                 caller,
                 removed,
@@ -416,13 +445,15 @@ impl Driver {
                     caller.send((removed, sentence));
                 }
             }
+            // A node that has announced its stop may stop now.
             Action::StopDecided { caller, sentence } => {
                 say!(info, "SELF", "stop: {sentence}");
                 if let Some(caller) = caller {
                     caller.send(sentence);
                 }
             }
-            // Opens streams to other nodes, to learn whether they still accept this one. If some refuse it, more are asked.
+            // Check whether this node is still a member, by opening a stream to each member. If some peer has already rejected this
+            // node's id, also ask the voters that it named and other known nodes, because one peer alone may be wrong.
             Action::Knock => {
                 let mut asked = self.raft.configuration().1.members();
                 if !self.refused_by.is_empty() {
@@ -435,8 +466,8 @@ impl Driver {
         }
     }
 
-    /// Carries out one effect of the Raft core: a write, a message, a read from the disk, a question to a peer, or the end of the daemon.
-    /// None of them is waited for: disk, peers and snapshots have their own tasks, and their results come back as inputs.
+    /// Carries out one effect of the Raft core: a write, a message, a read from the disk, a question to a peer, or the end of the
+    /// daemon. This never waits: slow work runs in other tasks, and its result comes back to the core as an input.
     fn carry_out_effect(&mut self, effect: Effect) {
         match effect {
             Effect::Persist(write) => self.parts.disk.submit(write),
@@ -462,24 +493,27 @@ impl Driver {
                 });
             }
             Effect::PullSnapshot { from, position } => (self.parts.fetch_snapshot)(from, position),
-            // digest_commits finds the snapshot when it needs entries that are no longer in the log.
+            // Only logged. The task that applies entries finds the snapshot by itself when it needs it.
             Effect::SnapshotInstalled { snapshot } => say!(
                 info,
                 "SNAPSHOT",
                 "the log goes on behind the snapshot as of {}",
                 snapshot.position.index
             ),
-            // Does that peer still lead?
+            // Ask `peer` whether it is still the leader of `term`.
             Effect::Probe { peer, boot, term } => {
                 probes::probe(self.parts.shared.clone(), peer, boot, term)
             }
-            // The peer's disk may have lost data. The next two effects are the core's findings.
+            // The core suspects that the peer's disk has lost acknowledged data. Ask the peer what its disk holds.
             Effect::Challenge { peer, number } => {
                 probes::challenge(self.parts.shared.clone(), peer, number)
             }
+            // The peer has lost data: refuse its streams from now on.
             Effect::RolledBack { peer } => self.parts.shared.note_rolled_back(peer),
+            // The peer has all its data after all: accept its streams again.
             Effect::TrustedAgain { peer } => self.parts.shared.trust_again(peer),
-            // Enough other nodes say that this one may not go on under its id.
+            // Enough peers (`by`) have rejected this node's id, so the daemon ends. `stay_out`: an operator removed the node.
+            // Otherwise it joins with a new id after its restart.
             Effect::Disowned { by, stay_out } => {
                 let (id, by) = (self.parts.shared.id, self.names(&by));
                 self.parts.shared.end(match stay_out {
@@ -491,9 +525,10 @@ impl Driver {
                     )),
                 });
             }
+            // This node's own log says that it is no longer a member.
             Effect::Retired => self.retire(),
             Effect::Event(event) => events::log(&self.parts.shared, &event),
-            // [`Entries`] turns these effects into actions of their own.
+            // These never arrive here: `Entries`, the wrapper around the core, turns them into actions for `carry_out`.
             Effect::Committed { .. }
             | Effect::Accepted { .. }
             | Effect::Refused { .. }
@@ -505,11 +540,9 @@ impl Driver {
         }
     }
 
-    /// Ends the daemon, because the log says that this node is no member any more. There are three cases: a person took it out, it has
-    /// left for good, or its whole cluster has dissolved in favour of another one.
-    ///
-    /// In the last case the node writes that down, for nodes that are switched off now and ask later. And it runs on for a moment, so that
-    /// the others can learn of the end from their leader (rule: when a cluster may dissolve).
+    /// Ends the daemon, because the log says that this node is no longer a member. There are three cases: an operator has removed it
+    /// (`expelled`), it has left for good, or its whole cluster has dissolved. A cluster without client entries dissolves to join
+    /// another cluster that it has found (rule: when a cluster may dissolve). After `Ending::Retired` the node restarts with a new id.
     fn retire(&self) {
         let shared = self.parts.shared.clone();
         let id = shared.id;
@@ -517,12 +550,14 @@ impl Driver {
             let sentence = format!("a person took node {id} out of the cluster");
             return shared.end(Ending::TakenOut(sentence));
         }
+        // `ended` is the record of the dissolution, if there was one.
         let Some(ended) = self.raft.ended() else {
             let sentence = format!("this node's id {id} has left the cluster for good");
             return shared.end(Ending::Retired(sentence));
         };
         let cluster = ended.cluster;
         say!(warn, "SELF", "cluster {cluster} has given way to another");
+        // Keep the record in memory and on the disk, to tell nodes that are down now and ask later.
         locked(&shared.others.ended).push(ended);
         tokio::spawn(async move {
             let data = shared.config.data_dir.clone();
@@ -532,6 +567,7 @@ impl Driver {
                     "nodes that are switched off now will not learn from this one that the cluster has ended: {error}"
                 );
             }
+            // Keep running for a moment: if this node is the leader, the others must still learn of the dissolution from it.
             tokio::time::sleep(DISSOLVE_DELAY).await;
             let sentence =
                 format!("its cluster {cluster} held no entry of a client, and gave way to another");
@@ -539,25 +575,28 @@ impl Driver {
         });
     }
 
-    /// Publishes the two things that other tasks must know before the effects of a step are carried out:
+    /// Copies two parts of the Raft core's state to `shared.core`, where other tasks read them. This runs before the core's actions
+    /// are carried out, because those actions depend on them.
     ///
-    /// - How far the disk is. A message to a peer must not say that the disk holds less than an earlier one said (rule: rolled-back disk).
-    /// - Which entries an operator has ordered to skip. The state machine must not get them (rule: skipped entry).
+    /// The first is what is durable on the disk: messages to peers report it, and an outdated value would look like data loss (rule:
+    /// rolled-back disk). The second is which entries an operator has ordered to skip: the state machine must not get those (rule:
+    /// skipped entry).
     fn publish_before_effects(&mut self) {
         let skips = self.raft.skips();
         let new_skips = (*skips != self.skips).then(|| {
             self.skips.clone_from(skips);
-            // The core maps the index of each order to the skipped entry, and this maps the other way. Backwards, so that the first
-            // of several orders for the same entry counts.
+            // A skip command is itself a log entry. The core maps the command's index to the skipped index, and readers need the
+            // inverse map. In `collect` the last value wins, so `rev` keeps the first of several commands for one entry.
             let by_entry = skips
                 .iter()
                 .rev()
-                .map(|(order, skipped)| (*skipped, *order));
+                .map(|(command, skipped)| (*skipped, *command));
             Arc::new(by_entry.collect())
         });
         self.parts.shared.core.send_if_modified(|core| {
             core.durable = self.raft.durable_index();
-            // While a new term is being written, there is no new claim, and the last one stays true.
+            // `claim` is the durable term and last index, as reported to peers. The core gives none while a new term or a snapshot is
+            // being written. Then the previous value is still true.
             core.claim = self.raft.durable_claim().unwrap_or(core.claim);
             if let Some(skips) = new_skips {
                 core.skips = skips;
@@ -566,32 +605,38 @@ impl Driver {
         });
     }
 
-    /// Copies the state of the core to where the other tasks read it. They are woken only if role, term, leader or the committed
-    /// configuration has changed.
+    /// Copies the state of the Raft core into the `watch` channel `shared.core`, where the other tasks read it. They are woken only if
+    /// the role, the term, the leader or the committed configuration has changed.
     fn publish_view(&self) {
         let raft = &self.raft;
         let log_bytes = self.parts.disk.space.log_bytes();
         let (index, latest) = raft.configuration();
         let (_, committed) = raft.committed_configuration();
+        // On a leader: the nodes that have not yet acknowledged the newest security settings.
         let uninformed = raft.uninformed();
+        // Each configuration carries the cluster's security settings (the "agreement"). Apply those of a new one.
         if !Arc::ptr_eq(&latest, &self.parts.shared.core.borrow().latest) {
             self.parts.shared.adopt_agreement(&latest.agreement);
         }
         self.parts.shared.core.send_if_modified(|core| {
-            let before = (core.role, core.term, core.leader);
+            let before @ (_, old_term, old_leader) = (core.role, core.term, core.leader);
             (core.role, core.term, core.leader) = (raft.role(), raft.term(), raft.leader());
-            if (before.1, before.2) != (core.term, core.leader) {
+            if (old_term, old_leader) != (core.term, core.leader) {
                 core.led_since = Instant::now();
             }
+            // Whether this node has known any leader since its start.
             core.was_led |= core.leader.is_some();
             core.commit = raft.commit_index();
+            // `base` is the last entry that compaction has removed.
             core.first = raft.base().index + 1;
             core.last = raft.last().index;
             core.snapshot = raft.snapshot().map_or(0, |it| it.position.index);
+            // The index of the first client entry in the log; 0: none.
             core.client_entry = raft.client_entry().unwrap_or(0);
             core.log_bytes = log_bytes;
             core.log_format = raft.log_format();
             core.log_cluster = raft.cluster_id();
+            // Whether this cluster is ending so that its nodes can join another one.
             core.is_dissolving = raft.is_dissolving();
             if *core.uninformed != uninformed {
                 core.uninformed = Arc::new(uninformed);
@@ -602,27 +647,30 @@ impl Driver {
         });
     }
 
-    /// Ends a round: publishes the state of the core, and brings in line with it what lies outside the core. That is the streams to
-    /// other nodes, the file that names this node's cluster, and an alarm.
+    /// Runs at the end of each iteration of the event loop. Publishes the state of the Raft core to the other tasks, and updates what
+    /// depends on that state: the streams to the peers, two files on the disk, and an alarm.
     fn publish(&mut self) {
         self.publish_view();
-        // After its first start with receipts, a node believes a single leader, until one has accepted it for a while.
+        // `trusts_one` is a temporary mode, for example after an upgrade, in which the leader alone can reject this node's id. Once
+        // the mode has ended, have that saved, so that the next start does not enter it again.
         if !self.raft.trusts_one() {
             self.parts.shared.receipts.accepted();
         }
+        // A leader keeps a stream open to every member. `Some`: that set may have changed.
         if let Some(members) = self.raft.kept_open() {
             self.links.keep(members);
         }
         if self.raft.role() == RoleName::Leader {
-            // Entries for these peers were dropped from a full queue. As after a new connection, the core sends them again.
+            // The send queues of these peers overflowed, and have room again. `Connected` makes the core resend the dropped entries.
             for peer in self.links.recovered() {
                 self.step(Input::Connected { peer });
             }
         }
-        // Entry 1 founds the cluster.
+        // Entry 1 creates the cluster. Once it is durable, write the cluster id into the identity file.
         if !self.bound && self.raft.durable_index() >= 1 {
             self.bind();
         }
+        // The peers that reject this node's id. Update the alarm if they have changed, unless the daemon is ending anyway.
         let refused_by: Vec<_> = self.raft.refused_by().collect();
         if refused_by != self.refused_by && self.parts.shared.ending.borrow().is_none() {
             self.refused_by = refused_by;
@@ -651,12 +699,14 @@ impl Driver {
         names.collect::<Vec<_>>().join(" and ")
     }
 
-    /// The entry that founds the cluster is on this node's disk, so the node belongs to that cluster from now on (rule: bound to a
-    /// cluster). A task writes that into the identity file, and then publishes it. If the write fails, the daemon ends.
+    /// Ties this node to its cluster for good. Called when the first log entry, which creates the cluster, is durable (rule: bound to
+    /// a cluster). A background task writes the cluster id into the identity file, and then announces it to the other tasks. If the
+    /// write fails, the daemon ends.
     fn bind(&mut self) {
         let Some(cluster_id) = self.raft.cluster_id() else {
             return;
         };
+        // Set before the write has finished, so that this is not called a second time.
         self.bound = true;
         let shared = self.parts.shared.clone();
         let written = self.parts.disk.bind(cluster_id);

@@ -6,12 +6,14 @@ use raft_core::{Event, Message, NodeId, Trouble};
 use crate::say;
 use crate::shared::DaemonState;
 
-/// Writes an event of the core to the log, at the level that suits it. Won elections and senseless messages are also counted, and a
-/// refused vote gets a second line. News of the disk's health raises or clears an alarm instead.
+/// Writes an event of the Raft core to the daemon's text log. The first `match` does the extra work of a few events: two metrics, and
+/// an additional line for a refused vote. The second `match` chooses the log level.
 pub fn log(shared: &DaemonState, event: &Event) {
     match event {
         Event::BecameLeader { .. } => _ = shared.metrics.elections_won.inc(),
+        // A peer has sent a message that violates the protocol.
         Event::Nonsense { .. } => _ = shared.metrics.messages_refused.inc(),
+        // A reply to this node's RequestVote.
         Event::Tally {
             term,
             from,
@@ -28,8 +30,10 @@ pub fn log(shared: &DaemonState, event: &Event) {
         }
         _ => {}
     }
+    // The tag of the log line, and its text.
     let (name, sentence) = (name(event), sentence(shared, event));
     match event {
+        // This raises the alarm, or clears it (`None`). The alarm writes its own log line.
         Event::DiskHealth { sick } => shared.alarm("disk-sick", sick.then_some(sentence)),
         Event::SteppedDown { .. }
         | Event::CannotServe { .. }
@@ -42,14 +46,16 @@ pub fn log(shared: &DaemonState, event: &Event) {
     }
 }
 
-/// The name under which an event stands in the log. These are the names of the Go program that this one began as, and people search
-/// for them.
+/// The tag of an event of the Raft core in the daemon's text log. The tags are kept from the earlier Go version of this daemon,
+/// because operators search for them. That is why their style varies, and why several events share one. A trailing `->` marks
+/// something sent, a leading `<-` something received, and `-X` a failure.
 fn name(event: &Event) -> &'static str {
     match event {
         Event::ElectTimeout { .. } | Event::LeaderLost { .. } => "ELECTTIMEOUT",
         Event::Election { .. } => "ELECTION->",
         Event::Vote { granted: true, .. } => "<-ELECTION",
         Event::Vote { granted: false, .. } => "<-ELECTIONERR",
+        // A vote was counted.
         Event::Tally { .. } => "CANDIDATE",
         Event::ElectionLost { .. } => "ELECTION-X",
         Event::BecameLeader { .. } => "CANDIDATE->LEADER",
@@ -65,6 +71,7 @@ fn name(event: &Event) -> &'static str {
         | Event::ConfigurationAppended { .. }
         | Event::ConfigurationCommitted { .. }
         | Event::DiskHealth { .. } => "SELF",
+        // A peer's message violates the protocol.
         Event::Nonsense { .. } => "RPC",
     }
 }
@@ -73,7 +80,7 @@ fn vote(pre_vote: bool) -> &'static str {
     if pre_vote { "pre-vote" } else { "vote" }
 }
 
-/// The text of the log line for an event of the core. `shared` knows the names of the nodes.
+/// Returns the text of the log line for an event of the Raft core. It only formats. `shared` is used to look up the names of nodes.
 fn sentence(shared: &DaemonState, event: &Event) -> String {
     let name = |node: &NodeId| shared.name_of(*node);
     let if_joint = |joint: &bool| if *joint { " (joint)" } else { "" };
@@ -88,6 +95,7 @@ fn sentence(shared: &DaemonState, event: &Event) -> String {
                 true => "asking who would vote",
                 false => "Starting election",
             };
+            // `hinted`: the election began because the leader was found to be gone, without waiting for the election timeout.
             let why = if *hinted { ", the leader is gone" } else { "" };
             format!("{what}{why} [TERM={term}]")
         }
@@ -105,6 +113,7 @@ fn sentence(shared: &DaemonState, event: &Event) -> String {
                 false => format!("refused {asked} for {who}: {reason} [TERM={term}]"),
             }
         }
+        // This candidate has counted a reply to its RequestVote.
         Event::Tally {
             term,
             pre_vote,
@@ -117,6 +126,7 @@ fn sentence(shared: &DaemonState, event: &Event) -> String {
             format!("{quorum}({votes}/{needed}) {vote}s [TERM={term}]")
         }
         Event::ElectionLost { term, reason } => format!("{reason} [TERM={term}]"),
+        // `place` is this node's rank in the order in which the followers campaign.
         Event::LeaderLost { leader, place } => {
             let who = name(leader);
             format!("{who} is gone; this node's place in the succession is {place}")
@@ -127,6 +137,7 @@ fn sentence(shared: &DaemonState, event: &Event) -> String {
             None => format!("following nobody yet [TERM={term}]"),
         },
         Event::SteppedDown { term, reason } => format!("stepping down: {reason} [TERM={term}]"),
+        // This leader is unhealthy, and `successor` could serve clients better.
         Event::CannotServe { trouble, successor } => {
             let what = match trouble {
                 Trouble::Program => "its state machine does not answer, or is behind",
@@ -156,6 +167,7 @@ fn sentence(shared: &DaemonState, event: &Event) -> String {
             name(peer)
         ),
         Event::Compacted { index } => format!("the log begins behind {index}"),
+        // `tombstones` counts the ids of removed nodes, which a configuration also lists.
         Event::ConfigurationFull { nodes, tombstones } => format!(
             "a change of the configuration is not made: {nodes} nodes and {tombstones} that left for good are more than a \
              configuration names"
@@ -175,6 +187,7 @@ fn sentence(shared: &DaemonState, event: &Event) -> String {
         Event::ConfigurationCommitted { index, joint } => {
             format!("configuration at {index}{} is committed", if_joint(joint))
         }
+        // A peer's message violates the protocol.
         Event::Nonsense { peer, what } => {
             let who = name(peer);
             format!("{who} ({peer}) said what no correct node says: {what}")

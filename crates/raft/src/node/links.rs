@@ -107,28 +107,34 @@ impl Links {
         }
     }
 
-    /// Sends a message of the core to a peer, without waiting. If the stream is not open, this begins to open it, and the message is
-    /// queued. If a queue is full, a message is dropped and counted: Raft allows any message to be lost.
+    /// Sends a message of the Raft core to a peer, without waiting. There are two streams to each peer: `Bulk` for entries, and
+    /// `Small` for heartbeats and votes. If the stream is not open, this begins to open it. If a queue is full, a message is dropped
+    /// and counted: Raft tolerates lost messages.
     pub fn send(&mut self, to: NodeId, message: Message) {
         events::log_sent(&self.shared, to, &message);
         let kind = StreamKind::of(&message);
-        // Receipts are sealed statements of what this node has on its disk. The peer keeps them (rule: receipts).
+        // Attach a receipt: a signed statement of the term and index that are durable here (`claim`). The peer keeps it, and can later
+        // prove with it that this disk has lost data (rule: receipts).
         let claim = self.shared.core.borrow().claim;
         let receipts = self.shared.receipts.secret.of_message(&message, claim);
         let mut message = convert::to_wire(message, &mut self.encoded);
         if let Some(field) = convert::receipts_field(&mut message) {
             *field = convert::receipts(receipts);
         }
+        // `open` is false if no stream to this peer is possible.
         let is_dropped = !self.open(to, kind)
             || match self.streams.send(to, kind, message) {
+                // The stream is open.
                 Delivery::Sent(stream, message) => {
                     let sent = stream.sender.try_send(message);
                     let is_full = matches!(sent, Err(mpsc::error::TrySendError::Full(_)));
-                    // Entries that were dropped are sent again when the queue has room: see `recovered`.
+                    // Remember the loss, so that `recovered` has the entries sent again when the queue has room.
                     stream.lost |= is_full && kind == StreamKind::Bulk;
                     is_full
                 }
+                // The stream is still opening. The message is queued, or the core will send it again.
                 Delivery::Delayed => false,
+                // The message is queued, but has pushed an older one out.
                 Delivery::Displaced => true,
             };
         if is_dropped {
@@ -136,12 +142,14 @@ impl Links {
         }
     }
 
-    /// Makes sure that the stream of this kind to a peer is open or being opened. If it is not, `streams` calls `begin` with the
-    /// pause that is due after earlier failures, and a task opens the stream after that pause. Returns false if there will be no stream:
-    /// there are too many peers, or `peer` is this node.
+    /// Makes sure that the stream of this kind to `peer` is open or being opened. Returns false if there will be no stream: `peer` is
+    /// this node, or there are too many peers.
     fn open(&mut self, peer: NodeId, kind: StreamKind) -> bool {
+        // The latest configuration, which `streams` needs to apply its limit of peers.
         let members = self.shared.core.borrow().latest.clone();
-        let begin = |pause: Duration| {
+        // `streams.open` calls this only if there is no stream yet. `backoff` is the delay that is due after earlier failures.
+        let start_connecting = |backoff: Duration| {
+            // Numbers the attempts, so that late reports of an earlier attempt can be ignored.
             self.serial += 1;
             let attempt = Attempt {
                 shared: self.shared.clone(),
@@ -150,28 +158,32 @@ impl Links {
                 serial: self.serial,
             };
             let (sender, messages) = mpsc::channel(match kind {
+                // `Bulk` carries entries, and `Small` heartbeats and votes.
                 StreamKind::Bulk => self.shared.config.max_inflight_batches + BULK_QUEUE_MARGIN,
                 StreamKind::Small => SMALL_QUEUE,
             });
-            // A random part keeps several nodes from calling at the same moments.
-            let pause = pause.mul_f64(0.75 + 0.25 * rand::random::<f64>());
+            // Jitter, so that several nodes do not reconnect at the same moment.
+            let backoff = backoff.mul_f64(0.75 + 0.25 * rand::random::<f64>());
+            // A `JoinSet` aborts its task when it is dropped.
             let mut task = JoinSet::new();
-            task.spawn(attempt.run(pause, messages));
+            task.spawn(attempt.run(backoff, messages));
             Outgoing {
                 task,
                 sender,
                 serial: self.serial,
+                // No message was dropped on this stream yet.
                 lost: false,
             }
         };
-        peer != self.shared.id && self.streams.open((peer, kind), &members, begin)
+        peer != self.shared.id && self.streams.open((peer, kind), &members, start_connecting)
     }
 
-    /// Handles the news from a stream's task that the stream has opened or ended. News of an earlier attempt is ignored. A stream that must
-    /// stay open is opened again.
+    /// Handles a report from the task of an outgoing stream: the stream has opened, or has closed. Reports of an earlier connection
+    /// attempt (another `serial`) are ignored.
     ///
-    /// Returns an input for the core, if there is one. `Connected`: the stream for entries (the bulk stream) is open again, so entries on
-    /// the earlier one may be lost, and must be sent again. `Refused`: the peer says that this node may not go on under its id.
+    /// Returns an input for the Raft core, if there is one. `Connected`: the stream for entries (`Bulk`) has opened, so the core must
+    /// resend what may have been lost on the previous one. `Refused`: the peer rejects this node's id, for example because the node
+    /// was removed.
     pub fn report(&mut self, now: Time, report: LinkReport) -> Option<Input> {
         let (peer, kind) = (report.peer, report.kind);
         let stream = self.streams.get(peer, kind);
@@ -179,15 +191,17 @@ impl Links {
         match report.news {
             LinkNews::Opened => {
                 let sender = stream.sender.clone();
+                // Send the messages that were queued while the stream was opening.
                 for message in self.streams.opened(now, peer, kind) {
-                    // The queue is larger than what waited.
+                    // The channel is larger than that queue, so they fit.
                     let _ = sender.try_send(message);
                 }
                 (kind == StreamKind::Bulk).then_some(Input::Connected { peer })
             }
             LinkNews::Closed { reason, refused } => {
-                let (failures, is_kept) = self.streams.ended(now, peer, kind);
+                let (failures, must_reopen) = self.streams.ended(now, peer, kind);
                 let name = self.shared.name_of(peer);
+                // Repeated failures get a lower level, so that a dead peer does not flood the log.
                 if failures <= 1 {
                     say!(
                         info,
@@ -201,7 +215,7 @@ impl Links {
                         "stream {kind:?} to {peer}, attempt {failures}: {reason}"
                     );
                 }
-                if is_kept {
+                if must_reopen {
                     self.open(peer, kind);
                 }
                 let by = peer;
@@ -288,18 +302,21 @@ impl Attempt {
         connect(&self.shared, self.peer, CONNECT_DEADLINE).await
     }
 
-    /// Opens the stream to the peer, sends a Hello and then all `messages`, and returns when the stream has ended. Returns the reason for
-    /// people, and the peer's refusal if it says that this node may not go on under its id.
+    /// Runs one outgoing stream to the peer: sends a Hello, which identifies this node, and then all `messages`, until the stream
+    /// ends. Returns why it ended, as text for the log. The second value is `Some` if the peer rejects this node's id, for example
+    /// because the node was removed.
     async fn stream(
         &self,
         mut client: PeerClient<Channel>,
         messages: mpsc::Receiver<pb::PeerMessage>,
     ) -> (String, Option<IdRefusal>) {
+        // Tell the event loop that it can send. This fails only if that loop has ended.
         if !self.report(LinkNews::Opened).await {
             return ("the daemon stops".to_owned(), None);
         }
         let hello = tokio_stream::once(message(Body::Hello(self.hello())));
         let messages = hello.chain(ReceiverStream::new(messages));
+        // Both RPCs are client streams. They return only when the stream has ended.
         let ended = match self.kind {
             StreamKind::Bulk => client.append_entries(messages).await,
             StreamKind::Small => client.heartbeat(messages).await,
@@ -314,18 +331,20 @@ impl Attempt {
                 if refusal_of(&status) == Some(RECOVERED)
                     && let Some(address) = addresses.first()
                 {
-                    // The peer says that its cluster has replaced ours in a recovery. One node of another cluster must not stop a
-                    // majority, so the search for other clusters only gets its address, and raises an alarm if it is true.
+                    // The peer says that our cluster was replaced by its own in a disaster recovery. One foreign node must not be able
+                    // to stop this cluster. So only pass its address to the task that looks for other clusters, which checks the
+                    // claim.
                     self.shared.others.asked_by.send_replace(Some(address.ip()));
                 }
-                let may_be_old_program = !self.shared.receipts.are_kept_by(self.peer);
-                (reason, id_refusal_of(&status, may_be_old_program))
+                // Old daemons send no receipts (signed statements about their disk), and their refusals have fewer headers.
+                let may_be_old_version = !self.shared.receipts.are_kept_by(self.peer);
+                (reason, id_refusal_of(&status, may_be_old_version))
             }
         }
     }
 
-    /// The first message of a stream. It says who speaks to whom, and what the speaker has on its disk. With `word` the peer can
-    /// check who speaks (rule: asked back). With `receipts` it can later prove that this disk has lost data (rule: receipts).
+    /// Builds the first message of a stream to a peer. It names the sender and the receiver, and reports the sender's durable term and
+    /// last index, so that the peer notices if this disk has lost data.
     fn hello(&self) -> pb::Hello {
         let shared = &self.shared;
         let claim @ (term, durable_index) = shared.core().claim;
@@ -333,12 +352,17 @@ impl Attempt {
             cluster_id: shared.cluster_bytes(),
             from: wire::id_bytes(shared.id.0),
             to: wire::id_bytes(self.peer.0),
+            // This daemon's restart counter.
             boot: shared.boot,
             term,
             durable_index,
             name: shared.config.name.clone(),
+            // The newest log format that this daemon can read.
             format: raft_core::FORMAT,
+            // A secret token for this peer. The peer calls this node back and asks whether the token is ours, to authenticate the
+            // stream (rule: asked back).
             word: shared.word_for(self.peer),
+            // `boot` and `claim`, signed. The peer keeps this, and shows it later as proof if this disk loses data (rule: receipts).
             receipts: convert::receipts(shared.receipts.secret.of_start(shared.boot, claim)),
         }
     }
@@ -349,12 +373,12 @@ fn refusal_of(status: &Status) -> Option<&str> {
     status.metadata().get(REFUSAL_HEADER)?.to_str().ok()
 }
 
-/// Reads from the headers of a peer's error whether the peer says that this node may not go on under its id, and which voters can
-/// confirm that. `None`: the error is of another kind.
+/// Parses the gRPC error with which a peer has refused a stream. Returns `Some` if its headers say that this node's id is no longer
+/// accepted in the cluster, and `None` for any other error. `stay_out`: an operator removed this node. Otherwise it may join again
+/// with a new id.
 ///
-/// Old programs name no voters, and for them `voters` is `None`. A peer that is known to be newer and names none gets an empty set, so
-/// that it cannot pass for an old program.
-fn id_refusal_of(status: &Status, may_be_old_program: bool) -> Option<IdRefusal> {
+/// One peer alone is not believed, so the refusal also lists the voters that can confirm it, as hexadecimal ids.
+fn id_refusal_of(status: &Status, may_be_old_version: bool) -> Option<IdRefusal> {
     let stay_out = match refusal_of(status)? {
         TAKE_A_NEW_ID => false,
         STAY_OUT => true,
@@ -368,7 +392,9 @@ fn id_refusal_of(status: &Status, may_be_old_program: bool) -> Option<IdRefusal>
     });
     Some(IdRefusal {
         stay_out,
-        voters: voters.or_else(|| (!may_be_old_program).then(BTreeSet::new)),
+        // Old daemons do not send the list, and `None` marks such a refusal. A peer that is known to be newer gets an empty set
+        // instead, so that it cannot pass for an old one by omitting the header.
+        voters: voters.or_else(|| (!may_be_old_version).then(BTreeSet::new)),
     })
 }
 
@@ -395,9 +421,13 @@ pub async fn connect_to(
         .max_encoding_message_size(MAX_MESSAGE_BYTES))
 }
 
-/// Asks the node at one of these addresses what is on its disk, on a fresh connection. Both sides show each other the receipts
-/// that they have kept, and this daemon ends if they prove that its own disk has lost data (rule: receipts). `word`: the node is
-/// also asked whether this is its secret word for this one (rule: asked back).
+/// Calls `Discover` on `peer`, on a new connection to one of `addresses`, and returns its report of its own disk.
+///
+/// The call also exchanges receipts (field `told`). A receipt is a node's signed statement of what its disk held. Each side shows the
+/// receipts that it once got from the other, so that the other can notice that it has lost data (rule: receipts).
+///
+/// `word` is an authentication token that arrived in the name of `peer`, or 0. The reply says whether the token is really the peer's
+/// (rule: asked back).
 pub async fn exchange_receipts(
     shared: &DaemonState,
     peer: NodeId,
@@ -413,6 +443,7 @@ pub async fn exchange_receipts(
         ..pb::DiscoverRequest::default()
     };
     let reply = net::reply(client.discover(request).await)?;
+    // Ends this daemon if its disk now holds less than it once told the peer.
     shared.check_receipts(reply.told.as_ref());
     Ok(reply)
 }

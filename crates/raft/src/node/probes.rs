@@ -13,10 +13,12 @@ use crate::node::links::{connect, exchange_receipts};
 use crate::say;
 use crate::shared::DaemonState;
 
-/// Asks `peer` whether it still leads in `term`, and has not restarted (`boot` counts its starts). A task waits for the answer, and
-/// gives it to the core (rule: lost leader). No answer in time counts as no.
+/// A follower calls this when it suspects that its leader, `peer`, is gone. A background task asks `peer` whether it still leads in
+/// `term` and has not restarted (`boot` is its restart counter), and gives the answer to the Raft core. An error or a timeout counts
+/// as no. So an election can begin without waiting for the election timeout (rule: lost leader).
 pub fn probe(shared: Arc<DaemonState>, peer: NodeId, boot: Boot, term: Term) {
     tokio::spawn(async move {
+        // With a certificate (`identity`), the TLS handshake needs more time.
         let deadline = match shared.identity() {
             None => PROBE_DEADLINE,
             Some(_) => SECURE_PROBE_DEADLINE,
@@ -51,16 +53,20 @@ pub fn probe(shared: Arc<DaemonState>, peer: NodeId, boot: Boot, term: Term) {
     });
 }
 
-/// Asks a peer which term and last entry it has on its disk now, because the core suspects that the disk was put back to an older state
-/// (rule: rolled-back disk). A task waits for the answer, and gives it to the core with the `number` of this challenge. If there is no
-/// answer, the core asks again later.
+/// Asks a peer for the term and the last index on its disk. The Raft core wants this when it suspects that the peer has lost
+/// acknowledged data, for example through a restored backup (rule: rolled-back disk). A background task gives the answer to the core,
+/// with `number`, by which the core matches it to its question. Without an answer, the core asks again later.
 pub fn challenge(shared: Arc<DaemonState>, peer: NodeId, number: u64) {
     tokio::spawn(async move {
+        // The same RPC can also verify an authentication token ("word"). 0: there is none to verify.
         let (addresses, no_word) = (shared.addresses.all_of(peer), 0);
+        // Calls `Discover`. Receipts are a node's signed statements about its disk, which peers keep as proof.
         let asked = exchange_receipts(&shared, peer, &addresses, no_word, DISCOVER_DEADLINE);
         match timeout(DISCOVER_DEADLINE, asked).await {
+            // Another node may have taken over the address, so check who has answered.
             Ok(Ok(reply)) if reply.node_id == wire::id_bytes(peer.0) => {
                 shared.keep_receipts(peer, reply.receipts.as_ref());
+                // The core takes reports about a peer's disk in the form of a Hello.
                 let hello = Input::Hello {
                     peer,
                     boot: reply.boot,

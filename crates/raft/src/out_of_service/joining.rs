@@ -16,20 +16,26 @@ use crate::node::directory;
 use crate::out_of_service::OutOfService;
 use crate::shared::DaemonState;
 
-/// Gets the node `id` a certificate of its secure cluster, if it needs one. That is so if it has a join token and no certificate, or the
-/// certificate of an earlier id. It asks the other nodes until one signs, and meanwhile answers only `status`.
+/// At the start of the daemon, gets a TLS certificate for the node `id`, if it needs one to join a secure cluster. Asks the other
+/// nodes again and again until one signs it, and saves it. Meanwhile the node refuses all client requests except `status`.
 pub async fn join(id: NodeId, config: &Arc<Config>, listeners: &Listeners) -> anyhow::Result<()> {
     let token = &config.join_token;
     let applicant = match Secrets::read(&config.data_dir, token)? {
+        // The node has a new id, and applies with the certificate of its earlier id.
         Some(Secrets::Node(file)) if file.id != id.0 => file.applicant(token)?,
+        // A new node applies with its join token.
         None if !token.is_empty() => Applicant::with_token(token)?,
+        // It has what it needs, or does not use TLS.
         _ => return Ok(()),
     };
+    // Log lines now name this node.
     logging::set_pid(id);
     let addresses = directory::addresses(config).never_saved();
+    // The restart counter is not known yet, and `None` below means no certificate.
     let no_boot = 0;
     let shared = DaemonState::with_secrets(None, id, no_boot, config.clone(), addresses)?;
     let refusal = "this node has no certificate yet: ask another one, see its status";
+    // `status` shows "no-certificate" as the role.
     let service = OutOfService::new(shared, "no-certificate", refusal);
     let asks = async {
         loop {
@@ -37,6 +43,7 @@ pub async fn join(id: NodeId, config: &Arc<Config>, listeners: &Listeners) -> an
                 Ok(file) => {
                     return certificates::write(&config.data_dir, NODE_FILE, file.text).await;
                 }
+                // `say` shows the text in the log and in `status`.
                 Err(reason) => service.say(format!(
                     "this node is new, and asks for the certificate that it needs to join: {reason:#}. If no node of the \
                      cluster is left, begin a new one on one machine: stop the node, raft-client secure init --data {}, start it",

@@ -69,19 +69,23 @@ pub fn from_error(error: anyhow::Error) -> Result<MemoryLost, anyhow::Error> {
     }
 }
 
-/// This node has lost its log, so its core must not run. Answers only `status`, until the log is back, the node may give up its id,
-/// or `shutdown` resolves. Returns how the daemon must end.
+/// Runs instead of the normal daemon if this node's log is missing or outdated (`lost` has the details). The node has forgotten its
+/// votes and acknowledgements, so it must not take part in Raft. It answers only `status` requests, until the log is back, the cluster
+/// can go on without this node's id, or `shutdown` resolves. Returns how the daemon must end.
 pub async fn wait(
     lost: MemoryLost,
     config: &Arc<Config>,
     listeners: &Listeners,
     shutdown: impl Future<Output = ()>,
 ) -> anyhow::Result<Ending> {
+    // Log lines now name this node.
     logging::set_pid(lost.node_id);
+    // The restart counter was in the lost folder. Nothing is saved there, because the folder may still be put back.
     let (no_boot, addresses) = (0, directory::addresses(config).never_saved());
     let shared = DaemonState::new(lost.node_id, no_boot, config.clone(), addresses)?;
     shared.cluster.send_replace(Some(lost.cluster_id));
     let refusal = "the log of this node is missing: ask another one, see its status";
+    // `status` shows "no-memory" as the role, and all other requests get `refusal`.
     let service = &OutOfService::new(shared, "no-memory", refusal);
     let waiting = Waiting { lost, service };
     tokio::select! {
@@ -96,11 +100,8 @@ struct Waiting<'a> {
 }
 
 impl Waiting<'_> {
-    /// Looks once a second whether this node, which has lost its log, can stop waiting. Returns how the daemon must end:
-    ///
-    /// - The files in the folder of the log have changed: somebody has put it back. The daemon starts again.
-    /// - Most nodes say that a person took this one out. It stays out.
-    /// - Most nodes say that they have a leader without this one, and that leader takes it for dead by now. It gives up its id.
+    /// This node has lost its log, and waits. This checks once a second whether one of three things has happened, and then returns how
+    /// the daemon must end: somebody has put the log back, an operator has removed the node, or the cluster works without it.
     async fn run(&self) -> anyhow::Result<Ending> {
         let (config, id) = (&self.service.shared.config, self.lost.node_id);
         let folder = config.data_dir.join(FOLDER);
@@ -111,34 +112,46 @@ impl Waiting<'_> {
             let answers = self.ask_others().await;
             let of_our_cluster: Vec<_> =
                 answers.iter().filter(|it| self.lost.concerns(it)).collect();
-            let are_led = most(&of_our_cluster, |it| self.lost.may_begin_anew(Some(*it)));
+            // `most`: more than half of the answers. `may_begin_anew`: the answer allows this node to give up its id, because a
+            // majority follows a leader without it.
+            let others_have_leader =
+                most(&of_our_cluster, |it| self.lost.may_begin_anew(Some(*it)));
             let files_now = files(&folder).await?;
             if files_now != files_at_start {
-                // While the files still change, somebody may be copying them.
+                // Restart to read the folder, but only when it has stopped changing: somebody may still be copying files.
                 if files_now == files_before {
                     let what = format!("there is something else in {} now", folder.display());
                     return Ok(Ending::Again(what));
                 }
             } else if most(&of_our_cluster, |it| self.lost.stays_out(it)) {
+                // An operator has removed this node. Record that, so that it stays out after a restart.
                 taken_out::write(config.clone(), id).await?;
                 let sentence = format!("a person took node {id} out of this cluster");
                 return Ok(Ending::TakenOut(sentence));
-            } else if are_led && began.elapsed() >= config.dead_server_timeout {
+            } else if others_have_leader && began.elapsed() >= config.dead_server_timeout {
+                // The timeout gave a late volume time to be mounted. Give up the id: the node restarts and joins as a new one.
                 directory::retire_async(config.clone(), id).await?;
                 let sentence = format!("{}, and the other nodes go on without {id}", self.lost);
                 return Ok(Ending::Retired(sentence));
             }
-            let led_elsewhere = answers.iter().filter(|it| it.is_led && !are_led);
-            self.say(are_led, led_elsewhere.filter_map(|it| it.cluster_id).next());
+            // Keep waiting, and update the text of `status`. It names any other cluster whose nodes report a leader.
+            let led_elsewhere = answers.iter().filter(|it| it.is_led && !others_have_leader);
+            self.say(
+                others_have_leader,
+                led_elsewhere.filter_map(|it| it.cluster_id).next(),
+            );
             files_before = files_now;
             tokio::time::sleep(MEMORY_PAUSE).await;
         }
     }
 
-    /// Says in `status` what this node has lost, and what it waits for. `led`: the other nodes have a leader
-    /// without this one. `other`: they have one in a cluster that this node does not know.
-    fn say(&self, led: bool, other: Option<ClusterId>) {
-        let so_far = match (led, other) {
+    /// Sets the text that `status` and the log show while this node waits because its Raft log is lost: what is missing, and what the
+    /// operator can do.
+    ///
+    /// `others_have_leader`: this node's cluster has a leader without it. `other`: the id of a different cluster whose nodes have
+    /// answered that they have a leader.
+    fn say(&self, others_have_leader: bool, other: Option<ClusterId>) {
+        let so_far = match (others_have_leader, other) {
             (true, _) => "the others have a leader, so this happens soon".to_owned(),
             (false, None) => "no other node says that there is a leader".to_owned(),
             (false, Some(other)) => format!(

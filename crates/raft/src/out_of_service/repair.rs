@@ -30,8 +30,9 @@ struct Damage {
     folder: Arc<RealDisk>,
 }
 
-/// Opening the log in `folder` has failed with `error`. If that is damage which other nodes can repair, this fetches the missing entries
-/// from them, however long that takes, and meanwhile answers only `status`. After this the log must be opened again.
+/// Called at the start when opening the log in `folder` has failed with `error`. If the log is damaged in a way that other nodes can
+/// repair, this fetches the missing entries from them, however long that takes. Meanwhile the node refuses all client requests except
+/// `status`. Afterwards the caller opens the log again.
 ///
 /// # Errors
 ///
@@ -52,12 +53,13 @@ pub async fn repair(
         } => (*damaged_log, format!("at byte {offset} of {path}: {what}")),
         other => return Err(other.into()),
     };
+    // Build just enough state to talk to the peers and to answer `status`. `None`: no particular node id is expected.
     let identity = Identity::open_or_create(folder.clone(), None)?;
     let addresses = directory::addresses(config);
     let (id, boot) = (identity.node_id(), identity.boot());
     let shared = DaemonState::new(id, boot, config.clone(), addresses)?;
     shared.cluster.send_replace(identity.cluster_id());
-    // `status` shows this as the end of the log.
+    // `anchor` is the entry up to which the peers are asked. `status` shows it as the end of the log.
     let last = damaged_log.lost().anchor.index;
     shared.core.send_modify(|core| core.last = last);
     shared.metrics.log_damages.inc();
@@ -66,9 +68,11 @@ pub async fn repair(
     let damage = Damage {
         damaged_log,
         location,
+        // `status` shows "damaged" as the role.
         service: OutOfService::new(shared, "damaged", refusal),
         folder,
     };
+    // Sets the first progress text for `status`.
     damage.say("nobody was asked yet");
     damage
         .service
@@ -97,8 +101,9 @@ impl Damage {
         self.service.say(sentence);
     }
 
-    /// Asks all known nodes for the missing entries, one after the other and again and again, until the answer of one has repaired
-    /// the log. After each round without success, `status` says why each node could not help.
+    /// Repairs this node's damaged log. Asks the known nodes for the missing entries, one after the other, until one answer is enough
+    /// for the repair. After each pass without success, `status` shows why each node could not help, and the next pass begins after a
+    /// pause.
     async fn ask_all(&self) -> anyhow::Result<()> {
         let shared = &self.service.shared;
         loop {
@@ -114,13 +119,16 @@ impl Damage {
                     }
                 };
                 let (damaged_log, log) = (self.damaged_log.clone(), self.folder.clone());
+                // The repair also needs the witness: the file that records how far this node had voted and acknowledged.
                 let witness = shared.config.data_dir.join(WITNESS_FOLDER);
                 let repair = move || damaged_log.repair(log, &RealDisk::open(witness)?, fetched);
                 match tokio::task::spawn_blocking(repair).await? {
+                    // `what` describes the repair, for the log.
                     Ok(what) => {
                         say!(warn, "REPAIR", "{name} {what}");
                         return Ok(());
                     }
+                    // This node's answer cannot be used, so try the next node. Any other error ends the repair.
                     Err(RepairError::Invalid(why)) => failures.push(format!("{name}: {why}")),
                     Err(error) => return Err(error.into()),
                 }
@@ -133,8 +141,11 @@ impl Damage {
         }
     }
 
-    /// Asks one peer for the entries that the damaged log lacks. [`Repair`] makes each question and checks each answer, until it has all
-    /// entries or knows that this peer cannot help. Returns that last step, or `Step::Ask` if there is no end to the answers.
+    /// Asks one peer for the entries that this node's damaged log lacks. That can take many requests. [`Repair`] builds each request
+    /// and checks each answer, and returns `Step::Ask` as long as it needs another one.
+    ///
+    /// Returns the final step: all entries have arrived, or this peer cannot help. Returns `Step::Ask` if the limit of
+    /// [`REPAIR_QUESTIONS`] requests was reached.
     async fn ask(&self, node: NodeId) -> Result<Step, String> {
         let mut client = connect(&self.service.shared, node, CONNECT_DEADLINE).await?;
         let mut repair = Repair::new(self.damaged_log.lost().clone());
@@ -143,6 +154,7 @@ impl Damage {
             let request = pb::ReadLogRequest {
                 cluster_id: self.service.shared.cluster_bytes(),
                 node_id: wire::id_bytes(node.0),
+                // Asks for the entries after `previous`, up to `anchor`.
                 previous: convert::position(question.previous),
                 anchor: convert::position(question.anchor),
             };

@@ -38,8 +38,9 @@ pub async fn come_back(config: Arc<Config>, node: NodeId) -> anyhow::Result<Endi
     Ok(Ending::Retired(sentence))
 }
 
-/// A person has taken this node out of its cluster, and the file `marker` says so. Answers only `status` on the port `rpc`, until the
-/// person removes that file or `shutdown` resolves. Returns how the daemon must end.
+/// Runs instead of the normal daemon if an operator has removed this node from its cluster, which the file `marker` records. The node
+/// answers only `status` requests on `rpc`, until the operator deletes that file or `shutdown` resolves. Returns how the daemon must
+/// end.
 pub async fn wait(
     node: NodeId,
     marker: &Path,
@@ -47,7 +48,9 @@ pub async fn wait(
     rpc: &std::net::TcpListener,
     shutdown: impl Future<Output = ()>,
 ) -> anyhow::Result<Ending> {
+    // Log lines now name this node.
     logging::set_pid(node);
+    // The Raft core does not run, so the restart counter is not needed.
     let (no_boot, addresses) = (0, directory::addresses(config));
     let shared = DaemonState::new(node, no_boot, config.clone(), addresses)?;
     let sentence = format!(
@@ -56,13 +59,15 @@ pub async fn wait(
         marker.display()
     );
     let service = OutOfService::new(shared, ROLE, REFUSAL);
+    // Shows the text in the log and in `status`.
     service.say(sentence.clone());
-    // Not `serve_during`: that speaks to `member`, which would tell the other nodes that this `raft` runs.
+    // `serve_during` is not used here: it contacts the gossip daemon, which would advertise this node to the others as running.
     let server = service.serve(rpc).await?;
     let wanted_back = async {
         while marker.exists() {
             tokio::time::sleep(WANTED_INTERVAL).await;
         }
+        // Gives up the old id, so that the node restarts and joins as a new one.
         come_back(config.clone(), node).await
     };
     let ending = tokio::select! {

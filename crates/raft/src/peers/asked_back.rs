@@ -49,12 +49,13 @@ impl AskedBack {
         permits.entry(voter).or_insert_with(free).clone()
     }
 
-    /// Checks that a caller really is `node`: calls that node back on a new connection, and asks whether this `proof` is its own. A proof
-    /// that was confirmed is remembered. `from` is the caller's address, which is used only if no address of the node is known.
+    /// Authenticates a caller that claims to be `node`. The caller has shown a `proof`: a secret token and its restart counter. This
+    /// calls `node` back on a new connection, and asks whether the proof is its own. Confirmed proofs are cached. `from` is the
+    /// caller's address, which is used only if no address of `node` is known.
     ///
     /// # Errors
     ///
-    /// The node denies it or does not answer, or too many such questions are under way.
+    /// `node` denies the proof or does not answer, or too many such checks are running.
     pub async fn check(
         &self,
         shared: &DaemonState,
@@ -67,9 +68,11 @@ impl AskedBack {
         }
         let mut addresses = shared.addresses.all_of(node);
         if addresses.is_empty() {
+            // Assume that the caller listens on the same port as this node.
             let from = from.map(|from| from.ip().to_canonical());
             addresses.extend(from.map(|ip| SocketAddr::new(ip, shared.config.rpc_port)));
         }
+        // Limits the concurrent checks. Each voter has its own semaphore, so that unknown callers cannot delay it.
         let permits = self.permits_for(shared, node);
         let permit = timeout(HELLO_DEADLINE, permits.acquire()).await;
         let Ok(Ok(_permit)) = permit else {
@@ -87,25 +90,27 @@ impl AskedBack {
         })?;
         let mut known = locked(&self.known);
         if known.len() >= MAX_PEERS {
-            known.clear(); // They are asked again.
+            known.clear(); // Keeps the cache small. It only costs another check for each peer.
         }
         known.insert(node, proof);
         Ok(())
     }
 }
 
-/// Asks `node`, at one of these addresses, whether the proof is its own. The error says why the proof does not count.
+/// A caller has claimed to be `node`, and has shown `proof`: a secret token (`word`) and its restart counter (`boot`). This calls the
+/// real `node` at one of `addresses`, and asks whether both are its own. The error says why the caller is not believed.
 async fn ask(
     shared: &DaemonState,
     node: NodeId,
     proof: Proof,
     addresses: &[SocketAddr],
 ) -> Result<(), String> {
+    // This sends the token in a `Discover` call.
     let reply = exchange_receipts(shared, node, addresses, proof.word, HELLO_DEADLINE).await?;
     if reply.node_id != wire::id_bytes(node.0) {
         return Err("another node is at its address now".to_owned());
     }
-    // An older program has no secret words, and sends 0. Then the number of its start must do.
+    // An old daemon has no tokens: it sends 0, and does not set `is_my_word`. Then only the restart counter is compared.
     match reply.is_my_word.unwrap_or(proof.word == 0) && reply.boot == proof.boot {
         true => Ok(()),
         false => Err("it has said something else".to_owned()),

@@ -66,8 +66,11 @@ pub async fn is_led(shared: &DaemonState, addresses: &[SocketAddr]) -> Option<(N
     Some((disk.node, answer))
 }
 
-/// Asks the node at one of these addresses what is on its disk. In a secure cluster `node` must answer there (`None`: any node). With
-/// `confirm_leader` it first finds out whether a majority of its cluster follows a leader now. `None`: no valid answer came in time.
+/// Calls `Discover` on the node at one of `addresses`, and returns its report: its id, its cluster and the state of that cluster.
+/// Returns `None` after an error, an invalid reply or a timeout.
+///
+/// With TLS, the certificate must be that of `node` (`None`: any node of the cluster). With `confirm_leader`, the other node first
+/// checks that a majority of its cluster follows a leader now.
 async fn ask(
     shared: &DaemonState,
     node: Option<NodeId>,
@@ -85,7 +88,8 @@ async fn ask(
         // Raises an alarm if the other node wants a certificate, and this one has none.
         shared.note_denial(addresses, reply.as_ref().err());
         let reply = reply.ok()?.into_inner();
-        // The reply may prove that this node's own disk has lost data. So a node learns that before its first vote.
+        // `told` has this node's own earlier, signed statements about its disk. If the disk holds less now, the daemon ends. So a node
+        // can notice lost data before its first vote.
         shared.check_receipts(reply.told.as_ref());
         report_of(&reply)
     };

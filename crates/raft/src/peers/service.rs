@@ -107,11 +107,11 @@ impl PeerService {
         stream.await.map_err(internal)?
     }
 
-    /// Serves a stream of another node: checks its first message, the Hello, and then gives all its messages to the core. The stream ends
-    /// when the peer closes it, opens a newer one, or may no longer use its id; when it is in plain text and the cluster has become
-    /// secure; and when this daemon stops.
+    /// Serves an incoming stream of a peer: checks its first message, the Hello, and then passes all further messages to the Raft
+    /// core, until one of the five conditions in the `select!` ends the stream.
     async fn stream(self, kind: StreamKind, request: PeerStream) -> Answer<pb::PeerGoodbye> {
         let remote = request.remote_addr();
+        // The server attaches this to each request. It gives access to the connection and its TLS certificate.
         let call = request.extensions().get::<Arc<Call>>().cloned();
         let mut messages = request.into_inner();
         let (peer, cluster, hello) = self
@@ -119,28 +119,35 @@ impl PeerService {
             .await
             .inspect_err(|status| self.log_refusal(remote, status))?;
         let boot = hello.boot;
+        // Tells the core the peer's restart counter (`boot`) and what is on its disk.
         let input = Input::Hello {
             peer,
             boot,
             term: hello.term,
             durable_index: hello.durable_index,
+            // This Hello is not the answer to a question of the core.
             challenged: None,
         };
+        // `speaker` is the caller according to its certificate. `is_plain`: it was accepted without TLS.
         let speaker = call.as_ref().and_then(|call| call.connection().speaker());
         let is_plain = self.shared.trusts_without_certificate(speaker);
         if let Some(call) = call {
-            // When the port is full, it must not close this connection to make room for a client.
+            // When there are too many connections, the server must not close this one to make room for a client.
             call.connection().keep();
         }
         let is_voter = self.shared.core().latest.is_voter(peer);
         let inbound = &self.shared.inbound;
+        // Each peer has one stream of each kind. `replaced` resolves when it opens a newer one.
         let (serial, mut replaced) = inbound.register(peer, kind, boot, cluster, is_voter)?;
         self.shared.send_to_core(input).await;
         let mut stopping = self.shared.stopping.subscribe();
         let mut plain_text = self.shared.hears_plain_text.subscribe();
         let end = tokio::select! {
+            // The peer has closed the stream, or has sent a bad message.
             end = self.listen(peer, kind, cluster, &mut messages) => end,
+            // The peer was removed from the cluster, or its disk has lost data.
             status = self.wait_until_disowned(peer), if cluster.is_some() => StreamEnd::Refused(status),
+            // The cluster now requires TLS.
             _ = plain_text.wait_for(|heard| !heard), if is_plain => {
                 StreamEnd::Refused(Status::unauthenticated("plain text has ended in this cluster"))
             }
@@ -166,8 +173,10 @@ impl PeerService {
         }
     }
 
-    /// Answers the call of a stream that has ended. If it was the stream for entries (`Bulk`), and the peer has vanished or restarted
-    /// without a goodbye, the core is told, because the leader may be lost (rule: lost leader).
+    /// Called when an incoming stream of `peer` has ended, for the reason `end`. Returns the gRPC response for that stream.
+    ///
+    /// If the peer has vanished or restarted without a goodbye, and the stream carried entries (`Bulk`), the Raft core is told. The
+    /// peer may be the leader, and the core can then react before the election timeout (rule: lost leader).
     async fn finish_stream(
         &self,
         peer: NodeId,
@@ -177,6 +186,7 @@ impl PeerService {
         let is_gone = match end {
             StreamEnd::Goodbye => false,
             StreamEnd::Refused(status) => return Err(status),
+            // The peer has opened a newer stream. Its old process is gone only if it has restarted.
             StreamEnd::Replaced(replaced) => replaced.restarted,
             StreamEnd::Lost(reason) => {
                 let name = self.shared.name_of(peer);
@@ -194,9 +204,9 @@ impl PeerService {
         Ok(Response::new(pb::PeerGoodbye {}))
     }
 
-    /// Reads the messages of a peer and passes them to the driver, until the stream ends. Returns why it ended. `cluster` is the one that
-    /// the peer named in its Hello. A message that no correct node sends ends the stream. Reading pauses while the disk is full, or while
-    /// too many bytes wait for the driver.
+    /// Reads the messages of a peer's stream, and queues them for the task that owns the Raft core, until the stream ends. Returns why
+    /// it ended. `cluster` is the cluster that the peer named in its first message. A malformed message ends the stream. Reading
+    /// pauses while the disk is full, or while too many bytes are queued.
     async fn listen(
         &self,
         peer: NodeId,
@@ -213,7 +223,7 @@ impl PeerService {
                 Ok(None) => return StreamEnd::Lost("it was closed without a goodbye".to_owned()),
                 Err(status) => return StreamEnd::Lost(crate::net::status_line(&status)),
             };
-            // Receipts say what the peer has on its disk. They are kept, to prove it later if that disk loses data.
+            // A receipt is the peer's signed statement of what is on its disk. Keep it as proof, in case that disk loses data.
             let receipts = convert::receipts_field(&mut message).and_then(Option::take);
             if receipts.is_some() {
                 self.shared.keep_receipts(peer, receipts.as_ref());
@@ -231,17 +241,18 @@ impl PeerService {
                     return StreamEnd::Refused(Status::invalid_argument(error.to_string()));
                 }
             };
-            // This node may have joined another cluster since the Hello.
+            // This node may have joined another cluster since the stream was opened.
             let ours = self.shared.log_cluster();
             if ours.is_some() && cluster.is_some() && ours != cluster {
                 return StreamEnd::Refused(other_cluster(ours, cluster));
             }
             let cost = convert::cost_bytes(&message);
             if kind == StreamKind::Bulk {
-                // If the disk is full, the entries stay in the stream until there is room. Votes and heartbeats have
-                // another stream.
+                // `Bulk` carries entries. Wait until they fit on the disk. Votes and heartbeats use another stream, and are not
+                // delayed.
                 self.disk.space.wait(cost as u64, &self.shared).await;
             }
+            // Backpressure: one permit for each queued byte. The `min` keeps a huge message from waiting for more permits than exist.
             let permits = u32::try_from(cost.min(INBOUND_BYTES)).unwrap_or(u32::MAX);
             let Ok(permit) = self.inbound_bytes.clone().acquire_many_owned(permits).await else {
                 return StreamEnd::Goodbye;
@@ -251,15 +262,16 @@ impl PeerService {
                 message,
                 permit,
             };
+            // The queue is closed only when the daemon stops.
             if self.shared.inbox.send(input).await.is_err() {
                 return StreamEnd::Goodbye;
             }
         }
     }
 
-    /// Reads and checks the Hello, the first message of each stream of a peer. Returns the peer, its cluster, and the Hello. It is refused
-    /// if it is for another node or of another cluster, if the peer has the id of this node, or if it is not really from that peer.
-    /// `remote` is where it came from, and `call` has the peer's certificate.
+    /// Reads and checks the Hello, the first message of each incoming stream of a peer. Returns the peer's id, its cluster, and the
+    /// Hello. The stream is refused if the Hello is meant for another node, comes from another cluster, has this node's own id, or
+    /// cannot be authenticated. `remote` is the caller's address, and `call` gives access to its TLS certificate.
     async fn greet(
         &self,
         kind: StreamKind,
@@ -273,7 +285,7 @@ impl PeerService {
         let to = convert::node_id("Hello.to", &hello.to).map_err(invalid)?;
         let cluster = wire::optional_id_from_bytes("Hello.cluster_id", &hello.cluster_id);
         let cluster = cluster.map_err(invalid)?.map(ClusterId);
-        // The peer is still in a cluster that this one has replaced in a recovery.
+        // `predecessors` are the clusters that ours has replaced in a disaster recovery. The peer still runs in one of them.
         if let (Some(theirs), Some(ours)) = (cluster, self.shared.cluster_id())
             && self.shared.core().latest.predecessors.contains(&theirs)
         {
@@ -295,19 +307,20 @@ impl PeerService {
             )));
         }
         self.check_cluster(peer, kind, cluster)?;
-        // Anybody can write a Hello, so the node that it names is called back, and must confirm it.
+        // Anybody can write a Hello. So call the named node back, and ask whether this restart counter (`boot`) and this secret token
+        // (`word`) are its own.
         let (boot, word) = (hello.boot, hello.word);
         let proof = Proof { boot, word };
         self.asked_back
             .check(&self.shared, peer, proof, remote)
             .await?;
-        // This node may have joined another cluster during the question.
+        // Check again: this node may have joined another cluster while it waited for that call.
         self.check_cluster(peer, kind, cluster)?;
-        // Receipts say what the peer has on its disk. They are kept, to prove it later if that disk loses data.
+        // A receipt is the peer's signed statement of what is on its disk. Keep it as proof, in case that disk loses data.
         self.shared.keep_receipts(peer, hello.receipts.as_ref());
         let name = hello.name.chars().take(MAX_NAME_CHARACTERS).collect();
         self.note_address(peer, name, remote);
-        // Older programs send 0 as the format of the log that they can read.
+        // Raises an alarm if the peer is too old to read this cluster's log format. Old daemons send 0.
         self.check_format(peer, hello.format.max(OLDEST_FORMAT));
         Ok((peer, cluster, hello))
     }
@@ -324,12 +337,8 @@ impl PeerService {
         }
     }
 
-    /// Checks that a peer of the cluster `theirs` (`None`: of none yet) may open a stream to this node (rule: bound to a cluster).
-    ///
-    /// - A peer of the same cluster may, unless it has lost the right to its id.
-    /// - A peer without a cluster may if the configuration names it: it is being taken in. It only answers, so it gets only the stream for
-    ///   small messages.
-    /// - If this node has no cluster yet, it listens to one at a time: the first one that speaks to it.
+    /// Checks that a peer may open a stream to this node, by comparing their clusters (rule: bound to a cluster). `theirs` is the
+    /// peer's cluster; `None` means that a node has not joined one yet.
     fn check_cluster(
         &self,
         peer: NodeId,
@@ -338,12 +347,16 @@ impl PeerService {
     ) -> Result<(), Status> {
         let ours = self.shared.log_cluster();
         if ours.is_some() && ours == theirs {
+            // Fails if the peer was removed, or if its disk has lost data.
             self.check_identity(peer)?;
         }
         let core = self.shared.core();
         match (ours, theirs) {
             (Some(ours), Some(theirs)) if ours == theirs => Ok(()),
+            // The peer is just being added to our cluster. It sends only replies, so it needs only the stream for small messages.
             (Some(_), None) if kind == StreamKind::Small && core.latest.contains(peer) => Ok(()),
+            // This node has no cluster yet. It must not be added to two clusters at once, so it refuses the peer if a node of another
+            // cluster already has a stream open.
             (None, Some(theirs)) => match self.shared.inbound.cluster_heard() {
                 Some(other) if other != theirs => Err(other_cluster(Some(other), Some(theirs))),
                 _ => Ok(()),
@@ -352,8 +365,11 @@ impl PeerService {
         }
     }
 
-    /// Checks that a peer may still use its id: it was not removed from the cluster, and its disk has lost no vote or acknowledgement.
-    /// The error tells the peer what to do: to stay out, if a person removed it, or else to join again with a new id.
+    /// Checks that a peer may still use its node id. It may not if it was removed from the cluster, or if its disk has lost votes or
+    /// acknowledged entries (`rolled_back`).
+    ///
+    /// `disowned` builds the gRPC error. Its headers tell the peer what to do: `STAY_OUT` if an operator removed it, or else
+    /// `TAKE_A_NEW_ID` and join again. They also list the committed voters, whom the peer can ask for confirmation.
     fn check_identity(&self, peer: NodeId) -> Result<(), Status> {
         let core = self.shared.core();
         if self.shared.is_taken_out(peer) {
@@ -511,16 +527,19 @@ impl Peer for PeerService {
         answer.map(Response::new)
     }
 
-    /// Describes a snapshot that this node can send to a peer: the one at `position` if it is still here, or else the newest. If that is
-    /// older than `at_least`, a newer one is taken for the peer's next attempt.
+    /// RPC by which a peer asks, before a download, which snapshot this node can send. Returns position, size and checksum of the
+    /// snapshot at `request.position` if it still exists, or else of the newest one. If the newest one is older than the index
+    /// `request.at_least`, this also triggers a new snapshot for the peer's next attempt.
     async fn offer_snapshot(
         &self,
         request: Request<pb::SnapshotRequest>,
     ) -> Answer<pb::SnapshotOffer> {
         let request = request.into_inner();
+        // The request must be meant for this node and this cluster.
         self.check_addressee(&request.node_id, &request.cluster_id)?;
         let asked = request.position.map(convert::from_position);
         let snapshots = self.snapshots.clone();
+        // `offer` may read from the disk.
         let offer = tokio::task::spawn_blocking(move || snapshots.offer(asked, request.at_least));
         let offer = offer
             .await
@@ -579,63 +598,68 @@ impl Peer for PeerService {
         Ok(Response::new(comparison::answer(&self.shared, &request)))
     }
 
-    /// Answers another node's question what is on this node's disk: its cluster, its last entry and term, and clusters that have
-    /// ended. The caller may ask for three more things:
+    /// RPC by which another node asks about this node: its cluster, and the term and last index on its disk. Nodes use it to find a
+    /// cluster to join, to authenticate callers, and to detect lost data. The comments in the reply explain the optional questions.
     ///
-    /// - `is_led`: whether a majority follows a leader now.
-    /// - `word`: whether that is this node's secret word for the caller, which proves who has opened a stream (rule: asked back).
-    /// - `key_hash`: whether this node has asked for a certificate for that key.
-    ///
-    /// In `told`, each side shows the receipts that it has from the other. If they prove that this disk has lost data, the daemon
-    /// ends (rule: receipts).
+    /// A receipt is a node's signed statement of what its disk held. In `told`, each side shows the receipts that it got from the
+    /// other, so that the other can notice that it has lost data (rule: receipts).
     async fn discover(&self, request: Request<pb::DiscoverRequest>) -> Answer<pb::DiscoverReply> {
         let shared = &self.shared;
         let address = request.remote_addr().map(|from| from.ip().to_canonical());
         let call = request.extensions().get::<Arc<Call>>().cloned();
         let request = request.into_inner();
         let from = convert::node_id("from", &request.from).ok();
+        // The caller according to its TLS certificate, if it has one.
         let speaker = call.as_ref().and_then(|call| call.connection().speaker());
         if shared.identity().is_some()
             && shared.trusts_without_certificate(speaker)
             && from.is_none_or(|from| shared.is_outside(from))
         {
-            // The cluster becomes secure. From now on new nodes need a token.
+            // The cluster is switching to TLS. Members may still call without a certificate, but other nodes may not.
             return Err(no_node(speaker));
         }
         if from.is_some_and(|from| !shared.core().latest.contains(from)) {
-            // It may belong to another cluster. The search for other clusters looks there.
+            // The caller may belong to another cluster. Pass its address to the task that looks for other clusters.
             shared.others.asked_by.send_replace(address);
         }
         let is_taken_out = from.is_some_and(|from| shared.is_taken_out(from));
-        // A cluster that is about to end does not count as led (rule: to whom a cluster gives way).
+        // If asked, confirm by a ReadIndex that a majority follows a leader now. A cluster that is dissolving answers no, so that
+        // nobody joins it (rule: to whom a cluster gives way).
         let is_led =
             request.is_led && !shared.core().is_dissolving && shared.is_led(CONFIRM_DEADLINE).await;
-        // The question to the majority took a while, so the state may have changed.
+        // Read the state only now: the ReadIndex took a while.
         let core = shared.core();
         let (term, durable_index) = core.claim;
+        // Ends the daemon if this disk holds less than this node once told the caller.
         shared.check_receipts(request.told.as_ref());
         let key_hash = locked(&shared.key_hash).clone();
         let ended = locked(&shared.others.ended).clone();
         let predecessors = core.latest.predecessors.iter();
         Ok(Response::new(pb::DiscoverReply {
             node_id: wire::id_bytes(shared.id.0),
+            // Dissolved clusters to which this node belonged.
             ended: ended.into_iter().map(convert::ended).collect(),
             is_led: is_led && !core.is_dissolving,
+            // An operator has removed the caller from the cluster.
             is_taken_out,
+            // Whether this node has requested a certificate for the key with that hash.
             is_my_key: !key_hash.is_empty() && request.key_hash == key_hash,
+            // Whether `word` is the secret token with which this node opens streams to the caller (rule: asked back).
             is_my_word: Some(from.is_some_and(|from| request.word == shared.word_for(from))),
             // `client_entry` is the index of the first entry of a client, or 0.
             has_client_entries: core.client_entry != 0 && core.client_entry <= core.commit,
+            // Addresses at which gossip has seen nodes of other clusters.
             strangers: locked(&shared.others.strangers).clone(),
-            // If a cluster is being founded or joined, this disk is no longer empty.
+            // Includes a cluster that this node is only just creating or joining.
             cluster_id: convert::cluster_bytes(shared.log_cluster()),
             boot: shared.boot,
-            // Entry 1 only founds the cluster.
+            // For older callers: whether the log has more than entry 1, which creates the cluster.
             has_entries: core.client_entry != 0 || core.configuration_index > 1,
             term,
             durable_index,
             receipts: convert::receipts(shared.receipts.secret.of_start(shared.boot, core.claim)),
             told: from.and_then(|from| convert::receipts(shared.receipts.of(from))),
+            // Clusters that this one has replaced in a disaster recovery.
             predecessors: predecessors.map(|it| wire::id_bytes(it.0)).collect(),
         }))
     }

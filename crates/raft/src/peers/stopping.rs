@@ -19,19 +19,25 @@ use crate::node::links::connect;
 use crate::shared::DaemonState;
 use crate::shared::inbox::Ask;
 
-/// Tells the leader that this node is about to stop, and waits until the cluster is ready for that, but no longer than [`STOP_GRACE`].
-/// If this node leads, it asks its own core, which hands the leadership over first. After a failure or a change of the leader it asks
-/// again. Returns a sentence for the log: the decision, or why there is none.
+/// Called during a graceful shutdown. Tells the leader that this node is about to stop, and waits until the cluster is ready for that,
+/// but no longer than [`STOP_GRACE`]. After an error or a change of the leader it asks again. Returns a text for the log: the leader's
+/// decision, or why there is none.
 pub async fn tell_leader(shared: &DaemonState) -> String {
     let until = Instant::now() + STOP_GRACE;
-    // An election that is under way ends within this time.
-    let patience = shared.config.elect_timeout_max * 2;
+    // Long enough for a running election to finish. If there is no leader after that, give up.
+    let election_wait = shared.config.elect_timeout_max * 2;
     let mut core = shared.core.subscribe();
     let mut reason = "nobody leads".to_owned();
     loop {
-        let led = core.wait_for(|view| view.leader.is_some());
-        let led = tokio::time::timeout_at(until.min(Instant::now() + patience), led);
-        let Some(view) = led.await.ok().and_then(Result::ok).map(|view| view.clone()) else {
+        let leader_known = core.wait_for(|view| view.leader.is_some());
+        let leader_known =
+            tokio::time::timeout_at(until.min(Instant::now() + election_wait), leader_known);
+        let Some(view) = leader_known
+            .await
+            .ok()
+            .and_then(Result::ok)
+            .map(|view| view.clone())
+        else {
             return format!("not told to any leader: {reason}");
         };
         let grace = until.saturating_duration_since(Instant::now());
@@ -40,6 +46,7 @@ pub async fn tell_leader(shared: &DaemonState) -> String {
                 Some(leader) if view.role != RoleName::Leader => {
                     tell_other_node(shared, leader, grace).await
                 }
+                // This node is the leader. It asks its own Raft core, which transfers the leadership first.
                 _ => decide(shared, shared.id, shared.boot, grace).await,
             }
         };
@@ -60,8 +67,8 @@ pub async fn tell_leader(shared: &DaemonState) -> String {
     }
 }
 
-/// Tells the leader on another node that this node stops, and can wait for `grace`. Returns the leader's decision as a sentence. With
-/// `boot` and `word` the leader checks who speaks (rule: asked back).
+/// Tells the remote `leader` that this node is about to stop, and can wait for at most `grace`. The leader replies when the cluster is
+/// ready for the stop; it may first take this node's vote away. Returns the leader's decision as a text for the log.
 async fn tell_other_node(
     shared: &DaemonState,
     leader: NodeId,
@@ -72,12 +79,15 @@ async fn tell_other_node(
         cluster_id: shared.cluster_bytes(),
         node_id: wire::id_bytes(leader.0),
         from: wire::id_bytes(shared.id.0),
+        // `boot` is this daemon's restart counter, and `word` a secret token. The leader verifies both by calling this node back
+        // (rule: asked back).
         boot: shared.boot,
         grace_ms: convert::millis_u32(grace),
         word: shared.word_for(leader),
     };
     match client.stop(request).await {
         Ok(reply) => Ok(reply.into_inner().sentence),
+        // An old leader does not have this RPC. That counts as a decision, because a retry would not help.
         Err(status) if status.code() == Code::Unimplemented => {
             Ok("the leader is of an older version: this node stays a voter".to_owned())
         }

@@ -103,17 +103,17 @@ impl AddressBook {
         locked(&self.by_node).keys().copied().collect()
     }
 
-    /// Notes the address of a node, as gossip reports it. Returns whether the book must be saved again.
+    /// Stores the address that gossip reports for `node`. Returns whether the caller should save the address book to the disk.
     ///
-    /// The book holds at most [`MAX_PEERS`] nodes. If it is full, a node that is not among the `members` of the cluster is dropped to make
-    /// room. Then only a new member is a reason to save, because a crowd of other nodes would keep the disk busy.
+    /// The book holds at most [`MAX_PEERS`] nodes. If it is full, a node that is not among the cluster's `members` is evicted to make
+    /// room.
     pub fn learn(&self, node: NodeId, address: Address, members: &Configuration) -> bool {
         let mut by_node = locked(&self.by_node);
         let was_full = by_node.len() >= MAX_PEERS;
         if was_full && !by_node.contains_key(&node) {
-            let stranger = by_node.keys().find(|known| !members.contains(**known));
-            if let Some(stranger) = stranger.copied() {
-                by_node.remove(&stranger);
+            let non_member = by_node.keys().find(|known| !members.contains(**known));
+            if let Some(non_member) = non_member.copied() {
+                by_node.remove(&non_member);
             }
         }
         let is_still_full = by_node.len() >= MAX_PEERS;
@@ -123,9 +123,11 @@ impl AddressBook {
                 known.address = address;
                 changed
             }
+            // Nobody could be evicted, so the address is dropped.
             None if is_still_full => false,
             None => {
                 by_node.insert(node, Known::at(address));
+                // In a full book, non-members keep evicting each other. Saving each such change would keep the disk busy.
                 !was_full || members.contains(node)
             }
         }

@@ -84,8 +84,10 @@ impl Queue {
         Some(entry)
     }
 
-    /// Takes the entries from `from` on, within the limits, but at least one. Older ones are dropped. `None`
-    /// if the entry at `from` is not in memory.
+    /// Removes and returns committed entries from this queue, beginning at the index `from`: at most `max_entries`, and at most
+    /// `max_bytes`. The first entry may exceed `max_bytes`, so that a large entry cannot block the queue. Entries before `from` are no
+    /// longer needed, and are dropped. Returns `None` if the entry at `from` is not in the queue; the caller then reads it from the
+    /// disk.
     fn take(&mut self, from: Index, max_entries: usize, max_bytes: usize) -> Option<Vec<Entry>> {
         while self.entries.front().is_some_and(|entry| entry.index < from) {
             self.pop();

@@ -72,9 +72,11 @@ impl DaemonState {
                 Some(credential) => match credential.connect(node.map(|node| node.0), stream).await
                 {
                     Err(error) if may_be_plain && is_plain_text(&error) => {
+                        // The failed TLS handshake has used up the first connection.
                         Either::Left(dial().await?)
                     }
                     secured => {
+                        // Raises or clears the alarm about a peer whose certificate is not accepted.
                         self.note_certificate(node, &location, secured.as_ref().err());
                         Either::Right(secured.map_err(|error| format!("{location}: {error}"))?)
                     }

@@ -30,36 +30,41 @@ pub fn is_revoked(agreement: &Agreement, name: &str) -> bool {
     listed.any(|it| it.is_revoked && it.name == name)
 }
 
-/// Adds a credential to the list in the agreement, or replaces the one with its name. With `changed.is_revoked` this revokes the name.
-///
-/// A revoked name stays in the list for ever, and cannot be added again. Expired credentials are removed. If the agreement becomes too
-/// large, the valid credentials that expire last are removed. They still work: they are listed only to warn people before they expire.
+/// Updates the list of client credentials in the cluster's security settings (`agreement`). `changed` is added, and replaces an item
+/// with the same name. If `changed.is_revoked` is set, this revokes that name.
 pub fn update_list(agreement: &mut Agreement, changed: ListedCredential, now_ms: u64) {
     let was_revoked = is_revoked(agreement, &changed.name);
     let listed = &mut agreement.credentials;
+    // Revoked names stay for ever. Of the others, drop the expired ones, and the one that `changed` replaces.
     listed.retain(|it| it.is_revoked || (it.ends_ms > now_ms && it.name != changed.name));
+    // A revoked name can never be added again.
     if !was_revoked {
         listed.push(changed);
         listed.sort_by(|a, b| a.name.cmp(&b.name));
     }
+    // If the list is too large, drop the valid credentials that expire last. They still work: valid credentials are listed only so
+    // that operators can be warned before they expire.
     while agreement.encoded_len() > MAX_AGREEMENT_BYTES {
         let listed = agreement.credentials.iter().enumerate();
         let valid = listed.filter(|(_, it)| !it.is_revoked);
         let Some((expires_last, _)) = valid.max_by_key(|(_, it)| it.ends_ms) else {
+            // Only revoked names are left, and those must stay.
             return;
         };
         agreement.credentials.remove(expires_last);
     }
 }
 
-/// A warning for each valid credential that expires soon: within [`SOON_MS`], or within the last tenth of its life if that is shorter.
+/// Returns a warning for the operator for each client credential in the cluster's security settings (`agreement`) that expires soon:
+/// within [`SOON_MS`], or within the last tenth of its lifetime if that is shorter. Revoked and already expired credentials get none.
+/// `made_ms` and `ends_ms` are the times of creation and expiry.
 pub fn expiry_warnings(agreement: &Agreement, now_ms: u64) -> Vec<String> {
-    let ends_soon = |it: &&ListedCredential| {
-        let life_ms = it.ends_ms.saturating_sub(it.made_ms);
-        let soon_ms = it.ends_ms.saturating_sub(SOON_MS.min(life_ms / 10));
-        !it.is_revoked && (soon_ms..it.ends_ms).contains(&now_ms)
+    let expires_soon = |it: &&ListedCredential| {
+        let lifetime_ms = it.ends_ms.saturating_sub(it.made_ms);
+        let warn_from_ms = it.ends_ms.saturating_sub(SOON_MS.min(lifetime_ms / 10));
+        !it.is_revoked && (warn_from_ms..it.ends_ms).contains(&now_ms)
     };
-    let expiring = agreement.credentials.iter().filter(ends_soon);
+    let expiring = agreement.credentials.iter().filter(expires_soon);
     let sentence = |it: &ListedCredential| {
         let (name, ends, role) = (&it.name, wire::date(it.ends_ms), it.role().name());
         format!(

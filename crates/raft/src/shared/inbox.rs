@@ -113,24 +113,30 @@ pub enum LinkNews {
     },
 }
 
-/// The kind of error that a client gets when the core refuses its request. The kind decides what the client does next: wait and try again
-/// (`Overloaded`), try another node (`NotLeader`), or give up.
+/// Maps the reason why the Raft core has refused a request to the error kind that the client gets. The kind decides what the client
+/// does next: wait and try again (`Overloaded`), try another node (`NotLeader`), or give up.
 pub fn kind_of(refusal: &Refusal) -> ErrorKind {
     match refusal {
+        // `NotNow`: for example, the configuration is changing. `Overtaken`: a concurrent change of the settings came first.
         Refusal::Overloaded | Refusal::NoSessionFree | Refusal::NotNow | Refusal::Overtaken => {
             ErrorKind::Overloaded
         }
+        // Some node runs a version that is too old for this request.
         Refusal::NoDates | Refusal::NotRead => ErrorKind::Unsupported,
         Refusal::TooLarge { .. } => ErrorKind::TooLarge,
+        // A new cluster still waits for its second node.
         Refusal::Founding => ErrorKind::Founding,
+        // Only the leader itself may append this type of entry.
         Refusal::NotForClients => ErrorKind::Invalid,
         // Only reads have deadlines in the core. They get a more exact error in `clients::reads`.
         Refusal::Deadline => ErrorKind::OutcomeUnknown,
         Refusal::NotLeader { .. } | Refusal::Transferring | Refusal::LeaderChanged => {
             ErrorKind::NotLeader
         }
+        // This cluster has ended, and its nodes join another one.
         Refusal::Dissolved => ErrorKind::OtherCluster,
-        // This makes clients of all versions open a new session.
+        // The session's sequence number was already used for another command. This kind makes clients of all versions open a new
+        // session.
         Refusal::NumberTaken => ErrorKind::SessionExpired,
     }
 }

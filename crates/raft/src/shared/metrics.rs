@@ -25,7 +25,7 @@ pub struct Metrics {
 }
 
 impl Default for Metrics {
-    /// Registers all counters and histograms.
+    /// Creates all Prometheus metrics of the daemon, and registers each with its name and help text.
     fn default() -> Metrics {
         let mut registry = Registry::with_prefix("leeky_raft");
         let mut counter = |name, help: &str| {
@@ -40,11 +40,14 @@ impl Default for Metrics {
             hellos_refused: counter("hellos_refused", "Peer streams refused by their Hello"),
             messages_refused: counter("messages_refused", "Malformed peer messages"),
             messages_dropped: counter("messages_dropped", "Messages dropped for a full queue"),
+            // An epoch is one connection to the state machine.
             epochs: counter("epochs", "Epochs opened with the state machine"),
             log_damages: counter("log_damages", "Damages to the log found at the start"),
             log_repairs: counter("log_repairs", "Damages to the log repaired at the start"),
+            // Histograms of the latency of a client's write: in total, and for each stage.
             put_seconds: put_seconds(&mut registry),
             stages: Stages::new(&mut registry),
+            // Histograms of batch sizes: when entries are appended to the log, and when they are sent to the state machine.
             digest_entries_batch: sizes(&mut registry, "digest_entries_batch", "Entries per batch"),
             digest_commits_batch: sizes(
                 &mut registry,

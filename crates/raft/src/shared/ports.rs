@@ -17,15 +17,18 @@ pub struct Ports {
 }
 
 impl Ports {
-    /// Makes the two ports of the daemon, and divides between them the connections that the limit of open files allows. The web port gets
-    /// at most an eighth. With an `identity` (a certificate), the port for clients and peers speaks TLS.
+    /// Creates the daemon's two servers: `rpc` for clients and peers, and `web` for health checks and metrics. Each has its own share
+    /// of the available file descriptors, so that clients cannot starve the health checks. `web` gets at most an eighth. With an
+    /// `identity` (a certificate), `rpc` uses TLS.
     pub fn new(identity: Option<Arc<Identity>>) -> Ports {
         let files = descriptors::for_connections();
         let web = MAX_WEB_CONNECTIONS.min(files / 8);
         let rpc = Limits {
             connections: MAX_CONNECTIONS.min(files - web),
+            // The most memory for requests and replies that are still being transferred.
             held_bytes: HELD_BYTES,
             message_bytes: MAX_MESSAGE_BYTES,
+            // HTTP/2 limits: concurrent calls on a connection, and flow control windows.
             streams: MAX_STREAMS,
             windows: WINDOW_BYTES,
             ..Limits::default()
@@ -35,6 +38,7 @@ impl Ports {
             ..Limits::default()
         };
         Ports {
+            // The names are the configuration keys of the ports. `Both`: gRPC and plain HTTP.
             rpc: Port::secured("RPCPort", Protocol::Both, rpc, identity),
             web: Port::new("HTTPPort", Protocol::Web, web),
         }

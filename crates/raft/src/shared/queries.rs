@@ -87,6 +87,7 @@ impl Epoch {
     /// same time share one call, up to a number and a size. At most [`MAX_QUERIES`] calls run at a time, each in a task of its own.
     async fn run(self, mut queue: mpsc::Receiver<Query>) {
         let permits = Arc::new(Semaphore::new(MAX_QUERIES));
+        // Get the permit first: while all calls are busy, queries pile up in the queue, and form a larger batch.
         while let Ok(permit) = permits.clone().acquire_owned().await
             && let Some(first) = queue.recv().await
         {
@@ -99,24 +100,26 @@ impl Epoch {
                 bytes += next.query.len();
                 batch.push(next);
             }
+            // Skip the queries whose clients have given up.
             batch.retain(|query| !query.caller.is_closed());
             if batch.is_empty() {
                 continue;
             }
-            let epoch = self.clone();
+            let connection = self.clone();
             tokio::spawn(async move {
-                epoch.ask(batch).await;
+                connection.ask(batch).await;
                 drop(permit);
             });
         }
     }
 
-    /// Sends a batch of queries to the state machine in one call, which must see the highest index that any of them needs. The call is
-    /// given up when no caller waits any more. Callers that have no reply at its end get an error.
+    /// Sends a batch of client queries to the state machine in one call. Each query names the log index that must be applied before it
+    /// is answered (`min_index`), so the call asks for the highest of them. The call is cancelled when no client waits any more.
     async fn ask(mut self, batch: Vec<Query>) {
         let min_index = batch.iter().map(|asked| asked.min_index).max();
         let min_index = min_index.unwrap_or_default();
         let parts = batch.into_iter();
+        // `call` takes a client's reply channel out of its `Option` when it delivers the reply.
         let parts = parts.map(|asked| (asked.query, Some(asked.caller)));
         let (queries, callers) = parts.unzip();
         let callers = Mutex::new(callers);
@@ -125,6 +128,7 @@ impl Epoch {
             ended = self.call(min_index, queries, &callers) => ended,
             () = nobody_waits(&callers) => return,
         };
+        // Clients whose channel is still there have got no reply. Send them the call's error, or a general one.
         let why = ended.err();
         let why = why.unwrap_or_else(|| Status::unavailable("it gave no answer"));
         for caller in locked(&callers).drain(..).flatten() {
@@ -132,15 +136,17 @@ impl Epoch {
         }
     }
 
-    /// Makes the call for a batch of queries, and delivers each reply to its caller as it arrives. A state machine that does not know
-    /// `QueryMany` (`batch_max` is 0) gets the batch, which then has one query, by the plain call `Query`.
+    /// Sends `queries` to the state machine, which must have applied the log up to `min_index`. Passes each reply, as it arrives, to
+    /// the waiting client in `callers`.
     async fn call(
         &mut self,
         min_index: Index,
         mut queries: Vec<Bytes>,
         callers: &Callers,
     ) -> Result<(), Status> {
+        // The number of this connection. The state machine refuses calls of earlier connections.
         let epoch = self.epoch;
+        // This state machine does not support `QueryMany`. Then a batch has only one query, which is sent with `Query`.
         if self.batch_max == 0 {
             let request = pb::QueryRequest {
                 epoch,
@@ -159,7 +165,7 @@ impl Epoch {
         while let Some(message) = messages.message().await? {
             for (delivered, reply) in (1..).zip(message.replies) {
                 self.deliver(reply, callers)?;
-                // As with the answers to entries, the first clients go on while the others are still answered.
+                // Yield now and then, so that the first replies are sent to their clients while the rest is delivered.
                 if delivered % ANSWERED_AT_ONCE == 0 {
                     yield_now().await;
                 }
@@ -168,13 +174,16 @@ impl Epoch {
         Ok(())
     }
 
-    /// Gives a reply of the state machine to the caller whose number it bears. An error ends the call: the reply is from another connection
-    /// (epoch) or process (nonce) than the present one (rule: epoch of a state machine), or most callers have given up.
+    /// Passes one reply of the state machine to the client that waits for it. `reply.number` is the position of the query in its
+    /// batch, and so of the client's channel in `callers`. Returning an error makes the caller of this function cancel the rest of the
+    /// batch.
     fn deliver(&self, mut reply: pb::QueryReply, callers: &Callers) -> Result<(), Status> {
+        // `epoch` numbers the connections to the state machine, and `nonce` identifies its process. A reply from another connection or
+        // process may come from another state (rule: epoch of a state machine).
         if (reply.epoch, reply.nonce) != (self.epoch, self.nonce) {
             return Err(Status::aborted("the answer is of another epoch"));
         }
-        // Otherwise a small answer would keep its whole message in memory, until its client has read it.
+        // `data` shares the buffer of a message with many replies. Copy it, so that a slow client does not keep all of that in memory.
         reply.data = Bytes::copy_from_slice(&reply.data);
         let number = reply.number as usize;
         let caller = locked(callers).get_mut(number).and_then(Option::take);
@@ -182,7 +191,8 @@ impl Epoch {
             && caller.send(Ok(reply)).is_err()
             && most_have_gone(callers)
         {
-            // The others ask again, and need not wait behind all those answers, which may be large.
+            // This client has given up, and so have most others. The remaining ones retry, instead of waiting for replies nobody
+            // wants.
             return Err(Status::unavailable("most of the callers have gone"));
         }
         Ok(())

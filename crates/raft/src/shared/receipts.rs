@@ -69,11 +69,11 @@ impl ReceiptBook {
     }
 }
 
-/// Saves the receipts whenever they change, for as long as the daemon runs. A receipt is what another node has said about its own
-/// disk: with it, this node can later prove that the other one has lost data.
+/// Background task that saves the receipts to `folder` whenever they change. A receipt is a peer's signed statement of what is on its
+/// disk. With it, this node can later prove that the peer has lost data. A failed write raises an alarm, and is retried.
 ///
-/// This also saves, once, that a leader has accepted this node, if its secret for sealing receipts was made after its first start
-/// (`is_late`). A write that fails raises an alarm, and is repeated.
+/// The task also saves the end of `is_late`. That flag is set if this node ran before it got its own signing secret, for example
+/// before an upgrade. It ends once a leader has accepted the node for a while.
 pub async fn write(shared: Arc<DaemonState>, folder: Arc<RealDisk>) {
     let receipts = &shared.receipts;
     let mut was_late = receipts.is_late();
@@ -83,10 +83,12 @@ pub async fn write(shared: Arc<DaemonState>, folder: Arc<RealDisk>) {
         let book = {
             let members = shared.core().latest;
             let mut book = locked(&receipts.book);
-            // Otherwise strangers could fill the book. A node that is just joining does not know the members yet.
+            // Keep only the receipts of members, so that other nodes cannot fill the file. A joining node knows no members yet, and
+            // keeps all.
             book.keep_only(|node| members.voters.is_empty() || members.contains(node));
             book.clone()
         };
+        // `Some` if `is_late` has ended and that is not saved yet. The flag is stored in the file of the secret.
         let accepted_secret = (was_late && !receipts.is_late()).then_some(receipts.secret);
         let new_text = Some(book.to_text());
         if new_text == saved_text && accepted_secret.is_none() {
@@ -100,7 +102,7 @@ pub async fn write(shared: Arc<DaemonState>, folder: Arc<RealDisk>) {
             raft_disk::receipts::write(&*folder, &book)
         };
         let Ok(written) = tokio::task::spawn_blocking(write).await else {
-            return; // The daemon ends.
+            return; // The blocking task was cancelled at shutdown, or has panicked.
         };
         let failure = written.err();
         let has_failed = failure.is_some();
@@ -109,7 +111,7 @@ pub async fn write(shared: Arc<DaemonState>, folder: Arc<RealDisk>) {
         });
         shared.alarm(ALARM, sentence);
         if has_failed {
-            // This is tried again.
+            // Pause, and then wake this loop for another attempt.
             tokio::time::sleep(WITNESS_INTERVAL).await;
             receipts.changed.notify_one();
         } else {

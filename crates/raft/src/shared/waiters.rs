@@ -67,11 +67,11 @@ impl Waiters {
 pub struct Answers(Vec<(oneshot::Sender<TimedAnswer>, Answer)>);
 
 impl Answers {
-    /// Sends each waiting request its answer, together with the time at which the batch was applied (`since`).
+    /// After a batch of entries was applied, sends each waiting client request its answer. `since` is when the batch was applied, and
+    /// goes along for the latency metrics.
     ///
-    /// After [`ANSWERED_AT_ONCE`] answers, other tasks have their turn. They send these answers, and the clients go on while this node
-    /// prepares the next ones. If all answers left together, the node and its clients would take turns: one would always be idle while the
-    /// other works.
+    /// The answers are sent in groups of [`ANSWERED_AT_ONCE`], with a yield in between. So the first clients get their replies, and
+    /// prepare new requests, while this node still answers the others. That gives a higher throughput than answering all at once.
     pub fn tell(self, since: Instant) {
         let mut answers = self.0.into_iter();
         // Sends the next few answers, and returns whether more are left.
@@ -82,6 +82,7 @@ impl Answers {
             }
             !answers.as_slice().is_empty()
         };
+        // The first group is sent at once. A task sends the rest, so that the caller does not wait.
         if send_some() {
             tokio::spawn(async move {
                 tokio::task::yield_now().await;

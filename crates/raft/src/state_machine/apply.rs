@@ -57,18 +57,19 @@ pub struct Apply {
     deviations: u64,
     /// The state machine gets entries, and no queries before a comparison has shown that its state is right (rule:
     /// deviating state).
-    on_trial: bool,
+    awaits_comparison: bool,
 }
 
 impl Apply {
-    /// Makes the task that gives committed entries to the state machine. Other tasks can then read its session table through
-    /// `shared.sessions`. It begins to work with [`Apply::run`].
+    /// Creates the task that gives committed entries to the state machine. It begins to work with [`Apply::run`].
     pub fn new(shared: Arc<DaemonState>, disk: Disk, snapshots: Snapshots) -> Apply {
         let config = &shared.config;
         let batch_limits = (config.max_batch_entries, config.max_batch_bytes);
+        // This task owns the table of client sessions. Other tasks read it by sending a closure through this channel.
         let (session_reads, receiver) = mpsc::channel(SMALL_QUEUE);
         let _ = shared.sessions.set(session_reads);
         Apply {
+            // Decides each next step. `boot` is the daemon's restart counter.
             commits: Commits::new(shared.boot, batch_limits),
             shared,
             disk,
@@ -76,19 +77,23 @@ impl Apply {
             connection: None,
             session_expiry: None,
             session_reads: receiver,
+            // The state machine's disk is not known to be full.
             lacks_room: false,
+            // How often its state was found to differ from that of the other nodes.
             deviations: 0,
-            on_trial: false,
+            // While this is set, it gets no queries until a comparison with the other nodes has passed.
+            awaits_comparison: false,
         }
     }
 
-    /// Gives committed entries to the state machine, for as long as the daemon runs. [`Commits`] decides each step, and this carries it
-    /// out. When there is nothing to do, it waits until the next `entry` is committed, or for something else that needs a decision.
+    /// The task that gives committed entries to the state machine, for as long as the daemon runs. `self.commits` is the logic without
+    /// I/O: it names the next step, and this loop carries it out. If the step is `Wait`, the loop sleeps until the index `entry` is
+    /// committed, the time `until` has come, or another event in the `select!` occurs. It then tells `self.commits` of the event.
     pub async fn run(mut self) {
         let Some(cluster) = self.shared.wait_for_cluster().await else {
             return;
         };
-        // Before the last stop, this state machine may have been found to differ from the others.
+        // A state machine is in quarantine if its state differs from that of the majority. That lasts across restarts.
         if let Some(index) = quarantine::continue_at_start(&self.shared, cluster).await {
             self.commits.was_astray(index);
         }
@@ -103,22 +108,23 @@ impl Apply {
                     continue;
                 }
             };
+            // The state machine is idle. If a client or a recovery waits for a dump of its state, begin it now.
             if let Some(applied) = self.commits.acknowledged() {
                 self.write_wanted_state(applied).await;
             }
-            let (deviations, on_trial) = (self.deviations, self.on_trial);
+            let (deviations, awaits_comparison) = (self.deviations, self.awaits_comparison);
             tokio::select! {
                 biased;
                 () = ended(&mut self.connection) => {
                     self.connection = None;
                     self.commits.over(Over::Ended("the connection ended".to_owned()));
                 }
-                // A comparison with the other nodes has found the state wrong, or right again.
+                // The task that compares the nodes has found a new difference, or has ended the quarantine.
                 () = async {
-                    let is_news = |it: &MachineView| it.deviations != deviations || (on_trial && it.quarantine.is_none());
+                    let is_news = |it: &MachineView| it.deviations != deviations || (awaits_comparison && it.quarantine.is_none());
                     drop(machine.wait_for(is_news).await);
                 } => self.act_on_comparison(cluster).await,
-                // It is time to look for idle sessions.
+                // Timer: expire idle client sessions. `look` makes `commits` check again whether a snapshot is due.
                 _ = sweep.tick() => {
                     if self.connection.is_some() {
                         self.end_sessions().await;
@@ -126,6 +132,7 @@ impl Apply {
                     self.commits.look();
                 }
                 () = self.snapshots.may_be_due() => self.commits.look(),
+                // Another task reads the session table.
                 Some(read) = self.session_reads.recv() => read(&self.commits.apply_state.table),
                 committed = async { index.wait_for(|index| *index >= entry).await.map(|index| *index) } => match committed {
                     Ok(committed) => self.commits.committed(committed),
@@ -146,23 +153,28 @@ impl Apply {
             let index = self.commits.went_astray(self.snapshots.now());
             return quarantine::write(&self.shared, cluster, index).await;
         }
-        self.on_trial = false;
+        self.awaits_comparison = false;
         let queries = self.connection.as_ref().map(Connection::queries);
         let machine = &self.shared.machine;
         machine.send_modify(|machine| machine.queries = queries);
         self.notify_driver().await;
     }
 
-    /// Carries out one step that [`Commits`] has decided for the state machine, and reports the result back to it.
+    /// Carries out one step of applying the log to the state machine. `self.commits` has chosen the step, and gets its result.
+    /// `commits.over` tells it that the connection to the state machine has ended or cannot be used.
     async fn carry_out(&mut self, next: Next, cluster: ClusterId) {
         match next {
+            // The caller does the waiting.
             Next::Wait { .. } => {}
-            // Go on behind a snapshot: read the session table from it.
+            // Continue after the snapshot at `position`: load the table of client sessions from it.
             Next::TakeUp(position) => match self.snapshots.apply_state_behind(position).await {
                 Ok(apply_state) => {
+                    // The recent results, kept for comparing nodes, now have a gap.
                     locked(&self.shared.history).forget();
                     self.commits.take_up(apply_state);
+                    // Clients that wait for an entry inside the snapshot are told "outcome unknown".
                     self.shared.waiters.passed(position.index);
+                    // Publishes the new position and sessions, with no further change.
                     self.publish(|_| ());
                 }
                 Err(reason) => {
@@ -170,7 +182,7 @@ impl Apply {
                     self.commits.over(Over::Unusable(sentence));
                 }
             },
-            // Connect to the state machine. Each connection is an epoch.
+            // Connect to the state machine. `epoch` is the number of the new connection.
             Next::Open(epoch) => match connection::open(&self.shared, cluster, epoch).await {
                 Ok(connection) => {
                     self.commits.opened(hello_of(&connection.hello));
@@ -178,19 +190,22 @@ impl Apply {
                 }
                 Err(over) => self.commits.over(over),
             },
-            // Look up the term of an entry, to check that the state machine has followed this log.
+            // Read the term of the entry at `index`, to check that the state machine has followed this log. The limit of 1 byte still
+            // gives one entry.
             Next::Compare(index) => {
                 let read = self.disk.read(index, index, 1).await.unwrap_or_default();
                 self.commits.compared(read.first().map(|entry| entry.term));
             }
+            // Load a snapshot into the state machine.
             Next::Restore(position) => self.restore(position).await,
             // Get a snapshot from another node, preferably from one whose state was found to be right.
             Next::Fetch(at_least) => {
                 let correct_node = self.shared.machine.borrow().correct_node;
                 self.snapshots.pull_another(at_least, correct_node);
             }
+            // The new connection is ready for use.
             Next::Begin(applied) => self.begin(applied).await,
-            // State and sessions are as of the same entry, so a snapshot is possible.
+            // The state machine and the session table are at the same index, so a snapshot can be taken if one is due.
             Next::Settled(applied) => {
                 if self.snapshots.begin_if_due(applied) {
                     match self.begin_snapshot(applied).await {
@@ -206,8 +221,8 @@ impl Apply {
 
     // ---- epochs: connections to the state machine ----
 
-    /// Gives the snapshot at `position` to the state machine, which needs entries that are no longer in the log, and tells [`Commits`] how
-    /// that went.
+    /// Loads the snapshot at `position` into the state machine, for example because it needs entries that are no longer in the log.
+    /// Reports success or failure to `self.commits`, which chooses the next step. Does nothing if the state machine is not connected.
     async fn restore(&mut self, position: Position) {
         let Some(connection) = &mut self.connection else {
             return;
@@ -222,44 +237,51 @@ impl Apply {
                     position.index
                 );
                 self.commits.restored(position);
-                // Its old state is gone, and with it any entry that only this node had applied.
+                // Clear the alarm "this state machine has applied an entry that the other nodes skipped": that state is replaced now.
                 self.shared.alarm(CONTRADICTION_ALARM, None);
             }
             Err(reason) => {
                 let sentence = format!("it took no snapshot in: {reason}");
+                // This closes the connection. A new one is tried later.
                 self.commits.over(Over::Unreachable(sentence));
             }
         }
     }
 
-    /// A new connection to the state machine (an epoch) is ready, and it has applied everything up to `applied`. Publishes what it said in
-    /// its handshake, so that it gets queries, and clears the alarm that it does not answer. If its state was found to be wrong earlier
-    /// (quarantine), it is "on trial": it gets entries, but no queries until a comparison with the other nodes has passed.
+    /// Starts to use a new connection to the state machine (an "epoch"), which has applied the log up to `applied`. Publishes the data
+    /// of its handshake (`hello`) to the other tasks, so that they can send it queries.
+    ///
+    /// If its state had differed from that of the other nodes (`quarantine`), it gets entries but no queries, until a new comparison
+    /// has passed.
     async fn begin(&mut self, applied: Index) {
+        // A wrong state has been replaced by now, so delete the file that marks it, if there is one.
         quarantine::forget(&self.shared).await;
         let Some(connection) = &self.connection else {
             return;
         };
         let hello = &connection.hello;
         self.shared.metrics.epochs.inc();
+        // The name and version of the state machine.
         let title = title_of(hello);
         {
-            // The history of outcomes is what the nodes compare.
+            // The nodes compare this history of results. Tell it which state machine produces them, and from which index and hash on.
             let (mut history, apply_state) =
                 (locked(&self.shared.history), &self.commits.apply_state);
             history.run_by(&title);
             history.begin(apply_state.recorded, apply_state.table.chain());
         }
         self.shared.machine.send_modify(|machine| {
-            self.on_trial = machine.quarantine.is_some();
+            self.awaits_comparison = machine.quarantine.is_some();
             machine.epoch = connection.epoch;
-            machine.queries = (!self.on_trial).then(|| connection.queries());
+            machine.queries = (!self.awaits_comparison).then(|| connection.queries());
+            // Identifies the state machine's process.
             machine.nonce = hello.nonce;
             machine.applied = applied;
             machine.timer_ms = hello.wake_at_log_time_ms;
             machine.takes_snapshots = !hello.snapshot_formats.is_empty();
             machine.versions = versions_of(hello);
             machine.title = title;
+            // `ZERO`: its state is not ahead of this node's log.
             machine.beyond_log = Position::ZERO;
         });
         say!(
@@ -270,14 +292,16 @@ impl Apply {
             hello.version,
             connection.epoch
         );
+        // Clear the alarm about the state machine, and tell the Raft core, unless the state machine's disk is still full.
         if !self.lacks_room {
             self.shared.alarm(ALARM, None);
             self.notify_driver().await;
         }
     }
 
-    /// The state machine gets no more entries for now, for the reason in `over`, which an alarm shows. If only its disk is full, it still
-    /// answers queries. Otherwise the connection is closed.
+    /// Stops giving entries to the state machine, for the reason in `over`, and raises an alarm with that reason. If only the state
+    /// machine's disk is full (`NoRoom`), the connection stays open, so that it still answers queries. Otherwise the connection is
+    /// closed.
     async fn close(&mut self, over: Over) {
         let sentence = match over {
             Over::NoRoom(reason) => {
@@ -285,8 +309,10 @@ impl Apply {
                 let sentence =
                     format!("the state machine applies nothing, and answers reads: {reason}");
                 self.shared.alarm(ALARM, Some(sentence));
+                // Tell the Raft core, so that a leader can transfer its leadership to a healthy node.
                 return self.notify_driver().await;
             }
+            // An "epoch" is one connection to the state machine.
             Over::Ended(reason) => format!("the state machine's epoch ended: {reason}"),
             Over::Unreachable(reason) => {
                 let address = connection::address(&self.shared);
@@ -297,17 +323,20 @@ impl Apply {
         self.disconnect(sentence).await;
     }
 
-    /// Closes the connection to the state machine: no more queries go to it, an alarm shows `sentence`, and the driver is told.
+    /// Closes the connection to the state machine, stops the queries to it, and tells the Raft core. An alarm shows `sentence`, the
+    /// reason, unless the daemon is stopping anyway.
     async fn disconnect(&mut self, sentence: String) {
+        // These two flags (disk full; waiting for a comparison with other nodes) described the old connection.
         self.set_lacks_room(false);
-        self.on_trial = false;
+        self.awaits_comparison = false;
+        // The state machine's position if it is ahead of this node's log, which then has lost entries. Otherwise `ZERO`.
         let beyond_log = self.commits.beyond_log();
         self.shared.machine.send_modify(|machine| {
             machine.queries = None;
             machine.beyond_log = beyond_log;
         });
-        // The state machine holds entries that this log has lost. If a recovery waits for its state, it gets
-        // them.
+        // Its state may be the only copy of those entries. If a disaster recovery waits for a dump of the state, begin it before the
+        // connection is dropped.
         if beyond_log != Position::ZERO && self.connection.is_some() {
             self.write_wanted_state(beyond_log.index).await;
         }
@@ -331,10 +360,12 @@ impl Apply {
 
     // ---- batches ----
 
-    /// Reads a batch of committed entries, sends them to the state machine, and handles its answer. If it keeps failing at one entry (the
-    /// "poison"), an alarm names that entry, and says how to skip it.
+    /// Reads the committed entries of `batch`, sends them to the state machine, and handles the reply. Failures are reported to
+    /// `self.commits`, which chooses the next step. If the state machine keeps failing at the same entry (a "poison" entry), an alarm
+    /// names the entry, and says how to skip it.
     async fn execute(&mut self, batch: &Batch) {
         let Some(entries) = self.entries(batch).await else {
+            // The entries cannot be read now.
             return self.commits.unread(self.snapshots.now(), &self.snapshots);
         };
         let Some(connection) = &mut self.connection else {
@@ -348,7 +379,8 @@ impl Apply {
                 "entry {from} is left out: the order of an operator"
             );
         }
-        // An entry that depends on the outcome of one before it, and all after it, must wait for the next batch.
+        // `admit` checks the entries against the client sessions, so that retried commands do not run twice. It may end the batch
+        // early, for example before an entry that needs the result of an earlier one. The rest goes back into the queue.
         let (sent, later) = self.commits.admit(entries);
         self.shared.committed.put_back(later);
         let sent: Vec<pb::Entry> = sent.into_iter().map(to_wire).collect();
@@ -356,8 +388,10 @@ impl Apply {
         let metrics = &self.shared.metrics;
         metrics.digest_commits_batch.observe(count as f64);
         let last = sent.last().map_or(0, |entry| entry.index);
+        // Latency metrics: these entries have finished waiting for the state machine.
         metrics.stages.passed(Stage::Queue, last);
         say!(debug, "DIGESTCOMMITS", "{count} entries from {from}");
+        // The state machine may forget its results up to the index `floor`, because a snapshot covers them.
         match connection.execute(sent, batch.floor).await {
             Ok(reply) => self.applied(reply).await,
             Err(failure) => {
@@ -376,8 +410,8 @@ impl Apply {
         }
     }
 
-    /// Reads the entries `from..=to` of a batch, or a first part of them: from memory, or else from the disk, up to where those in memory
-    /// begin. `None` if they cannot be read now.
+    /// Reads the committed entries `from..=to` of `batch` for the state machine. The result may be only the first part of them. They
+    /// come from the in-memory queue if it has the entry `from`, and otherwise from the disk. Returns `None` if none can be read now.
     async fn entries(&self, batch: &Batch) -> Option<Vec<Entry>> {
         let &Batch {
             from,
@@ -389,16 +423,18 @@ impl Apply {
         if let Some(entries) = self.shared.committed.take(from, count, max_bytes) {
             return Some(entries);
         }
+        // Read from the disk only up to where the queue begins. The next batch can then use the queue again.
         let first_in_memory = self.shared.committed.first().filter(|first| *first > from);
         let to = first_in_memory.map_or(to, |first| to.min(first - 1));
         let entries = self.disk.read(from, to, max_bytes).await;
         entries.ok().filter(|entries| !entries.is_empty())
     }
 
-    /// The state machine has applied a batch. Records the results, hands them to the clients that wait for them, and
-    /// clears the alarms that are over.
+    /// Handles the state machine's reply to a batch of entries: records the results, answers the waiting clients, publishes the new
+    /// applied index, and clears the alarms that no longer hold. `notify_driver` tells the Raft core that the state machine's status
+    /// has changed.
     async fn applied(&mut self, reply: pb::ExecuteReply) {
-        // It could run this batch, so its disk has room again.
+        // Its disk was full. It has applied this batch, so there is room again.
         if self.lacks_room {
             self.set_lacks_room(false);
             self.shared.alarm(ALARM, None);
@@ -412,17 +448,18 @@ impl Apply {
             machine.applied = reply.applied_index;
             machine.timer_ms = timer_ms;
         });
-        // The state machine wants to be woken at another time, and the leader appends an entry for that.
+        // The state machine can ask to be called at a certain time. The core must know it, because the leader appends an entry then.
         if is_new_timer {
             self.notify_driver().await;
         }
-        // `poison` is the entry at which it kept failing, or 0. That entry was applied now, or left out.
+        // `poison` is the index of an entry at which it kept failing, or 0. That entry has now been applied or skipped.
         if self.shared.machine.borrow().poison != 0 && self.commits.poison().is_none() {
             self.set_poison(0);
             self.shared.alarm(POISON_ALARM, None);
         }
+        // Raises an alarm if this node has applied an entry that the other nodes have skipped.
         self.warn_of_contradictions();
-        // Too many sessions are open.
+        // Too many client sessions are open, so a leader expires some.
         if self.commits.lacks_places() {
             self.end_sessions().await;
         }
@@ -432,8 +469,12 @@ impl Apply {
         sessions::end_unused(&self.shared, &self.commits, &mut self.session_expiry).await;
     }
 
-    /// Records the outcomes of a batch that ends at `applied`: in the session table, and in the history that nodes compare with each
-    /// other. The history also gets the state machine's hash of its state, and its timer. Then the waiting clients are answered.
+    /// Records the state machine's results (`outcomes`) for a batch that ends at the index `applied`, and then answers the waiting
+    /// clients.
+    ///
+    /// The results go into the session table, for retried requests, and into `history`, which the nodes compare to detect diverging
+    /// state machines. `state_hash` and `timer_ms` (when the state machine wants to be called next) are stored for the same
+    /// comparison.
     fn record(
         &mut self,
         applied: Index,
@@ -442,7 +483,9 @@ impl Apply {
         timer_ms: u64,
     ) {
         let shared = &self.shared;
+        // In quarantine, this state machine is suspected to differ from those of the other nodes.
         let may_be_wrong = shared.machine.borrow().quarantine.is_some();
+        // Only for the latency metrics.
         shared.metrics.stages.passed(Stage::Execute, applied);
         let (now, mut answers) = (Instant::now(), Answers::default());
         let mut history = locked(&shared.history);
@@ -452,13 +495,16 @@ impl Apply {
                 Answer::Outcome(_, outcome) => Some(outcome),
                 _ => None,
             };
+            // `latest` stands for the entry itself, and `chain` is a running hash of all results.
             history.note(index, state.latest, outcome, state.table.chain());
             say!(trace, "APPLY", "{index} [TERM={term}]: {}", shown(&answer));
             // Clients get no outcome from a state that may be wrong (rule: deviating state).
             let is_hidden = outcome.is_some() && may_be_wrong;
             let answer = || if is_hidden { Answer::Unknown } else { answer };
+            // This only collects the answers. `tell` sends them below.
             shared.waiters.wake(position, answer, &mut answers);
         };
+        // Updates the session table, and calls `each_entry` for each entry of the batch.
         self.commits.applied(applied, outcomes, each_entry);
         history.note_state(applied, state_hash, timer_ms);
         answers.tell(now);
@@ -525,20 +571,23 @@ impl Apply {
         }
     }
 
-    /// Asks the state machine for its present state, for a recovery or for a client that cannot wait for a majority. Returns when the first
-    /// chunk has named the position. Unlike a snapshot of the node, this has an empty session table.
+    /// Asks the state machine for a dump of its current state, for a disaster recovery or for a client's backup without a majority.
+    /// Returns as soon as the first chunk has arrived, which names the log position of the state. The caller reads the `rest`.
     async fn begin_state(&mut self) -> Result<Taken, String> {
         let (format, first, rest) = request_snapshot(self.connection.as_mut()).await?;
         let position = Position {
             index: first.index,
             term: first.term,
         };
+        // Get the snapshot's metadata (cluster id, configuration) from the Raft core. There are two `Option`s: the core may have
+        // stopped, and it has no metadata while its log is empty.
         let meta = move |raft: &Raft, _| raft.meta_of_state(position);
         let meta = self.shared.read_core(meta).await;
         let meta = meta.ok_or("the daemon stops")?;
         Ok(Taken {
             meta: meta.ok_or("this node has no log")?,
             format,
+            // The dump is not used as this node's own snapshot, and a cluster that is created from it begins without client sessions.
             sessions: SessionTable::empty_as_of(position.index).encode(),
             first,
             rest,
@@ -618,7 +667,8 @@ fn title_of(hello: &pb::HandshakeReply) -> String {
     title.trim().chars().take(MAX_TITLE_CHARS).collect()
 }
 
-/// Translates the state machine's answer to the handshake for [`raft_node::commits`].
+/// Converts the state machine's protobuf handshake reply into the plain struct that [`raft_node::commits`], the logic for applying
+/// entries, works with.
 fn hello_of(hello: &pb::HandshakeReply) -> Hello {
     // 0 means that the state machine has no limit.
     let limit = |value: u64| match value {
@@ -633,6 +683,7 @@ fn hello_of(hello: &pb::HandshakeReply) -> Hello {
         batch_entries: limit(hello.max_batch_entries.into()),
         batch_bytes: limit(hello.max_batch_bytes),
         formats: hello.snapshot_formats.clone(),
+        // The range of versions of its own behaviour that the state machine can run.
         versions: versions_of(hello),
     }
 }

@@ -45,13 +45,13 @@ const DETAILS: &str = "deviation.txt";
 const DETAILS_BYTES: usize = 64 << 10;
 const COMMAND_BYTES: usize = 1024;
 
-/// Answers another node that compares its state machine with this one (rule: deviating state): hashes of the outcomes and of the state
-/// as of the entry `request.index`, and the beginning of that entry's own outcome. A node whose state is in doubt (quarantine) gives an
-/// empty answer, so that it decides about no other one.
+/// Answers a peer that checks whether its state machine has diverged from this node's (rule: deviating state). The reply has this
+/// node's hashes as of the entry `request.index`, taken from its history of recent results.
 pub fn answer(
     shared: &DaemonState,
     request: &pb::CompareOutcomesRequest,
 ) -> pb::CompareOutcomesReply {
+    // This node's own state is suspected to be wrong. An empty reply keeps the peer from judging itself by it.
     if shared.machine.borrow().quarantine.is_some() {
         return pb::CompareOutcomesReply::default();
     }
@@ -59,17 +59,23 @@ pub fn answer(
     let mark = history.mark(request.after, request.index);
     let answered = history.answered(request.index);
     pb::CompareOutcomesReply {
+        // A hash of all results since the cluster began.
         hash: mark.outcomes,
+        // A hash of the entries after `request.after`, with their results.
         entries: mark.entries,
+        // The state machine's own hash of its state, and the time at which it wants to be called next.
         state: mark.state,
         timer_ms: mark.timer_ms,
+        // Where this node's history begins.
         first: history.first(),
+        // The result of the entry `request.index` itself, for the report of a difference. Kind 0: the entry was not run.
         answered: answered.map(|answered| pb::AnsweredEntry {
             entry: answered.entry,
             kind: answered.kind.map_or(0, |kind| i32::from(kind.code())),
             length: answered.length,
             text: answered.text.into(),
         }),
+        // The name and version of the state machine.
         program: history.program().to_owned(),
     }
 }
@@ -138,21 +144,24 @@ impl Comparison {
         index > compared || (self.undecided > 0 && index == compared)
     }
 
-    /// Chooses the entry as of which this node's state machine is compared with the others next. If nobody writes, that is the newest one.
-    /// Otherwise it is the last milestone: an entry at which every node ends a batch. Returns it with the generation of the history, which
-    /// changes when the history begins anew. `None`: there is nothing new to compare.
+    /// Chooses the log index at which this node's state machine is next compared with those of the other nodes. Returns `(generation,
+    /// index)`, or `None` if no comparison is due. The generation counts how often this node's history of results was reset, as after
+    /// loading a snapshot.
     async fn next_to_compare(&self) -> Option<(u64, Index)> {
-        let look = || {
+        let read_history = || {
             let history = locked(&self.shared.history);
             Some((history.beginnings(), history.newest()?, history.milestone()))
         };
-        let (generation, newest, _) = look()?;
+        let (generation, newest, _) = read_history()?;
+        // A state that is already known to be wrong is not compared again before it is replaced.
         if !self.is_due(generation, newest) || self.found_wrong_in == Some(generation) {
             return None;
         }
-        // The others may be a little behind, and get time to catch up.
+        // The other nodes may lag a little, so give them time to apply the same entries.
         tokio::time::sleep(COMPARE_DELAY).await;
-        let (later_generation, still_newest, milestone) = look()?;
+        let (later_generation, still_newest, milestone) = read_history()?;
+        // State hashes exist only at the ends of batches. In an idle cluster all nodes stop at the newest entry. Under load their
+        // batches differ, so use the last milestone: an index at which every node ends a batch.
         let index = match still_newest == newest {
             true => newest,
             false => milestone?,
@@ -161,21 +170,25 @@ impl Comparison {
         is_due.then_some((generation, index))
     }
 
-    /// Compares this node's state machine with those of the voters, as of the entry at `index`, and acts on the result. If a majority
-    /// says something else, the state machine goes into quarantine. If it agrees, a quarantine ends. A `Mark` is a node's hashes of
-    /// its outcomes and its state. `generation` changes when the history of outcomes begins anew.
+    /// Checks whether this node's state machine has diverged. Compares its hashes (a `Mark`) as of the entry `index` with those of the
+    /// voters. If a majority has other hashes, the state machine goes into quarantine: it answers no clients. If a majority agrees, a
+    /// quarantine ends.
+    ///
+    /// `generation` counts the resets of this node's history of results. `self.undecided` counts the comparisons in a row that found a
+    /// difference but no majority.
     async fn compare(&mut self, generation: u64, index: Index) {
         let (after, own) = {
             let history = locked(&self.shared.history);
-            // An entry that is forgotten must not pass for one at which there is nothing to compare: that ends a quarantine.
+            // The history has dropped this entry. Return here, because its empty mark would wrongly end a quarantine below.
             if !history.has(index, generation) {
                 return;
             }
+            // The range to compare begins after the last comparison, or where the history begins.
             let after = self.compared_since(generation).max(history.first());
             (after, history.mark(after, index))
         };
         if own.is_empty() {
-            // There is nothing to compare before the next entry. If the state was wrong, it is that of another node by now.
+            // No hashes exist yet, as just after a snapshot was loaded. A wrong state has then been replaced, so its quarantine ends.
             self.compared = (generation, index);
             return quarantine::end(&self.shared, index);
         }
@@ -190,27 +203,28 @@ impl Comparison {
                 self.shared.alarm(TORN_ALARM, None);
                 quarantine::end(&self.shared, index);
             }
-            // `other` belongs to a majority that says something else.
+            // This node has diverged. `other` belongs to the majority, and is asked where the difference begins.
             StateComparison::Astray(other) => {
                 self.found_wrong_in = Some(generation);
                 let history = locked(&self.shared.history).clone();
                 let difference = Box::pin(self.describe(&history, other, after, index));
                 quarantine::begin(&self.shared, other, difference).await;
             }
-            // `Torn`: nodes differ, and there is no majority. Those that have not answered yet get one more round to decide it.
+            // Nodes differ, and no side has a majority. Unless that `is_final`, the voters that have not answered get one more round.
             StateComparison::Torn { is_final, .. } if !is_final && undecided == 0 => {
                 self.undecided = 1
             }
             StateComparison::Torn { other, is_final } => {
                 self.undecided = undecided + 1;
-                // The next difference is looked for behind this one.
+                // The next comparison covers only the entries after `index`.
                 self.compared = (generation, index);
                 if is_final {
-                    // No majority says that this state is wrong, and the others answer clients, too.
+                    // No majority can show that this state is wrong, so it may serve clients like the others.
                     quarantine::end(&self.shared, index);
                 }
                 let theirs = marks.get(&other);
                 let differs = theirs.is_some_and(|it| it.entries != own.entries);
+                // On the leader, this raises an alarm.
                 self.warn_of_tie(other, after, index, differs).await;
             }
             // Too few have answered.
@@ -218,8 +232,9 @@ impl Comparison {
         }
     }
 
-    /// Asks all other voters at the same time for their hashes as of the entry at `index`, and of the entries behind `after`. Those
-    /// that do not answer in time are left out.
+    /// Asks all other voters in parallel for the hashes (a `Mark`) that describe their state machines as of the entry `index`. The
+    /// hashes include one of the entries in `after + 1..=index` with their results. The caller compares them with its own. Voters that
+    /// fail or time out are missing in the result.
     async fn ask_voters(
         &self,
         configuration: &Configuration,
@@ -237,6 +252,7 @@ impl Comparison {
         }
         let mut marks = BTreeMap::new();
         for (node, asking) in asked {
+            // The three nested results are those of the task, the timeout, and the RPC.
             match asking.await {
                 Ok(Ok(Ok(reply))) => drop(marks.insert(node, mark_of(&reply))),
                 Ok(Ok(Err(reason))) => say!(debug, "COMPARE", "{node}: {reason}"),
@@ -281,8 +297,9 @@ impl Comparison {
         .await
     }
 
-    /// Describes for an alarm where this node's state machine and another one `first` differ, and the probable cause. `program` is the name
-    /// and version of the other one. The commands and answers themselves may be private, so they go to a file, which the text names.
+    /// Builds the text of the alarm about diverged state machines: where this node and a peer first differ (`first`), and the probable
+    /// cause. `program` is the name and version of the peer's state machine. Commands and results may be private, so `write_details`
+    /// puts them into a file, and the text only names that file.
     async fn explain(
         &self,
         history: &OutcomeHistory,
@@ -290,6 +307,7 @@ impl Comparison {
         program: &str,
     ) -> String {
         let text = match first {
+            // The results of the entry at `index` differ.
             FirstDifference::Entry { index, own, theirs } => {
                 let answers = format!(
                     "answer here: {}\nanswer of the others: {}",
@@ -297,6 +315,7 @@ impl Comparison {
                     in_full(&theirs)
                 );
                 let details = self.write_details(index, index, &answers).await;
+                // `entry` is a hash of the log entry itself.
                 let what = match own.entry == theirs.entry {
                     true => format!(
                         "the answers were {} here and {} there",
@@ -307,6 +326,8 @@ impl Comparison {
                 };
                 format!("from entry {index} on: {what}{details}")
             }
+            // All results are the same. But the states, or the timers that the state machines have set, were the same at the index
+            // `equal`, and are not at the index `differs`.
             FirstDifference::State {
                 equal,
                 differs,
@@ -329,9 +350,11 @@ impl Comparison {
                     ),
                 }
             }
+            // The difference is older than what both nodes remember.
             FirstDifference::Before(index) => format!("from an entry before {index} on"),
         };
         let own = history.program();
+        // The same code gave different results, so it is probably not deterministic.
         if program == own {
             return format!(
                 "{text}. Look for what the program uses besides the entries, such as clock or chance"
@@ -340,10 +363,11 @@ impl Comparison {
         format!("{text}. The cause is probably that {own:?} runs here and {program:?} there")
     }
 
-    /// Writes a file for a person who looks into a difference between nodes: the commands of the entries `first` to `last`, as far as the
-    /// log still has them, and the text `answers`. Returns a sentence that names the file, to be appended to an alarm, or nothing if that
-    /// failed.
+    /// After the state machines of two nodes have diverged, writes a file for the operator into the data directory. It has the
+    /// commands of the entries `first..=last`, and then `answers`, a text that describes the results on both nodes. Returns a sentence
+    /// that names the file, to be appended to the alarm, or an empty string if the write failed.
     async fn write_details(&self, first: Index, last: Index, answers: &str) -> String {
+        // Compaction may have removed some or all of these entries.
         let first_in_log = first.max(self.disk.reader.first());
         let read = match first_in_log <= last {
             true => self.disk.read(first_in_log, last, DETAILS_BYTES).await,
@@ -428,9 +452,9 @@ impl Peer<'_> {
         net::reply_within(COMPARE_DEADLINE, asked, "no answer").await
     }
 
-    /// Finds the first difference between this node's `history` of outcomes and the peer's. They were the same up to the entry at
-    /// `after`, and differ as of `index`. It first searches for an entry whose outcome differs, and then for one after which the
-    /// states do. Also returns the name and version of the peer's program.
+    /// Finds where this node's state machine and the peer's first diverged. They agreed up to the index `after`, and differ at
+    /// `index`. `history` has this node's recent results. Returns the difference, and the name and version of the peer's state
+    /// machine.
     async fn find(
         &mut self,
         history: &OutcomeHistory,
@@ -442,14 +466,16 @@ impl Peer<'_> {
             return Err("it does not know what was answered".to_owned());
         }
         let program = mark_of(&theirs).program;
-        // Both nodes still remember the entries behind this one.
+        // Search only the range that both nodes still remember: the entries after `first`.
         let first = after.max(theirs.first).max(history.first()).min(index);
+        // Binary search for the first entry with a different result. `mark.entries` is a hash of the entries with their results.
         let outcomes = |mark: &Mark| mark.entries;
         let all = (first + 1..=index).collect();
         let Some((_, index)) = self.search(history, first, all, outcomes).await? else {
+            // All results are the same, so the difference must be in the hashes of the states, or in the timers.
             return Ok((self.find_in_states(history, first, index).await?, program));
         };
-        // This asks about that one entry alone.
+        // `index` is now the first entry that differs. Get both results for it, for the report.
         let theirs = self.ask(index - 1, index).await?.answered;
         let both = history.answered(index).zip(theirs);
         let (own, theirs) = both.ok_or("the entry is forgotten")?;
@@ -463,8 +489,9 @@ impl Peer<'_> {
         Ok((FirstDifference::Entry { index, own, theirs }, program))
     }
 
-    /// This node and the peer have the same outcomes for the entries behind `first`, up to `index`. Finds out between which entries
-    /// the hashes of their states begin to differ, or else their timers. A state machine reports these only at the end of a batch.
+    /// This node and the peer have the same results for the entries `first + 1..=index`, yet their state machines differ. Finds the
+    /// last index at which they are known to be `equal`, and the first at which one `differs`. The first pass compares the hashes of
+    /// their states, and the second the timers that they have set. Both values exist only at the ends of batches.
     async fn find_in_states(
         &mut self,
         history: &OutcomeHistory,
@@ -473,21 +500,24 @@ impl Peer<'_> {
     ) -> Result<FirstDifference, String> {
         for is_timer in [false, true] {
             let value = |mark: &Mark| {
+                // Both are `None` if the mark comes from another version of the state machine, whose values cannot be compared.
                 let [state_hash, timer] = mark.said_as(history.program());
                 if is_timer { timer } else { state_hash }
             };
             if value(&history.mark(first, index)).is_none() {
-                continue; // The program does not report this.
+                continue; // The state machine does not report this value.
             }
-            // Under load the two nodes end their batches at different entries, except at milestones. So those are searched first.
+            // Coarse search among the milestones: the indexes at which every node ends a batch.
             let [milestones, _] = history.states(first, index);
             let Some((equal, differs)) = self.search(history, first, milestones, value).await?
             else {
                 continue;
             };
+            // Fine search in that range, among all ends of this node's batches.
             let [_, all] = history.states(equal, differs);
             let closer = self.search(history, equal, all, value).await?;
             let (equal, differs) = closer.unwrap_or((equal, differs));
+            // Get both timers, for the report.
             let theirs = mark_of(&self.ask(equal, differs).await?);
             let timers = history.mark(equal, differs).timer_ms.zip(theirs.timer_ms);
             return Ok(FirstDifference::State {
@@ -496,12 +526,15 @@ impl Peer<'_> {
                 timers: timers.filter(|_| is_timer).map(Into::into),
             });
         }
+        // Nothing was found, so the difference is older than this range.
         Ok(FirstDifference::Before(first + 1))
     }
 
-    /// A binary search among `entries` for the first one as of which this node and the peer differ. `value` picks the hash to compare from
-    /// what each node says. Entries for which one of them has none are dropped. Returns the last entry that is the same, or `after`, and
-    /// the first that differs. `None`: they do not differ at the last entry.
+    /// Binary search for the first of the log indexes in `entries` at which this node's state machine and the peer's differ. They are
+    /// known to agree at `after`. Each step asks the peer for its hashes (a `Mark`) at one index, and `value` picks the hash to
+    /// compare.
+    ///
+    /// Returns the last index that agrees, and the first that differs. Returns `None` if no difference was found.
     async fn search(
         &mut self,
         history: &OutcomeHistory,
@@ -510,13 +543,14 @@ impl Peer<'_> {
         value: impl Fn(&Mark) -> Option<u64>,
     ) -> Result<Option<(Index, Index)>, String> {
         let mut equal = after;
-        // Those before `low` are the same, and the one at `high` differs.
+        // The nodes agree at `entries[..low]`, and differ at `entries[high]`, if that exists.
         let (mut low, mut high) = (0, entries.len());
+        // Limits the number of requests to the peer.
         for _ in 0..COMPARE_QUESTIONS {
             if low >= high {
                 break;
             }
-            // The last one comes first: it tells whether there is a difference.
+            // Until a difference is found, test the last index: if the nodes agree there, the search is over.
             let middle = match high == entries.len() {
                 true => high - 1,
                 false => (low + high) / 2,
@@ -526,6 +560,7 @@ impl Peer<'_> {
             match value(&history.mark(after, index)).zip(value(&theirs)) {
                 Some((own, theirs)) if own == theirs => (low, equal) = (middle + 1, index),
                 Some(_) => high = middle,
+                // One of the nodes has no hash for this index, so it cannot be tested.
                 None => {
                     entries.remove(middle);
                     high -= 1;

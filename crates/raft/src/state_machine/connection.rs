@@ -84,9 +84,9 @@ fn tcp_addresses(shared: &DaemonState) -> Vec<SocketAddr> {
     wire::own_places(config.bind_ip, config.state_machine_port)
 }
 
-/// Connects to the state machine, and begins the `epoch` with a handshake. An epoch is one connection; its number lets the state machine
-/// refuse calls of earlier ones. A task then watches whether the state machine hangs. The error says whether it could not be reached, or
-/// answers and cannot be used.
+/// Connects to the state machine, and performs the handshake. `epoch` is the number of this connection, by which the state machine can
+/// refuse late calls of earlier connections. The error is `Unreachable` if it does not answer, and `Unusable` if it answers but does
+/// not fit this node.
 pub async fn open(
     shared: &DaemonState,
     cluster: ClusterId,
@@ -95,6 +95,7 @@ pub async fn open(
     let connected = connect(shared, WINDOW_BYTES).await;
     let (channel, ended) = connected.map_err(Over::Unreachable)?;
     let mut client = StateMachineClient::new(channel.clone())
+        // No limit here: the state machine decides how large its results are.
         .max_decoding_message_size(usize::MAX)
         .max_encoding_message_size(MAX_MESSAGE_BYTES);
     let request = pb::HandshakeRequest {
@@ -112,24 +113,27 @@ pub async fn open(
             _ => Over::Unreachable(net::status_line(&status)),
         })?
         .into_inner();
+    // Its protocol version and its cluster id must match.
     check(&hello, cluster)?;
+    // A watchdog task drops `alive` when the connection has ended or health checks time out. That resolves `ended_or_hangs`.
     let (alive, ended_or_hangs) = oneshot::channel();
-    let patience = (MACHINE_CHECK_INTERVAL, MACHINE_SILENCE);
-    tokio::spawn(end_if_it_hangs(channel, ended, alive, patience));
+    let interval_and_timeout = (MACHINE_CHECK_INTERVAL, MACHINE_SILENCE);
+    tokio::spawn(end_if_it_hangs(channel, ended, alive, interval_and_timeout));
     Ok(Connection {
         client,
         ended: ended_or_hangs,
         epoch,
         hello,
+        // The stream for batches of entries is opened with the first batch.
         batches: None,
     })
 }
 
-/// Watches a connection to the state machine. Returns, and so drops `alive`, when the connection has `ended` or the state machine hangs:
-/// it is asked once in each `interval`, and does not answer within `silence`.
+/// Watchdog for a connection to the state machine. Sends a gRPC health check every `interval`. Returns if a check gets no answer
+/// within `silence`, or if the connection has `ended`. Returning drops `alive`, which tells the owner of the connection to close it.
 ///
-/// The question is the standard health check of gRPC, and any answer will do, also the error that the call is not known. Pings would
-/// not do, because many servers end the connection of a client that sends them.
+/// Any answer counts, even the error "unimplemented". HTTP/2 pings are not used, because many gRPC servers disconnect a client that
+/// sends them often.
 async fn end_if_it_hangs(
     channel: Channel,
     ended: oneshot::Receiver<()>,
@@ -157,7 +161,8 @@ async fn end_if_it_hangs(
     }
 }
 
-/// Checks that the state machine speaks this protocol, and that its state belongs to this cluster.
+/// Checks the state machine's handshake reply: it must speak this daemon's protocol version, and its state must not belong to another
+/// cluster. An empty cluster id is accepted, since a new state machine has none yet. `Over::Unusable` carries the reason for an alarm.
 fn check(hello: &pb::HandshakeReply, cluster: ClusterId) -> Result<(), Over> {
     if hello.protocol != PROTOCOL {
         return Err(Over::Unusable(format!(
@@ -214,16 +219,17 @@ pub async fn connect_beside(shared: &DaemonState) -> Result<StateMachineClient<C
 /// another node. A restart of the state machine takes less, unless it has much data: it reads all of it first.
 pub const MACHINE_PATIENCE: Duration = Duration::from_millis(1000);
 
-/// Waits until the state machine takes queries, for example while it restarts, but no longer than [`MACHINE_PATIENCE`] or `deadline`.
-/// Returns a receiver of what is known about it.
+/// Called before a client's request needs the state machine. Waits until the state machine accepts queries (`queries` is `Some`), so
+/// that a short restart does not fail the request. Waits at most [`MACHINE_PATIENCE`], and not beyond the client's `deadline`. Returns
+/// a receiver of the state machine's status.
 pub async fn machine_in_use(
     shared: &DaemonState,
     deadline: Instant,
 ) -> Result<watch::Receiver<MachineView>, CallError> {
     let mut machine = shared.machine.subscribe();
-    let patience = (Instant::now() + MACHINE_PATIENCE).min(deadline);
+    let wait_until = (Instant::now() + MACHINE_PATIENCE).min(deadline);
     let in_use = machine.wait_for(|machine| machine.queries.is_some());
-    let in_use = tokio::time::timeout_at(patience, in_use).await;
+    let in_use = tokio::time::timeout_at(wait_until, in_use).await;
     match in_use.map(|in_use| in_use.is_ok()) {
         Ok(true) => Ok(machine),
         _ => {
@@ -239,16 +245,18 @@ impl Connection {
         Queries::new(self.client.clone(), self.epoch, &self.hello)
     }
 
-    /// Sends one batch of entries to the state machine, and checks that the same process answers, with one outcome for each entry. After a
-    /// failure the connection must be closed. The failure says whether the entries may be its cause (`over_the_entries`), as with a
-    /// timeout. `results_floor` tells the state machine which earlier results it may forget.
+    /// Sends one batch of entries to the state machine, and returns its checked reply. The state machine may forget its results up to
+    /// the index `results_floor`.
+    ///
+    /// After a failure the caller must close the connection. `over_the_entries` in the failure means that the entries themselves may
+    /// have caused it, as when one makes the state machine hang. The caller uses that to find such an entry.
     pub async fn execute(
         &mut self,
         entries: Vec<pb::Entry>,
         results_floor: u64,
     ) -> Result<pb::ExecuteReply, BatchFailure> {
-        let wanted: Vec<u64> = entries.iter().map(|entry| entry.index).collect();
-        let last = wanted.last().copied().unwrap_or_default();
+        let sent_indexes: Vec<u64> = entries.iter().map(|entry| entry.index).collect();
+        let last = sent_indexes.last().copied().unwrap_or_default();
         let request = pb::ExecuteRequest {
             epoch: self.epoch,
             results_floor,
@@ -262,13 +270,15 @@ impl Connection {
         };
         let reply = answer.map_err(|status| BatchFailure {
             over_the_entries: blames_entries(&status),
+            // The state machine's disk is full.
             no_room: reason_of(&status) == Some("NO_ROOM"),
             reason: net::status_line(&status),
         })?;
-        let given = reply.outcomes.iter().map(|outcome| outcome.index);
+        let answered_indexes = reply.outcomes.iter().map(|outcome| outcome.index);
+        // `epoch` identifies the connection, and `nonce` the state machine's process. There must be one result for each entry.
         let reason = if reply.epoch != self.epoch || reply.nonce != self.hello.nonce {
             "another instance of the state machine answered"
-        } else if !given.eq(wanted) || reply.applied_index < last {
+        } else if !answered_indexes.eq(sent_indexes) || reply.applied_index < last {
             "the answer to Execute does not fit the entries"
         } else {
             return Ok(reply);
@@ -277,8 +287,8 @@ impl Connection {
         Err(BatchFailure::new(reason, over_the_entries))
     }
 
-    /// Sends a batch to the state machine, and waits for its reply. If it offers a stream for batches, that is opened with the first batch
-    /// and used for all later ones, because a call for each would cost three times as many writes and wake-ups.
+    /// Sends a batch of entries to the state machine, and waits for the reply. If the state machine supports it, all batches share one
+    /// bidirectional gRPC stream, which is opened with the first batch. That is cheaper than one call for each batch.
     async fn call_execute(
         &mut self,
         request: pb::ExecuteRequest,
@@ -288,13 +298,15 @@ impl Connection {
         }
         let replies = match &mut self.batches {
             Some(batches) => {
-                // There is always room. If the stream has ended, the next message says why.
+                // The channel has room, because only one batch is in flight. If the stream has ended, reading the reply below gives
+                // the error.
                 let _ = batches.requests.try_send(request);
                 &mut batches.replies
             }
             none => {
                 let (requests, outgoing) = mpsc::channel(1);
-                // This goes first, because some servers send nothing at all before their first reply.
+                // Queue the request before the call. Some servers send no response headers before their first reply, so the call would
+                // hang.
                 let _ = requests.try_send(request);
                 let outgoing = ReceiverStream::new(outgoing);
                 let replies = self.client.execute_stream(outgoing).await?.into_inner();

@@ -14,33 +14,38 @@ use crate::shared::DaemonState;
 /// Name of the alarm while this node's state is wrong.
 const ALARM: &str = "state-astray";
 
-const ASTRAY: &str = "the state machine beside this node does not go the way of the others";
+const STATE_DIFFERS: &str = "the state machine beside this node does not go the way of the others";
 
 /// This file is in the folder of the log while the state is wrong, and moves aside with it when the node takes another id.
 /// It names the cluster, and the last entry whose outcome may be wrong.
 const FILE: &str = "astray";
 
-/// Puts the state machine into quarantine: its state differs from that of a majority, which `correct_node` belongs to. Clients get no
-/// answers from now on. Then this waits for `difference`, a description of where the states part, and raises an alarm with it.
+/// Puts this node's state machine into quarantine, because its state differs from that of a majority. It answers no clients until its
+/// state is replaced. `correct_node` belongs to that majority, and is asked first for a snapshot.
+///
+/// The quarantine begins at once. Only then does this await `difference`, the slow search for where the states diverged, and raise an
+/// alarm with its text.
 pub async fn begin(
     shared: &DaemonState,
     correct_node: NodeId,
     difference: impl Future<Output = String>,
 ) {
-    let mut way_back = "";
+    let mut remedy = "";
     shared.machine.send_modify(|machine| {
+        // This stops the queries of clients.
         machine.queries = None;
-        machine.quarantine = Some(ASTRAY.to_owned());
+        machine.quarantine = Some(STATE_DIFFERS.to_owned());
+        // The task that applies entries watches this counter, and then arranges for another state.
         machine.deviations += 1;
         machine.correct_node = Some(correct_node);
-        way_back = match machine.takes_snapshots {
+        remedy = match machine.takes_snapshots {
             true => "it has the state of another node, which it gets by itself",
             false => "its program is started again with an empty state",
         };
     });
     let difference = difference.await;
     let sentence = format!(
-        "{ASTRAY}: it differs from a majority {difference}. It answers no clients until {way_back}"
+        "{STATE_DIFFERS}: it differs from a majority {difference}. It answers no clients until {remedy}"
     );
     show(shared, sentence);
 }
@@ -91,22 +96,25 @@ pub async fn forget(shared: &DaemonState) {
     let _ = tokio::fs::remove_file(path(shared)).await;
 }
 
-/// At the start of the daemon: if the state machine was in quarantine when the daemon last ended, because its state differed from the
-/// others', it stays there. A file says so, with the cluster and the last entry whose outcome may be wrong. Returns that entry.
+/// At the start of the daemon, resumes a quarantine: if this node's state machine was found to differ from the majority before the
+/// restart, it must still not answer clients. A marker file records that as `<cluster id> <index>`, with the last entry whose result
+/// may be wrong. Returns that index, or `None` if there is no quarantine to resume.
 pub async fn continue_at_start(shared: &DaemonState, cluster: ClusterId) -> Option<Index> {
     let content = tokio::fs::read_to_string(path(shared)).await.ok()?;
     let (its_cluster, index) = content.split_once(' ')?;
+    // A file of another cluster does not count.
     let index = index
         .parse()
         .ok()
         .filter(|_| its_cluster == cluster.to_string())?;
     if shared.recovery_promise().is_some() || shared.core().latest.all_voters().len() < 2 {
-        return None; // In a recovery, or alone, it can get no better state from another node.
+        return None; // In a disaster recovery, or as the only voter, this node cannot get a better state.
     }
     let sentence = format!(
-        "{ASTRAY}: it was found out before this node started again. It answers no clients until it has the state of \
+        "{STATE_DIFFERS}: it was found out before this node started again. It answers no clients until it has the state of \
          another node"
     );
+    // Sets the quarantine, and raises its alarm.
     show(shared, sentence);
     Some(index)
 }

@@ -26,17 +26,20 @@ pub fn sweeps(shared: &DaemonState) -> Interval {
     sweeps
 }
 
-/// On the leader, proposes entries that end the sessions that nobody uses. `round` is the task that waits for the last such proposals:
-/// while it runs, no new ones are made.
+/// On the leader, proposes log entries that expire idle client sessions. `commits` has the session table. `pending` is the task that
+/// waits for the proposals of the previous call: while it runs, no new ones are made, to avoid duplicates.
 pub async fn end_unused(
     shared: &Arc<DaemonState>,
     commits: &Commits,
-    round: &mut Option<JoinHandle<()>>,
+    pending: &mut Option<JoinHandle<()>>,
 ) {
-    let is_under_way = round.as_ref().is_some_and(|round| !round.is_finished());
+    let is_under_way = pending
+        .as_ref()
+        .is_some_and(|pending| !pending.is_finished());
     if is_under_way || commits.apply_state.table.is_empty() || !shared.leads() {
         return;
     }
+    // Idleness is measured in log time, the clock that leaders write into the entries. Only a leader knows its current value.
     let Some(now) = shared
         .inspect_core()
         .await
@@ -48,26 +51,26 @@ pub async fn end_unused(
     if unused.is_empty() {
         return;
     }
-    // While too many sessions are open, this happens too often to be logged.
+    // While the session table is nearly full, sessions are expired too often to log it.
     if !commits.lacks_places() {
         say!(info, "SESSION", "{} idle sessions are to end", unused.len());
     }
-    *round = Some(end(unused, shared, END_PATIENCE));
+    // The new task waits at most `END_PATIENCE` for the proposals.
+    *pending = Some(end(unused, shared, END_PATIENCE));
 }
 
-/// Whether a session can take an entry with this `sequence` without forgetting an older sequence that was never applied (rule: window
-/// of a session). `open` is the lowest sequence whose outcome the client still waits for.
-///
-/// The session table is asked. If it does not say yes, it may just be behind, so it is asked again when everything committed is applied.
-/// It answers `None` for a session that it does not know.
+/// Checks, before a client's command is appended, whether its `session` can accept the number `sequence`. To detect retries, a session
+/// remembers only a limited window of sequence numbers. The answer is false if `sequence` would push a number out of that window that
+/// was never applied (rule: window of a session). `open` is the lowest number for which the client still waits.
 ///
 /// # Errors
-/// This node cannot find it out now. Nothing was appended.
+/// `NotLeader`, or `Overloaded` for a timeout or any other failure, so that the client tries again.
 pub async fn has_room(
     shared: &DaemonState,
     (session, sequence, open): (Index, u64, u64),
     deadline: Instant,
 ) -> Result<bool, Refusal> {
+    // Another task owns the session table, so send it a closure. The answer is `None` for an unknown session.
     let ask_table = async || {
         let (reply, answer) = oneshot::channel();
         let question = move |table: &SessionTable| {
@@ -81,10 +84,11 @@ pub async fn has_room(
         let answered = timeout_at(deadline, asked).await;
         answered.ok().flatten().ok_or(Refusal::Overloaded)
     };
+    // A yes stays true, even if the table lags behind the log.
     if ask_table().await? == Some(true) {
         return Ok(true);
     }
-    // The client may have heard of entries that this node has not applied yet.
+    // A no may come only from that lag. Get the commit index by a ReadIndex, wait until the table has reached it, and ask again.
     let index = match shared.read_index(deadline).await {
         Some(Ok(index)) => index,
         Some(Err(not_leader @ Refusal::NotLeader { .. })) => return Err(not_leader),
@@ -95,12 +99,13 @@ pub async fn has_room(
     if !matches!(timeout_at(deadline, applied).await, Ok(Ok(_))) {
         return Err(Refusal::Overloaded);
     }
-    // If the session has ended, the entry is appended, and the client hears that.
+    // An unknown session counts as yes: the entry is appended, and its result tells the client that the session has expired.
     Ok(ask_table().await? != Some(false))
 }
 
-/// Proposes an entry for each of these sessions that ends it. Each comes with the index of its last activity: if it was used since, the
-/// entry has no effect. The returned task ends when all proposals were answered, or after `patience`.
+/// Proposes one `ExpireSession` entry for each client session in `sessions`. Each item is the session's id and the log index of its
+/// last activity. If the session was used after that index, the entry has no effect. The returned task ends when all proposals are
+/// answered, or after the timeout `patience`.
 pub fn end(
     sessions: Vec<(Index, Index)>,
     shared: &DaemonState,
@@ -120,11 +125,11 @@ pub fn end(
             reply,
         };
         if shared.inbox.try_send(proposal).is_err() {
-            break; // There is more to do than this; the next look finds them again.
+            break; // The queue of the Raft core is full. The next search for idle sessions finds the rest again.
         }
         answers.push(answer);
     }
-    // The driver drops proposals for which nobody waits.
+    // The answers are not needed. But a proposal is discarded if its receiver is dropped, so this task keeps the receivers alive.
     tokio::spawn(async move {
         let answered = async {
             for answer in answers {

@@ -94,7 +94,8 @@ pub struct Taken {
 }
 
 impl Snapshots {
-    /// Makes the handle by which all tasks take, fetch and send the snapshots in `store`. Raises an alarm if one of them is damaged.
+    /// Creates the handle through which all tasks take, download and send the snapshots in `store`. Raises an alarm if one of them is
+    /// damaged.
     ///
     /// `store` must be in the folder of the log: the log removes entries only if it finds a snapshot there that covers them.
     pub fn new(store: SnapshotStore, shared: Arc<DaemonState>, disk: Disk) -> Snapshots {
@@ -104,14 +105,21 @@ impl Snapshots {
         let config = &shared.config;
         let state = Coordination {
             began: Instant::now(),
+            // Decides when the next snapshot is due.
             taking: Mutex::new(Taking::new(config.snapshot_bytes, config.snapshot_entries)),
             wake_applier: Notify::new(),
+            // One download at a time.
             pulling: Arc::new(Semaphore::new(1)),
+            // Snapshots that peers have downloaded lately, and that must not be deleted yet.
             served: Mutex::default(),
+            // Limits for all uploads, and for those that go to clients as backups.
             sending: Arc::new(Semaphore::new(MAX_SNAPSHOT_STREAMS)),
             saving: Arc::new(Semaphore::new(MAX_SAVES)),
+            // Clients that have just got a backup. If an old one asks again at once, it could not read the format.
             unread: Arc::default(),
+            // The error of the last attempt to take a snapshot, if it failed.
             attempts: watch::Sender::new(None),
+            // A request to dump the current state into a file. One such file is written at a time.
             state_wanted: Mutex::default(),
             writing_state: Arc::new(Semaphore::new(1)),
         };
@@ -148,11 +156,11 @@ impl Snapshots {
         joined(read).await
     }
 
-    /// The snapshot at `position` could not be read. If it is damaged, it no longer counts, there is an alarm, and another one is fetched
-    /// or taken. Returns the error as a sentence.
+    /// Handles an `error` from reading the snapshot at `position`, and returns it as text. If the error means that the file is
+    /// damaged, the snapshot is no longer used, and an alarm is raised.
     fn note_unreadable(&self, position: Position, error: &SnapshotError) -> String {
         let sentence = error.to_string();
-        // A disk that fails to read it counts as damage. Too many open files do not.
+        // An I/O error counts as damage, unless it only means a lack of resources, such as too many open files.
         let damaged = match error {
             SnapshotError::Damaged { .. } => true,
             SnapshotError::Disk(failure) => !failure.is_for_want_of_room(),
@@ -160,6 +168,7 @@ impl Snapshots {
         };
         if damaged {
             self.store.give_up(position, sentence.clone());
+            // The task that applies entries then takes or downloads a replacement.
             self.state.wake_applier.notify_one();
             say!(warn, "SNAPSHOT-X", "{sentence}");
             self.shared.alarm(DAMAGE_ALARM, Some(sentence.clone()));
@@ -179,8 +188,8 @@ impl Snapshots {
         locked(&self.state.taking).begin(self.now(), applied, self)
     }
 
-    /// Writes the snapshot that the state machine has begun, in a task of its own. When it is complete, clears the
-    /// alarms about snapshots, removes older ones, and informs the core, which may then shorten the log.
+    /// Writes a snapshot to the disk in a background task. `taken` has its metadata and the stream of chunks that the state machine
+    /// has begun to send. On failure, `not_taken` raises an alarm and schedules another attempt.
     pub fn write(&self, taken: Taken) {
         let snapshots = self.clone();
         tokio::spawn(async move {
@@ -193,12 +202,14 @@ impl Snapshots {
                         "SNAPSHOT",
                         "taken as of {index} [TERM={term}]: {bytes} bytes in {ms} ms"
                     );
+                    // A good snapshot exists now, so clear the alarms about failed and damaged ones.
                     snapshots.shared.alarm(TAKE_ALARM, None);
                     snapshots.shared.alarm(DAMAGE_ALARM, None);
+                    // Deletes older snapshots, and lets the Raft core compact the log.
                     snapshots.tell_core_of(info.meta).await;
-                    // Clients that wait for this attempt are answered next, and may ask for another snapshot. So
-                    // this attempt must be over before.
+                    // Mark this attempt as finished before waking anybody, because a woken task may ask for another snapshot at once.
                     locked(&snapshots.state.taking).taken();
+                    // Wake the task that starts snapshots, and the clients that wait for one (`None`: no error).
                     snapshots.state.wake_applier.notify_one();
                     snapshots.state.attempts.send_replace(None);
                 }
@@ -242,12 +253,13 @@ impl Snapshots {
         self.shared.send_to_core(taken).await;
     }
 
-    /// Writes a snapshot to `store`: checks each chunk of the state machine, and hands it to a thread that
-    /// writes it. After an error the file is removed.
+    /// Writes a snapshot into `store`, while the state machine streams its chunks (`taken`). `pass_on` receives and checks the chunks,
+    /// and sends them through a channel to a blocking thread, which writes the file. The file is finished only if both sides have
+    /// succeeded.
     async fn write_all(&self, taken: Taken, store: &SnapshotStore) -> Result<SnapshotInfo, String> {
         let position = taken.meta.position;
         let (store, space) = (store.clone(), self.disk.space.clone());
-        // The new snapshot may be larger than the last one. Each chunk is checked again.
+        // Fail early if not even the size of the last snapshot is free. The real size is unknown, so each chunk is checked again.
         space.check_disk(self.newest().map_or(0, |newest| newest.file_bytes))?;
         let (sender, mut chunks) = mpsc::channel::<Bytes>(SNAPSHOT_PARTS);
         let writing = spawn_blocking(move || {
@@ -260,6 +272,7 @@ impl Snapshots {
             Ok::<_, String>(writer)
         });
         let received = pass_on(position, taken.first, taken.rest, sender).await;
+        // `pass_on` has dropped the sender, so the thread ends. Wait for it before returning any error.
         let writer = joined(writing).await;
         // After an error, dropping the writer removes the file.
         received?;
@@ -291,8 +304,9 @@ impl Log for Snapshots {
     }
 }
 
-/// Receives the chunks of the state machine's snapshot as of `position`: first `chunk`, then the `rest`. Checks each, and sends its data
-/// to the thread that writes the file.
+/// Receives the chunks of a snapshot from the state machine: first `chunk`, and then the stream `rest`, up to the chunk marked `last`.
+/// Checks each one (log `position`, sequence number, size, checksum), and sends its data through `sender` to the thread that writes
+/// the file.
 async fn pass_on(
     position: Position,
     mut chunk: machine::SnapshotChunk,
@@ -303,7 +317,8 @@ async fn pass_on(
     loop {
         check_chunk(&chunk, position, number)?;
         let is_last = chunk.last;
-        // If the thread has failed, it says why.
+        // A closed channel means that the writing thread has failed. The caller gets that error from the thread, so `Ok` is right
+        // here.
         if sender.send(chunk.data).await.is_err() || is_last {
             return Ok(());
         }

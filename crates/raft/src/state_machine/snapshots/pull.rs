@@ -37,8 +37,9 @@ impl Snapshots {
         self.fetch(Fetch::from_any(voters, at_least));
     }
 
-    /// Asks one peer after the other for a snapshot, in a task of its own, until one was received. Does
-    /// nothing if a snapshot is being fetched already.
+    /// Downloads a snapshot from a peer, in a background task. `fetch` says which peers to try, and which snapshots are useful. The
+    /// peers are tried one after the other, until one download succeeds. Does nothing if a download is already running: the permit
+    /// `under_way` allows only one.
     fn fetch(&self, mut fetch: Fetch) {
         let Ok(under_way) = self.state.pulling.clone().try_acquire_owned() else {
             return;
@@ -48,9 +49,11 @@ impl Snapshots {
             while let Some(peer) = fetch.next_peer() {
                 match snapshots.pull_from(peer, &fetch).await {
                     Ok(info) => {
+                        // Tells the Raft core.
                         snapshots.pulled(peer, info).await;
                         break;
                     }
+                    // Logs the failure, and raises an alarm.
                     Err(reason) => snapshots.not_pulled(peer, &reason),
                 }
             }
@@ -58,8 +61,8 @@ impl Snapshots {
         });
     }
 
-    /// A snapshot was received completely: informs the core, which replaces the log by it. Also clears the alarms about
-    /// snapshots, and removes older ones.
+    /// Called when a snapshot was completely downloaded from the peer `from`. Clears the alarms about failed downloads and damaged
+    /// snapshots, deletes older snapshots, and gives the new one to the Raft core.
     async fn pulled(&self, from: NodeId, info: SnapshotInfo) {
         let Position { index, term } = info.meta.position;
         let bytes = info.file_bytes;
@@ -71,11 +74,11 @@ impl Snapshots {
         self.shared.alarm(FETCH_ALARM, None);
         self.shared.alarm(DAMAGE_ALARM, None);
         self.remove_older().await;
-        // This wakes clients that wait to save a snapshot.
+        // Wakes the clients that wait for a snapshot as a backup. `None`: no error.
         self.state.attempts.send_replace(None);
         let snapshot = info.meta;
-        // This waits until the disk has the order to replace the log. Otherwise the next offer could fetch a newer
-        // snapshot, and this file would be removed too early.
+        // Wait until the core has handled this, and has queued its writes. Otherwise another download could bring a newer
+        // snapshot, and delete this file too early.
         self.shared
             .tell_core(Input::SnapshotReceived { snapshot })
             .await;
@@ -87,29 +90,32 @@ impl Snapshots {
         self.shared.alarm(FETCH_ALARM, Some(sentence));
     }
 
-    /// Fetches a snapshot from one peer: asks which one it offers, checks that it is useful, receives the file, and checks that. `fetch`
-    /// says which snapshots are useful. A file that is here in part is continued.
+    /// Downloads a snapshot from the peer `from`: asks which snapshot it offers, checks that this one is useful and fits on the disk,
+    /// receives the file, and validates it. `fetch` knows which snapshot this node needs. An interrupted download is resumed.
     async fn pull_from(&self, from: NodeId, fetch: &Fetch) -> Result<SnapshotInfo, String> {
-        // The snapshot may be complete already. Then only the core has yet to be told.
+        // An earlier download may have completed it already. Then the caller only has to tell the Raft core.
         let newest = self.newest();
         if let Some(newest) = newest.filter(|newest| fetch.is_there(newest.meta.position)) {
             return Ok(newest);
         }
-        // A new node knows the cluster only from the stream of its leader.
+        // A new node has no cluster id on its disk yet, and takes it from the leader's incoming stream.
         let heard = || self.shared.inbound.cluster_heard();
         let cluster = self.shared.cluster_id().or_else(heard);
         let cluster = cluster.ok_or("this node has heard no cluster")?;
         let store = self.store.clone();
+        // The incomplete file of an earlier download, if there is one: its description and its length.
         let partial = joined(spawn_blocking(move || store.begun())).await?;
         let committed = self.shared.core().commit;
-        // An earlier transfer may have left part of a file. Its bytes need no new space: it is continued, or else deleted.
+        // Its bytes count as available space, because that file is either continued or deleted.
         let partial_bytes = partial.map_or(0, |(_, bytes)| bytes);
         let partial = partial.map(|(offer, _)| offer.position);
         let mut client = connect(&self.shared, from, CONNECT_DEADLINE).await?;
         let mut request = pb::SnapshotRequest {
             cluster_id: wire::id_bytes(cluster.0),
             node_id: wire::id_bytes(from.0),
+            // Prefer the snapshot of the incomplete file, if it is still useful.
             position: convert::position(fetch.request(partial, committed)),
+            // These two are set below, when the request is used again for the download.
             checksum: 0,
             offset: 0,
             at_least: fetch.at_least(),
@@ -120,6 +126,7 @@ impl Snapshots {
         self.disk.space.check_disk(missing_bytes)?;
         let store = self.store.clone();
         let receive = move || store.receive(offer, cluster, MAX_SNAPSHOT_BYTES);
+        // Opens the file to write. Its `offset` is where the download continues.
         let receiver = joined(spawn_blocking(receive)).await?;
         request.position = convert::position(offer.position);
         request.checksum = offer.checksum;
@@ -134,6 +141,7 @@ impl Snapshots {
         );
         let receiver = self.receive_file(&mut client, request, receiver).await?;
         let snapshots = self.clone();
+        // Validates the complete file, including its metadata and its table of client sessions.
         let finish = move || {
             receiver.finish(|meta, sessions| {
                 check_fetched(meta, sessions, snapshots.shared.core().term)
@@ -141,14 +149,15 @@ impl Snapshots {
         };
         let finished = joined(spawn_blocking(finish)).await;
         if finished.is_err() {
-            // The leader repeats its offer at once, so this avoids fetching the same useless snapshot again and again.
+            // The leader repeats its offer at once. The pause avoids downloading the same bad snapshot in a tight loop.
             tokio::time::sleep(SNAPSHOT_REFUSED_PAUSE).await;
         }
         finished
     }
 
-    /// Receives the rest of the file. If that is interrupted, the part that has arrived is kept for the next attempt. If
-    /// the disk has no room for it, that part is deleted.
+    /// Downloads the rest of a snapshot file from a peer. `receiver` writes the file, on a blocking thread, and is returned so that
+    /// the caller can finish the file. After a network error the incomplete file is kept, to be resumed. After a disk error or with a
+    /// full disk it is deleted.
     async fn receive_file(
         &self,
         client: &mut PeerClient<Channel>,
@@ -163,7 +172,7 @@ impl Snapshots {
                     .admit_to_disk(part.len() as u64)
                     .and_then(|()| receiver.append(&part).map_err(|error| error.to_string()));
                 if let Err(reason) = written {
-                    // The log needs this room more than half a snapshot.
+                    // Free the space: the Raft log needs it more than half a snapshot does.
                     let _ = receiver.discard();
                     return Err(reason);
                 }
@@ -171,6 +180,7 @@ impl Snapshots {
             Ok(receiver)
         });
         let received = receive_parts(client, request, sender).await;
+        // If the thread has failed, its error is the one to report.
         let receiver = joined(writing).await?;
         received.map(|()| receiver)
     }
@@ -191,7 +201,9 @@ async fn ask_for_offer(
     })
 }
 
-/// Receives the parts of a snapshot, and passes them to the thread that writes them.
+/// Calls `PullSnapshot` on a peer, and passes the bytes of the snapshot file through `sender` to the thread that writes them. The
+/// parts must follow each other without a gap, beginning at `request.offset`. Each part has its own timeout. The caller checks whether
+/// the file is complete.
 async fn receive_parts(
     client: &mut PeerClient<Channel>,
     request: pb::SnapshotRequest,

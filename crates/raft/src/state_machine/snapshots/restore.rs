@@ -13,8 +13,9 @@ use crate::net;
 use crate::state_machine::connection::Connection;
 
 impl Snapshots {
-    /// Gives the newest snapshot, which ends at `position`, to the state machine. There is a deadline for each chunk,
-    /// and none for the whole. If the snapshot turns out to be damaged, there is an alarm, and it no longer counts.
+    /// Streams the newest snapshot, which must be the one at `position`, into the state machine. A blocking thread (`give_chunks`)
+    /// reads the file, and feeds the gRPC call through a channel. A snapshot can be huge, so there is a timeout for each chunk, and
+    /// none for the whole.
     pub async fn restore(
         &self,
         connection: &mut Connection,
@@ -24,7 +25,8 @@ impl Snapshots {
         let newest = newest.filter(|newest| newest.meta.position == position);
         let newest = newest.ok_or("this snapshot is not there any more")?;
         let (sender, chunks) = mpsc::channel(SNAPSHOT_PARTS);
-        let (progress, mut given) = watch::channel(0);
+        let (progress, mut chunk_sent) = watch::channel(0);
+        // The fields that are the same in all chunks. `epoch` is the number of this connection.
         let template = machine::RestoreChunk {
             epoch: connection.epoch,
             format: newest.format.clone(),
@@ -37,38 +39,42 @@ impl Snapshots {
             spawn_blocking(move || give_chunks(&store, position, &template, &sender, &progress));
         let call = connection.client.restore(ReceiverStream::new(chunks));
         tokio::pin!(call);
-        let mut all_given = false;
-        let called = loop {
-            // With the whole snapshot in hand, the state machine may take much longer to answer.
-            let (what, patience) = match all_given {
+        let mut all_sent = false;
+        let call_result = loop {
+            // After the last chunk, the state machine may need much longer to load the state and reply.
+            let (what, time_limit) = match all_sent {
                 true => ("all of it", RESTORE_DEADLINE),
                 false => ("a chunk of it", SNAPSHOT_PART_DEADLINE),
             };
             tokio::select! {
-                called = &mut call => break called,
-                // Each chunk starts the wait anew. The thread drops its end of this channel after the last one.
-                moved = given.changed(), if !all_given => all_given = moved.is_err(),
-                () = tokio::time::sleep(patience) => {
-                    return Err(format!("{what} took longer than {} s", patience.as_secs()));
+                call_result = &mut call => break call_result,
+                // Each chunk restarts the loop, and so the timeout. After the last one the thread drops `progress`, and this gives an
+                // error.
+                moved = chunk_sent.changed(), if !all_sent => all_sent = moved.is_err(),
+                () = tokio::time::sleep(time_limit) => {
+                    return Err(format!("{what} took longer than {} s", time_limit.as_secs()));
                 }
             }
         };
         let read = reading.await.map_err(|error| error.to_string())?;
+        // If the file is damaged, this raises an alarm, and takes the snapshot out of use.
         read.map_err(|error| self.note_unreadable(position, &error))?;
-        let reply = net::reply(called)?;
+        let reply = net::reply(call_result)?;
         if reply.applied_index != position.index {
             return Err(format!(
                 "the state machine says that it is at entry {} after a snapshot as of {}",
                 reply.applied_index, position.index
             ));
         }
+        // The restored state has its own timer, which replaces the one from the handshake.
         connection.hello.wake_at_log_time_ms = reply.wake_at_log_time_ms;
         Ok(())
     }
 }
 
-/// Reads the snapshot at `position` chunk by chunk, and sends each for the state machine, with the other fields copied from `template`.
-/// `progress` gets the number of each chunk that was taken. Blocks the thread.
+/// Runs on a blocking thread while a snapshot is loaded into the state machine. Reads the snapshot at `position` chunk by chunk, and
+/// sends each chunk into `sender`, which feeds the gRPC call. The other fields of a chunk are copied from `template`. `progress` is
+/// updated after each chunk, so that the caller can restart its timeout.
 fn give_chunks(
     store: &SnapshotStore,
     position: Position,
@@ -78,7 +84,7 @@ fn give_chunks(
 ) -> Result<(), SnapshotError> {
     let reader = store.reader(position)?;
     let count = reader.chunk_count();
-    // An empty state has one empty chunk.
+    // An empty snapshot is sent as one empty chunk, so that there is a chunk marked `last`.
     for number in 0..count.max(1) {
         let data = reader.read_chunk(number)?.unwrap_or_default();
         let chunk = machine::RestoreChunk {
@@ -89,7 +95,7 @@ fn give_chunks(
             ..template.clone()
         };
         if sender.blocking_send(chunk).is_err() {
-            break; // The call has ended, and says why.
+            break; // The gRPC call has ended. The caller reports its error.
         }
         progress.send_replace(number);
     }

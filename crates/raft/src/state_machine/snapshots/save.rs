@@ -89,8 +89,8 @@ pub type SavedParts = ReceiverStream<Result<pb::SnapshotPart, Status>>;
 type Permits = (OwnedSemaphorePermit, OwnedSemaphorePermit);
 
 impl Snapshots {
-    /// Sends a snapshot as of `index` or later: the newest one, or one that is taken now. The whole file is checked
-    /// before the first part is sent.
+    /// Serves a client that saves a backup. Returns a stream with the file of a snapshot that covers the log at least up to `index`:
+    /// the newest one, or one that is taken now. The whole file is verified before the first part is sent.
     ///
     /// # Errors
     ///
@@ -102,22 +102,28 @@ impl Snapshots {
         index: Index,
         deadline: Instant,
     ) -> Result<SavedParts, CallError> {
+        // Limits the number of concurrent transfers.
         let permits = self.permits()?;
+        // If the snapshot turns out to be damaged or deleted, wait for the next one.
         let mut reader = loop {
             let position = self.wait_for_snapshot(index, deadline).await?;
             if let Some(reader) = self.open_verified(position).await? {
                 break reader;
             }
         };
-        let unread = self.state.unread.clone();
-        // An older client that asks again at once could not read the last file. It gets a copy in an older format.
-        if locked(&unread).take(client)
+        let recent_clients = self.state.unread.clone();
+        // An old client cannot say which formats it reads. If it asks again just after it got a whole file, it could not read that
+        // file. Then send it a temporary copy in an older format.
+        if locked(&recent_clients).take(client)
             && let Some(meta) = for_older_clients(reader.meta())
         {
-            let copied = self.copy_beside(reader, meta).await;
+            let copied = self.copy_in_temp_folder(reader, meta).await;
             reader = copied.map_err(|reason| (ErrorKind::NoSnapshot, reason))?;
         }
-        Ok(send(reader, permits, move || locked(&unread).sent(client)))
+        // The closure runs when the whole file was sent, and notes this client for the check above.
+        Ok(send(reader, permits, move || {
+            locked(&recent_clients).sent(client)
+        }))
     }
 
     /// Sends the present state of this node's state machine, without a confirmation by a leader. If the other nodes are
@@ -157,21 +163,25 @@ impl Snapshots {
         reason.map_or(Ok(()), |it| Err((ErrorKind::StateMachineDown, it)))
     }
 
-    /// Waits for a snapshot as of `index` or later, and has one taken if necessary. `attempts` changes after each attempt to take one, and
-    /// holds the reason if that failed.
+    /// For a client that saves a backup: waits until this node has a snapshot that covers the log at least up to `index`, and returns
+    /// its position. Requests a new snapshot if necessary. Fails if taking it fails, or at `deadline`.
     async fn wait_for_snapshot(
         &self,
         index: Index,
         deadline: Instant,
     ) -> Result<Position, CallError> {
+        // This changes after each attempt to take a snapshot, and holds the error if the attempt has failed.
         let mut attempts = self.state.attempts.subscribe();
         loop {
+            // A state that differs from that of the other nodes is not given to clients.
             self.check_quarantine()?;
             let newest = self.newest().map(|newest| newest.meta.position);
             if let Some(position) = newest.filter(|position| position.index >= index) {
                 return Ok(position);
             }
+            // The state machine must be connected, and support snapshots.
             self.check_machine(deadline).await?;
+            // Asks the task that applies entries to take one.
             self.want(index);
             let attempted = timeout_at(deadline, attempts.changed()).await;
             if !matches!(attempted, Ok(Ok(()))) {
@@ -196,8 +206,8 @@ impl Snapshots {
         Err((ErrorKind::Unsupported, sentence.to_owned()))
     }
 
-    /// Reads the whole snapshot once, to check it. None: it was removed, or is damaged and no longer counts. There will
-    /// be another one.
+    /// Opens the snapshot at `position` for a client's backup, and reads the whole file once to verify its checksums. Returns
+    /// `Ok(None)` if the file was deleted or is damaged. The caller then waits for another snapshot.
     async fn open_verified(&self, position: Position) -> Result<Option<SnapshotReader>, CallError> {
         let store = self.store.clone();
         let read = spawn_blocking(move || {
@@ -210,6 +220,7 @@ impl Snapshots {
             Ok(reader) => Ok(Some(reader)),
             Err(SnapshotError::Missing(_)) => Ok(None),
             Err(error @ SnapshotError::Damaged { .. }) => {
+                // Takes the snapshot out of use, raises an alarm, and has it replaced.
                 self.note_unreadable(position, &error);
                 Ok(None)
             }
@@ -224,24 +235,25 @@ impl Snapshots {
     }
 }
 
-/// The description of a snapshot, changed so that older clients can read it. `None`: they can read it as it is.
-///
-/// The field `read_by_all` is always cleared. The date and the version of the state machine are cleared, too, if that leads to the oldest
-/// format: a cluster that begins with such a snapshot finds both anew. If the configuration needs a newer format anyway, for instance for
-/// revoked credentials, they stay, because clients that read that format also read them.
+/// Returns a copy of a snapshot's metadata without the newer fields that old clients cannot read, for a backup. Returns `None` if
+/// there is nothing to remove. A configuration is encoded in the oldest format that can hold its non-default fields.
 fn for_older_clients(meta: &SnapshotMeta) -> Option<SnapshotMeta> {
-    let newer = Configuration {
+    // `read_by_all` (the format that all daemons can read) is always removed.
+    let partly_cleared = Configuration {
         read_by_all: 0,
         ..(*meta.configuration).clone()
     };
-    let oldest = Configuration {
+    // Also without the state machine's version and the date. A cluster that is created from the backup finds both again.
+    let fully_cleared = Configuration {
         newer_version: 0,
         calendar: Calendar::default(),
         ..newer.clone()
     };
-    let configuration = match oldest.format() {
-        OLDEST_FORMAT => oldest,
-        _ => newer,
+    // Remove those two only if that reaches the oldest format. If other fields, such as revoked credentials, need a newer format
+    // anyway, a client that reads that format also reads these two.
+    let configuration = match fully_cleared.format() {
+        OLDEST_FORMAT => fully_cleared,
+        _ => partly_cleared,
     };
     (configuration != *meta.configuration).then(|| SnapshotMeta {
         configuration: Arc::new(configuration),

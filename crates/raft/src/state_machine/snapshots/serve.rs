@@ -19,37 +19,40 @@ use crate::locked;
 use crate::state_machine::sessions;
 
 impl Snapshots {
-    /// Describes the snapshot that a peer can fetch: the one at `position` if it can be read, or else the newest. `None` if this node has
-    /// none, or if its own state is in doubt (quarantine).
+    /// Describes the snapshot that a peer can download: the one at `position` if it is still readable, or else the newest. Returns
+    /// `None` if there is none.
     ///
-    /// If the peer needs one as of `at_least`, and all are older, a new one is taken for its next attempt: when nobody writes, none would
-    /// ever be due. A peer whose state is wrong needs one that goes beyond all that is committed (rule: deviating state). For that, a
-    /// leader appends an entry without any effect.
+    /// The peer needs a snapshot that covers the index `at_least`. If there is none yet, this arranges one for the peer's next
+    /// attempt, because an idle cluster would never take one by itself.
     pub fn offer(&self, position: Option<Position>, at_least: Index) -> Option<SnapshotOffer> {
         if self.shared.machine.borrow().quarantine.is_some() {
-            return None; // Its state differs from that of the other nodes.
+            return None; // This node's state differs from that of the majority, and must not spread.
         }
         let newest = self.newest();
         let covered = newest.as_ref().map_or(0, |it| it.meta.position.index);
         let committed = self.shared.core().commit;
         if covered < at_least && at_least <= committed {
+            // Have a new snapshot taken.
             self.want(at_least);
         } else if at_least == committed + 1 && self.shared.leads() {
-            // The entry ends session 0, which does not exist.
+            // A peer with a wrong state needs a snapshot beyond all committed entries (rule: deviating state). So the leader appends a
+            // no-op: an entry that expires session 0, which does not exist.
             sessions::end(vec![(0, 0)], &self.shared, END_PATIENCE);
         }
         let newest = newest?;
         if let Some(position) = position.filter(|position| *position != newest.meta.position) {
             match self.store.reader(position) {
                 Ok(reader) => return Some(reader.info().offer()),
+                // If the file is damaged, this takes it out of use. The newest snapshot is offered instead.
                 Err(error) => drop(self.note_unreadable(position, &error)),
             }
         }
         Some(newest.offer())
     }
 
-    /// Starts a thread that sends a peer the file of the snapshot at `position`, from the byte `offset` on, and returns the stream of its
-    /// parts. `checksum` must be that of the file, so that a transfer that is resumed cannot mix two files. The file is kept meanwhile.
+    /// Serves a peer's download of the snapshot at `position`. Starts a thread that reads the file from the byte `offset` on, and
+    /// returns the stream of its parts. `checksum` must be that of the file, so that a resumed download cannot mix two different
+    /// files.
     ///
     /// # Errors
     ///
@@ -72,13 +75,15 @@ impl Snapshots {
         };
         let (sender, receiver) = mpsc::channel(SNAPSHOT_PARTS);
         let reader = self.store.reader(position).map_err(|error| {
+            // If the file is damaged, this takes it out of use, and raises an alarm.
             self.note_unreadable(position, &error);
             gone()
         })?;
         if reader.info().checksum != checksum {
             return Err(gone());
         }
-        // A peer that has had the whole file and begins anew may have found it damaged.
+        // `begin` protects the file from deletion. It returns true if the whole file was sent before and a download starts at byte 0
+        // again: the peer may have found it damaged. Then check the file in the background.
         let must_verify = locked(&self.state.served).begin(position, offset);
         if must_verify {
             self.verify(position);
@@ -129,19 +134,22 @@ impl Serving {
 }
 
 impl Served {
-    /// A peer begins to fetch this snapshot, or resumes. Notes it, so that the file is kept for a while. Forgets those
-    /// that nobody has fetched lately, and if there are still too many, one that is not being sent now.
+    /// Records that a peer begins or resumes, at the byte `offset`, a download of the snapshot at `position`. Snapshots in this list
+    /// are not deleted, so that downloads can be resumed.
     ///
-    /// Returns whether the file must be checked for damage. It must if all of it was sent before, and a peer begins it
-    /// anew: that may be the same peer, which received it and found it damaged.
+    /// Returns true if the caller should check the file for damage: it was sent completely before, and now a download starts at byte 0
+    /// again. The peer may have rejected the first copy.
     fn begin(&mut self, position: Position, offset: u64) -> bool {
+        // Forget the snapshots that nobody has downloaded lately.
         self.0.retain(Serving::is_wanted);
         let known = self.0.iter_mut().find(|known| known.position == position);
         if let Some(served) = known {
             served.at = Instant::now();
             served.active += 1;
+            // `take` resets the flag, so that one complete transfer causes at most one check.
             return offset == 0 && std::mem::take(&mut served.sent_whole);
         }
+        // Keep the list short: if it is full, drop a snapshot without a running download.
         let idle = self.0.iter().position(|served| served.active == 0);
         if self.0.len() >= MAX_SNAPSHOT_STREAMS
             && let Some(idle) = idle
@@ -174,8 +182,8 @@ impl Served {
     }
 }
 
-/// Sends the file of a snapshot part by part, from `first.offset` on. The other fields of `first` are sent with the first part only. If
-/// the file cannot be read, the receiver gets that error. Returns whether everything was sent. Blocks the thread.
+/// Sends the file of a snapshot to a peer or a client, part by part, from the byte `first.offset` on. The other fields of `first` go
+/// only with the first part: `take` leaves defaults for the later ones. Returns whether the whole file was sent. Blocks the thread.
 pub(super) fn send_parts(
     reader: &SnapshotReader,
     mut first: pb::SnapshotPart,
@@ -185,6 +193,7 @@ pub(super) fn send_parts(
     let mut offset = first.offset;
     while offset < reader.info().file_bytes {
         let part = match reader.read_raw(offset, SNAPSHOT_PART_BYTES) {
+            // The file is shorter than expected.
             Ok(data) if data.is_empty() => return false,
             Ok(data) => Ok(pb::SnapshotPart {
                 offset,
@@ -194,8 +203,9 @@ pub(super) fn send_parts(
             Err(error) => Err(Status::data_loss(error.to_string())),
         };
         let length = part.as_ref().map_or(0, |part| part.data.len() as u64);
-        // A receiver that takes nothing for so long loses its place to others.
+        // The timeout keeps a stalled receiver from occupying one of the few transfer slots for ever.
         let sent = runtime.block_on(timeout(SNAPSHOT_PART_DEADLINE, sender.send(part)));
+        // Length 0 means that a read error was sent instead of data.
         if length == 0 || !matches!(sent, Ok(Ok(()))) {
             return false;
         }

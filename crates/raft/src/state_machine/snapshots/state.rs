@@ -38,9 +38,9 @@ impl StateRequest {
 }
 
 impl Snapshots {
-    /// Has the state machine write its present state, committed or not, to a file in the data directory, once it has applied everything up
-    /// to `at_least`. This only leaves the request for the task that applies entries, and waits; there is one request at a time. The file
-    /// gets this `name`. Without one, it disappears when the returned reader is dropped.
+    /// Dumps the state machine's current state into a file, and returns a reader for it. This needs no majority, so it serves a
+    /// disaster recovery, or a backup from a lone node. The dump begins once the log is applied up to `at_least`. With a `name`, the
+    /// file stays in the data directory. Without one, it disappears when the reader is dropped.
     ///
     /// # Errors
     ///
@@ -50,9 +50,11 @@ impl Snapshots {
         at_least: Index,
         name: Option<&'static str>,
     ) -> Result<SnapshotReader, String> {
+        // Only one dump at a time, because `state_wanted` holds only one request.
         let one = self.state.writing_state.acquire().await;
         let _one = one.map_err(|error| error.to_string())?;
         let (reply, answer) = oneshot::channel();
+        // The task that applies entries owns the connection to the state machine. Leave the request for it, and wake it.
         *locked(&self.state.state_wanted) = Some(StateRequest {
             at_least,
             name,
@@ -75,23 +77,25 @@ impl Snapshots {
     pub fn write_state(&self, taken: Taken, wanted: StateRequest) {
         let snapshots = self.clone();
         tokio::spawn(async move {
-            let written = snapshots.write_beside(taken, wanted.name).await;
+            let written = snapshots.write_in_temp_folder(taken, wanted.name).await;
             let _ = wanted.reply.send(written);
         });
     }
 
-    /// Writes the state that the state machine sends to a temporary folder, beside the node's own snapshots, and opens it for reading. With
-    /// a `name`, the file is then moved into the data directory under that name, durably. Without one it disappears with its reader.
-    async fn write_beside(
+    /// Writes a dump of the state machine's state (`taken`) as a snapshot file, and opens it for reading. It is written in a temporary
+    /// folder, so that the node never uses it as one of its own snapshots. With a `name`, the file is then moved into the data
+    /// directory under that name, durably. Without one it is unlinked, and only the returned reader can still read it.
+    async fn write_in_temp_folder(
         &self,
         taken: Taken,
         name: Option<&'static str>,
     ) -> Result<SnapshotReader, String> {
         let data = self.shared.config.data_dir.clone();
         let folder = data.join(STATE_FOLDER);
-        let store = joined(spawn_blocking(move || open_beside(&folder))).await?;
+        let store = joined(spawn_blocking(move || open_temp_store(&folder))).await?;
         let position = self.write_all(taken, &store).await?.meta.position;
         let take_out = move || {
+            // Opens the file, and then renames it to `name` within the temporary folder, or unlinks it.
             let reader = store.take_out(position, name)?;
             if let Some(name) = name {
                 let disk = RealDisk::open(&data)?;
@@ -103,24 +107,25 @@ impl Snapshots {
                     reason,
                 })?;
             }
-            // The folder is empty now, and does no harm if it stays.
+            // The folder is empty now. If it cannot be removed, that does no harm.
             let _ = std::fs::remove_dir(data.join(STATE_FOLDER));
             Ok::<_, SnapshotError>(reader)
         };
         joined(spawn_blocking(take_out)).await
     }
 
-    /// Copies the snapshot of `reader` with another description (`meta`) and without sessions, for an older client. The copy is made in a
-    /// temporary folder, has no name, and disappears with the returned reader.
+    /// Makes a temporary copy of the snapshot in `reader` that an old client can read as a backup: with the metadata `meta`, and with
+    /// an empty table of client sessions. The copy disappears when the returned reader is dropped.
     ///
     /// # Errors
     ///
     /// The snapshot is damaged, or the disk is full.
-    pub(super) async fn copy_beside(
+    pub(super) async fn copy_in_temp_folder(
         &self,
         reader: SnapshotReader,
         meta: SnapshotMeta,
     ) -> Result<SnapshotReader, String> {
+        // The temporary folder can be used by only one task at a time.
         let one = self.state.writing_state.acquire().await;
         let _one = one.map_err(|error| error.to_string())?;
         let folder = self.shared.config.data_dir.join(STATE_FOLDER);
@@ -128,19 +133,21 @@ impl Snapshots {
         space.check_disk(reader.info().file_bytes)?;
         let copy = move || {
             let as_text = |error: SnapshotError| error.to_string();
-            let store = open_beside(&folder).map_err(as_text)?;
-            // Released programs do not read the hashes of commands, and a cluster that begins with a file has no sessions.
+            let store = open_temp_store(&folder).map_err(as_text)?;
+            // Old clients cannot read the current format of sessions, and a cluster that is created from a backup needs none.
             let sessions = SessionTable::empty_as_of(meta.position.index).encode();
             let begun = store.begin(Arc::new(meta), reader.format().to_owned(), sessions);
             let mut writer = begun.map_err(as_text)?;
             for chunk in reader.chunks() {
                 let chunk = chunk.map_err(as_text)?;
+                // Fails if the disk is full.
                 space.admit_to_disk(chunk.len() as u64)?;
                 writer.append(&chunk).map_err(as_text)?;
             }
             let position = writer.finish().map_err(as_text)?.meta.position;
+            // Opens the new file, and unlinks it (`None`: it gets no name).
             let copied = store.take_out(position, None).map_err(as_text)?;
-            // The folder is empty now, and does no harm if it stays.
+            // The folder is empty now. If it cannot be removed, that does no harm.
             let _ = std::fs::remove_dir(folder);
             Ok::<_, String>(copied)
         };
@@ -149,7 +156,7 @@ impl Snapshots {
 }
 
 /// Opens the folder for states, without what an attempt has left that a crash interrupted.
-fn open_beside(folder: &Path) -> Result<SnapshotStore, SnapshotError> {
+fn open_temp_store(folder: &Path) -> Result<SnapshotStore, SnapshotError> {
     let folder = Arc::new(RealDisk::open(folder)?);
     let store = SnapshotStore::open(folder, SnapshotOptions::default())?;
     while let Some(left) = store.newest() {
