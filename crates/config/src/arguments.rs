@@ -27,8 +27,9 @@ pub struct Arguments {
 }
 
 impl Arguments {
-    /// The configuration from these flags, the process's environment and the file that they name. A variable that is
-    /// not UTF-8 is a problem if it is one of ours, and is ignored otherwise.
+    /// Loads the configuration of a daemon from the file that `--config` names, the environment variables, and the `--set` flags.
+    /// A variable whose value is not UTF-8 is an error if its name begins with `LEEKY_`, the prefix of this project. Any other
+    /// such variable is ignored.
     ///
     /// # Errors
     /// [`ConfigErrors`] with every problem there is.
@@ -50,11 +51,13 @@ impl Arguments {
             }
         }
         let file = self.config.as_deref();
+        // An empty path, as from `CONFIG=`, means that there is no file.
         let file = file.filter(|path| !path.as_os_str().is_empty());
         let loaded = Config::load(file, environment.into_iter(), &self.set);
         if unreadable.is_empty() {
             return loaded;
         }
+        // Report the unreadable variables together with all other errors.
         let mut problems = loaded.err().map_or(Vec::new(), |errors| errors.problems);
         problems.extend(unreadable);
         Err(ConfigErrors { problems })

@@ -10,12 +10,12 @@ const LOCK_FILE: &str = "lock";
 /// How many numbers are tried to find a free name. Usually the first one is free.
 const MOST_FOLDERS: u32 = 1000;
 
-/// Renames the folder of `program` in `data_dir`, durably, and returns its new path. The new name is `name`, or
-/// `name` with a number if that is taken.
+/// Renames the data folder of one daemon, `data_dir/program`, so that the daemon can begin again with an empty folder. This is
+/// needed when a node must take a new id. Returns the new path: `data_dir/name`, with a number appended if that name is taken.
 ///
-/// If a volume is mounted at the folder, it cannot be renamed. Then its content, without the lock, moves to a new
-/// folder inside it. The file `identity`, which says whose folder this is, moves last. So after a crash, the next
-/// start still finds that file, and moves the rest.
+/// A folder that is a mount point cannot be renamed. Then its files move into a new subfolder instead. `identity` is the name of
+/// the file that says which node owns the folder. That file moves last, so after a crash the next start still finds it, and moves
+/// the rest.
 ///
 /// # Errors
 /// The disk refused. The folder, or the file `identity` in it, is where it was.
@@ -28,13 +28,13 @@ pub fn move_aside(
     let from = data_dir.join(program);
     let to = free_name(data_dir, name)?;
     match fs::rename(&from, &to) {
-        // A volume is mounted there.
+        // The folder is a mount point.
         Err(error) if error.kind() == io::ErrorKind::ResourceBusy => {
             return move_contents(&from, program, name, identity);
         }
         renamed => renamed?,
     }
-    sync(data_dir)?;
+    sync(data_dir)?; // Makes the rename durable.
     Ok(to)
 }
 
@@ -51,9 +51,11 @@ fn sync(folder: &Path) -> io::Result<()> {
     File::open(folder)?.sync_all()
 }
 
-/// Moves the files of `folder` into a new folder `name` inside it, for a folder that cannot be renamed itself. Returns
-/// the new folder. The lock file stays, and so do folders that `program` has moved aside before. The file `identity`
-/// moves last, after a sync: after a crash before that, the next start finds it and begins again.
+/// Empties the data `folder` of the daemon `program`, when the folder is a mount point and cannot be renamed. Moves its files
+/// into a new subfolder `name` (with a number appended if that name is taken), and returns the subfolder.
+///
+/// `identity` is the name of the file that says which node owns the folder. It moves last, when all other moves are durable. So
+/// after a crash in the middle, the next start still finds it, and moves the remaining files.
 fn move_contents(folder: &Path, program: &str, name: &str, identity: &str) -> io::Result<PathBuf> {
     let to = free_name(folder, name)?;
     fs::create_dir(&to)?;
@@ -61,10 +63,12 @@ fn move_contents(folder: &Path, program: &str, name: &str, identity: &str) -> io
     let names: io::Result<Vec<_>> = files.map(|file| Ok(file?.file_name())).collect();
     let (identity_file, others): (Vec<_>, Vec<_>) =
         names?.into_iter().partition(|file| file == identity);
+    // The daemon locks the folder by the lock file, and `lost+found` belongs to the file system.
     let stays = [LOCK_FILE, "lost+found"];
     for files in [others, identity_file] {
         for file in files {
             let text = file.to_string_lossy();
+            // `is_aside` recognises the subfolders that earlier moves have made, and this one. They stay, too.
             if !stays.contains(&&*text) && !is_aside(&text, program) {
                 fs::rename(folder.join(&file), to.join(&file))?;
             }

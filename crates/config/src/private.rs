@@ -33,6 +33,7 @@ fn make_private(path: &Path) -> io::Result<()> {
         return Ok(());
     }
     let mode = metadata.permissions().mode();
+    // 0o077 are the bits of group and others, and 0o700 those of the owner.
     let mut result = match mode & 0o077 {
         0 => Ok(()),
         _ => fs::set_permissions(path, Permissions::from_mode(mode & 0o700)),

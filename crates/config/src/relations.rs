@@ -13,38 +13,43 @@ const ABOVE: Relation = ("must be above", |value, other| value > other);
 const AT_MOST_HALF: Relation = ("must be at most half of", |value, other| value <= other / 2);
 const AT_LEAST_TWICE: Relation = ("must be at least twice", |value, other| value / 2 >= other);
 
-/// Checks the rules that compare two keys of the configuration. Returns a key and a sentence for each broken rule.
-/// `bad` are the keys that have an error already. Rules about those are left out, because such a key holds its default
-/// now and not what the person wrote.
-pub(crate) fn between_keys(config: &Config, bad: &BTreeSet<&str>) -> Vec<(&'static str, String)> {
+/// Checks the rules that compare two keys of the configuration, and that no two ports are equal. Returns a key and an error
+/// message for each broken rule. `invalid_keys` have an error already. Rules about them are skipped, because such a key now holds
+/// its default and not what the user wrote.
+pub(crate) fn between_keys(
+    config: &Config,
+    invalid_keys: &BTreeSet<&str>,
+) -> Vec<(&'static str, String)> {
     let mut problems = Vec::new();
-    let mut rule = |keys: [&'static str; 2], (must, holds): Relation, why: &str| {
+    let mut require = |keys: [&'static str; 2], (wording, holds): Relation, why: &str| {
         let [(value, shown), (limit, shown_limit)] = keys.map(|key| number(config, key));
-        if !holds(value, limit) && !keys.iter().any(|key| bad.contains(key)) {
-            let sentence = format!("is {shown}, and {must} {}, {shown_limit}{why}", keys[1]);
+        if !holds(value, limit) && !keys.iter().any(|key| invalid_keys.contains(key)) {
+            let sentence = format!("is {shown}, and {wording} {}, {shown_limit}{why}", keys[1]);
             problems.push((keys[0], sentence));
         }
     };
     let why = ": each follower draws between the two";
-    rule(["ElectTimeoutMin", "ElectTimeoutMax"], BELOW, why);
+    require(["ElectTimeoutMin", "ElectTimeoutMax"], BELOW, why);
     let why = ": one lost heartbeat must not start an election";
-    rule(["HeartbeatInterval", "ElectTimeoutMin"], AT_MOST_HALF, why);
+    require(["HeartbeatInterval", "ElectTimeoutMin"], AT_MOST_HALF, why);
     let why = ": a suspected member needs time to answer";
-    rule(["GossipInterval", "FailTimeout"], AT_MOST_HALF, why);
-    rule(["FailTimeout", "CleanupTimeout"], BELOW, "");
+    require(["GossipInterval", "FailTimeout"], AT_MOST_HALF, why);
+    require(["FailTimeout", "CleanupTimeout"], BELOW, "");
     let why = ": a voter must not count as dead before it can tell that its leader is";
-    rule(["DeadServerTimeout", "ElectTimeoutMax"], ABOVE, why);
-    rule(["DeadServerTimeout", "RemoveServerTimeout"], NOT_ABOVE, "");
-    rule(["MaxEntryBytes", "MaxInflightBytes"], NOT_ABOVE, "");
-    rule(["MaxBatchBytes", "MaxInflightBytes"], NOT_ABOVE, "");
-    rule(["MaxEntryBytes", "MaxWaitingBytes"], NOT_ABOVE, "");
+    require(["DeadServerTimeout", "ElectTimeoutMax"], ABOVE, why);
+    require(["DeadServerTimeout", "RemoveServerTimeout"], NOT_ABOVE, "");
+    require(["MaxEntryBytes", "MaxInflightBytes"], NOT_ABOVE, "");
+    require(["MaxBatchBytes", "MaxInflightBytes"], NOT_ABOVE, "");
+    require(["MaxEntryBytes", "MaxWaitingBytes"], NOT_ABOVE, "");
     let why = ": the next segment is laid out while the last one fills";
-    rule(["MaxLogBytes", "SegmentBytes"], AT_LEAST_TWICE, why);
-    rule(["MinVoters", "Voters"], NOT_ABOVE, "");
+    require(["MaxLogBytes", "SegmentBytes"], AT_LEAST_TWICE, why);
+    require(["MinVoters", "Voters"], NOT_ABOVE, "");
     let ports = config.ports();
     for (position, (name, port)) in ports.iter().enumerate() {
         let same = ports[..position].iter().filter(|(_, other)| other == port);
-        for (earlier, _) in same.filter(|(it, _)| !bad.contains(it) && !bad.contains(name)) {
+        for (earlier, _) in
+            same.filter(|(it, _)| !invalid_keys.contains(it) && !invalid_keys.contains(name))
+        {
             let sentence = format!("is {port}, and so is {earlier}: each needs a port of its own");
             problems.push((*name, sentence));
         }

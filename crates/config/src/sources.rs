@@ -136,23 +136,27 @@ impl Reader {
         }
     }
 
-    /// Reads the environment variables of keys into `config`. A variable that is set but empty counts as not
-    /// given.
+    /// Sets the keys of `self.config` from environment variables, and records an error for each invalid value. A variable that is
+    /// set but empty counts as not given.
     fn read_environment(&mut self, environment: impl Iterator<Item = (String, String)>) {
         let mut given: Vec<(String, String)> =
             environment.filter(|(_, value)| !value.is_empty()).collect();
-        // The alias `INTRODUCER` sorts before `LEEKY_INTRODUCER`, so the second overwrites the first.
+        // Some keys have an alias, such as `INTRODUCER` for `LEEKY_INTRODUCER`. If both are set, the full name must win. It sorts
+        // after the alias, so it is applied last.
         given.sort();
         for (variable, text) in given {
-            let named = |key: &&Key| {
+            let is_set_by_variable = |key: &&Key| {
                 key.environment() == variable || key.environment_alias() == Some(variable.as_str())
             };
-            match KEYS.iter().find(named) {
+            match KEYS.iter().find(is_set_by_variable) {
                 Some(key) => {
+                    // `unquoted` refuses a value in quotes, which `docker --env-file` passes on literally. `set_text` parses and
+                    // stores it.
                     let result =
                         unquoted(&text).and_then(|()| (key.set_text)(&mut self.config, &text));
                     self.note_result("environment", &variable, key, result);
                 }
+                // An error only if the name looks like a misspelt `LEEKY_` variable.
                 None => self.unknown_variable(&variable),
             }
         }
@@ -250,6 +254,7 @@ fn read_object(path: &Path) -> Result<Object, String> {
         format!("cannot be opened ({error}); --config or CONFIG names the file")
     })?;
     let mut bytes = Vec::new();
+    // Read one byte more than the limit, to notice a file that is too large.
     file.take(CONFIG_FILE_BYTES_MAX + 1)
         .read_to_end(&mut bytes)
         .map_err(|error| format!("cannot be read ({error})"))?;

@@ -23,8 +23,10 @@ macro_rules! version {
     }};
 }
 
-/// The first digits of the newest commit in `log`, the content of git's `logs/HEAD`. Each line there begins with the
-/// old commit, a space, and the new one. This runs at compile time, where there are no iterators.
+/// Finds the git commit from which this program is built, for its version text. `log` is the content of git's reflog,
+/// `logs/HEAD`. Each line there begins with the old commit, a space, and the new commit. Returns the first `DIGITS` hex digits of
+/// the new commit in the last line; `None` if that line has another form. This runs at compile time, where there are no
+/// iterators.
 #[doc(hidden)]
 pub const fn newest(log: &[u8]) -> Option<[u8; DIGITS]> {
     // Go back from the final line feed to the beginning of the last line.

@@ -34,6 +34,8 @@ pub fn damage(disk: &SimDisk, data: &[u8]) -> SimDisk {
         };
         let offset = u32::from_be_bytes([0, change[1], change[2], change[3]]) as usize;
         let offset = offset % bytes.len().max(1);
+        // The two highest bits. 0: cut the file off. 1: append up to 63 bytes. 2 and 3: overwrite one byte, unless the file is
+        // empty.
         match change[0] / 64 {
             0 => bytes.truncate(offset),
             1 => bytes.resize(bytes.len() + offset % 64, change[4]),
@@ -52,10 +54,12 @@ fn entry(index: u64) -> Entry {
         1 => Payload::Founding {
             cluster_id: ClusterId(1),
             founder: NodeId(1),
+            // A cluster that is meant to have only one node.
             alone: true,
         },
         2 => Payload::Noop,
         _ => Payload::Command(Command {
+            // Session 0 means "no client session". Then the next two fields are not used.
             session: 0,
             sequence: 0,
             acked_below: 0,
@@ -75,14 +79,17 @@ fn entry(index: u64) -> Entry {
 pub fn good_log() -> &'static SimDisk {
     static DISK: OnceLock<SimDisk> = OnceLock::new();
     DISK.get_or_init(|| {
-        let disk = SimDisk::new(1);
+        let disk = SimDisk::new(1); // 1 is the random seed.
+        // With small segments, the entries do not fit into one file.
         let (mut store, _) =
             LogStore::open(Arc::new(disk.clone()), small_segments()).expect("open");
         for sequence in 1..=40 {
             let write = Write {
                 sequence,
+                // The generation changes only with a truncation or an installed snapshot. This log has neither.
                 generation: 1,
                 hard_state: (sequence % 3 == 1).then(|| HardState {
+                    // The term that `entry` gives to the entry of this write.
                     current_term: 1 + sequence / 4,
                     ..HardState::default()
                 }),
@@ -119,8 +126,9 @@ pub fn small_chunks() -> SnapshotOptions {
 pub fn good_snapshot() -> &'static SimDisk {
     static DISK: OnceLock<SimDisk> = OnceLock::new();
     DISK.get_or_init(|| {
-        let disk = SimDisk::new(1);
+        let disk = SimDisk::new(1); // 1 is the random seed.
         let store = SnapshotStore::open(Arc::new(disk.clone()), small_chunks()).expect("open");
+        // The numbers are arbitrary.
         let meta = Arc::new(SnapshotMeta {
             position: Position { index: 7, term: 3 },
             cluster_id: ClusterId(1),
@@ -129,6 +137,7 @@ pub fn good_snapshot() -> &'static SimDisk {
             configuration: Arc::default(),
         });
         let sessions = raft_core::SessionTable::default().encode();
+        // "text" is the state machine's name for the format of its state.
         let mut writer = store
             .begin(meta, "text".to_owned(), sessions)
             .expect("begin");

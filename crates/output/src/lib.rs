@@ -31,7 +31,7 @@ mod queue;
 use queue::Queue;
 
 /// How long the end of the process waits for those who read its last lines, for each of the two outputs.
-const LAST_LINES: Duration = Duration::from_secs(1);
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The longest line of another program that is passed on as one, in bytes.
 const PASSED_LINE_BYTES_MAX: u64 = 16 << 10;
@@ -59,22 +59,23 @@ static ERRORS: Queue = Queue::new(
 /// Why a program ends: its exit code, and the sentence for standard error.
 pub type FatalError = (u8, String);
 
-/// Runs the `main` of a program, and returns its exit code. Its error, or a panic, is written to standard error. Both
-/// outputs are written by threads of their own, so this waits a moment for their last lines.
+/// Runs `program`, the body of a daemon's `main`, and returns the exit code for the process. An error or a panic is written to
+/// standard error. `LOG` (standard output) and `ERRORS` (standard error) are queues that background threads write out. So before
+/// the process ends, this waits for each queue to become empty, for at most `FLUSH_TIMEOUT`.
 pub fn run(program: impl FnOnce() -> Result<(), FatalError>) -> ExitCode {
     panic::set_hook(Box::new(say_panic));
     let result = panic::catch_unwind(AssertUnwindSafe(program));
-    // The log first, so that the error is the last line if one file takes both.
-    LOG.flush(LAST_LINES);
+    // The log first, so that the error is the last line if both outputs go to the same file.
+    LOG.flush(FLUSH_TIMEOUT);
     let code = match result {
         Ok(Ok(())) => ExitCode::SUCCESS,
         Ok(Err((code, sentence))) => {
-            complain(sentence);
+            complain(sentence); // Queues the message in `ERRORS`.
             ExitCode::from(code)
         }
-        Err(_) => ExitCode::from(PANICKED),
+        Err(_) => ExitCode::from(PANICKED), // The panic hook has reported the panic already.
     };
-    ERRORS.flush(LAST_LINES);
+    ERRORS.flush(FLUSH_TIMEOUT);
     code
 }
 
@@ -86,8 +87,8 @@ pub fn exit(code: i32) -> ! {
 
 /// Gives all lines until now a moment to be read: before the process ends, or becomes another program.
 pub fn flush() {
-    LOG.flush(LAST_LINES);
-    ERRORS.flush(LAST_LINES);
+    LOG.flush(FLUSH_TIMEOUT);
+    ERRORS.flush(FLUSH_TIMEOUT);
 }
 
 /// Says a sentence on standard error.

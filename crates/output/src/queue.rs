@@ -59,18 +59,20 @@ impl Queue {
         }
     }
 
-    /// Queues complete lines for the thread that writes them, which the first call starts. Never waits for the output.
-    /// If the queue is full, the lines are dropped and counted, and so are all later ones until the thread has reported
-    /// that count.
+    /// Adds complete lines to this queue, which a background thread writes to standard output or standard error. The first call
+    /// starts that thread. Never blocks on the output.
+    ///
+    /// If the queue is full, the lines are dropped and counted in `missing`. The thread later prints "N lines are missing" in
+    /// their place. Until then all further lines are dropped, too, so that the notice stands exactly at the gap.
     pub fn push(&'static self, lines: &[u8]) {
         self.thread.call_once(|| {
             let thread = thread::Builder::new().name("output".to_owned());
-            // Without a thread the lines are dropped when the queue is full, and the daemon fails where it needs threads.
+            // A failure is ignored, because there is nowhere to report it. The queue then fills up, and drops lines.
             let _ = thread.spawn(|| self.run());
         });
         let mut backlog = self.locked();
-        let held = backlog.waiting.len() + backlog.writing;
-        if backlog.missing > 0 || held + lines.len() > WAITING_BYTES_MAX {
+        let queued_bytes = backlog.waiting.len() + backlog.writing;
+        if backlog.missing > 0 || queued_bytes + lines.len() > WAITING_BYTES_MAX {
             let line_count = lines.iter().filter(|byte| **byte == b'\n').count();
             backlog.missing += line_count.max(1) as u64;
         } else {
@@ -79,7 +81,7 @@ impl Queue {
         let is_idle = backlog.is_idle;
         drop(backlog);
         if is_idle {
-            self.more.notify_one();
+            self.more.notify_one(); // Wakes the writing thread.
         }
     }
 
@@ -104,15 +106,16 @@ impl Queue {
         }
     }
 
-    /// The thread of this queue: writes the lines that wait; when there are none, reports how many were dropped; and
-    /// otherwise sleeps. It never holds the lock while it writes, so nobody else has to wait for the output.
+    /// The loop of the background thread that writes this queue to standard output or standard error. It writes the queued lines.
+    /// When there are none, it reports how many lines were dropped because the queue was full (`missing`). With nothing to do, it
+    /// sleeps. It releases the lock while it writes, so that a blocked output does not block the threads that log.
     fn run(&self) {
         let mut backlog = self.locked();
         backlog.is_idle = false;
         loop {
             if !backlog.waiting.is_empty() {
                 let lines = take(&mut backlog.waiting);
-                backlog.writing = lines.len();
+                backlog.writing = lines.len(); // These bytes still count toward the size limit of the queue.
                 drop(backlog);
                 self.write_all(&lines);
                 backlog = self.locked();
@@ -124,8 +127,8 @@ impl Queue {
                 backlog = self.locked();
             } else {
                 backlog.is_idle = true;
-                self.done.notify_all();
-                let woken = self.more.wait(backlog);
+                self.done.notify_all(); // Wakes threads that wait in `flush` for an empty queue.
+                let woken = self.more.wait(backlog); // Until `push` has more.
                 backlog = woken.unwrap_or_else(PoisonError::into_inner);
                 backlog.is_idle = false;
             }

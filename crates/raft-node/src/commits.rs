@@ -208,28 +208,28 @@ pub struct Commits {
     /// The limits of one batch.
     max_entries: usize,
     max_bytes: usize,
-    epochs: u32,
+    connection_count: u32,
     stage: Stage,
     /// Failed attempts since the last entry was applied.
-    failures: u32,
+    failed_attempts: u32,
     /// Entries that are sent alone, because a batch with them has failed.
-    doubted: Doubted,
+    sent_singly: Doubted,
     /// The entry at which the state machine failed while it was sent alone, and how often in a row. (0, 0): there is no
     /// such entry.
-    failed: (Index, u32),
+    failing_entry: (Index, u32),
     /// See [`Commits::beyond_log`].
     beyond_log: Position,
     /// The state is wrong, and so are the outcomes that the apply state has recorded up to here (rule: deviating state).
-    astray: Option<Index>,
+    diverged_up_to: Option<Index>,
     /// When the state was last found to be wrong, and how often in a row.
-    last_astray: (Time, u32),
+    last_divergence: (Time, u32),
 }
 
 enum Stage {
     /// There is no epoch.
     Closed { until: Time },
     /// The host carries out the last [`Next`], and has not reported the result yet.
-    Asked,
+    WaitingForHost,
     /// The state machine has said which entry it has applied last.
     Hello(Epoch),
     /// The log has the entries that the state machine needs next.
@@ -257,61 +257,68 @@ struct Epoch {
 }
 
 impl Commits {
-    /// For the start `boot` of this node, and with these limits for one batch.
+    /// Creates the part of a node that passes committed entries to its state machine, which is a separate process. At first there
+    /// is no connection, and no failure is known. `boot` counts the starts of this node. `max_entries` and `max_bytes` limit one
+    /// batch.
     pub fn new(boot: Boot, (max_entries, max_bytes): (usize, usize)) -> Commits {
         Commits {
             apply_state: ApplyState::default(),
             boot,
             max_entries,
             max_bytes,
-            epochs: 0,
-            stage: Stage::Closed { until: Time(0) },
-            failures: 0,
-            doubted: Doubted::default(),
-            failed: (0, 0),
-            beyond_log: Position::ZERO,
-            astray: None,
-            last_astray: (Time(0), 0),
+            connection_count: 0,
+            stage: Stage::Closed { until: Time(0) }, // The first connection may be opened at once.
+            failed_attempts: 0,
+            sent_singly: Doubted::default(), // Entries of a failed batch, which are retried one by one.
+            failing_entry: (0, 0), // (index, failures in a row) of an entry at which the state machine fails.
+            beyond_log: Position::ZERO, // Set if the state machine has applied more than the log holds.
+            diverged_up_to: None, // Set if the state is found to differ from that of the majority.
+            last_divergence: (Time(0), 0), // (when, how often in a row) the state was found to differ.
         }
     }
 
-    /// What the host, the daemon or the simulator, must do now to get committed entries to the state machine. Call this again when
-    /// that is done, and whenever something has happened.
+    /// Returns what the caller (the "host": the daemon or the simulator) must do next to get committed entries to the state
+    /// machine, which is a separate process. The host calls this again when it has done that, and after every event.
     ///
-    /// An *epoch* is one connection to the state machine. It goes through these stages: `Closed` (no connection, perhaps a pause),
-    /// `Hello` (the state machine has said what it has applied), `Ready` (that fits the log), `Open` (it gets batches), `Over` (it has
-    /// failed). The stage is `Asked` while the host carries out an order and has not reported the result.
+    /// An `epoch` is one connection to the state machine. The stage becomes `WaitingForHost` unless an arm sets another one: the
+    /// host then carries out the returned action, and reports the result by another method.
     pub fn next(&mut self, now: Time, log: &impl Log) -> Next {
-        match std::mem::replace(&mut self.stage, Stage::Asked) {
+        match std::mem::replace(&mut self.stage, Stage::WaitingForHost) {
+            // No connection. Reconnect when the backoff is over.
             Stage::Closed { until } if now < until => {
                 self.stage = Stage::Closed { until };
                 wait_until(until)
             }
             Stage::Closed { .. } => self.prepare_epoch(log),
-            Stage::Asked => wait_until(Time::NEVER),
+            Stage::WaitingForHost => wait_until(Time::NEVER),
+            // In the handshake, the state machine has named the last entry that it has applied.
             Stage::Hello(epoch) => self.compare_with_log(epoch, now, log),
+            // That entry fits the log, so batches can begin.
             Stage::Ready(mut epoch) => {
                 let applied = epoch.hello.applied.index;
                 epoch.applied = applied;
+                // This may lie before `applied`: applied entries are sent again if this node has not recorded their outcomes.
                 epoch.next = self.apply_state.next_after(applied);
-                if let Some(over) = self.version_mismatch(&epoch.hello, epoch.next) {
-                    return self.close(now, over);
+                // The log says which version of the state machine's logic must run each entry. This process may not support it.
+                if let Some(reason) = self.version_mismatch(&epoch.hello, epoch.next) {
+                    return self.close(now, reason);
                 }
                 self.stage = Stage::Open(epoch);
                 Next::Begin(applied)
             }
             Stage::Open(mut epoch) => {
-                // Between two batches, a version may come into force that this state machine cannot run.
+                // No batch is in flight. The last batch may have switched to a version that this state machine does not support.
                 if epoch.sent.is_empty()
-                    && let Some(over) = self.version_mismatch(&epoch.hello, epoch.next)
+                    && let Some(reason) = self.version_mismatch(&epoch.hello, epoch.next)
                 {
-                    return self.close(now, over);
+                    return self.close(now, reason);
                 }
                 let next = self.next_batch(&mut epoch, now, log);
                 self.stage = Stage::Open(epoch);
                 next
             }
-            Stage::Over(over) => self.close(now, over),
+            // The connection has failed, and the host must be told to close it.
+            Stage::Over(reason) => self.close(now, reason),
         }
     }
 
@@ -324,41 +331,48 @@ impl Commits {
         };
     }
 
-    /// Ends the connection to the state machine for the reason `over`, and sets the time of the next attempt. The pause is fixed if
-    /// the state machine is unusable or has no room, and otherwise doubles with each failure in a row.
-    fn close(&mut self, now: Time, over: Over) -> Next {
-        let pause = match &over {
+    /// Tells the caller to close the connection to the state machine, and sets the time before which no new connection is opened.
+    fn close(&mut self, now: Time, reason: Over) -> Next {
+        let pause = match &reason {
+            // The connection broke, or could not be opened: exponential backoff.
             Over::Ended(_) | Over::Unreachable(_) => {
-                let pause = doubled(BACKOFF, self.failures);
-                self.failures = self.failures.saturating_add(1);
+                let pause = doubled(BACKOFF, self.failed_attempts);
+                self.failed_attempts = self.failed_attempts.saturating_add(1);
                 pause
             }
+            // The state machine answers, but must not be used, for example because its state does not fit the log.
             Over::Unusable(_) => UNUSABLE_INTERVAL,
-            Over::NoRoom(_) => ROOM_INTERVAL,
+            Over::NoRoom(_) => ROOM_INTERVAL, // Its disk is full.
         };
         let mut until = now + pause;
-        if self.astray.is_some() {
-            // The state was found to differ from that of the majority. If that happens again and again, wait longer each time.
-            let (found_at, times) = self.last_astray;
+        if self.diverged_up_to.is_some() {
+            // Its state differs from that of the majority, and will be replaced by a snapshot from a peer. That is expensive, so
+            // wait longer the more `times` in a row it has happened.
+            let (found_at, times) = self.last_divergence;
             until = until.max(found_at + pause_before_replacement(times));
         }
         self.stage = Stage::Closed { until };
-        Next::Close(over)
+        Next::Close(reason)
     }
 
     // ---- how an epoch begins ----
 
-    /// Orders to open a new connection to the state machine (an *epoch*), as soon as this node can go on through the log. For that
-    /// its session table (in `apply_state`) must be as of an entry that the log continues. Otherwise the table is first loaded from
-    /// a snapshot: this happens when the node starts, and when a snapshot has replaced the log.
+    /// Called when there is no connection to the state machine. Tells the caller to open one (`Open`), or what to do before that.
+    ///
+    /// `apply_state` holds the table of client sessions, as of the entry `recorded`. The table is updated entry by entry, so the
+    /// log must hold the entries after `recorded`.
     fn prepare_epoch(&mut self, log: &impl Log) -> Next {
         let snapshot = log.newest().map(|newest| newest.position);
         let recorded = self.apply_state.recorded;
-        if let Some(ahead) = snapshot.filter(|snapshot| snapshot.index > recorded) {
-            return Next::TakeUp(ahead);
+        // The snapshot is newer than the table, as after a restart or after a snapshot was installed. Load the table from it
+        // first.
+        if let Some(newer_snapshot) = snapshot.filter(|snapshot| snapshot.index > recorded) {
+            return Next::TakeUp(newer_snapshot);
         }
-        let covered = snapshot.map_or(0, |snapshot| snapshot.index);
-        self.apply_state.forget_up_to(covered);
+        // `apply_state` remembers for each entry whether its command was to be run. That is not needed for entries in the
+        // snapshot.
+        let snapshot_index = snapshot.map_or(0, |snapshot| snapshot.index);
+        self.apply_state.forget_up_to(snapshot_index);
         let (first_in_log, _) = log.range();
         let last_compacted = first_in_log.saturating_sub(1);
         if recorded < last_compacted {
@@ -366,9 +380,10 @@ impl Commits {
             // damaged, and a peer must send another one.
             return self.fetch_snapshot(last_compacted);
         }
-        // The number of an epoch is never used twice: its upper half is the number of this node's start.
-        self.epochs += 1;
-        Next::Open((self.boot << 32) | u64::from(self.epochs))
+        // Each connection gets an id that is never used again: the count of this node's starts, and the count of connections
+        // since.
+        self.connection_count += 1;
+        Next::Open((self.boot << 32) | u64::from(self.connection_count))
     }
 
     /// The host has read the sessions of a snapshot. `apply_state` begins after it.
@@ -408,9 +423,10 @@ impl Commits {
         )))
     }
 
-    /// A state machine has connected, and has said which entry it has applied last. Decides what it needs before it can get entries.
-    /// If that entry lies beyond the log, it must wait. If the entries after it are compacted, it needs a snapshot. Otherwise the log
-    /// must have the entry with the same term.
+    /// A state machine has connected (`epoch` is the connection), and has named the last entry that it has applied. Compares that
+    /// entry with the log, and returns what the caller must do next. If the entry lies beyond the end of the log, the connection
+    /// is closed and tried again later. If the entries after it are compacted, the state machine needs a snapshot. Otherwise the
+    /// log must have the entry with the same term.
     fn compare_with_log(&mut self, epoch: Epoch, now: Time, log: &impl Log) -> Next {
         // A state that was found to differ from that of the majority is replaced first.
         if let Some(next) = self.replace_state(&epoch.hello, now, log) {
@@ -419,6 +435,7 @@ impl Commits {
         let applied = epoch.hello.applied;
         let (first, last) = log.range();
         let height = self.apply_state.height(applied.index, first, last);
+        // Remembered for the method `beyond_log`. `ZERO`: the state machine is not ahead of the log.
         self.beyond_log = match height {
             Height::BeyondLog => applied,
             _ => Position::ZERO,
@@ -434,7 +451,9 @@ impl Commits {
             }
             Height::BeforeLog => self.restore_snapshot(epoch, now, log),
             Height::WithinLog => {
-                // The host looks the term up, unless nothing is applied yet, or the entry is the last one of the snapshot.
+                // Find the term that the log has at this index. With nothing applied there is nothing to compare, and the
+                // snapshot knows the term of its last entry. Otherwise the caller must read the log (`Compare`), and call
+                // `compared` itself.
                 let snapshot = log.newest().map(|newest| newest.position);
                 self.stage = Stage::Hello(epoch);
                 let term = match snapshot {
@@ -442,25 +461,29 @@ impl Commits {
                     Some(snapshot) if snapshot.index == applied.index => snapshot.term,
                     _ => return Next::Compare(applied.index),
                 };
+                // `compared` accepts or rejects the state machine by setting the stage, and `next` goes on from that stage.
                 self.compared(Some(term));
                 self.next(now, log)
             }
         }
     }
 
-    /// A state machine has connected, and has named the index and the term of the last entry that it has applied. The host has looked
-    /// up that index: the log has the term `known` there; `None` if it cannot be read. The state machine may be used if they are equal.
-    pub fn compared(&mut self, known: Option<Term>) {
-        let Stage::Hello(epoch) = std::mem::replace(&mut self.stage, Stage::Asked) else {
-            return;
+    /// Decides whether a state machine that has just connected may be used. In its handshake (`hello`) it has named the index and
+    /// the term of its last applied entry. `log_term` is the term that this node's log has at that index; `None` if the entry
+    /// cannot be read. If the terms are equal, the stage becomes `Ready`. Otherwise it becomes `Over`, and the connection will be
+    /// closed.
+    pub fn compared(&mut self, log_term: Option<Term>) {
+        let Stage::Hello(epoch) = std::mem::replace(&mut self.stage, Stage::WaitingForHost) else {
+            return; // No handshake is in progress.
         };
         let Position { index, term } = epoch.hello.applied;
-        self.stage = match known {
-            Some(known) if known == term || test_injects_bug!(OtherHistoryTaken) => {
+        self.stage = match log_term {
+            // `test_injects_bug!` is false, except in tests that plant a bug to see that the simulator finds it.
+            Some(log_term) if log_term == term || test_injects_bug!(OtherHistoryTaken) => {
                 Stage::Ready(epoch)
             }
-            Some(known) => Stage::Over(Over::Unusable(format!(
-                "it has applied entry {index} of term {term}, and this node's log has term {known} there: its \
+            Some(log_term) => Stage::Over(Over::Unusable(format!(
+                "it has applied entry {index} of term {term}, and this node's log has term {log_term} there: its \
                  state is of another history. Give it an empty data directory"
             ))),
             None => Stage::Over(Over::Unreachable(format!(
@@ -469,20 +492,21 @@ impl Commits {
         };
     }
 
-    /// The state machine that has just connected lacks entries that are no longer in the log. Orders to restore it from the newest
-    /// snapshot. If this node has none that is new enough, one is fetched from a peer. The connection is closed if the state machine
-    /// does not read the snapshot's format, or cannot run the version of its behaviour that is in force after it.
+    /// The state machine that has just connected (`epoch` is the connection) needs entries that are no longer in the log. Tells
+    /// the caller to restore it from the newest snapshot. If no local snapshot is new enough, tells the caller to fetch one from
+    /// a peer.
     fn restore_snapshot(&mut self, epoch: Epoch, now: Time, log: &impl Log) -> Next {
         let (first, _) = log.range();
-        // The snapshot must cover all entries that cannot be sent any more: those before the log's first one, and those of which
-        // this node has forgotten whether they were run.
+        // The snapshot must cover all entries that cannot be sent any more. Those are the compacted entries, and the entries up
+        // to `base`, for which this node no longer knows whether they were duplicates that must not be run.
         let needed = self.apply_state.base().max(first.saturating_sub(1));
         let newest = log.newest();
         let Some(newest) = newest.filter(|newest| newest.position.index >= needed) else {
             return self.fetch_snapshot(needed);
         };
         if newest.position.index > self.apply_state.recorded {
-            // The snapshot came during the handshake. The next connection loads its sessions first.
+            // The snapshot arrived during the handshake, and is newer than this node's table of client sessions. Reconnect: the
+            // table is loaded from the snapshot before the next connection opens.
             return self.close(now, Over::Ended("a newer snapshot has come".to_owned()));
         }
         let (format, formats) = (&newest.format, &epoch.hello.formats);
@@ -494,17 +518,18 @@ impl Commits {
             );
             return self.close(now, Over::Unusable(sentence));
         }
-        if let Some(over) = self.version_mismatch(&epoch.hello, newest.position.index + 1) {
-            return self.close(now, over);
+        // The state machine must support the version of its logic that the cluster uses for the first entry after the snapshot.
+        if let Some(reason) = self.version_mismatch(&epoch.hello, newest.position.index + 1) {
+            return self.close(now, reason);
         }
-        self.stage = Stage::Hello(epoch);
+        self.stage = Stage::Hello(epoch); // The handshake goes on when the caller reports the restore.
         Next::Restore(newest.position)
     }
 
     /// The state machine has restored the snapshot that ends at `position`.
     pub fn restored(&mut self, position: Position) {
-        if let Stage::Hello(mut epoch) = std::mem::replace(&mut self.stage, Stage::Asked) {
-            self.astray = None;
+        if let Stage::Hello(mut epoch) = std::mem::replace(&mut self.stage, Stage::WaitingForHost) {
+            self.diverged_up_to = None;
             epoch.hello.applied = position;
             self.stage = Stage::Ready(epoch);
         }
@@ -521,17 +546,20 @@ impl Commits {
 
     // ---- a state that went astray ----
 
-    /// The state of this node's state machine was found to differ from that of the majority (rule: deviating state). It gets no more
-    /// entries before it was restored from a snapshot of another node. If this happens several times in a row, the pause before that
-    /// grows. Returns the last entry whose outcome may be wrong. The host keeps that on its disk, for [`Commits::was_astray`].
+    /// Called when the state of this node's state machine was found to differ from that of the majority (rule: deviating state).
+    /// Ends the connection to the state machine. It gets no more entries until its state is replaced, usually by a snapshot from
+    /// a peer. If this happens several times in a row, a growing pause comes before the replacement.
+    ///
+    /// Returns the index of the last entry whose outcome was recorded, and so may be wrong. The caller stores it on disk, and
+    /// passes it to [`Commits::was_astray`] after a restart.
     pub fn went_astray(&mut self, now: Time) -> Index {
-        let (found_at, times) = self.last_astray;
-        // After a long time without trouble, the count begins anew.
+        let (last_found_at, times) = self.last_divergence;
+        // It counts as "in a row" unless the last pause is over, and the longest possible pause has passed since then, too.
         let (_, longest_pause) = ASTRAY_PAUSE;
-        let in_a_row = now < found_at + pause_before_replacement(times) + longest_pause;
+        let in_a_row = now < last_found_at + pause_before_replacement(times) + longest_pause;
         let times = if in_a_row { times + 1 } else { 1 };
-        self.last_astray = (now, times);
-        self.astray = Some(self.apply_state.recorded);
+        self.last_divergence = (now, times);
+        self.diverged_up_to = Some(self.apply_state.recorded);
         let pause = pause_before_replacement(times).as_secs();
         let sentence = match times {
             1 => "its state is wrong".to_owned(),
@@ -545,26 +573,30 @@ impl Commits {
 
     /// When this node last ended, its state was wrong up to the entry at `index`.
     pub fn was_astray(&mut self, index: Index) {
-        self.astray = Some(index);
+        self.diverged_up_to = Some(index);
     }
 
-    /// A state machine has connected. If its state was found to differ from that of the majority (`astray`), returns what the host
-    /// must do before it is used: usually fetch a snapshot from a peer. That must cover more than the state machine has applied,
-    /// because no state goes back. `None` if nothing is in the way.
+    /// Called when a state machine has connected; `hello` is its handshake. If its state is known to differ from that of the
+    /// majority, returns what the caller must do to replace the state: usually fetch a snapshot from a peer. Returns `None` if
+    /// the handshake can go on as usual.
     fn replace_state(&mut self, hello: &Hello, now: Time, log: &impl Log) -> Option<Next> {
-        let wrong_up_to = self.astray?.max(hello.applied.index);
+        // A state machine never goes back to an earlier index. So the snapshot must also be newer than all that it has applied.
+        let wrong_up_to = self.diverged_up_to?.max(hello.applied.index);
+        // `base` is the index of a snapshot that this node has got. `test_injects_bug!` is false, except in tests that plant a
+        // bug.
         if self.apply_state.base() > wrong_up_to || test_injects_bug!(AstrayGoesOn) {
-            return None; // Such a snapshot has arrived.
+            return None; // A snapshot that is new enough has arrived. The handshake goes on to restore it.
         }
+        // `formats` are the snapshot formats that it can restore. Fetch a snapshot, and close the connection meanwhile.
         if !hello.formats.is_empty() {
             let sentence = "its state is wrong: that of another node is being fetched";
             self.stage = Stage::Over(Over::Unusable(sentence.to_owned()));
             return Some(Next::Fetch(wrong_up_to + 1));
         }
-        // It reads no snapshots. But if it is empty, and the log is still complete, it can apply all entries again.
+        // It supports no snapshots. But if it is empty, and the log still begins at index 1, it can apply all entries again.
         if hello.applied.index == 0 && log.range().0 <= 1 {
             self.apply_state = ApplyState::default();
-            self.astray = None;
+            self.diverged_up_to = None;
             return None;
         }
         let sentence =
@@ -581,13 +613,18 @@ impl Commits {
         }
     }
 
-    /// A state machine is connected. Returns the next batch of committed entries for it, or what to wait for. Between two batches the
-    /// host may take a snapshot (`Settled`). An entry that an operator has ordered to skip becomes a batch of its own.
+    /// Returns the next batch of committed entries for the connected state machine (`epoch` is the connection), or what to wait
+    /// for. One batch is in flight at a time.
+    ///
+    /// An operator can make the cluster skip an entry at which the state machine always fails, by a later Skip entry in the log.
+    /// The skipped entry becomes a batch of its own.
     fn next_batch(&mut self, epoch: &mut Epoch, now: Time, log: &impl Log) -> Next {
         if !epoch.sent.is_empty() {
             // The answer to the last batch is still missing.
             return wait_until(Time::NEVER);
         }
+        // Once after each batch, let the caller take a snapshot, if the state and the session table are at the same index
+        // ("settled").
         if std::mem::take(&mut epoch.check_snapshot) && self.is_settled(epoch) {
             return Next::Settled(epoch.applied);
         }
@@ -596,22 +633,27 @@ impl Commits {
         }
         let (from, committed) = (epoch.next, epoch.committed);
         if committed < from {
-            return wait(from, Time::NEVER);
+            return wait(from, Time::NEVER); // Until the entry `from` is committed.
         }
-        let covered = log.newest().map_or(0, |newest| newest.position.index);
-        self.apply_state.forget_up_to(covered);
-        // The entries of a batch that has failed are sent one by one, to find the cause.
+        // `apply_state` remembers for each entry whether its command was to be run. That is not needed for entries in the
+        // snapshot.
+        let snapshot_index = log.newest().map_or(0, |newest| newest.position.index);
+        self.apply_state.forget_up_to(snapshot_index);
+        // `count` is 1 for the entries of a batch that has failed: they are retried one by one, to find the cause.
         let max_entries = self.max_entries.min(epoch.hello.batch_entries);
-        let count = self.doubted.most_from(from, max_entries) as Index;
+        let count = self.sent_singly.most_from(from, max_entries) as Index;
         let mut to = committed.min(from + count - 1);
         let mut skips = false;
         match log.next_skipped(from) {
-            // The order is not committed yet, and may still be dropped from the log. Wait until that is decided.
-            Some((skipped, order_index)) if skipped == from && order_index > committed => {
-                return wait(order_index, now + SKIP_INTERVAL);
+            // The Skip entry is not committed yet, and a new leader may still remove it. Wait, and look again soon.
+            Some((skipped, skip_entry_index))
+                if skipped == from && skip_entry_index > committed =>
+            {
+                return wait(skip_entry_index, now + SKIP_INTERVAL);
             }
             Some((skipped, _)) if skipped == from => {
                 to = from;
+                // If the outcome of the entry is recorded already, it is too late to skip it.
                 skips = from > self.apply_state.recorded;
                 if skips {
                     self.apply_state.skip(from);
@@ -625,7 +667,7 @@ impl Commits {
             from,
             to,
             max_bytes: self.max_bytes.min(epoch.hello.batch_bytes),
-            // The state machine may forget the outcomes up to here.
+            // A snapshot covers the entries up to here, so the state machine may forget their outcomes.
             floor: self.apply_state.base(),
             skips,
         })
@@ -659,9 +701,10 @@ impl Commits {
         (sent, left)
     }
 
-    /// The state machine has applied the batch that was sent, and all entries up to `applied`. `outcomes` has one for each entry of
-    /// the batch. They are recorded for retries. For each outcome that was not recorded before, `answer_with` gets the answer for the
-    /// client, and the apply state just after this entry.
+    /// Called when the state machine has applied the batch in flight (`epoch.sent`; `epoch` is the connection). `applied` is its
+    /// applied index now, and `outcomes` has the result of each entry of the batch. The outcomes are stored in the client
+    /// sessions, to answer retries. For each outcome that was not stored before, `answer_with` is called with the answer for the
+    /// client, and with the sessions as they are just after that entry.
     pub fn applied(
         &mut self,
         applied: Index,
@@ -672,6 +715,7 @@ impl Commits {
             return;
         };
         epoch.next += epoch.sent.len() as Index;
+        // Only in tests that plant a bug, to see that the simulator finds it.
         if test_injects_bug!(BatchesOverlap) && epoch.sent.len() > 1 {
             epoch.next -= 1;
         }
@@ -681,20 +725,22 @@ impl Commits {
             }
         }
         epoch.applied = applied;
-        epoch.check_snapshot = true;
-        // The host must say again what is committed. So it does its other work between two batches.
+        epoch.check_snapshot = true; // A snapshot may be due now.
+        // Forget the commit index, so that no batch follows until the caller reports the index again. This gives the caller a
+        // turn for its other work between two batches.
         epoch.committed = 0;
-        self.failures = 0;
-        // The entry at which the state machine has failed before is applied now.
-        let (failed_index, _) = self.failed;
+        self.failed_attempts = 0; // Resets the backoff for reconnecting.
+        // If the state machine had failed at some entry and is now past it, clear that record of (index, failures).
+        let (failed_index, _) = self.failing_entry;
         if failed_index < epoch.next {
-            self.failed = (0, 0);
+            self.failing_entry = (0, 0);
         }
     }
 
-    /// The state machine has failed to apply the batch that was sent, or it is not known whether it has. The connection ends. If the
-    /// entries are the likely cause, they are sent one by one next time. For a single entry the failures in a row are counted, so
-    /// that an operator can be told which entry the state machine cannot get past.
+    /// Called when the batch in flight (`epoch.sent`; `epoch` is the connection to the state machine) has failed, or its result
+    /// is unknown. Marks the connection as ended. If the entries are the likely cause, they are retried one by one on the next
+    /// connection. For a single entry the failures in a row are counted, so that an operator can be told which entry the state
+    /// machine cannot get past.
     pub fn failed(&mut self, failure: &BatchFailure) {
         let Stage::Open(epoch) = &self.stage else {
             return;
@@ -703,24 +749,25 @@ impl Commits {
             return;
         };
         let (first, last) = (first.index, last.index);
+        // The entries are the likely cause: the state machine failed, died or hung while it applied them.
         if failure.over_the_entries {
-            self.doubted.failed(first, last);
+            self.sent_singly.failed(first, last);
             if first == last {
-                let (failed_before, times) = self.failed;
-                let times = if failed_before == first { times } else { 0 };
-                self.failed = (first, times.saturating_add(1));
+                let (last_failed_index, times) = self.failing_entry;
+                let times = if last_failed_index == first { times } else { 0 };
+                self.failing_entry = (first, times.saturating_add(1));
             }
         }
         let sentence = format!("{} (entries {first} to {last})", failure.reason);
         self.stage = Stage::Over(match failure.no_room {
-            true => Over::NoRoom(sentence),
+            true => Over::NoRoom(sentence), // The disk of the state machine is full.
             false => Over::Ended(sentence),
         });
     }
 
     /// The entry at which the state machine fails each time (rule: skipped entry).
     pub fn poison(&self) -> Option<Index> {
-        let (index, attempts) = self.failed;
+        let (index, attempts) = self.failing_entry;
         (attempts >= POISON_ATTEMPTS).then_some(index)
     }
 

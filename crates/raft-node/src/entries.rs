@@ -162,9 +162,9 @@ pub struct Entries<C: Callers> {
     notices: BTreeMap<NodeId, Message>,
     notices_due: Time,
     /// The committed configuration at the end of the last round.
-    configuration: Index,
-    next_knock: Time,
-    next_condition: Time,
+    configuration_index: Index,
+    next_membership_check: Time,
+    next_health_report: Time,
     /// Whether this node leads, and the index of its configuration, at the last call of [`Entries::kept_open`].
     kept_for: (bool, Index),
 }
@@ -178,30 +178,31 @@ impl<C: Callers> Deref for Entries<C> {
 }
 
 impl<C: Callers> Entries<C> {
-    /// Wraps the consensus core, which from now on gets the entries of clients in batches. `usual_bytes` is the size up to which a
-    /// write to the disk counts as usual, and so should be quick: `max_batch_bytes` of the core's options.
+    /// Creates the layer around the Raft core that collects the entries of clients into batches, and remembers which caller waits
+    /// for which answer. At first nobody waits. `usual_bytes` is the size up to which a disk write should be quick: the next
+    /// batch waits for such a write to finish, but not for a larger one.
     pub fn new(raft: Raft, usual_bytes: usize, now: Time) -> Entries<C> {
         Entries {
-            configuration: raft.committed_configuration().0,
+            configuration_index: raft.committed_configuration().0,
             raft,
             actions: VecDeque::new(),
             last_request: 0,
-            puts: Vec::new(),
-            proposals: Vec::new(),
+            puts: Vec::new(),      // Entries for the next batch.
+            proposals: Vec::new(), // Callers of the batch that is being appended.
             reads: BTreeMap::new(),
-            leaves: BTreeMap::new(),
-            stops: BTreeMap::new(),
+            leaves: BTreeMap::new(), // Callers that wait for a node to be removed.
+            stops: BTreeMap::new(),  // Callers that wait until a node may shut down.
             usual_bytes,
-            last_write: (0, true),
+            last_write: (0, true), // (number of the last disk write, whether it had at most `usual_bytes`)
             last_persisted: 0,
-            delivered: 0,
+            delivered: 0, // The last commit index that was passed on to be applied.
             applied: 0,
-            sessions: SessionRoom::default(),
-            notices: BTreeMap::new(),
+            sessions: SessionRoom::default(), // Limits the number of client sessions.
+            notices: BTreeMap::new(), // Delayed messages that tell followers the commit index.
             notices_due: now,
-            next_knock: now + KNOCK_INTERVAL,
-            next_condition: now,
-            kept_for: (false, 0),
+            next_membership_check: now + KNOCK_INTERVAL, // When to ask "was I removed?", if this node is isolated.
+            next_health_report: now,
+            kept_for: (false, 0), // (is leader, configuration index) when `kept_open` last listed the streams to keep open.
         }
     }
 
@@ -234,12 +235,12 @@ impl<C: Callers> Entries<C> {
             at = at.min(self.notices_due);
         }
         if self.raft.is_left_alone() {
-            at = at.min(self.next_knock);
+            at = at.min(self.next_membership_check);
         }
         // Clients wait for entries that the state machine could have applied.
         let owes_answers = || node.served().is_none_or(|served| served < self.delivered);
         if self.leads() && owes_answers() {
-            at = at.min(self.next_condition);
+            at = at.min(self.next_health_report);
         }
         at
     }
@@ -253,7 +254,7 @@ impl<C: Callers> Entries<C> {
     /// Begins a round. If a report is due, tells the core how well this node can serve, so that the answer to a
     /// heartbeat of this round has the newest report (rule: fit successor).
     pub fn begin_round(&mut self, now: Time, node: &impl Surroundings) {
-        if now >= self.next_condition {
+        if now >= self.next_health_report {
             self.look_at_machine(now, node);
         }
     }
@@ -261,7 +262,7 @@ impl<C: Callers> Entries<C> {
     /// Tells the core how well this node can serve, and what its clock shows. The host calls this when a state machine has
     /// connected or ended.
     pub fn look_at_machine(&mut self, now: Time, node: &impl Surroundings) {
-        self.next_condition = now + CONDITION_INTERVAL;
+        self.next_health_report = now + CONDITION_INTERVAL;
         let unix_ms = node.unix_ms();
         self.step(now, Input::Clock { unix_ms });
         let condition = Input::Condition {
@@ -342,10 +343,10 @@ impl<C: Callers> Entries<C> {
         self.proposals.clear();
     }
 
-    /// Proposes a new *agreement*: a value that is replicated as a part of the configuration, such as a list of revoked credentials
-    /// (rule: agreed one after the other). `after` is the number of the agreement that it was made from, and that must still be the
-    /// present one. `format` is the format of the log that a program needs to keep this `content`. Returns the position of the entry
-    /// that was appended; it is not committed yet.
+    /// Proposes a new *agreement*: a numbered value that is replicated as a part of the cluster configuration, such as a list of
+    /// revoked credentials (rule: agreed one after the other). This is a compare-and-swap: it is refused unless the current
+    /// agreement has the number `after`. `format` is the version of the log format that a daemon must support to store this
+    /// `content`. Returns the position of the appended entry, which is not committed yet.
     ///
     /// # Errors
     /// Why it was not appended.
@@ -355,42 +356,49 @@ impl<C: Callers> Entries<C> {
         after: u64,
         (content, format): (Bytes, Format),
     ) -> Result<Position, Refusal> {
-        let ours = self.request();
+        let request_id = self.request();
         let input = Input::Agree {
-            request: ours,
+            request: request_id,
             after,
             content,
             format,
         };
-        // The core answers in the same step. All its other effects become actions, as usual.
+        // The Raft core accepts or refuses within this step, so `NotNow` is only a fallback. Its other effects, such as writes
+        // and messages, are queued for the caller.
         let mut answer = Err(Refusal::NotNow);
         for effect in self.raft.step(now, input) {
             match effect {
-                Effect::Accepted { request, position } if request == ours => answer = Ok(position),
-                Effect::Refused { request, reason } if request == ours => answer = Err(reason),
+                Effect::Accepted { request, position } if request == request_id => {
+                    answer = Ok(position)
+                }
+                Effect::Refused { request, reason } if request == request_id => {
+                    answer = Err(reason)
+                }
                 other => self.queue_action(now, other),
             }
         }
         answer
     }
 
-    /// The host has passed on everything that happened at this moment. Now appends the entries that clients have sent as one batch,
-    /// unless they should wait: while the disk is busy, so that the batch grows, or until a new leader can give them the right date.
-    /// Then does what is due by time.
+    /// The caller (the daemon or the simulator) calls this after each round, in which it has passed in all pending messages, disk
+    /// reports and client requests. Appends the waiting entries of clients (`puts`) to the log as one batch, and queues the
+    /// messages whose timers have expired.
     pub fn end_round(&mut self, now: Time, node: &impl Surroundings) {
+        // The entries wait while the disk is busy, so that the batch grows. They also wait until a new leader has committed its
+        // first entry, because only then can it correct the wall-clock time that entries get.
         if self.waits_for_disk() || self.raft.waits_for_date() {
-            // The host no longer counts callers that have given up, so do not keep their entries.
+            // Drop the entries of clients that no longer wait. They do not count toward the limit of requests, and would pile up.
             self.puts.retain(|(_, caller)| !has_given_up(caller, now));
         } else if !self.puts.is_empty() {
             self.digest_entries(now, node);
         }
-        // A node that has left, is refused, or is no voter and knows no leader, asks the members from time to time whether it
-        // was removed.
-        if now >= self.next_knock && self.raft.is_left_alone() {
-            self.next_knock = now + KNOCK_INTERVAL;
+        // A node that may have been removed without hearing of it asks the members about that from time to time (`Knock`).
+        if now >= self.next_membership_check && self.raft.is_left_alone() {
+            self.next_membership_check = now + KNOCK_INTERVAL;
             self.actions.push_back(Action::Knock);
         }
-        // Notices of the commit index are held back for a moment, because an AppendEntries may make them needless.
+        // `notices` tell followers a new commit index. They are delayed for a moment, because an AppendEntries may carry it
+        // anyway.
         if !self.leads() {
             self.notices.clear(); // The next leader sends the commit index.
         } else if now >= self.notices_due {
@@ -399,8 +407,9 @@ impl<C: Callers> Entries<C> {
                 self.actions.push_back(Action::Core(notice));
             }
         }
-        // If the next round commits another configuration, its notices are not held back.
-        self.configuration = self.raft.committed_configuration().0;
+        // Remembered so that the next round can see that a new configuration was committed. It then sends its notices without
+        // delay.
+        self.configuration_index = self.raft.committed_configuration().0;
     }
 
     fn request(&mut self) -> RequestId {
@@ -422,11 +431,12 @@ impl<C: Callers> Entries<C> {
             && !self.raft.health().disk_sick
     }
 
-    /// Appends all entries that clients have sent since the last batch, in order of arrival, in one step of the core (rule: batches
-    /// of entries). Entries whose callers have given up are dropped. An entry is refused if the log has no room for it, or if it would
-    /// open one session too many.
+    /// Appends the waiting entries of clients (`puts`) to the Raft log as one batch, in order of arrival (rule: batches of
+    /// entries). An entry is refused if the log is full, or if it would exceed the limit of client sessions. Answers are queued
+    /// in `actions`. `test_injects_bug!` is false, except in tests that plant a bug to see that the simulator finds it.
     fn digest_entries(&mut self, now: Time, node: &impl Surroundings) {
-        // The core refuses entries if the state machine is too far behind, and the number of sessions is limited.
+        // Pass on the applied index first. The Raft core refuses entries if too many are unapplied, and `self.sessions`, which
+        // counts open and requested sessions, needs the current number.
         let applied = node.recorded();
         if applied > self.applied {
             self.applied = applied;
@@ -438,10 +448,10 @@ impl<C: Callers> Entries<C> {
         let mut batch = Vec::with_capacity(self.puts.len());
         for (payload, caller) in self.puts.drain(..) {
             if has_given_up(&caller, now) {
-                continue; // The entry is dropped, and never appended.
+                continue; // The client no longer waits, so its entry is never appended.
             }
-            // If the state machine is stuck at an entry, there are no new snapshots, and the log stays full. Only an
-            // order to skip that entry helps, so this order is always accepted.
+            // If the state machine is stuck at an entry, there are no new snapshots, and the log stays full. Only an operator's
+            // Skip entry helps then, so it is accepted even if the log is full.
             let is_skip = matches!(payload, Payload::Skip { .. });
             if !is_skip
                 && let Err(sentence) = node.admit(payload.encoded_len() as u64)
@@ -451,6 +461,7 @@ impl<C: Callers> Entries<C> {
                 self.actions.push_back(full);
                 continue;
             }
+            // Only a leader counts new sessions. On any other node the core refuses the entry.
             if leads
                 && matches!(payload, Payload::RegisterSession)
                 && let Err(refusal) = self.sessions.register()
@@ -459,7 +470,7 @@ impl<C: Callers> Entries<C> {
                 self.actions.push_back(refused);
                 continue;
             }
-            // Whether the client may repeat its request without harm.
+            // Whether the client may retry without harm. Only a command without a session (session 0) could run twice.
             let in_session = match &payload {
                 Payload::Command(command) => command.session != 0,
                 _ => true,
@@ -478,10 +489,11 @@ impl<C: Callers> Entries<C> {
         if test_injects_bug!(BatchAppendedTwice) {
             self.step(now, Input::PutEntries(batch.clone()));
         }
+        // The core accepts or refuses each entry within this step, which takes its caller out of `proposals`.
         self.step(now, Input::PutEntries(batch));
         self.sessions.end(self.raft.last().index);
-        self.actions.push_back(Action::Digested(count));
-        // The core has answered each proposal. If one is left nevertheless, its outcome is not known.
+        self.actions.push_back(Action::Digested(count)); // For the metric of batch sizes.
+        // No caller should be left. If one is, tell it that the outcome is unknown, so that it does not wait forever.
         for (_, caller) in self.proposals.drain(..).flatten() {
             let unknown = Action::Answer(caller, Answer::Unknown);
             self.actions.push_back(unknown);
@@ -502,16 +514,19 @@ impl<C: Callers> Entries<C> {
         self.actions.extend(action);
     }
 
-    /// Turns an effect of the consensus core into an action for the host, the daemon or the simulator. An answer to a request is
-    /// joined with the caller that waits for it. `None`: the effect is a message that is delayed, or nobody waits for it any more.
+    /// Turns an effect of the Raft core into an action for the daemon or the simulator to carry out. The core names a request
+    /// only by its id, so this looks up the caller that waits for the answer. Returns `None` if there is nothing to do now: the
+    /// effect is a message that is delayed, or no caller waits for it.
     fn action_for(&mut self, now: Time, effect: Effect) -> Option<Action<C>> {
         Some(match effect {
             Effect::Send { to, message } => {
+                // A message that only announces the commit index is delayed, because the next AppendEntries may carry the index
+                // anyway.
                 let message = self.hold_back_notice(now, to, message)?;
                 Action::Core(Effect::Send { to, message })
             }
             Effect::Persist(write) => {
-                // The next batch waits until the disk has finished this write, if that is of usual size.
+                // Remember the write. The next batch of entries waits for it to finish, unless it is unusually large.
                 let bytes: usize = write.entries.iter().map(Entry::cost_bytes).sum();
                 self.last_write = (write.sequence, bytes <= self.usual_bytes);
                 Action::Core(Effect::Persist(write))
@@ -520,10 +535,12 @@ impl<C: Callers> Entries<C> {
                 let from = self.delivered + 1;
                 self.delivered = index;
                 let entries = self.raft.entries(from, index, COMMITTED_BYTES);
+                // Empty if the entries are no longer in memory. They are then read from the disk.
                 let entries = entries.unwrap_or_default();
                 Action::Committed { entries, index }
             }
             Effect::Accepted { request, position } => {
+                // The entry is appended, and its caller now waits until it is applied. `in_session`: a retry would be harmless.
                 let (in_session, caller) = self.take_caller(request)?;
                 Action::Wait {
                     position,
@@ -532,17 +549,18 @@ impl<C: Callers> Entries<C> {
                 }
             }
             Effect::Refused { request, reason } => {
-                // A caller that waits for a leave or a stop gets no answer, and asks again, perhaps at another node.
+                // If the request was to remove a node (leave) or to let it shut down (stop), its caller is dropped without an
+                // answer, and asks again, perhaps at another node.
                 self.leaves.remove(&request);
                 self.stops.remove(&request);
                 let (_, caller) = self.take_caller(request)?;
                 Action::Answer(caller, Answer::Refused(reason))
             }
-            // Entries that are committed already are applied soon, and their callers get an answer here. This does
-            // not hold if the state machine is stuck, which may be the reason why this node no longer leads.
+            // Callers of entries up to the commit index may go on waiting, because those are applied soon. But if the state
+            // machine does not keep up, there is no such index (`None`).
             Effect::SteppedDown => {
-                let keeps_up = self.raft.program_keeps_up();
-                Action::SteppedDown(keeps_up.then(|| self.raft.commit_index()))
+                let state_machine_keeps_up = self.raft.program_keeps_up();
+                Action::SteppedDown(state_machine_keeps_up.then(|| self.raft.commit_index()))
             }
             Effect::ReadReady { request, index } => {
                 Action::Read(self.reads.remove(&request)?, Ok(index))
@@ -567,23 +585,29 @@ impl<C: Callers> Entries<C> {
         })
     }
 
-    /// Delays a notice of the commit index for a moment, and returns any other message, which is sent now. No client
-    /// waits for a notice, and the next AppendEntries has the same index, so the notice is often not needed. But if a
-    /// new configuration was committed, the notice is sent now, because a node that the change removes may stop soon
+    /// Filters a message that the Raft core sends to `to`. Returns the message if it must be sent now, and `None` if it is kept
+    /// in `notices` to be sent a moment later. Only a `CommitNotice`, which tells a follower the new commit index, is delayed: no
+    /// client waits for it, and the next AppendEntries often makes it needless.
+    ///
+    /// It is not delayed if a new configuration has just been committed, because a node that the change removes may stop soon
     /// (rule: one change at a time).
     fn hold_back_notice(&mut self, now: Time, to: NodeId, message: Message) -> Option<Message> {
         match message {
+            // The committed configuration is still the one that was seen at the end of the last round of events.
             Message::CommitNotice { .. }
-                if self.raft.committed_configuration().0 == self.configuration =>
+                if self.raft.committed_configuration().0 == self.configuration_index =>
             {
+                // The first delayed notice starts the timer for all.
                 if self.notices.is_empty() {
                     self.notices_due = now + NOTICE_PAUSE;
                 }
+                // Always true, except in tests that plant a bug.
                 if !test_injects_bug!(NoticeForgotten) {
                     self.notices.insert(to, message);
                 }
                 return None;
             }
+            // This message carries the commit index, so a delayed notice to the same node is obsolete.
             Message::CommitNotice { .. } | Message::AppendEntries(_) => {
                 self.notices.remove(&to);
             }

@@ -84,16 +84,17 @@ impl<M, S> Default for OutgoingStreams<M, S> {
 }
 
 impl<M, S> OutgoingStreams<M, S> {
-    /// Makes sure that the stream of this kind to `peer` is open or being opened. If it is not, calls `begin`, which must open it after
-    /// the given pause, and returns the host's handle for it. The pause doubles with each failed attempt.
+    /// Makes sure that the outgoing stream of this `kind` to `peer` is open or being opened. If it is not, calls `connect`, which
+    /// must open the stream after the given delay, and return a handle for it. The delay doubles with each failed attempt.
     ///
-    /// Each peer has two streams, and their number is limited. At the limit, those to nodes outside of `members` are forgotten. If that
-    /// makes no room, returns false; but a voter always gets its streams (rule: asked before taken in).
+    /// Returns false if there are too many streams. Each peer has two, one for AppendEntries and one for all other messages, so
+    /// the limit is `2 * MAX_PEERS`. At the limit, the streams to nodes that are not in `members` are dropped first. A voter gets
+    /// its streams even above the limit, because the quorum may need it (rule: asked before taken in).
     pub fn open(
         &mut self,
         (peer, kind): (NodeId, StreamKind),
         members: &Configuration,
-        begin: impl FnOnce(Duration) -> S,
+        connect: impl FnOnce(Duration) -> S,
     ) -> bool {
         if self.links.len() >= 2 * MAX_PEERS && !self.links.contains_key(&(peer, kind)) {
             self.links.retain(|(peer, _), _| members.contains(*peer));
@@ -112,7 +113,7 @@ impl<M, S> OutgoingStreams<M, S> {
                 0 => Duration::ZERO,
                 failures => doubled(PAUSE, failures),
             };
-            link.stream = Some(begin(pause));
+            link.stream = Some(connect(pause));
         }
         true
     }
@@ -122,16 +123,19 @@ impl<M, S> OutgoingStreams<M, S> {
         self.links.get_mut(&(peer, kind))?.stream.as_mut()
     }
 
-    /// Decides what becomes of a message to `peer`; call [`OutgoingStreams::open`] first. If the stream is open, the host gets it with
-    /// the message, and sends that. Otherwise a small message waits in a short queue, and an AppendEntries is dropped.
+    /// Decides what happens to a Raft message for `peer`; call [`OutgoingStreams::open`] first. If the stream is open, returns
+    /// `Sent` with the stream and the message, and the caller does the sending. Otherwise returns `Delayed`, or `Displaced` if
+    /// the queue was full and its oldest message was dropped.
     pub fn send(&mut self, peer: NodeId, kind: StreamKind, message: M) -> Delivery<'_, M, S> {
         let Some(link) = self.links.get_mut(&(peer, kind)) else {
-            return Delivery::Delayed;
+            return Delivery::Delayed; // `open` has refused this peer. The message is dropped, which Raft tolerates.
         };
+        // A stream without `open_since` is still connecting.
         if let (Some(stream), Some(_)) = (&mut link.stream, link.open_since) {
             return Delivery::Sent(stream, message);
         }
-        // The core sends AppendEntries again when the stream is open.
+        // Small messages, such as votes, wait in a queue. An AppendEntries is dropped: the Raft core sends it again when the
+        // stream opens.
         if kind == StreamKind::Small {
             link.waiting.push_back(message);
             if link.waiting.len() > MAX_WAITING {

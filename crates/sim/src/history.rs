@@ -123,6 +123,7 @@ pub fn check_within(history: &[Operation], max_states: usize) -> Linearizability
             return Linearizability::Violated(Violation {
                 key: key.clone(),
                 contradiction: found.into_iter().cloned().collect(),
+                // No further writes need to be shown, and the contradiction holds whatever value the key had at the start.
                 others: Vec::new(),
                 total: operations.len(),
                 any_start: true,
@@ -130,9 +131,10 @@ pub fn check_within(history: &[Operation], max_states: usize) -> Linearizability
         }
         // `None` is the only value with which the key may begin: it does not exist.
         match search::search(&operations, &[None], max_states) {
-            search::Found::Order => {}
+            search::Found::Order => {} // A valid order exists, so this key is linearizable.
             search::Found::Limit => undecided.push(key.clone()),
             search::Found::Nothing => {
+                // No valid order exists. `explain` shrinks the history to a small counterexample.
                 return Linearizability::Violated(explain::explain(key, &operations, max_states));
             }
         }
@@ -215,8 +217,9 @@ impl fmt::Display for Operation {
 }
 
 impl fmt::Display for Violation {
-    /// Prints for people why the operations on a key are not linearizable: those that contradict each other, one
-    /// in a line, and then some of the other writes of that time, which cannot resolve the contradiction.
+    /// Prints why the operations on a key are not linearizable. First come the operations that contradict each other, one per
+    /// line. Then come some of the `others`: further writes from the same period, listed so that the reader can see that none of
+    /// them explains the answers. `any_start` means that the contradiction holds for every initial value of the key.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(
             f,

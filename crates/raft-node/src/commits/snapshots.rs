@@ -16,7 +16,7 @@ pub const SNAPSHOT_BACKOFF: Duration = Duration::from_secs(30);
 /// Whether it is time for another snapshot. One is taken at a time.
 pub struct Taking {
     /// The next snapshot is due after so many bytes of log, or so many entries.
-    after: (u64, u64),
+    thresholds: (u64, u64),
     under_way: bool,
     /// After a failure, no snapshot is taken before this time.
     not_before: Time,
@@ -30,7 +30,7 @@ impl Taking {
     /// node that starts must go through all of them.
     pub fn new(bytes: u64, entries: u64) -> Taking {
         Taking {
-            after: (bytes, entries),
+            thresholds: (bytes, entries),
             under_way: false,
             not_before: Time(0),
             wanted: 0,
@@ -45,28 +45,31 @@ impl Taking {
         begins
     }
 
-    /// Whether a snapshot is due: another node waits for one, the log has grown enough since the last one, or
-    /// entries between the last snapshot and the log are missing.
+    /// Whether this node should take a snapshot now, with its state machine at the index `applied`.
     fn is_due(&self, now: Time, applied: Index, log: &impl Log) -> bool {
         let newest = log.newest();
-        let (covered, last_size) = newest.map_or((0, 0), |it| (it.position.index, it.bytes));
-        if covered < self.wanted && self.wanted <= applied {
+        let (snapshot_index, snapshot_bytes) =
+            newest.map_or((0, 0), |it| (it.position.index, it.bytes));
+        // Somebody has asked for a snapshot that includes the entry `wanted`. The last snapshot does not, and a new one would.
+        if snapshot_index < self.wanted && self.wanted <= applied {
             return true;
         }
-        if now < self.not_before || applied <= covered {
+        if now < self.not_before || applied <= snapshot_index {
             return false; // The last attempt has just failed, or nothing is new.
         }
-        if covered + 1 < log.range().0 {
-            return true; // There is a gap between snapshot and log, so this node could not help a node that is behind.
+        if snapshot_index + 1 < log.range().0 {
+            return true; // Entries between snapshot and log are missing, so this node could not bring a lagging peer up to date.
         }
-        // Count only what was applied, not the whole log. Otherwise a node that is behind would take one snapshot
-        // after another, and fall behind even more.
-        let grown = log.bytes_from(covered + 1);
-        let grown = grown.saturating_sub(log.bytes_from(applied + 1));
+        // The bytes of log since the last snapshot, up to `applied` only. If unapplied entries counted, a lagging node would take
+        // one snapshot after another, and lag even more.
+        let grown_bytes = log.bytes_from(snapshot_index + 1);
+        let grown_bytes = grown_bytes.saturating_sub(log.bytes_from(applied + 1));
         // The larger a snapshot is, the more the log must grow first, so that snapshots do not take most of the disk's time.
-        let (due_bytes, due_entries) = self.after;
-        let has_many_entries = applied - covered >= due_entries && grown >= last_size / 4;
-        grown >= due_bytes.max(last_size) || has_many_entries
+        let (due_bytes, due_entries) = self.thresholds;
+        // Many small entries are a reason, too, because a restart must replay them all.
+        let has_many_entries =
+            applied - snapshot_index >= due_entries && grown_bytes >= snapshot_bytes / 4;
+        grown_bytes >= due_bytes.max(snapshot_bytes) || has_many_entries
     }
 
     /// Another node waits for a snapshot that covers the committed entry `index`.

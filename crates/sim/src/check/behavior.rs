@@ -109,7 +109,7 @@ struct ProcessRecord {
     /// The newest log format that its program can read.
     format: Format,
     /// It takes no part in its cluster, because it has promised itself to a recovery.
-    stands_aside: bool,
+    is_frozen_for_recovery: bool,
     /// A person has ordered it to set the date (rule: dates).
     sets_date: bool,
 }
@@ -142,7 +142,7 @@ struct Loss {
 }
 
 /// The leader reads the clocks some milliseconds before it appends the calendar, and all times are rounded.
-const ROUNDED_MS: u64 = 20;
+const TOLERANCE_MS: u64 = 20;
 
 impl BehaviorChecker {
     /// A process starts. Its program reads log formats up to `format`.
@@ -154,14 +154,15 @@ impl BehaviorChecker {
         self.nodes.insert(id, begins);
     }
 
-    /// Records an input that the core of node `id` is given at the time `now` of its own clock, so that later
-    /// checks can judge what the node does: whether it may campaign, refuse a vote, or change the configuration.
-    /// Checks nothing itself. `committed` is the commit index of the whole cluster at that moment.
+    /// The simulator calls this for each input that the Raft core of node `id` gets. Records the input, so that later checks can
+    /// judge whether the node may campaign, refuse a vote, or change the configuration. Checks nothing itself. `now` is the time
+    /// on the node's own clock, and `committed` is the commit index of the whole cluster.
     pub fn record(&mut self, id: NodeId, now: Micros, summary: InputSummary, committed: Index) {
         let node = self.nodes.entry(id).or_default();
         if node.now.is_none() {
             node.leaderless_since = now; // This is the first step of its process.
         }
+        // A vote request is remembered only for the step in which it arrives.
         (node.now, node.vote_request) = (Some(now), None);
         match summary {
             // A message of its leader. It may prove that both logs are equal up to an index.
@@ -171,13 +172,17 @@ impl BehaviorChecker {
             } => {
                 node.heard_leader_at = Some(now);
                 node.leaderless_since = now;
+                // The leader is alive: forget that it was considered lost, and any open question whether it still leads.
                 (node.loss, node.probe) = (None, None);
                 node.note_match(term, matches_up_to.unwrap_or(0));
             }
+            // A snapshot proves the same up to its index.
             InputSummary::Snapshot { index, term } => node.note_match(term, index),
+            // `leads`: the term that this node leads, if any. `token`: the candidate's proof of a leadership transfer.
             InputSummary::AsksVote { leads, token } => node.vote_request = Some((leads, token)),
             InputSummary::Input(input) => node.record(now, input, committed),
-            // It leads, and a follower answers. Only some answers say how the follower is; the last report stays.
+            // This node leads, and a follower replies. Only some replies report the follower's health and the log format that it
+            // can read. Until the first report, assume the defaults.
             InputSummary::Answer { from, report } => {
                 let answers = node.answers.entry(from).or_insert(LastAnswer {
                     at: now,
@@ -201,14 +206,14 @@ impl BehaviorChecker {
         answer.is_some_and(|(now, at)| now < at + ELECT_TIMEOUT_MAX)
     }
 
-    /// Checks that the configuration `new`, which the leader `id` appends after `old`, is safe in a cluster whose
-    /// nodes run programs of different versions. Followers say in their answers what their programs can do.
+    /// A check of the simulator for rolling upgrades. The leader `id` appends the configuration `new` after `old`. Followers
+    /// report in their replies (`answers`) which log formats and which versions of the state machine they support.
     ///
-    /// 1. A newer log format needs the support of every member that answers, and of a majority of the voters
-    ///    (rule: programs of different versions).
-    /// 2. So does another version of the state machine (rule: version in force).
-    /// 3. If all nodes read the newest format, a node that an operator removes by force must be marked as
-    ///    `expelled` (rule: an order names one node).
+    /// A newer log format needs the support of every member that has replied recently, and of a majority of the voters (rule:
+    /// programs of different versions). So does another version of the state machine (rule: version in force).
+    ///
+    /// A node that an operator removes by force must be listed in `expelled`, so that it does not join again. Old log formats
+    /// lack that list, so this is checked only if all nodes read the newest one, `FORMAT` (rule: an order names one node).
     pub fn check_versions(
         &self,
         id: NodeId,
@@ -222,10 +227,10 @@ impl BehaviorChecker {
             _ if peer == id => node.format >= format,
             answers => answers.is_some_and(|it| it.format >= format),
         };
-        // Whether `can` holds for all members that answer, and for a majority of the voters.
-        let enough = |can: &dyn Fn(NodeId) -> bool| {
+        // Whether `supports` holds for all members that answer, and for a majority of the voters.
+        let is_supported = |supports: &dyn Fn(NodeId) -> bool| {
             let mut members = old.members().into_iter();
-            members.all(|peer| can(peer) || !self.hears(id, peer)) && old.is_quorum(can)
+            members.all(|peer| supports(peer) || !self.hears(id, peer)) && old.is_quorum(supports)
         };
         // 1. The log format.
         let format = new.format();
@@ -234,7 +239,7 @@ impl BehaviorChecker {
         );
         let is_not_new = format <= old.format();
         let all_read = |peer| can_read(peer, format);
-        ensure(is_not_new || enough(&all_read), "formats", error)?;
+        ensure(is_not_new || is_supported(&all_read), "formats", error)?;
         // 2. The version of the state machine.
         let version = new.version();
         let can_run = |peer: NodeId| {
@@ -245,15 +250,15 @@ impl BehaviorChecker {
             "{id} puts version {version} into force, which not all can run (rule: version in force)"
         );
         let is_not_new = version == old.version();
-        ensure(is_not_new || enough(&can_run), "versions", error)?;
+        ensure(is_not_new || is_supported(&can_run), "versions", error)?;
         // 3. Nodes that are removed by force.
-        let mut known = old.members();
-        known.extend(node.answers.keys());
-        let can_mark = known.into_iter().all(|peer| can_read(peer, FORMAT));
-        let forced = node.leaves.values().filter(|(.., by_force)| *by_force);
-        let forgotten = forced.map(|(who, ..)| who).find(|who| {
+        let mut known_nodes = old.members();
+        known_nodes.extend(node.answers.keys());
+        let all_read_expelled = known_nodes.into_iter().all(|peer| can_read(peer, FORMAT));
+        let forced_removals = node.leaves.values().filter(|(.., by_force)| *by_force);
+        let forgotten = forced_removals.map(|(who, ..)| who).find(|who| {
             let is_removed_now = new.removed.contains(who) && !old.removed.contains(who);
-            can_mark && is_removed_now && !new.expelled.contains(who)
+            all_read_expelled && is_removed_now && !new.expelled.contains(who)
         });
         let error = format_args!(
             "{id} forgets that a person takes {forgotten:?} out (rule: an order names one node)"
@@ -261,10 +266,10 @@ impl BehaviorChecker {
         ensure(forgotten.is_none(), "configuration", error)
     }
 
-    /// Checks the "calendar" of a configuration `new` that the leader `id` appends after `old`. The calendar
-    /// turns the time stamps of the log into dates, so that all state machines see the same date. If it changes,
-    /// the new date must not be later than the clocks of a majority of the voters show, and it may go back only
-    /// if an operator has ordered that (rule: dates).
+    /// A check of the simulator for the configuration `new`, which the leader `id` appends after `old`. Each entry has a time
+    /// stamp (`log_time_ms`). The `calendar` of a configuration converts it to wall-clock time, the "date", so that all state
+    /// machines see the same date. If the calendar changes, the clocks of a majority of the voters must have reached the new
+    /// date. And the date may go back only if an operator has asked to set it (rule: dates).
     pub fn check_date(
         &mut self,
         (id, raft): (NodeId, &Raft),
@@ -279,18 +284,21 @@ impl BehaviorChecker {
         }
         let date_ms = new.calendar.by_clocks_ms(log_time_ms);
         let now = node.now.unwrap_or(0);
-        // The clock of a follower now: what it last reported, plus the time since then.
+        // The clock of a follower now, in ms: what it last reported, plus the time since then (from microseconds), plus a
+        // tolerance.
         let clock_of =
-            |it: &LastAnswer| it.health.clock_ms + (now - it.reported_at) / 1_000 + ROUNDED_MS;
+            |it: &LastAnswer| it.health.clock_ms + (now - it.reported_at) / 1_000 + TOLERANCE_MS;
         let has_reached_date = |peer| {
             let clock = node.answers.get(&peer).map(clock_of);
             peer == id || clock.is_some_and(|clock| clock >= date_ms)
         };
         let old_date_ms = old.calendar.date_ms(log_time_ms);
-        let is_ordered = std::mem::take(&mut node.sets_date);
+        // An operator's request permits one change only.
+        let operator_has_asked = std::mem::take(&mut node.sets_date);
+        // `earliest_ms` is the lowest date that the new calendar can give.
         let error = if !old.is_quorum(has_reached_date) {
             "which most clocks have not reached"
-        } else if new.calendar.earliest_ms < old_date_ms && !is_ordered {
+        } else if new.calendar.earliest_ms < old_date_ms && !operator_has_asked {
             "which may go back, and nobody has ordered that"
         } else {
             return Ok(());
@@ -362,13 +370,14 @@ impl BehaviorChecker {
         ensure(index.is_none() || index >= committed, "reads", error)
     }
 
-    /// Checks a message that node `id` sends to the node `to`.
+    /// A check of the simulator for a message that node `id` sends to the node `to`.
     ///
-    /// - A node that has promised its log to a recovery ("stands aside") sends nothing.
-    /// - A follower acknowledges only entries that a leader has shown to be equal in both logs.
-    /// - A leader hands over (TimeoutNow) only to a node that is not leaving or about to stop, and that has its
-    ///   whole log. The last is looked up in `ledger`, the record of all disks, and only if `can_check_log` is
-    ///   true.
+    /// A node that is frozen, so that a disaster recovery can use its log, must send nothing. A follower may acknowledge only
+    /// entries that a leader has shown to be equal in both logs (`matched`). A leader may transfer leadership (TimeoutNow) only
+    /// to a node that has its whole log, and that is not leaving the cluster or shutting down.
+    ///
+    /// `ledger` is the simulator's record of all disks. `can_check_log` is false if the log of `to` may have been cut since it
+    /// was acknowledged, by an injected fault or by a later leader.
     pub fn check_sent(
         &mut self,
         (id, raft): (NodeId, &Raft),
@@ -383,7 +392,7 @@ impl BehaviorChecker {
         let error = format_args!(
             "{id} takes no part in its cluster, and says {message:?} (rule: promised to one recovery)"
         );
-        ensure(!node.stands_aside, "recovery", error)?;
+        ensure(!node.is_frozen_for_recovery, "recovery", error)?;
         match message {
             Message::AppendEntriesReply(reply) => match reply.outcome {
                 AppendOutcome::Durable { index } => {
@@ -391,13 +400,14 @@ impl BehaviorChecker {
                     let error = format_args!(
                         "{id} acknowledges {acknowledged:?}, and was shown {matched:?} (term, index)"
                     );
-                    // An acknowledgement that had to wait for the disk may belong to an earlier term.
+                    // The pairs compare by term first. So an acknowledgement of an earlier term, which had to wait for the disk,
+                    // passes.
                     ensure(acknowledged <= matched, "durable-promises", error)
                 }
                 AppendOutcome::Conflict { .. } => Ok(()),
             },
             Message::TimeoutNow { term, token, .. } => {
-                // The successor shows this token when it asks this node for its vote.
+                // Remembered for a later check: the successor must show this token when it asks this node for its vote.
                 node.token = Some((*term, *token));
                 let error = if can_check_log && !ledger.holds(to, raft.last()) {
                     "lacks entries"
@@ -415,20 +425,22 @@ impl BehaviorChecker {
         }
     }
 
-    /// Checks an event that the core of node `id` reports, and records what later checks need of it. Campaigns,
-    /// votes, the loss of a leader, and changes of the configuration must come neither too early nor without a
-    /// reason. Each arm gives what is wrong, if anything. `raft` is the core, if the process still runs.
+    /// The simulator calls this for each event that the Raft core of node `id` reports. Checks that campaigns, votes and changes
+    /// of the configuration come neither too early nor without a reason, and records what later checks need. Each arm gives a
+    /// description of the violation, or `None`. `raft` is the core, if its process still runs. "manners" is the name of this
+    /// checker in reports.
     pub fn event(&mut self, id: NodeId, raft: Option<&Raft>, event: &Event) -> CheckResult {
         let Some(node) = self.nodes.get_mut(&id) else {
             return Ok(());
         };
         let now = node.now.unwrap_or(0);
-        let finding = match event {
+        let violation = match event {
             Event::Election {
                 pre_vote, hinted, ..
             } => {
                 node.leaderless_since = now;
-                // A campaign begins with its pre-vote. "Hinted": it begins early, because the leader is known to be lost.
+                // A campaign begins with its pre-vote, so only that is checked. `hinted`: it begins before the election timeout,
+                // because the node has found that its leader is gone.
                 match (*pre_vote, *hinted) {
                     (true, true) => node.check_early_campaign(now),
                     (true, false) => node.check_timed_campaign(now),
@@ -441,17 +453,20 @@ impl BehaviorChecker {
                 pre_vote,
                 ..
             } => node.check_vote(now, (*granted, *pre_vote), reason, raft),
+            // A follower has found that its leader is gone. `place` is its rank in the order in which the followers may campaign.
             Event::LeaderLost { leader, place } => node.check_loss(now, *leader, *place as u64),
             Event::BecameFollower { leader, .. } => {
                 node.follows = leader.map(|leader| (leader, now));
                 None
             }
             Event::BecameLeader { .. } => {
+                // A new leader misses no leader any more, and has no replies of followers yet.
                 (node.loss, node.leads_since) = (None, Some(now));
                 node.answers.clear();
                 None
             }
             Event::SteppedDown { .. } => {
+                // Its leadership transfer is void now, and so are the requests of nodes to leave the cluster or to shut down.
                 (node.leads_since, node.hands_over) = (None, None);
                 node.leaderless_since = now;
                 node.leaves.clear();
@@ -460,11 +475,12 @@ impl BehaviorChecker {
                 None
             }
             Event::DiskHealth { sick } => {
-                node.sick_since = sick.then_some(now);
+                node.sick_since = sick.then_some(now); // "Sick": its disk hangs.
                 None
             }
             Event::Transfer { outcome, .. } => {
-                // "The heir" is the node that shall take over. Any other outcome ends the hand-over.
+                // `hands_over` is set during a leadership transfer, to the term and the last index at its beginning. The transfer
+                // goes on after TimeoutNow was sent to the successor ("heir"), and after a request that names no voter.
                 match *outcome {
                     "begun" => node.hands_over = raft.map(|raft| (raft.term(), raft.last().index)),
                     "the heir was told" | "no such voter" => {}
@@ -481,22 +497,24 @@ impl BehaviorChecker {
             } => node.check_change(now, reason),
             _ => None,
         };
-        finding.map_or(Ok(()), |error| {
+        violation.map_or(Ok(()), |error| {
             fail("manners", format_args!("{id} {error}"))
         })
     }
 
-    /// Checks node `id` after each step for things that it should have done by now, by its own clock. A voter
-    /// that hears no leader must campaign at last, also with a hanging ("sick") disk. A leader whose disk began
-    /// to hang while it leads must step down. A leader that hands over must take no new entries.
+    /// The simulator calls this after each step of node `id`. It checks three duties, by the node's own clock. A voter that hears
+    /// no leader must campaign in time; the limit is `SICK_FACTOR` election timeouts, because a node with a hanging ("sick") disk
+    /// waits that long. A leader whose disk began to hang during its leadership must step down within an election timeout. A
+    /// leader must append no entries during a leadership transfer (`hands_over`). "manners" is the name of this checker in
+    /// reports.
     pub fn check_deadlines(&mut self, id: NodeId, raft: &Raft, is_voter: bool) -> CheckResult {
         let Some(node) = self.nodes.get_mut(&id) else {
             return Ok(());
         };
         let Some(now) = node.now else { return Ok(()) };
         let leads = raft.role() == RoleName::Leader;
-        // Such a node need not campaign, so its wait begins anew.
-        if leads || !is_voter || raft.health().stopping || node.stands_aside {
+        // A leader, a learner, a node that shuts down, and a frozen node need not campaign. Their waiting time begins anew.
+        if leads || !is_voter || raft.health().stopping || node.is_frozen_for_recovery {
             node.leaderless_since = now;
         }
         let last = raft.last().index;
@@ -525,14 +543,16 @@ impl BehaviorChecker {
 }
 
 impl ProcessRecord {
-    /// Records an input of this node's core that is no message of a peer, for later checks: orders of an
-    /// operator, the answer whether its leader still leads (`Probed`), requests that wait for an answer, and how
-    /// often each peer has started (`boot`). `now` is the time on the node's clock, and `committed` the commit
-    /// index of the whole cluster.
+    /// Records an input of this node's Raft core that is not a Raft message, so that the simulator can later check how the node
+    /// reacts. `now` is the time on the node's clock, and `committed` is the commit index of the whole cluster. A `boot` is the
+    /// number of times that a node has started.
     fn record(&mut self, now: Micros, input: Input, committed: Index) {
         match input {
-            Input::StandAside(stands_aside) => self.stands_aside = stands_aside,
+            // The node stops taking part in its cluster, or takes part again.
+            Input::StandAside(is_frozen) => self.is_frozen_for_recovery = is_frozen,
+            // An operator asks to set the cluster's wall-clock time, which may then go back.
             Input::SetDate { .. } => self.sets_date = true,
+            // This follower has asked `peer` whether it still leads (a "probe"), and this is the answer.
             Input::Probed {
                 peer,
                 boot,
@@ -544,13 +564,13 @@ impl ProcessRecord {
                     probe.is_denied = !leads;
                 }
                 if !leads {
-                    self.last_no = Some(leadership);
+                    self.last_no = Some(leadership); // The simulator delivers this "no" again later, as a stale answer.
                 }
             }
             Input::ReadIndex { request, .. } => {
                 self.reads.insert(request, committed); // The answer must include at least this entry.
             }
-            // The last field says whether an operator removes the node by force.
+            // Requests to remove a node. The last field is true if an operator removes it by force.
             Input::Leave { request, node } => {
                 self.leaves.insert(request, (node, now, false));
             }
@@ -563,13 +583,14 @@ impl ProcessRecord {
                 boot,
                 grace,
             } => {
-                // A node announces that it stops, and waits for `grace`. The announcement of its latest start counts:
-                // one of an earlier start may arrive late.
+                // A node announces that it shuts down, and the announcement is valid for `grace`. The one with the highest `boot`
+                // counts, because one from before a restart may arrive late.
                 let announcement = (boot, (Time(now) + grace).0);
                 let known = self.stops.entry(node).or_insert(announcement);
                 *known = announcement.max(*known);
                 self.open_stops.insert(request, now);
             }
+            // A peer has connected. Remember when a restart of it was first seen: that cancels its announced shutdown.
             Input::Hello { peer, boot, .. } => {
                 let known = self.boots.entry(peer).or_default();
                 if boot > known.0 {
@@ -593,10 +614,8 @@ impl ProcessRecord {
         self.loss.is_none() && self.heard_leader_at.is_some_and(lately)
     }
 
-    /// Checks a campaign that this follower begins early, before its election timer, because it knows that its
-    /// leader is lost. It must really have lost a leader. It must wait for its turn: the leader had put its
-    /// followers in an order, and each waits `PLACE_DELAY` longer than the one before it. It may not try too
-    /// often, and may not have granted a vote just before. Returns what is wrong, if anything.
+    /// A check of the simulator. A follower that has found its leader to be gone (`self.loss`) may campaign before its election
+    /// timeout. This follower begins such a campaign now. Returns a description of the rule that it breaks, or `None`.
     fn check_early_campaign(&mut self, now: Micros) -> Option<String> {
         let Some(loss) = &mut self.loss else {
             let error = "campaigns as a successor, and no leader is lost (rule: lost leader)";
@@ -609,12 +628,15 @@ impl ProcessRecord {
                 loss.attempts
             ));
         }
+        // The leader had ranked its followers (`place`). To avoid split votes, each waits `PLACE_DELAY` longer than the one
+        // before it.
         if now < loss.at + loss.place * PLACE_DELAY {
             let Loss { at, place, .. } = *loss;
             return Some(format!(
                 "campaigns at {now}, in place {place} behind a loss at {at} (rule: order of succession)"
             ));
         }
+        // After granting a vote or pre-vote, it must leave that candidate the time `QUIET` to win.
         let granted = self.granted.filter(|granted| now < granted + QUIET)?;
         Some(format!(
             "campaigns at {now}, and granted somebody at {granted} (rule: order of succession)"
@@ -652,10 +674,9 @@ impl ProcessRecord {
         Some(error.to_owned())
     }
 
-    /// Checks this node's answer to a request for a vote or pre-vote, and records when it granted one. A leader
-    /// may give up its term for a candidate only if it has handed over to it: the request must carry the token
-    /// that the leader gave out. A refusal needs one of the known reasons, and the reason "a leader is heard"
-    /// must be true. Returns what is wrong, if anything.
+    /// A check of the simulator for this node's reply to a request for a vote or pre-vote. `reason` is the text that the node
+    /// gives for its decision, and `raft` is its core after the reply. Also records when it granted a vote. Returns a description
+    /// of the rule that the node breaks, or `None`.
     fn check_vote(
         &mut self,
         now: Micros,
@@ -670,6 +691,8 @@ impl ProcessRecord {
             // A real vote restarts the election timer.
             self.leaderless_since = if pre_vote { self.leaderless_since } else { now };
         }
+        // A leader may adopt a candidate's higher term only in a leadership transfer. The request must then carry the token that
+        // this leader sent in its TimeoutNow (`self.token`).
         if let Some(term) = led_term
             && raft.is_some_and(|raft| raft.term() > term)
             && self.token != Some((term, token))
@@ -679,11 +702,13 @@ impl ProcessRecord {
                 self.token
             ));
         }
+        // A refusal needs one of the known reasons.
         if !granted && !REASONS.contains(&reason) {
             return Some(format!(
                 "refuses a vote for no reason that is one: {reason}"
             ));
         }
+        // A node that refuses because a leader is alive must be that leader, or must have heard from one recently.
         let is_false_reason =
             reason == HEARS_LEADER && led_term.is_none() && !self.hears_leader(now);
         is_false_reason.then(|| {
@@ -692,11 +717,13 @@ impl ProcessRecord {
         })
     }
 
-    /// This follower gives up its `leader` before its election timer ends, and will campaign early, as number
-    /// `place` in the order of the followers. Records that, and checks that it was right to: it has asked the
-    /// leader whether it still leads (a "probe") and got a "no" or no answer in time; it had followed the leader
-    /// for at least one election timeout; and it has not given up another leader within the last one. Returns
-    /// what is wrong, if anything.
+    /// A check of the simulator. This follower declares its `leader` lost before the election timeout, and will campaign early.
+    /// `place` is its rank in the order in which the followers may campaign. Records the loss, and returns a description of the
+    /// rule that the follower breaks, or `None`.
+    ///
+    /// It must have asked the leader whether it still leads (a "probe"), and got a "no" or a timeout. To keep elections rare, it
+    /// must also have followed this leader for a whole election timeout, and have declared no leader lost during the last
+    /// election timeout.
     fn check_loss(&mut self, now: Micros, leader: NodeId, place: u64) -> Option<String> {
         let probe_failed = self.probe.take().is_some_and(|probe| {
             let (peer, ..) = probe.leadership;

@@ -9,22 +9,21 @@ use super::{CheckResult, fail};
 use crate::world::Micros;
 
 /// The reason of a change contains this if nodes are stopping.
-const STOPS: &str = " stop:";
+const SHUTDOWN_REASON: &str = " stop:";
 
 /// Rule: graceful leave. Below this number only stops may reduce the voters (rule: stops that shrink the
 /// voters). All runs use the same limit.
 const MIN_VOTERS: usize = 3;
 
 /// Rule: dead voter. In no run may a voter count as dead earlier than this.
-const DEAD_AT_THE_LEAST: Micros = 4_000_000;
+const MIN_SILENCE_OF_DEAD_VOTER: Micros = 4_000_000;
 
-/// Checks that the committed configuration `next`, at `index` of the log, is a change that the rules allow after
-/// the configuration `before` (§6; rules: membership). Each branch is one forbidden change, and its text says
-/// which.
+/// A check of the simulator: the committed configuration `next`, at `index` of the log, must be an allowed change of the
+/// configuration `before` (§6; rules: membership). Each branch is one forbidden change.
 ///
-/// In a joint configuration `outgoing` are the old voters and `voters` the new ones. `removed` are the ids that
-/// may never return. `agreement` is a numbered value that all nodes share. `reason` is the text in which the
-/// leader says why it made the change.
+/// In a joint configuration, `outgoing` are the old voters and `voters` the new ones. `removed` are the ids that may never
+/// return. `agreement` is a replicated value whose number grows by one with each change. `reason` is the leader's explanation of
+/// the change.
 pub(super) fn check_committed(
     before: &Configuration,
     next: &Configuration,
@@ -34,8 +33,10 @@ pub(super) fn check_committed(
     let has_same_members = next.voters == before.voters
         && next.learners == before.learners
         && next.removed == before.removed;
+    // A voter that is replaced as dead, or that shuts down, may come back. So neither change may add to `removed`. Only a
+    // shutdown may take the number of voters below `MIN_VOTERS`.
     let replaces_dead_voter = next.reason.contains("replaced");
-    let is_for_stop = next.reason.contains(STOPS);
+    let for_shutdown = next.reason.contains(SHUTDOWN_REASON);
     let error = if next.voters.len().is_multiple_of(2) {
         "the number of voters is even (rule: odd number of voters)"
     } else if before.is_joint() && (next.is_joint() || !has_same_members) {
@@ -48,9 +49,9 @@ pub(super) fn check_committed(
         && next.agreement.number != before.agreement.number + 1
     {
         "its agreement was not made from the one before it (rule: agreed one after the other)"
-    } else if is_for_stop && next.removed != before.removed {
+    } else if for_shutdown && next.removed != before.removed {
         "who stops is removed for good (rule: a stop removes nobody)"
-    } else if !is_for_stop && before.voters.len() >= MIN_VOTERS && next.voters.len() < MIN_VOTERS {
+    } else if !for_shutdown && before.voters.len() >= MIN_VOTERS && next.voters.len() < MIN_VOTERS {
         "there are fewer voters than MinVoters (rule: graceful leave)"
     } else if replaces_dead_voter && next.removed != before.removed {
         "who is replaced for its silence is removed for good (rule: dead voter)"
@@ -61,9 +62,9 @@ pub(super) fn check_committed(
     fail("configuration", error)
 }
 
-/// Checks the node `id` after each step against its latest configuration: that entry is within its log, and the
-/// node does not lead if a committed configuration no longer lets it vote. Also checks that a node which was a
-/// follower about to stop before this step (`was_stopping`) has not begun to campaign.
+/// The simulator calls this after each step of node `id`. Checks three things. The entry of the node's latest configuration lies
+/// within its log. A follower that was shutting down before this step (`was_stopping`) has not begun to campaign. And a leader
+/// has stepped down once a configuration in which it is no voter is committed.
 pub(super) fn check_node(id: NodeId, raft: &Raft, was_stopping: bool) -> CheckResult {
     let (index, latest) = raft.configuration();
     let last = raft.last().index;
@@ -82,13 +83,10 @@ pub(super) fn check_node(id: NodeId, raft: &Raft, was_stopping: bool) -> CheckRe
     fail("configuration", error)
 }
 
-/// Checks that the leader `id` may append the configuration `new` after `old` now. Each comes with its index in
-/// the log.
+/// A check of the simulator: may the leader `id` append the configuration `new` after `old` now? Each comes with its log index.
 ///
-/// - `old`, and an entry of the leader's own term, must be committed (rule: one change at a time).
-/// - Every new voter must have acknowledged an entry to this leader (rule: promoted learner). One exception is
-///   allowed while there are fewer than `MIN_VOTERS`: an absent node may make the number of voters odd (rule: a
-///   stop removes nobody).
+/// `old` must be committed, and so must an entry of the leader's own term (rule: one change at a time). Every node that becomes a
+/// voter must have acknowledged an entry to this leader (rule: promoted learner).
 pub(super) fn check_timing(
     id: NodeId,
     raft: &Raft,
@@ -98,10 +96,12 @@ pub(super) fn check_timing(
     let commit_index = raft.commit_index();
     let peers = raft.peers();
     // Whether this node would become a voter without having acknowledged anything.
-    let unproven = |node: &&NodeId| {
+    let lacks_ack = |node: &&NodeId| {
         let peer = peers.get(node);
         **node != id && !old.is_voter(**node) && peer.is_none_or(|peer| peer.match_index == 0)
     };
+    // After shutdowns there may be fewer than `MIN_VOTERS`. Then one node that has acknowledged nothing may become a voter, to
+    // keep the number of voters odd (rule: a stop removes nobody).
     let exceptions = usize::from(old.voters.len() < MIN_VOTERS);
     let error = if *index == 1 {
         return Ok(()); // The first entry founds the cluster.
@@ -109,7 +109,7 @@ pub(super) fn check_timing(
         format!("while {old_index} is not committed (rule: one change at a time)")
     } else if raft.term_at(commit_index) != Some(raft.term()) {
         "before an entry of its term is committed (rule: one change at a time)".to_owned()
-    } else if let Some(node) = new.voters.iter().filter(unproven).nth(exceptions) {
+    } else if let Some(node) = new.voters.iter().filter(lacks_ack).nth(exceptions) {
         format!("and {node} is to vote, and has acknowledged nothing (rule: promoted learner)")
     } else {
         return Ok(());
@@ -118,35 +118,38 @@ pub(super) fn check_timing(
     fail("configuration", error)
 }
 
-/// Checks that the leader `id` is in contact with enough nodes to append the configuration `new`, at `index`,
-/// after `old`. A majority of the old voters and a majority of the new voters must have answered it lately
-/// (`answers`). If it replaces a voter as dead, that voter must have been silent for long (rule: dead voter).
-/// `now` is the time on the leader's clock.
+/// A check of the simulator for the configuration `new`, which the leader `id` appends at `index`, after `old`. A majority of the
+/// old voters and a majority of the new voters must have replied to the leader recently. If the change replaces a voter as dead,
+/// the leader must not have heard from that voter for a long time (rule: dead voter). `now` is the time on the leader's clock.
 pub(super) fn check_contact(
     (id, raft): (NodeId, &Raft),
     now: Micros,
-    answers: impl Fn(NodeId) -> bool,
+    replied_recently: impl Fn(NodeId) -> bool,
     old: &Configuration,
     (index, new): &(Index, Arc<Configuration>),
 ) -> CheckResult {
-    // The founder of a cluster has nobody to ask. A joint configuration may always be ended.
+    // Entry 1 founds the cluster, which has no other node yet. And a joint configuration may always be ended.
     if *index == 1 || old.is_joint() {
         return Ok(());
     }
     let peers = raft.peers();
+    // For how long the leader has not heard from this node.
     let silence = |node: &NodeId| {
         let peer = peers.get(node);
         peer.map_or(Micros::MAX, |peer| now.saturating_sub(peer.last_contact.0))
     };
     let majority_answers = |voters: &BTreeSet<NodeId>| {
-        let heard = voters.iter().filter(|node| **node == id || answers(**node));
+        let heard = voters
+            .iter()
+            .filter(|node| **node == id || replied_recently(**node));
         heard.count() * 2 > voters.len()
     };
+    // `reason` is the text in which the leader explains the change.
     let replaces_dead_voter = new.reason.contains("replaced");
     let replaced_too_soon = old
         .voters
         .difference(&new.voters)
-        .find(|node| replaces_dead_voter && silence(node) < DEAD_AT_THE_LEAST);
+        .find(|node| replaces_dead_voter && silence(node) < MIN_SILENCE_OF_DEAD_VOTER);
     let error = if !majority_answers(&old.voters) || !majority_answers(&new.voters) {
         "and no majority answers (rule: dead voter)".to_owned()
     } else if let Some(node) = replaced_too_soon {
@@ -159,24 +162,27 @@ pub(super) fn check_contact(
     fail("configuration", error)
 }
 
-/// Checks a configuration `new`, at `index`, that the leader `id` appends after `old` because voters are about to
-/// stop (`is_stopping`). Other changes pass. At least one old voter must really be stopping now (rule: late news
-/// of a stop), and no new one. And the change must be a gain: afterwards the cluster must survive more failures
-/// of the remaining voters than without it (rule: stops that shrink the voters). Remaining voters are those that
-/// do not stop and that have answered the leader lately (`answers`).
+/// A check of the simulator. When voters announce that they shut down (`is_stopping`), the leader `id` may shrink the set of
+/// voters, by appending the configuration `new` at `index`, after `old`. Then at least one old voter must really be shutting down
+/// (rule: late news of a stop), and no new voter. And the cluster must tolerate more failures with the change than without it
+/// (rule: stops that shrink the voters).
 pub(super) fn check_shrinking(
     id: NodeId,
-    answers: impl Fn(NodeId) -> bool,
+    replied_recently: impl Fn(NodeId) -> bool,
     is_stopping: impl Fn(NodeId) -> bool,
     old: &Configuration,
     (index, new): &(Index, Arc<Configuration>),
 ) -> CheckResult {
-    if !new.reason.contains(STOPS) || old.is_joint() {
+    // Changes for other reasons are not checked here, nor is the entry that ends a joint configuration.
+    if !new.reason.contains(SHUTDOWN_REASON) || old.is_joint() {
         return Ok(());
     }
-    let remains = |node: &&NodeId| !is_stopping(**node) && (**node == id || answers(**node));
+    // The old voters that are alive and stay up.
+    let remains =
+        |node: &&NodeId| !is_stopping(**node) && (**node == id || replied_recently(**node));
     let remaining = old.voters.iter().filter(remains).count();
-    // Without the change, `remaining - old_majority` more voters may fail. With it, a minority of the new voters may.
+    // Without the change, `remaining - old_majority` more voters may fail. With it, `new_minority` may. The comparison of the two
+    // is rearranged, so that no unsigned number becomes negative.
     let old_majority = old.voters.len() / 2 + 1;
     let new_minority = new.voters.len() / 2;
     let is_gain = new_minority + old_majority > remaining;

@@ -23,9 +23,11 @@ const CONFIGURATIONS: usize = 200_000;
 pub fn at_end(checker: &Checker, servers: &[&Server], clients: &[&Client]) -> CheckResult {
     check_ran_once(checker)?;
     sessions::check_what_ran(checker)?;
+    // A stale read is one that a node answers from its own, perhaps old, state.
     let reads: Vec<&[StaleRead]> = clients.iter().map(|client| &client.stale[..]).collect();
     check_states(checker, servers, &reads)?;
     for client in clients {
+        // The client has noticed an impossible answer during the run. "exactly-once" names the checker in the report.
         if let Some(sentence) = &client.bad_answer {
             return fail("exactly-once", sentence.clone());
         }
@@ -70,16 +72,19 @@ pub(super) fn check_states(
 ) -> CheckResult {
     let mut reads_by_index: BTreeMap<Index, Vec<&StaleRead>> = BTreeMap::new();
     for client_reads in reads_by_client {
+        // As long as the same state machine process answers a client, the indexes of its reads must not fall.
         never_go_back(client_reads)?;
         for read in *client_reads {
             reads_by_index.entry(read.index).or_default().push(read);
         }
     }
+    // `ledger` is the simulator's record of what was committed and applied.
     let mut model = Model::default();
     for index in checker.ledger.indexes() {
         if let Some(entry) = checker.ledger.entry(index) {
             model.expire_keys(entry.log_time_ms);
             let applied = checker.ledger.applied.get(&index);
+            // There is no command if the entry was not run, as for a retry.
             if let Some(command) = applied.and_then(|applied| applied.command.as_ref()) {
                 model.execute(entry, command);
             }
@@ -99,12 +104,14 @@ pub(super) fn check_states(
             }
         }
     }
+    // The loop has removed the reads at all committed indexes.
     if let Some((index, _)) = reads_by_index.first_key_value() {
         let error = format!("a stale read as of {index}, which is not committed");
         return fail("state", error);
     }
     for server in servers {
         let pairs = server.env.machine.pairs();
+        // `recorded` is the index up to which this node has applied the log.
         if server.recorded() == Some(checker.ledger.len()) && pairs != model.pairs {
             let (id, expected) = (server.env.id, &model.pairs);
             let error = format!("{id} holds {pairs:?}, and the log makes {expected:?} of it");

@@ -44,19 +44,19 @@ impl Founding {
         }
     }
 
-    /// Checks a write to the log of node `id`, whose disk held `disk` before it, and remembers where the
-    /// entries are that matter here. The first entry of a log founds the cluster. A Dissolve entry ends a cluster
-    /// that was founded by mistake, and its data is dropped. So:
+    /// A check of the simulator for a write to the log of node `id`. `disk` is what the disk held before the write.
     ///
-    /// - The first entry is never removed.
-    /// - No entry of a client comes before the cluster has a second node, unless it was founded to be `alone`.
-    /// - A node stores no Dissolve entry if its log has content: entries of clients, an agreement, or a snapshot.
-    /// - Only no-ops and further Dissolve entries follow a Dissolve entry.
+    /// The first entry of a log founds the cluster, and must never be removed. If two clusters were founded by mistake, one ends
+    /// itself with a Dissolve entry, and its data is dropped. So that no user data is lost by that, a cluster takes entries of
+    /// clients only once it has a second node (or was founded as a single-node cluster). A node must not store a Dissolve entry
+    /// if its log has content. After a Dissolve entry, only no-ops and further Dissolve entries may follow.
     pub fn check_write(&mut self, id: NodeId, disk: &DiskRecord, write: &Write) -> CheckResult {
         if write.truncate_from.is_some_and(|from| from <= 1) && disk.last().index >= 1 {
             let error = format!("{id} takes its founding entry back (rule: bound to a cluster)");
             return fail("founding", error);
         }
+        // `first_content` has, for each node, the first index with data that a dissolution would lose. A snapshot counts as such
+        // data.
         if let Some(snapshot) = &write.install {
             self.first_content.insert(id, snapshot.position.index);
         }
@@ -64,7 +64,7 @@ impl Founding {
             let (index, payload) = (entry.index, &entry.payload);
             // Whether the entry at the index `known` exists, and comes before this one.
             let is_earlier = |known: Option<Index>| known.is_some_and(|known| known < index);
-            // The write replaces the log from this index on.
+            // The write replaces the log from this index on, so content at or after this index is gone.
             let first_content = self.first_content.get(&id);
             if first_content.is_some_and(|first| *first >= index) {
                 self.first_content.remove(&id);
@@ -86,21 +86,25 @@ impl Founding {
                 let error = format!("{id} stores {entry:?} behind a Dissolve (rule: giving way)");
                 return fail("founding", error);
             }
+            // Updates `second_node_at`, `dissolved_at` and `first_content`.
             self.record(id, index, payload);
         }
         Ok(())
     }
 
-    /// Remembers the index of an entry in the log of node `id`, if it is the first one that gives the cluster a second
-    /// node (a cluster that is founded `alone` needs none), that dissolves the cluster, or that is content which a
-    /// dissolution would lose: an entry of a client, or a value that the nodes have agreed on.
+    /// The simulator calls this for each entry that node `id` stores. It keeps three indexes, for the checks of how clusters are
+    /// founded and dissolved. `second_node_at`: the first entry that gives the cluster a second node, after which clients may
+    /// write. `dissolved_at`: the first Dissolve entry, which ends a cluster that was founded by mistake. `first_content`: this
+    /// node's first entry with data that a dissolution would lose.
     fn record(&mut self, id: NodeId, index: Index, payload: &Payload) {
-        let (has_grown, is_content) = match payload {
+        let (has_second_node, is_content) = match payload {
+            // A cluster that is founded to run `alone` needs no second node.
             Payload::Founding { alone, .. } => (*alone, false),
+            // `agreement` is a replicated value inside the configuration. Its number is 0 until it is first set.
             Payload::Configuration(next) => (next.members().len() > 1, next.agreement.number > 0),
             other => (false, is_of_client(other)),
         };
-        if has_grown {
+        if has_second_node {
             keep_lowest(&mut self.second_node_at, index);
         }
         if matches!(payload, Payload::Dissolve) {

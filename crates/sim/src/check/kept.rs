@@ -6,22 +6,25 @@ use raft_core::{Entry, HardState, Message, NodeId, Position, Raft};
 use super::ledger::DiskRecord;
 use super::{CheckResult, ensure};
 
-/// A Raft node may send a message only when what it promises is on its disk. Given the term and vote on the
-/// sender's `disk`, the `last` entry there, and a message for the node `to`: returns the kind of promise that the
-/// disk does not back, in words for an error message. `None` if the message may be sent.
+/// A Raft node may send a message only when the term, the vote or the entries that the message claims are on its disk. Checks
+/// that for a `message` to the node `to`. `disk` is the sender's stored term and vote, and `last` is its last stored entry.
+/// Returns `None` if the message may be sent. Otherwise returns the kind of claim, in words for an error message.
 pub(crate) fn unbacked_promise(
     disk: &HardState,
     last: Position,
     to: NodeId,
     message: &Message,
 ) -> Option<&'static str> {
-    // A repaired log may end in a later term, and the next start begins with that.
+    // After a damaged log was repaired from peers, its last entry may have a later term than the stored one. A restart then
+    // begins with that later term, so it counts as stored.
     let term = disk.current_term.max(last.term);
     let (is_on_disk, promise) = match message {
         Message::RequestVoteReply(reply) if reply.granted && !reply.pre_vote => {
             let voted = disk.current_term == reply.request_term && disk.voted_for == Some(to);
+            // A later term on disk is enough, too: the node can never vote in the older term again.
             (voted || disk.current_term > reply.request_term, "a vote")
         }
+        // A pre-vote does not change the sender's term, so it needs nothing on disk.
         Message::RequestVote(request) => (request.pre_vote || term >= request.term, "a candidacy"),
         Message::AppendEntriesReply(reply) => {
             let durable = match reply.outcome {
@@ -30,6 +33,7 @@ pub(crate) fn unbacked_promise(
             };
             (durable && term >= reply.term, "an acknowledgement")
         }
+        // Any other message claims only its term.
         other => (term >= other.term(), "a word of a term"),
     };
     (!is_on_disk).then_some(promise)
@@ -42,21 +46,20 @@ pub(crate) fn is_forgotten(before: &HardState, now: &HardState) -> bool {
     before.current_term > now.current_term || forgets_vote
 }
 
-/// Checks that a node finds at its start (`now`) what it had stored before its process ended (`before`): its
-/// term, its vote, and the last entry of its log. `base` is the last entry that a snapshot covers. With
-/// `in_doubt` a write was under way at the crash and may have shortened the log: then only term and vote are
-/// compared.
+/// A check of the simulator when node `id` restarts. What it reads from its disk (`now`) must include what it had stored
+/// (`before`): its term, its vote, and the last entry of its log. `base` is the last entry that a snapshot covers. `in_doubt`
+/// means that a write was in progress at the crash, and may have truncated the log. Then the log is not compared.
 pub(super) fn on_disk(
     id: NodeId,
     before: &DiskRecord,
     now: &DiskRecord,
     in_doubt: bool,
 ) -> CheckResult {
-    remembers(id, &before.hard_state, &now.hard_state)?;
+    remembers(id, &before.hard_state, &now.hard_state)?; // Checks term and vote.
     let last = before.last();
     let has_last = last.index <= now.base.index || now.term_at(last.index) == Some(last.term);
-    // The disk may have failed after a snapshot was in its place and before the log was replaced. When the
-    // node starts, the log gives way to the snapshot (rule: installed snapshot).
+    // The node may have crashed after it stored a leader's snapshot, and before it dropped its own conflicting log. It then drops
+    // that log at the restart, which is no loss (rule: installed snapshot).
     let is_replaced_by_snapshot = now.base.index > before.base.index
         && before
             .term_at(now.base.index)

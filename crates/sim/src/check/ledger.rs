@@ -113,10 +113,9 @@ pub(crate) struct Ledger {
 }
 
 impl Ledger {
-    /// Records that node `id` starts, for the `boot`-th time, and has read `recovered` from its disk. Checks that
-    /// the count of starts has grown, and that the disk still holds what the node had stored before. `faults`
-    /// says what the simulation has done to that disk: a damaged or repaired one may have lost some things, and
-    /// an excused one anything.
+    /// The simulator calls this when node `id` starts, for the `boot`-th time, and has read `recovered` from its disk. Updates
+    /// this record of all disks. Checks that `boot` has grown, and that the disk still holds what the node had stored before.
+    /// `faults` says what the simulator has done to that disk meanwhile.
     pub fn record_start(
         &mut self,
         id: NodeId,
@@ -124,15 +123,17 @@ impl Ledger {
         boot: Boot,
         faults: DiskFaults,
     ) -> CheckResult {
-        // After a recovery, the first start of a node of the new cluster shows at which index that cluster begins.
+        // A disaster recovery replaces the cluster by a new one (`successor`), whose log indexes jump ahead. The first node that
+        // starts in the new cluster shows to which index.
         let is_in_new_cluster = self.successor.is_some() && self.successor == recovered.cluster_id;
         if is_in_new_cluster && self.jump.is_none() {
             self.record_jump(recovered)?;
         }
-        let now = DiskRecord::of(recovered);
+        let on_disk_now = DiskRecord::of(recovered);
         let write_was_under_way = self.doubtful.remove(&id);
-        let before = self.disks.insert(id, now.clone());
+        let before = self.disks.insert(id, on_disk_now.clone());
         let last_boot = self.boots.insert(id, boot);
+        // The simulator has damaged this disk or rolled it back, so it may have lost anything.
         if faults.excused {
             return Ok(());
         }
@@ -142,14 +143,16 @@ impl Ledger {
             return Ok(());
         };
         if faults.damaged || faults.repaired {
-            // What it knew about the disks of its peers may be lost.
+            // `peers` has the start counts and terms that other nodes had reported. A damaged log may lose them, so they are not
+            // compared.
             before.hard_state.peers.clear();
         }
         if faults.repaired {
-            self.check_log_matching(id, &now)?;
-            return kept::through_repair(id, &before, &now, self.committed_entries());
+            // The log was repaired from other nodes. It may have lost entries, but no committed one.
+            self.check_log_matching(id, &on_disk_now)?;
+            return kept::through_repair(id, &before, &on_disk_now, self.committed_entries());
         }
-        kept::on_disk(id, &before, &now, write_was_under_way)
+        kept::on_disk(id, &before, &on_disk_now, write_was_under_way)
     }
 
     /// Checks log matching (§5.3) for a whole log: wherever an entry of the same index and term was stored,
@@ -196,9 +199,9 @@ impl Ledger {
         term(one).is_some_and(|one| term(other).is_some_and(|other| one != other))
     }
 
-    /// Checks that the configuration which node `id` uses, and which it says is at `index`, equals the entry at
-    /// that index of its log (§6). Only an uncommitted configuration is checked, and only if some disk has stored
-    /// that entry already. The first entry of a log (`Founding`) stands for a configuration, too.
+    /// A check of the simulator: the `configuration` that node `id` uses must equal the entry that its log has at `index` (§6).
+    /// This finds a node that goes on using a configuration after its entry was overwritten. Only an uncommitted configuration is
+    /// checked. `self.entries` has every entry that any disk has stored, by index and term.
     pub fn check_configuration_in_log(
         &self,
         id: NodeId,
@@ -209,6 +212,8 @@ impl Ledger {
         let term = raft.term_at(*index).filter(|_| uncommitted);
         let stored = term.and_then(|term| self.entries.get(&(*index, term)));
         match stored.map(|(_, entry)| &entry.payload) {
+            // Nothing to compare: the entry is committed or on no disk yet, or it is the first entry, which only implies a
+            // configuration.
             None | Some(Payload::Founding { .. }) => Ok(()),
             Some(Payload::Configuration(in_log)) if in_log == configuration => Ok(()),
             Some(other) => {
@@ -246,20 +251,21 @@ impl Ledger {
         self.committed.get(at).map(|committed| &committed.entry)
     }
 
-    /// After a majority was lost, a recovery begins the new `cluster` with the log of the surviving node
-    /// `source`. Makes the checkers' record for that cluster from this one of the old cluster. Everything on the
-    /// disk of `source` counts as committed there: what its snapshot covers, and all entries after it. What was
-    /// applied is kept as far as both clusters have the same entries.
+    /// After a majority of the nodes was lost, a disaster recovery begins the new `cluster` with the log of the surviving node
+    /// `source`. `self` is the simulator's record of the old cluster. Returns the record for the new cluster, in which everything
+    /// on the disk of `source` counts as committed.
     pub fn succeeded_by(&self, cluster: ClusterId, source: NodeId) -> Ledger {
         let disk = self.disks.get(&source).cloned().unwrap_or_default();
+        // The entries that the snapshot of `source` covers (up to `base`) were committed in the old cluster, too.
         let in_snapshot = usize::try_from(disk.base.index).unwrap_or(usize::MAX);
         let mut committed: Vec<Committed> =
             self.committed.iter().take(in_snapshot).cloned().collect();
+        // For the later entries, the record of a disk has only their terms. `self.entries` has their content, by index and term.
         let after_snapshot = (disk.base.index + 1..).zip(&disk.terms);
         let entries = after_snapshot.filter_map(|(index, term)| self.entries.get(&(index, *term)));
         committed.extend(entries.map(|(_, entry)| Committed {
             entry: entry.clone(),
-            seen_in: disk.hard_state.current_term,
+            seen_in: disk.hard_state.current_term, // The term in which the entry counts as committed.
         }));
         let mut next = Ledger {
             disks: self.disks.clone(),
@@ -269,6 +275,7 @@ impl Ledger {
             successor: Some(cluster),
             ..Ledger::default()
         };
+        // Keep the results of applied entries only as far as both clusters have the same committed entries.
         let last_common = self.kept_by(&next);
         let applied = self
             .applied
@@ -304,16 +311,17 @@ impl Ledger {
         lost.find(|it| shows(it)).map(|it| it.entry.position())
     }
 
-    /// A cluster that a recovery has made starts for the first time, with `recovered` on its disk. Its indexes do
-    /// not continue those of the old log: they jump ahead. Records that jump and the first configuration, and
-    /// checks that the new cluster begins above every index that any node of the old one has stored (rule: no
-    /// number given twice).
+    /// The simulator calls this when the first node of a cluster starts that a disaster recovery has created. `recovered` is what
+    /// the node read from its disk. The new cluster does not continue the indexes of the old log, but jumps ahead, so that no
+    /// index is used for two different entries (rule: no number given twice). Records the jump and the first configuration.
+    /// Checks that the jump leads above every index that any disk has stored.
     fn record_jump(&mut self, recovered: &Recovered) -> CheckResult {
         let Some((_, configuration)) = recovered.configurations.first().cloned() else {
             return Ok(());
         };
+        // From the last entry that was taken over from the old log, to the snapshot with which the new log begins.
         let (from, to) = (self.len(), recovered.base);
-        let highest = self
+        let highest_stored = self
             .entries
             .last_key_value()
             .map_or(0, |((index, _), _)| *index);
@@ -323,9 +331,9 @@ impl Ledger {
             configuration,
         });
         let error = format_args!(
-            "a cluster begins at {to:?}, and entry {highest} was given before (rule: no number given twice)"
+            "a cluster begins at {to:?}, and entry {highest_stored} was given before (rule: no number given twice)"
         );
-        ensure(to.index > highest, "recovery", error)
+        ensure(to.index > highest_stored, "recovery", error)
     }
 
     /// All committed entries, in order.
@@ -353,6 +361,7 @@ impl Ledger {
             ensure(keeps, "durable-promises", error)?;
             disk.hard_state = hard_state;
         }
+        // Installing a snapshot drops the whole log.
         if let Some(snapshot) = write.install {
             disk.reset(snapshot.position);
         }
@@ -378,10 +387,10 @@ impl Ledger {
         Ok(())
     }
 
-    /// Records that node `id`, which is in `term`, knows this entry to be committed. Checks that no other entry
-    /// was committed at the same index (§5.4.3), that no index is left out, and that the time stamps of the
-    /// entries ("log time") never go back. If the entry is a configuration, and this is the first node to commit
-    /// it, returns it with its index.
+    /// Adds an entry to the simulator's record of the committed log: node `id`, which is in `term`, knows it to be committed.
+    /// Checks that no other entry was committed at the same index (§5.4.3), that no index is left out, and that the time stamps
+    /// of the entries never go back. If the entry is a configuration that no node has committed before, returns it with its
+    /// index, so that the caller can check the change.
     pub fn commit(
         &mut self,
         id: NodeId,
@@ -403,14 +412,16 @@ impl Ledger {
             Payload::Configuration(configuration) => Some((entry.index, configuration.clone())),
             _ => None,
         };
-        let seen_in = term;
+        let seen_in = term; // Leaders of later terms must have this entry.
         self.committed.push(Committed { entry, seen_in });
         Ok(configuration)
     }
 
-    /// The newest committed configuration at or before `index`, with its own index. The first entry of a log
-    /// (`Founding`) counts as one. A cluster that a recovery has made begins after a jump in the indexes
-    /// (`jump`), with a configuration of its own: from there on, entries before the jump do not count.
+    /// The configuration that is in effect at `index` of the committed log, with the index of its own entry. The first entry of a
+    /// log (`Founding`) implies a configuration with only the founder.
+    ///
+    /// A disaster recovery creates a new cluster, whose indexes jump ahead to `jump.to`, and which begins with
+    /// `jump.configuration`. For an `index` at or after that jump, the configurations of the old cluster do not count.
     pub fn configuration_at(&self, index: Index) -> Option<(Index, Arc<Configuration>)> {
         let jump = self.jump.as_ref().filter(|jump| jump.to.index <= index);
         let cluster_start = jump.map_or(0, |jump| jump.to.index);
@@ -463,11 +474,13 @@ impl Ledger {
         ensure(is_committed, "applied-is-committed", error)?;
         let error = format_args!("{id} applies {position:?}, which is not in its own log");
         ensure(self.holds(id, position), "applied-is-committed", error)?;
-        // The state machine had this entry before, and no longer knows its outcome. There is nothing to compare.
+        // After a reconnect, a state machine may get an entry again whose outcome it no longer knows. There is nothing to
+        // compare.
         if outcome.kind == OutcomeKind::AlreadyApplied {
             return Ok(());
         }
         let applied = Applied { command, outcome };
+        // The first node that applies an entry sets what all others must match.
         let known = self.applied.entry(index).or_insert_with(|| applied.clone());
         let error = format_args!("{id} applies {index} as {applied:?}, and elsewhere as {known:?}");
         ensure(*known == applied, "same-outcome", error)

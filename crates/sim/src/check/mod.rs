@@ -156,7 +156,7 @@ impl Checker {
                 pre_vote: false,
                 granted: true,
                 request_term: vote_term,
-                hears_leader: false,
+                hears_leader: false, // The voter knew of no live leader.
             }),
         };
         old_votes.map(|(vote, _)| as_message(*vote)).collect()
@@ -194,10 +194,10 @@ impl Checker {
         self.forged_leader = Some((term, leader));
     }
 
-    /// Runs all checks on a simulated node that has just taken a step. First goes through the "notes" that the
-    /// node has left of what it did (writes, messages, applied entries), then looks at its Raft core, and last
-    /// checks that its queues do not grow without limit. Events are counted in `coverage`, and described to
-    /// `trace`.
+    /// The simulator calls this after each step of a simulated node (`server`), to run all checks on it. During the step, the
+    /// node has written a `Note` for each thing that it did, such as a write, a message or an applied entry. This checks those
+    /// notes, then the state of its Raft core, and last that its queues do not grow without limit. Events are counted in
+    /// `coverage`, and described to `trace`.
     ///
     /// # Errors
     /// The first check that fails.
@@ -235,7 +235,7 @@ impl Checker {
 
         // Find out what is new, and remember the present state for the next step.
         let leads = raft.role() == RoleName::Leader;
-        let became_leader = leads && seen.led != term;
+        let became_leader = leads && seen.led != term; // `led`: the last term in which it was seen to lead.
         let has_committed = leads && !became_leader && commit_index > seen.commit_index;
         let is_stopping = raft.role() == RoleName::Follower && raft.health().stopping;
         let was_stopping = std::mem::replace(&mut seen.is_stopping, is_stopping);
@@ -250,13 +250,15 @@ impl Checker {
         }
         if let Some(leader) = raft.leader() {
             let known = self.leaders.get(&term);
-            // A scripted test may have forged a leader.
+            // A scripted test may have faked a message from a leader that was never elected.
             let is_led = known == Some(&leader) || self.forged_leader == Some((term, leader));
             let error = format_args!("{id} follows {leader} in term {term}, which {known:?} leads");
             ensure(is_led, "election-safety", error)?;
         }
+        // Has it campaigned or stepped down in time?
         self.behavior
             .check_deadlines(id, raft, new.1.is_voter(id))?;
+        // Does its role fit its configuration, and has it stayed a follower if it is shutting down?
         changes::check_node(id, raft, was_stopping)?;
         if has_committed {
             // The leader may have appended a configuration in the same step, before or after the commit.
@@ -267,12 +269,14 @@ impl Checker {
             if leads {
                 self.check_appended_configuration(id, raft, &old)?;
             }
+            // A node that was removed permanently must not be a member again.
             self.check_nobody_returns(raft)?;
         }
         Ok(())
     }
 
-    /// Checks the configuration that the leader `id` has just appended, after the one in `old`.
+    /// Runs the simulator's checks of a membership change: the leader `id` has just appended a new configuration after `old`.
+    /// Both `old` and `new` are pairs of a log index and a configuration.
     fn check_appended_configuration(
         &mut self,
         id: NodeId,
@@ -280,18 +284,22 @@ impl Checker {
         old: &(Index, Arc<Configuration>),
     ) -> CheckResult {
         let new = raft.configuration();
+        // The previous change must be committed, and new voters must have acknowledged entries.
         changes::check_timing(id, raft, old, &new)?;
         let now = self.behavior.clock(id);
-        // Whether that node has answered the leader lately.
-        let answers = |node| self.behavior.hears(id, node);
-        changes::check_contact((id, raft), now, answers, &old.1, &new)?;
-        // Within one step the leader may act on a node's stop, and hear that the node runs again, in either order. So
-        // the change passes if it is right with or without the news of this step.
-        let check_shrinking = |with_news| {
-            let is_stopping = |node| self.behavior.stops(id, node, with_news);
-            changes::check_shrinking(id, answers, is_stopping, &old.1, &new)
+        // A majority of the old and of the new voters must have replied to the leader recently.
+        let replied_recently = |node| self.behavior.hears(id, node);
+        changes::check_contact((id, raft), now, replied_recently, &old.1, &new)?;
+        // A change that drops voters because they shut down must be justified. Within one step the leader may make the change,
+        // and also hear that such a voter has restarted, in either order. So the change passes if it is right with or without
+        // that news.
+        let check_shrinking = |counts_restarts_of_this_step| {
+            let is_stopping = |node| self.behavior.stops(id, node, counts_restarts_of_this_step);
+            changes::check_shrinking(id, replied_recently, is_stopping, &old.1, &new)
         };
         check_shrinking(true).or_else(|_| check_shrinking(false))?;
+        // The nodes must support a new log format or state machine version, and their clocks a change of the cluster's wall-clock
+        // time.
         self.behavior.check_versions(id, &old.1, &new.1)?;
         self.behavior.check_date((id, raft), &old.1, &new.1)
     }
@@ -325,6 +333,7 @@ impl Checker {
         let error = format_args!("{known} and {id} lead term {term}");
         ensure(known == id, "election-safety", error)?;
         let voted = |voter: NodeId| {
+            // `self.votes` has the votes that were seen in messages. A single voter elects itself without sending any.
             let own = voter == id && raft.hard_state().voted_for == Some(id);
             own || self.votes.get(&(voter, term)) == Some(&id)
         };
@@ -341,6 +350,7 @@ impl Checker {
             let error = format_args!(
                 "{id} leads term {term}, and at index {index} it has term {actual:?}, where term {expected} was committed"
             );
+            // `base` is the last entry that its snapshot covers.
             let is_there = index <= raft.base().index || actual == Some(expected);
             ensure(is_there, "leader-completeness", error)?;
         }
@@ -367,25 +377,27 @@ impl Checker {
             index: commit_index,
             term,
         };
+        // `ledger` is the simulator's record of all disks. `suspects` are the peers that this leader suspects.
         let seen = self.seen.get(&id);
         let majority = |voters: &BTreeSet<NodeId>| {
             let suspect = |voter: &NodeId| seen.is_some_and(|seen| seen.suspects.contains(voter));
             let holds = |voter: &&NodeId| self.ledger.holds(**voter, position) && !suspect(voter);
+            // `outgoing` is empty unless the configuration is joint.
             voters.is_empty() || voters.iter().filter(holds).count() * 2 > voters.len()
         };
-        let enough = |it: &Arc<Configuration>| majority(&it.voters) && majority(&it.outgoing);
+        let has_quorum = |it: &Arc<Configuration>| majority(&it.voters) && majority(&it.outgoing);
         let error = format_args!(
             "{id} commits entry {commit_index} of term {term}, and no majority of {:?} has it on disk",
             in_force[0]
         );
-        let is_held = in_force.into_iter().any(enough);
+        let is_held = in_force.into_iter().any(has_quorum);
         ensure(is_held, "committed-is-durable", error)
     }
 
-    /// Handles one "note" of the simulated node `id`. Nodes leave a note of everything that they do. This passes
-    /// each kind to the part of the checker that needs it: `ledger` records disks and committed entries, and
-    /// `behavior` judges when a node may act. Some notes are also counted in `coverage`, or written to the
-    /// `trace`.
+    /// Handles one `Note` of the simulated node `id`: a record of something that the node did during its last step. Checks it, or
+    /// passes it to the part of the checker that needs it. `ledger` records disks and committed entries, and `behavior` judges
+    /// when a node may act. Some notes are also counted in `coverage`, the statistics of the run, or written to the `trace`. The
+    /// string argument of `ensure` and `fail` names the check in the report.
     fn check_note(
         &mut self,
         id: NodeId,
@@ -399,13 +411,15 @@ impl Checker {
                 trace(format!("starts, boot {boot}, last {:?}", recovered.last));
                 self.check_start(server, &recovered, boot)?;
             }
+            // The Raft core gets an input.
             Note::Step { now, summary } => {
                 let committed = self.ledger.len();
                 self.behavior.record(id, now, summary, committed);
             }
-            // The node asks its leader whether that still leads.
+            // A follower asks its leader whether it is still the leader.
             Note::Probe(leadership) => self.behavior.probes(id, leadership),
             Note::Read { request, index } => self.behavior.reads(id, request, index)?,
+            // Its damaged log was repaired from peers, so uncommitted entries may be missing at its next start.
             Note::Repaired => {
                 coverage.event("log repaired");
                 self.repaired.insert(id);
@@ -418,12 +432,13 @@ impl Checker {
             Note::Trusted(peer) => {
                 self.seen.entry(id).or_default().suspects.remove(&peer);
             }
-            // A client may be told that an outcome is lost only if some state machine has said so.
+            // A client is told that the result of its entry is lost. That is allowed only if some state machine has forgotten a
+            // result.
             Note::OutcomeLost(position) => {
                 let error = format_args!("{id} answers {position:?}, whose outcome is not known");
                 ensure(self.forgotten, "sessions", error)?;
             }
-            // A write may have reached the disk or not.
+            // A write failed, or was cut off by a crash. It may have reached the disk or not.
             Note::WriteInDoubt => self.ledger.doubt(id),
             Note::Stored(writes) => self.stored(id, writes, coverage)?,
             Note::Sent { to, message } => {
@@ -447,6 +462,7 @@ impl Checker {
                 command,
                 outcome,
             } => {
+                // `AlreadyApplied`: the state machine got this command again, and no longer knows its result.
                 self.forgotten |= command.is_some() && outcome.kind == OutcomeKind::AlreadyApplied;
                 self.ledger.applied(id, position, command, outcome)?;
             }
@@ -467,7 +483,8 @@ impl Checker {
                 self.campaigns += u64::from(matches!(event, CoreEvent::Election { .. }));
                 self.behavior.event(id, server.raft(), &event)?;
             }
-            // A disk may be accused of a loss, by a peer or by its own node, only if a fault has caused one.
+            // The node reports that the disk of a peer has lost data. That must be a disk which the simulator has damaged
+            // (`excused`).
             Note::RolledBack(peer) => {
                 coverage.event("rollback detected");
                 trace(format!("{peer} was rolled back"));
@@ -476,6 +493,7 @@ impl Checker {
                 );
                 ensure(self.excused.contains(&peer), "rollback", error)?;
             }
+            // The same for its own disk: `receipts` show that it once acknowledged more than it holds now.
             Note::HasLost(receipts) => {
                 coverage.event("rollback detected");
                 trace(format!("its disk has less than it told: {receipts:?}"));
@@ -484,6 +502,7 @@ impl Checker {
                 );
                 ensure(self.excused.contains(&id), "rollback", error)?;
             }
+            // The leader has answered a request to remove a node, or (next arm) to let a node shut down.
             Note::LeaveDecided { request, removed } => {
                 self.behavior.leave_decided(id, request);
                 coverage.event(if removed { "leave" } else { "leave declined" });
@@ -499,12 +518,14 @@ impl Checker {
         Ok(())
     }
 
-    /// The process of a node has started, for the `boot`-th time, and has read `recovered` from its disk. Checks that
-    /// the disk has kept what was stored, and that the core uses it. What was seen of the last process is forgotten,
-    /// except the last term that it led.
+    /// The simulator calls this when the process of a node has started, for the `boot`-th time, and has read `recovered` from its
+    /// disk. Checks that the disk has kept what was stored, and resets what the checker knows about the node's process.
     fn check_start(&mut self, server: &Server, recovered: &Recovered, boot: Boot) -> CheckResult {
         let id = server.env.id;
+        // `format` is the newest log format that this process can read.
         self.behavior.begins(id, server.env.tuning.options.format);
+        // What the simulator has done to this disk. An `excused` disk may have lost anything. The other two marks count for one
+        // start.
         let faults = DiskFaults {
             excused: self.excused.contains(&id),
             damaged: self.damaged.remove(&id),
@@ -512,12 +533,13 @@ impl Checker {
         };
         self.ledger.record_start(id, recovered, boot, faults)?;
         if let Some(raft) = server.raft() {
+            // The Raft core must use the term and the vote from the disk.
             kept::in_mind(id, raft, &recovered.hard_state)?;
         }
         let seen = self.seen.entry(id).or_default();
         *seen = LastSeen {
             term: recovered.hard_state.current_term,
-            led: seen.led,
+            led: seen.led, // The last term in which the node was leader.
             ..LastSeen::default()
         };
         Ok(())
@@ -558,10 +580,9 @@ impl Checker {
         Ok(())
     }
 
-    /// Checks a message that node `id` sends to the node `to`, against the record of their disks. It may promise
-    /// only what the sender's disk already holds. The sender votes only once in a term; a candidate votes for
-    /// itself. And a follower must not acknowledge an index at which its leader, which is still in that term, has
-    /// another entry.
+    /// A check of the simulator for a message that node `id` sends to the node `to`. The term, the vote or the entries that the
+    /// message claims (its "promise") must be on the sender's disk already; `ledger` is the record of all disks. `self.vote`
+    /// records a vote, and fails if the sender has voted for another node in that term. A candidate votes for itself.
     fn sent(&mut self, id: NodeId, to: NodeId, message: &Message) -> CheckResult {
         let Some(disk) = self.ledger.disk_of(id) else {
             return Ok(());
@@ -579,6 +600,8 @@ impl Checker {
             }
             Message::RequestVote(request) if !request.pre_vote => self.vote(id, request.term, id),
             Message::AppendEntriesReply(reply) => match reply.outcome {
+                // A follower must not acknowledge an index at which its leader has a different entry. This is checked only while
+                // the leader is still in that term, because later its log may be overwritten.
                 AppendOutcome::Durable { index }
                     if self.leaders.get(&reply.term) == Some(&to)
                         && self.is_in_term(to, reply.term)
@@ -617,12 +640,13 @@ impl Checker {
         index: Index,
         entries: Vec<Entry>,
     ) -> CheckResult {
-        let term = server.raft().map_or(0, Raft::term);
+        let term = server.raft().map_or(0, Raft::term); // 0 if its process has ended meanwhile.
         let disk = self.ledger.disk_of(id);
         let durable = disk.map_or(0, |disk| disk.last().index);
         let error = format_args!("{id} hands out {index}, and its disk ends at {durable}");
         ensure(index <= durable, "applied-is-committed", error)?;
         for entry in entries {
+            // `ledger` is the simulator's record of the log. `commit` returns a configuration if no node has committed it before.
             if let Some((new_index, new)) = self.ledger.commit(id, term, entry)? {
                 if let Some((_, old)) = self.ledger.configuration_at(new_index - 1) {
                     changes::check_committed(&old, &new, new_index)?;

@@ -64,6 +64,7 @@ impl Model {
                 let value = pairs.get(key.as_bytes());
                 if value.is_some_and(|value| value.starts_with(start.as_bytes())) {
                     let before = expiries.get(key.as_bytes()).copied().unwrap_or(0);
+                    // A renewal never shortens a lock.
                     let end = expiry_after(time).max(before);
                     expiries.insert(bytes(key), end);
                 }

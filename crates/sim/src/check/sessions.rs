@@ -40,6 +40,7 @@ impl Table {
         match &entry.payload {
             Payload::Command(command) if command.session == 0 => true,
             Payload::Command(command) => {
+                // `touch` marks the session as used at this index, and drops the outcomes below `acked_below`.
                 let Some(session) = self.touch(command.session, command.acked_below, entry.index)
                 else {
                     return false; // The session has expired.
@@ -47,6 +48,7 @@ impl Table {
                 if command.sequence < session.acked_below {
                     return false; // The client has acknowledged it already.
                 }
+                // `kept` has the sequence numbers that have run, and whose outcomes are kept for retries.
                 let is_new = session.kept.insert(command.sequence);
                 // A session keeps a limited number of outcomes. One that is pushed out counts as acknowledged.
                 while session.kept.len() > SESSION_WINDOW {
@@ -75,7 +77,8 @@ impl Table {
                 session,
                 seen_activity,
             } => {
-                // It expires only if it was not used since the leader saw it idle.
+                // `seen_activity` is the last use of the session that the leader knew when it proposed the expiry. A later use
+                // cancels it.
                 let idle = self.sessions.get(session);
                 if idle.is_some_and(|idle| idle.last_activity <= *seen_activity) {
                     self.sessions.remove(session);
@@ -92,18 +95,21 @@ impl Table {
 /// its session, or was named by an operator's Skip entry.
 pub(super) fn check_what_ran(checker: &Checker) -> CheckResult {
     let entries = checker.ledger.committed_entries();
+    // A Skip entry names an earlier entry that must not be run, so collect those first. `ledger` is the simulator's record of the
+    // log.
     let skipped: BTreeSet<Index> = entries.filter_map(skipped_index).collect();
     let mut table = Table::default();
     let mut next_index = 1;
     for entry in checker.ledger.committed_entries() {
         if entry.index != next_index {
-            table = Table::default(); // The indexes jump where a recovery began a new cluster. Sessions end there.
+            table = Table::default(); // The indexes jump where a disaster recovery began a new cluster. All sessions end there.
         }
         next_index = entry.index + 1;
         let must_run = table.apply(entry) && !skipped.contains(&entry.index);
         let Some(applied) = checker.ledger.applied.get(&entry.index) else {
             continue; // No node has applied this entry yet.
         };
+        // `command` is `None` if the entry was applied without being run.
         if applied.command.is_some() != must_run {
             let error = match must_run {
                 true => format!("{entry:?} is new, and was not run"),

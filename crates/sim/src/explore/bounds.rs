@@ -74,9 +74,9 @@ pub struct Bounds {
 }
 
 impl Bounds {
-    /// Limits for an exhaustive search through all orders of events that concentrates on elections: three voters,
-    /// terms up to 3, two campaigns with pre-votes, and one crash at any moment. Everything else is off or 0, and
-    /// the number of states is not limited.
+    /// The limits for a model check of elections, which tries every order of events in a small cluster: three voters, terms up to
+    /// 3, at most two election timeouts, with pre-votes, and at most one crash. All other kinds of event, such as writes of
+    /// clients, are off. The number of states is not limited.
     pub fn elections() -> Bounds {
         Bounds {
             name: "elections",
@@ -207,8 +207,9 @@ impl Bounds {
         ]
     }
 
-    /// Changes one limit of the exhaustive search, for the option `--set name=value` of the command line. Every
-    /// value is a number up to 255. For the switches, 0 means off.
+    /// Returns these limits of the model checker with one of them changed, for the option `--set name=value` of the command line.
+    /// `budget` says how often each kind of event may happen in one run. Every value is a number up to 255. For the switches, 0
+    /// means off.
     ///
     /// # Errors
     /// There is no such bound, or `value` is not a number that it may have.
@@ -222,17 +223,17 @@ impl Bounds {
             "nodes" if (1..=MAX_NODES).contains(&number) => self.nodes = number,
             "terms" => self.terms = small.into(),
             "campaigns" => budget.campaigns = small,
-            "silences" => budget.silences = small,
+            "silences" => budget.silences = small, // A leader hears from no follower for an election timeout.
             "entries" => budget.entries = small,
             "crashes" => budget.crashes = small,
             "duplicates" => budget.duplicates = small,
-            "in-flight" if number <= MAX_IN_FLIGHT => self.in_flight = number,
-            "leaves" => budget.leaves = small,
+            "in-flight" if number <= MAX_IN_FLIGHT => self.in_flight = number, // Messages that are delayed at the same time.
+            "leaves" => budget.leaves = small, // Requests to remove a node.
             "transfers" => budget.transfers = small,
             "reads" => budget.reads = small,
             "pre-votes" => self.pre_votes = number > 0,
             "heartbeats" => self.heartbeats = number > 0,
-            "disks-at-once" => self.disks_at_once = number > 0,
+            "disks-at-once" => self.disks_at_once = number > 0, // Every write is durable immediately.
             _ => return Err(format!("{name}={value} is no bound")),
         }
         Ok(self)
@@ -284,14 +285,15 @@ pub struct Violation {
 }
 
 impl fmt::Display for Report {
-    /// Prints the result of an exhaustive search for people: a line with how far it came and how fast, a line
-    /// with its limits, how often each kind of step and of event occurred, and, if a property was broken, the
-    /// numbered steps that lead there.
+    /// Prints the report of the model checker, which tries every order of events within some limits (`bounds`). The lines are:
+    /// how many states it visited and how fast; the limits, with how many steps (`beyond`) and messages (`overflowed`) were
+    /// dropped for exceeding a limit; how often each kind of step was taken (`actions`); how often events of interest, such as
+    /// commits, happened (`reached`); and, if a safety property was violated, the numbered steps that lead to the violation.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let bounds = &self.bounds;
         let seconds = self.took.as_secs_f64();
         #[allow(clippy::cast_precision_loss)]
-        let speed = self.states as f64 / seconds.max(1e-9);
+        let speed = self.states as f64 / seconds.max(1e-9); // `max` avoids a division by zero.
         let end = if self.exhausted {
             "the space is exhausted"
         } else if self.violation.is_some() {

@@ -73,13 +73,14 @@ impl Disk {
     }
 
     /// Lets the node crash in the middle of the writes that wait for this model of a disk. Each write consists of
-    /// parts, in this order: term and vote, a truncation, and each entry. The first `parts` parts of all writes
+    /// parts, in this order: term and vote, a truncation, and each entry. The first `parts_left` parts of all writes
     /// have reached the disk; the others are lost.
-    pub fn crash(&mut self, mut parts: usize) {
-        // Whether the next part reaches the disk, if the write has it. If so, it is counted.
-        let mut reached = |is_there: bool| {
-            let reached = is_there && parts > 0;
-            parts -= usize::from(reached);
+    pub fn crash(&mut self, mut parts_left: usize) {
+        // Whether the next part reaches the disk. A part that this write does not have (`exists` is false) uses up none of
+        // `parts_left`.
+        let mut reached = |exists: bool| {
+            let reached = exists && parts_left > 0;
+            parts_left -= usize::from(reached);
             reached
         };
         for mut write in std::mem::take(&mut self.queue) {

@@ -78,10 +78,12 @@ fn log_index(offset: usize) -> usize {
 }
 
 impl History {
-    /// Checks the safety properties of Raft after a step of the node `nodes[actor]` in the exhaustive search, and
-    /// records its leadership and what it has newly committed. There is one leader in a term, a leader has every
-    /// entry that was committed in earlier terms, no committed entry is replaced, and each is on the disks of a
-    /// majority. Logs are lists of numbers that stand for entries.
+    /// The model checker calls this after each step of the node `nodes[actor]`. Checks the safety properties of Raft: a term has
+    /// one leader, a leader has every entry that was committed in earlier terms, no committed entry is replaced, and each is on
+    /// the disks of a majority. Also adds the node's leadership and its newly committed entries to this history.
+    ///
+    /// A log is a list of entry ids, which `entries` resolves. `self.committed` has each committed entry with the term of its
+    /// commit.
     ///
     /// # Errors
     /// The property that does not hold.
@@ -125,22 +127,22 @@ impl History {
             }
         }
         self.check_durable(nodes, entries)?;
-        // No node can go back to a term below the lowest one on a disk, so earlier terms are forgotten.
-        // Then more states of the search are equal.
+        // No node can go back to a term below the lowest one on a disk, so the details of earlier terms no longer matter. Erase
+        // them, so that more states are equal and the search is smaller. A `retired` node has left the cluster.
         let active = nodes.iter().filter(|node| !node.retired);
         let lowest = active.map(|node| node.durable_term).min().unwrap_or(0);
         self.leaders.retain(|term, _| *term >= lowest);
         for (_, term) in &mut self.committed {
             if *term < lowest {
-                *term = 0;
+                *term = 0; // Stands for "before every term that can still have a leader".
             }
         }
         Ok(())
     }
 
-    /// Checks that every committed entry is on the disks of a majority of the voters, by the newest committed
-    /// configuration. In a joint configuration both the new voters and the old (`outgoing`) ones need a majority.
-    /// Entries are given by numbers that stand for them, and `entries` looks them up.
+    /// A check of the model checker: every committed entry must be on the disks of a majority of the voters of the newest
+    /// committed configuration. In a joint configuration, both the new voters and the old (`outgoing`) ones need a majority;
+    /// otherwise `outgoing` is empty. `self.committed` and each node's `disk` are lists of entry ids, which `entries` resolves.
     fn check_durable(&self, nodes: &[&NodeFacts], entries: &EntryTable<'_>) -> Result<(), String> {
         let mut newest = self.committed.iter().rev();
         let configuration = newest
@@ -148,6 +150,7 @@ impl History {
             .unwrap_or(entries.first_configuration);
         for (offset, (entry, _)) in self.committed.iter().enumerate() {
             let has_entry = |node: &&NodeFacts| node.disk.get(offset) == Some(entry);
+            // `number` gives the position of a node in `nodes`.
             let holds = |voter: &NodeId| nodes.get(number(*voter)).is_some_and(has_entry);
             for voters in [&configuration.voters, &configuration.outgoing] {
                 let holders = voters.iter().filter(|voter| holds(voter)).count();

@@ -53,19 +53,22 @@ pub(super) fn number(id: NodeId) -> usize {
     usize::try_from(id.0).map_or(usize::MAX, |id| id.wrapping_sub(1))
 }
 
-/// The options of the Raft cores in the exhaustive search. Timers that only prevent needless elections or changes
-/// are set to zero, because safety must not depend on them. Voters are never removed for their silence.
+/// The options of the Raft cores in the model checker, which tries every order of events. Timers that only prevent needless
+/// elections or membership changes are set to zero, because safety must not depend on them.
 fn options() -> Options {
     Options {
-        // Nodes refuse candidates while they hear a leader only to avoid needless elections (rule: leader
-        // still heard). Here no node ever refuses for that reason.
+        // A node normally refuses candidates for this long after it has heard a leader (rule: leader still heard). Here it never
+        // does.
         elect_timeout_min: Duration::ZERO,
-        voters: 3,
+        voters: 3, // The number of voters that the leader aims for.
         min_voters: 1,
+        // Unreachable nodes are never replaced or removed.
         dead_server_timeout: NEVER,
         remove_server_timeout: NEVER,
+        // Promote a learner, and remove a node that asks to leave, without waiting.
         server_stabilization_time: Duration::ZERO,
         leave_gathering_time: Duration::ZERO,
+        // Limits the membership changes that the leader begins by itself.
         automatic_changes_per_hour: 1,
         // Every batch has one entry, so that a crash or a message may separate any two of them.
         max_batch_entries: 1,
@@ -73,8 +76,8 @@ fn options() -> Options {
     }
 }
 
-/// The snapshot with which the logs of all nodes begin in the exhaustive search. It stands for entry 1 of term 1,
-/// and holds the first configuration: all nodes vote, or only the first, as `bounds` says.
+/// The snapshot with which all nodes begin in the model checker. It covers entry 1 of term 1, and holds the first configuration.
+/// `bounds.start` says whether all nodes are voters, or only the first one, with the others as learners.
 fn beginning(bounds: &Bounds) -> SnapshotMeta {
     let ids = (0..bounds.nodes).map(node_id);
     let (voters, learners) = match bounds.start {
@@ -89,7 +92,7 @@ fn beginning(bounds: &Bounds) -> SnapshotMeta {
         configuration: Arc::new(Configuration {
             voters,
             learners,
-            grown: true, // The cluster has more than its founder, so it takes entries of clients.
+            grown: true, // Without this mark, a new cluster refuses entries of clients until a second node has joined.
             ..Configuration::default()
         }),
     }
@@ -108,9 +111,9 @@ impl Node {
         (0..bounds.nodes).map(node).collect()
     }
 
-    /// One step of the exhaustive search: lets `step` happen to a copy of this node, and returns the copy with
-    /// the messages that it sends. `delivered` is the message that arrives, if the step is a delivery. `bounds`
-    /// switches off details that this search leaves out, so that there are fewer states.
+    /// One step of the model checker: applies `step` to a copy of this node, and returns the copy with the messages that it
+    /// sends. `delivered` is the message that arrives, if the step is a delivery. `bounds` can switch off details (pre-votes,
+    /// heartbeats, slow disks), so that there are fewer states to search.
     ///
     /// # Errors
     /// The rule that this step breaks, if the node alone can show it.
@@ -126,10 +129,11 @@ impl Node {
             read: None,
         };
         if let Step::Crash { parts } = step {
+            // The node restarts at once. Only the first `parts` parts of its pending writes have reached the disk.
             let node = &mut outcome.node;
             node.disk.crash(parts.into());
-            // The boot number only matters to reads (rule: confirmed reads). In all other explorations it
-            // stays the same, so that there are fewer states.
+            // `boot` counts restarts, which only matters to reads (rule: confirmed reads). In a search without reads it stays the
+            // same, so that there are fewer states.
             node.boot += Boot::from(bounds.budget.reads > 0);
             node.raft = start(node.id, node.boot, &node.disk);
         } else {
@@ -139,11 +143,13 @@ impl Node {
                 outcome.grant_pre_votes()?; // Pre-votes are left out: they count as granted.
             }
         }
+        // Without slow disks, all pending writes complete within this step.
         if bounds.disks_at_once {
             while let Some(report) = outcome.node.disk.persist(usize::MAX) {
                 outcome.step(NOW, Input::Persisted(report))?;
             }
         }
+        // Drop the kinds of message that are switched off.
         outcome.sent.retain(|(_, message)| match message {
             Message::RequestVote(request) => bounds.pre_votes || !request.pre_vote,
             Message::RequestVoteReply(reply) => bounds.pre_votes || !reply.pre_vote,
@@ -151,9 +157,11 @@ impl Node {
             _ => true,
         });
         let node = &mut outcome.node;
+        // Term, vote and commit index must not have gone back.
         promises_are_kept(self, node, step)?;
-        // Nodes that differ only in clocks and counters shall be equal. The core resets its counters of writes, so
-        // the waiting writes get the matching numbers: generation 1 is the present one, and 0 any earlier one.
+        // Normalise clocks and counters, so that nodes which differ only in those are the same state. The core renumbers its
+        // writes, so the pending writes must follow. A `generation` counts log truncations: the current one becomes 1, and all
+        // earlier ones 0.
         let renamed = node.raft.canonicalise(NOW);
         for write in &mut node.disk.queue {
             write.sequence -= renamed.sequences;
@@ -162,10 +170,10 @@ impl Node {
         Ok(outcome)
     }
 
-    /// Turns a step of the exhaustive search into the input for this node's Raft core, and the time on its clock
-    /// at that moment. Between steps every clock shows `NOW`; a step that stands for a timer moves it forward by
-    /// just enough. A `Persist` step also completes the writes on the model of the disk. Request ids are fixed
-    /// numbers, so that equal states stay equal.
+    /// Turns a step of the model checker into an input for this node's Raft core, and the time at which the core gets it.
+    /// `delivered` is the message that arrives, if the step is a delivery. Between steps every clock is reset to `NOW`. A step
+    /// that stands for a timer is a `Tick` at a time at which that timer has expired. Request ids are constants, so that they do
+    /// not make states differ.
     fn input(&mut self, step: Step, delivered: Option<&Envelope>) -> (Time, Input) {
         let max_timeout = options().elect_timeout_max;
         if let Some(envelope) = delivered {
@@ -173,11 +181,12 @@ impl Node {
             return (NOW, Input::Message { from, message });
         }
         let input = match step {
-            // Just below the longest election timeout: the timer of any follower has ended.
+            // Between steps, the election timer is set to expire by this time: one microsecond before the longest timeout.
             Step::Timeout => return (NOW + (max_timeout - Duration::from_micros(1)), Input::Tick),
             Step::Heartbeat => return (NOW + options().heartbeat_interval, Input::Tick),
             // A leader has heard no answer for a whole election timeout.
             Step::Silence => return (NOW + max_timeout, Input::Tick),
+            // The simulated disk completes all pending writes, or the oldest one, and reports that to the core.
             Step::Persist { all } => match self.disk.persist(if all { usize::MAX } else { 1 }) {
                 Some(report) => Input::Persisted(report),
                 None => Input::Tick,
@@ -191,11 +200,12 @@ impl Node {
                 request: 2,
                 node: node_id(leaver.into()),
             },
-            Step::Transfer => Input::Transfer { to: None },
+            Step::Transfer => Input::Transfer { to: None }, // The leader chooses its successor.
             Step::Read => Input::ReadIndex {
                 request: 3,
                 deadline: Time::NEVER,
             },
+            // Not reached: the callers handle the other steps.
             _ => Input::Tick,
         };
         (NOW, input)
@@ -223,8 +233,8 @@ impl Outcome {
         self.carry_out(effects)
     }
 
-    /// For a search that leaves pre-votes out: gives this node a granted pre-vote from one other voter after the
-    /// other, until it is no pre-candidate any more and has begun the real election.
+    /// For a run of the model checker that does not simulate pre-votes. This node has just begun its pre-vote. Feeds it a made-up
+    /// granted pre-vote from one voter after another, until it has a majority and begins the real election.
     fn grant_pre_votes(&mut self) -> Result<(), String> {
         let id = self.node.id;
         let voters = self.node.raft.configuration().1.all_voters();
@@ -235,7 +245,7 @@ impl Outcome {
                     term: raft.term(),
                     pre_vote: true,
                     granted: true,
-                    request_term: raft.term() + 1,
+                    request_term: raft.term() + 1, // A pre-vote asks about the next term.
                     hears_leader: false,
                 });
                 self.step(NOW, Input::Message { from, message })?;
@@ -244,10 +254,9 @@ impl Outcome {
         Ok(())
     }
 
-    /// Carries out the effects of a step of the Raft core in the exhaustive search: queues its writes, collects
-    /// its messages, and notes the answer to a read, or that the node has left for good ("retired"). Returns an
-    /// error if a message promises what is not on the disk yet, if an entry is handed to the state machine before
-    /// it is on the disk, or if the core rejects a message as impossible ("nonsense").
+    /// Carries out the effects of one step of a Raft core in the model checker: queues its disk writes, collects its messages,
+    /// and records the answer to a read, or that the node has left the cluster permanently (`retired`). Returns an error if the
+    /// core breaks a rule.
     fn carry_out(&mut self, effects: Vec<Effect>) -> Result<(), String> {
         let node = &mut self.node;
         for effect in effects {
@@ -255,12 +264,13 @@ impl Outcome {
                 Effect::Persist(write) => node.disk.queue.push_back(write),
                 Effect::Send { to, message } => {
                     let (hard_state, last) = (&node.disk.hard_state, node.disk.last());
+                    // The term, the vote or the entries that a message claims must be on the disk before it is sent.
                     if let Some(what) = unbacked_promise(hard_state, last, to, &message) {
                         return Err(format!("{what} leaves before it is durable"));
                     }
                     self.sent.push((to, message));
                 }
-                // Rule: durable before applied.
+                // An entry must be on this node's disk before it is applied (rule: durable before applied).
                 Effect::Committed { index } if index > node.disk.last().index => {
                     return Err(format!(
                         "{index} goes to the state machine and is not durable"
@@ -269,7 +279,8 @@ impl Outcome {
                 Effect::ReadReady { index, .. } => self.read = Some(Some(index)),
                 Effect::ReadFailed { .. } => self.read = Some(None), // It was answered, with a failure.
                 Effect::Retired => node.retired = true,
-                // There are only correct nodes here, so no message may look like nonsense.
+                // The core has rejected a message as impossible. All nodes here are correct, so that is a bug. The one exception
+                // (`is_late`) is a rejection of entries that arrives after a later acknowledgement.
                 Effect::Event(Event::Nonsense { peer, what }) if !is_late(what) => {
                     return Err(format!(
                         "{} takes node {}'s word for nonsense: {what}",
@@ -294,6 +305,7 @@ fn is_late(what: &str) -> bool {
 /// step is a crash, the term and the commit index in memory must not fall either.
 fn promises_are_kept(before: &Node, after: &Node, step: Step) -> Result<(), String> {
     let (old, new) = (&before.disk.hard_state, &after.disk.hard_state);
+    // The stored term has fallen, or the stored vote has changed within a term.
     if is_forgotten(old, new) {
         return Err(format!("the disk held {old:?}, and holds {new:?}"));
     }

@@ -92,27 +92,26 @@ impl Search {
         }
     }
 
-    /// The breadth-first search through all states of a small cluster: first all that are one step away from the
-    /// beginning, then those that are two steps away, and so on. Each state has a number, under which `origins`
-    /// keeps the step that first led to it. Returns the first violation of a property; `None` if all states were
-    /// seen, or their limit is reached.
+    /// The model checker's breadth-first search through all states of a small cluster. Returns the first violation of a safety
+    /// property; `None` if all states were visited, or the limit of states is reached. Each state gets a number.
+    /// `origins[number]` is the step that first led to it, from which the path to a violation is rebuilt. An `actor` is the
+    /// number of the node that takes a step.
     fn run(&mut self) -> Option<Violation> {
-        let first = self.first();
-        // The first state has number 0. No step leads to it, so this is never read.
+        let initial = self.first();
+        // A placeholder for the initial state, number 0, to which no step leads.
         let root = Origin {
             parent: 0,
             actor: 0,
             step: Step::Timeout,
         };
-        self.states.insert(first);
+        self.states.insert(initial);
         self.origins.push(root);
-        let mut level = vec![(first, 0)];
+        let mut level = vec![(initial, 0)];
         while !level.is_empty() {
-            let mut next = Vec::new();
+            let mut next_level = Vec::new();
             for (state, number) in level {
                 for (actor, step) in self.steps(&state) {
-                    // If all nodes vote, they are equal at the beginning. So only node 1 needs to take the
-                    // first step.
+                    // If all nodes are voters, the initial state is symmetric. So it is enough that actor 0 takes the first step.
                     if number == 0 && actor > 0 && self.bounds.start == Start::AllVote {
                         continue;
                     }
@@ -121,7 +120,8 @@ impl Search {
                         actor: u8::try_from(actor).unwrap_or(u8::MAX),
                         step,
                     };
-                    if let Err(property) = self.take_step(&state, origin, &mut next) {
+                    // Adds the resulting state to `next_level`, if it is new.
+                    if let Err(property) = self.take_step(&state, origin, &mut next_level) {
                         return Some(self.violation(property, origin));
                     }
                 }
@@ -129,28 +129,30 @@ impl Search {
                     return None;
                 }
             }
-            self.report.depth += usize::from(!next.is_empty());
-            level = next;
+            self.report.depth += usize::from(!next_level.is_empty());
+            level = next_level;
         }
         self.report.exhausted = true;
         None
     }
 
-    /// All steps that the exhaustive search can take in this state, each with the number of the node to which it
-    /// happens. If a message or a write is new ("fresh"), the only steps are those that decide what becomes of
-    /// it. Otherwise: writes complete, timers end, clients ask, nodes crash, or a delayed message arrives.
-    /// `state.budget` limits how often each may still happen.
+    /// Lists all steps that the model checker can take from this state of the cluster, each with the number of the node that it
+    /// happens to (`actor`). `budget` says how often each kind of event may still happen.
     fn steps(&self, state: &ClusterState) -> Vec<(usize, Step)> {
         let budget = &state.left;
+        // `fresh` lists the messages and disk writes that were just issued. Before anything else happens, the search decides for
+        // the first of them whether it is delivered, delayed or lost.
         if state.fresh[0] != NONE {
-            return self.fates_of_first(state);
+            return self.steps_for_first_fresh(state);
         }
         let mut steps = Vec::new();
         for actor in 0..self.bounds.nodes {
+            // A state holds only an id for each node. `facts` is a summary of that node.
             let facts = &self.facts[state.nodes[actor] as usize];
             if facts.retired {
                 continue; // It has left the cluster for good.
             }
+            // The oldest pending disk write completes, or all of them do.
             if facts.queued > 0 {
                 steps.push((actor, Step::Persist { all: false }));
             }
@@ -161,8 +163,8 @@ impl Search {
                 if self.bounds.heartbeats {
                     steps.push((actor, Step::Heartbeat));
                 }
-                // A leader whose disk is that slow has a sick disk, which the simulator tests, not this
-                // exploration (rule: sick disk).
+                // `Silence`: the leader hears from nobody for an election timeout. With a pending write, its disk would count as
+                // hanging after that time, and that case is left to the random simulator (rule: sick disk).
                 if budget.silences > 0 && facts.queued == 0 {
                     steps.push((actor, Step::Silence));
                 }
@@ -177,7 +179,7 @@ impl Search {
                     steps.push((actor, Step::Transfer));
                 }
             } else if facts.term < self.bounds.terms && budget.campaigns > 0 {
-                steps.push((actor, Step::Timeout));
+                steps.push((actor, Step::Timeout)); // Its election timer expires.
             }
             if budget.reads > 0 {
                 steps.push((actor, Step::Read));
@@ -188,6 +190,7 @@ impl Search {
                 steps.extend(parts.map(|parts| (actor, Step::Crash { parts })));
             }
         }
+        // Any delayed message may arrive now.
         for message in listed(&state.delayed) {
             let to = self.envelopes.get(message).to;
             steps.push((to, Step::deliver(message)));
@@ -195,21 +198,23 @@ impl Search {
         steps
     }
 
-    /// The steps that decide what becomes of the first new message or write in this state of the search
-    /// (`state.fresh[0]`), each with the number of the node concerned. A write is completed, or held back. A
-    /// message arrives, or is lost. If there is room among the delayed messages, it may also be delayed, or
-    /// arrive now and `again` later. Messages are given by numbers.
-    fn fates_of_first(&self, state: &ClusterState) -> Vec<(usize, Step)> {
+    /// In the model checker, `state.fresh` lists the ids of the messages and disk writes that were just issued. Returns all steps
+    /// that can happen to the first of them, each with the number of the node that it concerns.
+    fn steps_for_first_fresh(&self, state: &ClusterState) -> Vec<(usize, Step)> {
         let first = state.fresh[0];
+        // A disk write of the node `actor`: it completes now, or stays pending (`Hold`).
         if let Some(actor) = writer(first) {
             return vec![(actor, Step::Persist { all: true }), (actor, Step::Hold)];
         }
         let message = first;
         let to = self.envelopes.get(message).to;
         let mut steps = vec![Step::deliver(message), Step::Lose { message }];
-        let waiting = listed(&state.delayed).count();
-        if waiting < self.bounds.in_flight && listed(&state.delayed).all(|one| one != message) {
+        // The message can also be delayed, if the list of delayed messages has room and does not hold it yet.
+        let delayed_count = listed(&state.delayed).count();
+        if delayed_count < self.bounds.in_flight && listed(&state.delayed).all(|one| one != message)
+        {
             steps.push(Step::Delay { message });
+            // If the budget allows one more duplicate: it arrives now, and a copy is delayed.
             if state.left.duplicates > 0 {
                 steps.push(Step::Deliver {
                     message,
@@ -220,46 +225,47 @@ impl Search {
         steps.into_iter().map(|step| (to, step)).collect()
     }
 
-    /// Takes one step of the breadth-first search from `state`; `origin` says which step, and on which node. If
-    /// it leads to a state that was not seen yet, that state gets the next number and is added to `next`, the
-    /// next level of the search. Also counts the step for the report. The error is a property that the step
-    /// breaks.
+    /// Takes one step of the model checker's breadth-first search from `state`. `origin` says which step, and on which node
+    /// (`actor`). If the resulting state was not seen before, it gets the next number, and is added to `next_level`. Also updates
+    /// the statistics in `report`. The error describes a safety property that the step violates.
     fn take_step(
         &mut self,
         state: &ClusterState,
         origin: Origin,
-        next: &mut Vec<(ClusterState, u32)>,
+        next_level: &mut Vec<(ClusterState, u32)>,
     ) -> Result<(), String> {
         let (actor, step) = (origin.actor as usize, origin.step);
         let Some((after, result)) = self.state_after(state, actor, step)? else {
-            self.report.beyond += 1; // The step leads beyond the last term, and is not taken.
+            self.report.beyond += 1; // The step would exceed the highest term that is searched, and is not taken.
             return Ok(());
         };
         *self.report.actions.entry(step.name()).or_default() += 1;
+        // Complete the new state with the messages that the step has sent or consumed.
         let reached = self.update_messages(state, after, step, &result);
         self.report.transitions += 1;
         if self.states.insert(reached) {
             let number = u32::try_from(self.origins.len()).unwrap_or(u32::MAX);
-            next.push((reached, number));
-            self.origins.push(origin);
+            next_level.push((reached, number));
+            self.origins.push(origin); // To rebuild the path to a violation later.
             self.count_events(state, &reached);
         }
         Ok(())
     }
 
-    /// Lets `step` happen to the node with the number `actor` in this state of the search, and checks all safety
-    /// properties. Returns the new state, whose lists of messages are not updated yet, and the result of the
-    /// node's step, which has the messages that it sends. `None` if the step leads beyond the highest term that
-    /// is searched. The error is the property that is broken.
+    /// Applies `step` to the node with the number `actor` in this state of the model checker, and checks all safety properties.
+    /// Returns the new state, whose lists of messages the caller must still update, and the node's result, which has the messages
+    /// that it sends. Returns `None` if the step exceeds the highest term that is searched. The error describes the violated
+    /// property.
     ///
-    /// A state holds only numbers, which stand for nodes and for the history that the properties need.
+    /// To be small, a state holds only ids. They are resolved in `self.facts` (a summary of each node) and in `self.histories`
+    /// (the past leaders, committed entries and open reads, which the checks need).
     fn state_after(
         &mut self,
         state: &ClusterState,
         actor: usize,
         step: Step,
     ) -> Result<Option<(ClusterState, Arc<StepResult>)>, String> {
-        // These steps change no node.
+        // Losing or delaying a message, and delaying a disk write (`Hold`), change no node.
         if matches!(step, Step::Lose { .. } | Step::Delay { .. } | Step::Hold) {
             let nothing = StepResult {
                 node: state.nodes[actor],
@@ -274,10 +280,11 @@ impl Search {
         if self.facts[result.node as usize].term > self.bounds.terms {
             return Ok(None);
         }
-        step.spend(&mut after.left);
-        // A read must include all that was committed when it was asked for. A crash ends an open read.
-        let known = self.histories.get(state.history);
-        let mut history = History::clone(known);
+        step.spend(&mut after.left); // One event of this kind less may still happen.
+        // A read must include all that was committed when it began. `ask` stores that in `read_floors`, and `answer` checks it. A
+        // crash cancels an open read.
+        let old_history = self.histories.get(state.history);
+        let mut history = History::clone(old_history);
         if step == Step::Read {
             history.ask(actor);
         }
@@ -296,8 +303,8 @@ impl Search {
             first_configuration: &self.first_configuration,
         };
         history.check_step(actor, &facts, &entries)?;
-        if history != **known {
-            after.history = self.histories.number(history).0;
+        if history != **old_history {
+            after.history = self.histories.number(history).0; // The id of the changed history.
         }
         self.check_logs_match(&after, actor)?;
         Ok(Some((after, result)))
@@ -322,11 +329,11 @@ impl Search {
         Ok(())
     }
 
-    /// The result of a step of one node in the search: the node afterwards, and the messages that it sends. Nodes
-    /// and messages are given by numbers that stand for them. The result depends only on that node and that step,
-    /// so it is computed once and then looked up. The error is a rule that the step breaks.
+    /// Applies one step of the model checker to one node, and returns the node afterwards with the messages that it sends. Nodes
+    /// and messages are interned: `node` is an id in `self.nodes`, and `message` an id in `self.envelopes`. The result depends
+    /// only on the node and the step, so it is cached in `self.results`. The error describes a rule that the step breaks.
     fn node_step(&mut self, node: u32, step: Step) -> Computed {
-        // A message that arrives a second time has the same effect as one that arrives for the first time.
+        // For the cache key, ignore whether a duplicate of the message will arrive later. That makes no difference to the node.
         let key = match step {
             Step::Deliver { message, .. } => Step::deliver(message),
             other => other,
@@ -339,6 +346,7 @@ impl Search {
             _ => None,
         };
         let outcome = self.nodes.get(node).after(step, delivered, &self.bounds);
+        // Replace the new node and its messages by ids.
         let result = outcome.map(|outcome| Arc::new(self.number_outcome(outcome)));
         self.results.insert((node, key), result.clone());
         result
@@ -373,10 +381,11 @@ impl Search {
         number
     }
 
-    /// Completes a step of the search from the state `before` to `after` by updating the two lists of messages in
-    /// `after`: `fresh`, the new messages and writes whose fate is not decided yet, and `delayed`. `result` has
-    /// the messages that the step sends. Messages are given by numbers; `WRITE - n` stands for a write of node
-    /// `n`. Messages that cannot change anything any more are dropped, so that there are fewer states.
+    /// Completes a step of the model checker from the state `before` to `after`, by updating two lists of ids in `after`. `fresh`
+    /// has the messages and disk writes that were just issued, and for which the search must still choose: deliver, delay or
+    /// lose. `delayed` has the messages that arrive later. `result` has the messages that this step sends.
+    ///
+    /// Both lists are arrays of fixed size, padded with `NONE`. `listed` reads such an array, and `fixed` builds one.
     fn update_messages(
         &mut self,
         before: &ClusterState,
@@ -384,11 +393,12 @@ impl Search {
         step: Step,
         result: &StepResult,
     ) -> ClusterState {
-        // If anything was fresh, this step has decided the fate of the first one.
+        // While `fresh` is not empty, every step is the choice for its first item, which then leaves the list.
         let resolves_first = before.fresh[0] != NONE;
         let mut fresh: Vec<u32> = listed(&before.fresh).skip(resolves_first.into()).collect();
         let mut delayed: Vec<u32> = listed(&before.delayed).collect();
         match step {
+            // The message is delayed, or is delivered while a duplicate of it is delayed.
             Step::Delay { message }
             | Step::Deliver {
                 message,
@@ -396,6 +406,7 @@ impl Search {
             } => {
                 delayed.push(message);
             }
+            // A delayed message has arrived.
             Step::Deliver { message, .. } if !resolves_first => {
                 delayed.retain(|one| *one != message);
             }
@@ -406,6 +417,8 @@ impl Search {
                 fresh.push(*message);
             }
         }
+        // A node with a new pending disk write gets a marker in `fresh`: `WRITE` minus its number. The marker goes when none is
+        // pending.
         for actor in 0..self.bounds.nodes {
             let queued = |state: &ClusterState| self.facts[state.nodes[actor] as usize].queued;
             let write = WRITE - actor as u32;
@@ -415,51 +428,58 @@ impl Search {
                 fresh.retain(|one| *one != write);
             }
         }
+        // Drop the messages that can no longer change their receiver, so that there are fewer states. Markers of writes stay.
         fresh.retain(|one| writer(*one).is_some() || self.may_matter(&after, *one));
         delayed.retain(|one| self.may_matter(&after, *one));
         delayed.sort_unstable(); // Their order does not matter, so it must not make states differ.
-        self.report.overflowed += fresh.len().saturating_sub(MAX_FRESH) as u64;
+        self.report.overflowed += fresh.len().saturating_sub(MAX_FRESH) as u64; // Messages that do not fit are lost.
         after.fresh = fixed(&fresh);
         after.delayed = fixed(&delayed);
         after
     }
 
-    /// Whether the message with this number can still change its receiver in this state of the search. If not, it
-    /// is dropped, so that there are fewer states. Terms are compared with the term on the receiver's disk, below
-    /// which it can never fall. A message of an older term could only make the receiver tell the sender of the
-    /// new term. A vote is ignored by a node that no longer campaigns, and an answer by one that no longer leads.
+    /// Whether the message with this id can still change its receiver, in this state of the model checker. If not, the caller
+    /// drops it, so that there are fewer states. Terms are compared with the term on the receiver's disk, because even a crash
+    /// cannot take the receiver below that term. A message with a higher term may always matter.
     fn may_matter(&self, state: &ClusterState, message: u32) -> bool {
         let envelope = self.envelopes.get(message);
         let Some(receiver) = state.nodes[..self.bounds.nodes].get(envelope.to) else {
-            return false;
+            return false; // There is no such node.
         };
         let receiver = &self.facts[*receiver as usize];
+        // It has left the cluster permanently.
         if receiver.retired {
             return false;
         }
         let (disk_term, role) = (receiver.durable_term, receiver.role);
         let message_term = envelope.message.term();
         match &envelope.message {
+            // A pre-vote asks about a future term, so it is obsolete once the receiver has stored that term. So is the reply.
             Message::RequestVote(request) if request.pre_vote => message_term > disk_term,
             Message::RequestVoteReply(reply) if reply.pre_vote => {
                 reply.term > disk_term || reply.request_term > disk_term
             }
             Message::RequestVoteReply(reply) => {
+                // A vote counts only for a candidate of the term that was asked for. To be safe, keep it also while the
+                // receiver's term in memory is ahead of its disk.
                 let may_campaign = role == RoleName::Candidate || receiver.term > disk_term;
                 reply.term > disk_term || (reply.request_term == disk_term && may_campaign)
             }
+            // Only the leader of that term uses these replies.
             Message::AppendEntriesReply(_) | Message::HeartbeatReply(_) => {
                 message_term > disk_term || (message_term == disk_term && role == RoleName::Leader)
             }
+            // This message only announces the sender's term.
             Message::HigherTerm { .. } => message_term > disk_term,
+            // A request of an older term would only be rejected.
             _ => message_term >= disk_term,
         }
     }
 
-    /// Counts, for the report of the search, what happened in the step from the state `before` to the new state
-    /// `after`: elections, truncations, nodes that left for good, commits, and reads that ended. The counts show
-    /// whether the search has reached the cases that it is meant for. States hold numbers, which are looked up in
-    /// `facts` and `histories`.
+    /// Counts, for the report of the model checker, what happened in the step from the state `before` to the state `after`:
+    /// elections, log truncations, nodes that left the cluster, commits, and reads that ended. The counts show whether the search
+    /// has reached the cases that it is meant for. A state holds only ids, which are resolved in `facts` (a summary of each node)
+    /// and in `histories` (the committed entries and the open reads).
     fn count_events(&mut self, before: &ClusterState, after: &ClusterState) {
         let mut count = |what: &'static str| *self.report.reached.entry(what).or_default() += 1;
         let pairs = before.nodes.iter().zip(&after.nodes);
@@ -488,7 +508,7 @@ impl Search {
                 _ => {}
             }
         }
-        // A node has a "floor" while a read is open there.
+        // `read_floors` has an item for each node, which is `Some` while a read is open on that node.
         let mut reads = old.read_floors.iter().zip(&new.read_floors);
         if reads.any(|(old, new)| old.is_some() && new.is_none()) {
             count("reads answered or lost");
@@ -497,19 +517,20 @@ impl Search {
 
     // ---- how a violation came about ----
 
-    /// Makes the report of a broken `property`, which the step `last` has caused. Follows `origins` back to the
-    /// first state (number 0), and then takes those steps again from the beginning to describe each in words.
+    /// The model checker has found that the step `last` violates `property`. Builds the report, with all steps that lead there.
+    /// Each visited state has a number, and `origins[number]` has its parent state and the step from there. This follows the
+    /// parents back to the initial state (number 0), and then replays the steps forward, to describe each in words.
     fn violation(&mut self, property: String, last: Origin) -> Violation {
-        let mut way = vec![last];
+        let mut path = vec![last];
         let mut number = last.parent;
         while number != 0 {
             let origin = self.origins[number as usize];
-            way.push(origin);
+            path.push(origin);
             number = origin.parent;
         }
         let mut trace = Vec::new();
         let mut state = self.first();
-        for origin in way.into_iter().rev() {
+        for origin in path.into_iter().rev() {
             let (line, reached) = self.describe_step(&state, origin);
             trace.push(line);
             state = reached;
@@ -517,14 +538,16 @@ impl Search {
         Violation { property, trace }
     }
 
-    /// Takes a step of the search again, to describe it for a person: what happens, the node afterwards if it has
-    /// changed, and the messages that it sends. Also returns the state to which the step leads. For the step that
-    /// breaks a property there is only the first part, and the state stays.
+    /// Replays one step on the model checker's path to a violation, and describes it for the report: what happens, the node
+    /// afterwards if it has changed, and the messages that it sends. `origin` names the step and its node (`actor`). Returns the
+    /// description and the state after the step. Nodes and messages are given by ids, which `self.nodes` and `self.envelopes`
+    /// resolve.
     fn describe_step(&mut self, state: &ClusterState, origin: Origin) -> (String, ClusterState) {
         let (actor, step) = (origin.actor as usize, origin.step);
         let description = trace::step(actor, step, &self.envelopes);
         let after = self.state_after(state, actor, step);
         let Ok(Some((mut after, result))) = after else {
+            // This is the last step, which violates the property. It has no resulting state.
             return (description, *state);
         };
         after = self.update_messages(state, after, step, &result);

@@ -79,11 +79,11 @@ impl Step {
             Step::Deliver { again: true, .. } => "duplicate",
             Step::Lose { .. } => "lose",
             Step::Delay { .. } => "delay",
-            Step::Hold => "hold",
+            Step::Hold => "hold", // A disk write is delayed.
             Step::Persist { .. } => "persist",
             Step::Timeout => "timeout",
             Step::Heartbeat => "heartbeat",
-            Step::Silence => "silence",
+            Step::Silence => "silence", // A leader hears from no follower for an election timeout.
             Step::Crash { .. } => "crash",
             Step::Put => "put",
             Step::Leave { .. } => "leave",

@@ -36,8 +36,8 @@ fn entries(entries: &[Entry]) -> String {
     format!("[{}]", entries.join(", "))
 }
 
-/// Describes a node in one line: what its process knows, whether it has left the cluster for good ("retired"), and
-/// what its disk holds.
+/// Describes a node in one line, for the model checker's report of a violation: its role, term, commit index and log in memory,
+/// whether it has left the cluster permanently ("retired"), and the term, vote and log on its disk.
 pub(super) fn node(node: &Node) -> String {
     let hard = &node.disk.hard_state;
     let voted = hard

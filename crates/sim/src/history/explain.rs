@@ -8,12 +8,11 @@ use super::store::{KeyState, number};
 use super::{Answer, Operation, Outcome, Time, Violation};
 
 /// Single operations are left out one by one only if there are no more than this.
-const THINNED_MAX: usize = 200;
+const MAX_OPERATIONS_TO_THIN_OUT: usize = 200;
 
-/// The operations on this key are not linearizable. Reduces them to a small group that is still contradictory, so
-/// that a person can see why: cuts off the end of the history, then its beginning, and then leaves out single
-/// operations. Leaving operations out only gives a store more freedom, so the small group is a full proof.
-/// `limit` bounds each search for an order.
+/// The operations on this key are not linearizable. Shrinks them to a small counterexample that a person can read: cuts off the
+/// end of the history, then its beginning, and then drops single operations. After each cut, the `window` that is left must still
+/// have no valid order. `limit` bounds each search for an order.
 pub(super) fn explain(key: &Bytes, operations: &[&Operation], limit: usize) -> Violation {
     // `starts` are the values that the key may have before the window. `None`: it does not exist.
     let is_contradictory = |window: &[Operation], starts: &[KeyState]| {
@@ -21,21 +20,25 @@ pub(super) fn explain(key: &Bytes, operations: &[&Operation], limit: usize) -> V
         search(&window, starts, limit) == Found::Nothing
     };
     let absent = [None];
-    let mut window = shortest(operations, |window| is_contradictory(window, &absent));
+    let mut window =
+        shortest_failing_prefix(operations, |window| is_contradictory(window, &absent));
     // Without its beginning, the window must be contradictory whatever the key held before.
     let starts = possible_starts(&window);
     let mut is_beginning_cut = false;
-    if let Some(later) = latest_start(&window, |window| is_contradictory(window, &starts)) {
+    if let Some(later) =
+        shortest_failing_suffix(&window, |window| is_contradictory(window, &starts))
+    {
         window = later;
         is_beginning_cut = true;
     }
     let starts: &[KeyState] = if is_beginning_cut { &starts } else { &absent };
     window.sort_by_key(|operation| operation.invoked);
     let mut needed = window.clone();
-    if window.len() <= THINNED_MAX {
+    // Dropping single operations costs one search for each, so it is done only for a small window.
+    if window.len() <= MAX_OPERATIONS_TO_THIN_OUT {
         thin_out(&mut needed, |window| is_contradictory(window, starts));
     }
-    // The report shows the answered operations that are needed, and apart from them all other writes.
+    // The report has two lists: the answered operations that form the contradiction, and all other writes of the window.
     needed.retain(|operation| operation.returned().is_some());
     window.retain(|operation| {
         let writes = operation.outcome != Outcome::Refused && !operation.action.reads();
@@ -50,14 +53,15 @@ pub(super) fn explain(key: &Bytes, operations: &[&Operation], limit: usize) -> V
     }
 }
 
-/// The operations on one key are not linearizable. Finds by binary search the earliest answer at which that was
-/// already so, and returns the history as it was known at that moment.
-fn shortest(
+/// The `operations` on one key are not linearizable. Returns the shortest beginning of this history that is already not
+/// linearizable (`is_contradictory`). Finds it by binary search over the times at which answers arrived.
+fn shortest_failing_prefix(
     operations: &[&Operation],
     is_contradictory: impl Fn(&[Operation]) -> bool,
 ) -> Vec<Operation> {
     let mut moments: Vec<Time> = operations.iter().filter_map(|one| one.returned()).collect();
     moments.sort_unstable();
+    // The operations that were called by this moment. Those that were answered later get an unknown outcome.
     let known_at = |moment: Time| until(operations, moment);
     let (mut low, mut high) = (0, moments.len() - 1);
     while low < high {
@@ -87,10 +91,10 @@ fn with_answer_if(operation: &Operation, keeps_answer: impl Fn(&Operation) -> bo
     operation
 }
 
-/// `window` is a history of one key that is not linearizable. Finds by binary search the latest moment such that
-/// the operations which were answered after it are still contradictory, and returns that end of the history.
-/// `None` if the beginning is needed.
-fn latest_start(
+/// `window` is a history of one key that is not linearizable. Cuts off as much of its beginning as possible, so that the rest is
+/// still not linearizable (`is_contradictory`). Finds the cut by binary search over the times at which answers arrived. Returns
+/// the rest; `None` if no cut was found that keeps the contradiction.
+fn shortest_failing_suffix(
     window: &[Operation],
     is_contradictory: impl Fn(&[Operation]) -> bool,
 ) -> Option<Vec<Operation>> {
@@ -101,8 +105,9 @@ fn latest_start(
         let is_answered_later = |one: &Operation| one.returned().is_some_and(|at| at > moment);
         let remaining = window.iter().filter(|one| is_answered_later(one));
         let first_call = remaining.map(|one| one.invoked).min();
-        // An operation that ended while others were under way may still have taken effect between them. Only
-        // its answer is forgotten.
+        // Drop the operations that ended before the first remaining one was called. An operation that ended later, but by
+        // `moment`, may have taken effect among the remaining ones. It stays with an unknown outcome, like those that never got
+        // an answer.
         let later = window.iter();
         let later = later.filter(|one| one.returned().is_none() || one.returned() >= first_call);
         later
@@ -124,9 +129,9 @@ fn latest_start(
     found
 }
 
-/// Every value that a key could have had before these operations, as far as it makes a difference to their
-/// answers: no value (`None`), each value that they write, expect or return, the number before each increment,
-/// and two that stand for all other texts and numbers.
+/// When the beginning of a key's history is cut off, the value of the key before the remaining operations (`window`) is unknown.
+/// Returns all values that a check of linearizability must try for it: absent (`None`), each value that the operations write,
+/// expect or return, and the number before each increment. "anything else" and "0" stand for all other texts and numbers.
 fn possible_starts(window: &[Operation]) -> Vec<KeyState> {
     let mut values: Vec<Bytes> = vec![
         Bytes::from_static(b"anything else"),
@@ -153,22 +158,23 @@ fn possible_starts(window: &[Operation]) -> Vec<KeyState> {
         .collect()
 }
 
-/// Shrinks a history of one key that is not linearizable, from its last operation to its first. Each answered
-/// operation is taken out on trial, and put back unless the rest is still contradictory. One that changed nothing
-/// (a read, or a write that failed) is removed completely. Of one that may have changed the key only the answer is forgotten.
+/// Shrinks a history of one key that is not linearizable, to make the counterexample easier to read. Goes from the last operation
+/// to the first, and tries to do without each answered one. The attempt is undone if the rest is no longer contradictory.
 fn thin_out(window: &mut Vec<Operation>, is_contradictory: impl Fn(&[Operation]) -> bool) {
-    window.retain(|operation| operation.outcome != Outcome::Refused);
+    window.retain(|operation| operation.outcome != Outcome::Refused); // Refused operations had no effect.
     for position in (0..window.len()).rev() {
         let operation = window[position].clone();
         let Some(answer) = operation.answer() else {
             continue;
         };
         if operation.action.changed_nothing(answer) {
+            // A read, or a write that failed: remove it.
             window.remove(position);
             if !is_contradictory(window) {
                 window.insert(position, operation);
             }
         } else {
+            // A write is kept, because other operations may have seen its value. Only its answer is erased.
             window[position].outcome = Outcome::Unknown;
             if !is_contradictory(window) {
                 window[position] = operation;

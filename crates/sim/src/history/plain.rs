@@ -23,7 +23,9 @@ pub fn check(history: &[Operation]) -> Vec<String> {
             let sentences = found.into_iter().take(REPORTED_MAX);
             errors.extend(sentences.map(|sentence| format!("key {key}: {sentence}")));
         };
+        // Both the writes (first argument) and the reads to check (second argument) come from the same list.
         report(unwritten_values(&operations, &operations));
+        // Looks for two values that the key must have held at the same time.
         if let Some(found) = zones::contradiction(&operations) {
             let found = listed(&found);
             report(vec![format!("these cannot be reconciled:{found}")]);
@@ -59,10 +61,11 @@ fn listed(operations: &[&Operation]) -> String {
     lines.collect()
 }
 
-/// Finds the GETs among `reads` that returned a value which no write among `operations` had been called with by
-/// the time of the answer. All are on one key. If the key was ever incremented, any number passes. Returns a
-/// sentence for each.
+/// Finds reads of one key that returned a value which nobody had written. For each GET among `reads`, some write of that value
+/// among `operations` must have been called before the GET returned. If the key was ever incremented, any number is accepted.
+/// Returns an error message for each such read.
 fn unwritten_values(operations: &[&Operation], reads: &[&Operation]) -> Vec<String> {
+    // For each value, the time of the earliest call that may have written it.
     let mut first_written: HashMap<&Bytes, u64> = HashMap::new();
     let mut has_increments = false;
     for operation in operations {
@@ -127,6 +130,7 @@ fn wrong_sums(operations: &[&Operation]) -> Vec<String> {
         }
     }
     additions.retain(|(operation, _)| operation.outcome != Outcome::Refused);
+    // Errors for increments that returned the same sum.
     let mut found = equal_sums(&additions);
     // For each moment: the sum of the increments that were called until then, and of those that were answered.
     let mut by_call: Vec<(u64, i128)> = Vec::new();
@@ -145,8 +149,10 @@ fn wrong_sums(operations: &[&Operation]) -> Vec<String> {
             _ => continue,
         };
         let returned = read.returned().unwrap_or_default();
+        // `sum_where` gives the running sum at the last time that meets the condition.
         let least = sum_where(&by_answer, |time| time < read.invoked);
         let most = sum_where(&by_call, |time| time <= returned);
+        // `None`: the read returned something that is not a number.
         if sum.is_none_or(|sum| sum < least || sum > most) {
             found.push(format!(
                 "{least} was acknowledged before this read, and {most} was asked for by its end:\n  {read}"
@@ -209,6 +215,7 @@ fn indices_that_go_back(history: &[Operation]) -> Vec<String> {
     let highest = running_max(answered.iter().copied(), |(index, _)| *index);
     let mut found = Vec::new();
     for (index, read) in answered.iter().filter(|(_, one)| one.action.reads()) {
+        // How many operations were answered before this read was called. They are at the front of the sorted list.
         let before = answered.partition_point(|(_, one)| one.precedes(read));
         if let Some((higher, earlier)) = before.checked_sub(1).map(|last| highest[last])
             && higher > *index
@@ -235,10 +242,10 @@ fn two_at_one_index(reads: &[&Operation]) -> Vec<String> {
     found
 }
 
-/// Checks the stale `reads` of one key against its other `operations`. A stale read may return an old state, but
-/// names the log index of that state. It is wrong if a second write was certainly executed by that index, and was
-/// called only after the write whose value the read returns had been answered. Only values that were written once
-/// are compared. Returns a sentence for each error.
+/// Finds stale reads of one key that returned an overwritten value. A stale read may return an old state, but it names the log
+/// index of that state. Suppose that it returns the value of write A. That is an error if a write B was called after A had been
+/// answered, and B was certainly executed at or before the read's index. `operations` has the writes. Only values with exactly
+/// one possible writer are checked. Returns an error message for each error.
 fn overwritten_values(operations: &[&Operation], reads: &[&Operation]) -> Vec<String> {
     let writers = writers(operations);
     // Writes that were certainly executed at or before an index, as (index, write, proof). The proof is the write
@@ -267,12 +274,13 @@ fn overwritten_values(operations: &[&Operation], reads: &[&Operation]) -> Vec<St
     let latest = running_max(executed.iter().copied(), |(_, write, _)| write.invoked);
     let mut found = Vec::new();
     for (index, writer, read) in checked {
+        // Among the writes that were executed by this index, the one that was called last is the best candidate for B.
         let count = executed.partition_point(|(other, ..)| *other <= index);
         if let Some((_, later_write, proof)) = count.checked_sub(1).map(|last| latest[last])
             && writer.precedes(later_write)
         {
             let mut all = vec![writer, later_write, proof, read];
-            all.dedup();
+            all.dedup(); // The proof may be the same operation as its neighbour in the list.
             found.push(format!(
                 "a stale read returned what was overwritten at its index:{}",
                 listed(&all)

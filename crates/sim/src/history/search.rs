@@ -45,14 +45,16 @@ struct Prefix {
     after_unknown: bool,
 }
 
-/// Searches depth first for an order of the operations on one key in which a correct store gives all their
-/// answers (Wing and Gong). A `Prefix` is a beginning of such an order: which answered operations are `placed` in
-/// it, which of those with an unknown outcome are `used`, and the value of the key after them. `starts` are the
-/// values that the key may have at the beginning. The search gives up after `limit` prefixes.
+/// Checks the operations on one key for linearizability, by a depth-first search for an order in which a correct store gives all
+/// their answers (Wing and Gong). `starts` are the values that the key may have at the beginning. Returns `Order` if there is
+/// such an order, `Nothing` if there is none, and `Limit` if the search gives up after `limit` prefixes.
+///
+/// A `Prefix` is a beginning of an order. It has the answered operations in it (`placed`), the operations with an unknown outcome
+/// in it (`used`), whether it ends with one of the latter (`after_unknown`), and the value of the key after it (`state`).
 pub(super) fn search(operations: &[&Operation], starts: &[KeyState], limit: usize) -> Found {
     let search = Search::new(operations);
     let mut seen = Seen::default();
-    let mut open: Vec<Prefix> = starts
+    let mut stack: Vec<Prefix> = starts
         .iter()
         .rev()
         .map(|state| Prefix {
@@ -62,7 +64,8 @@ pub(super) fn search(operations: &[&Operation], starts: &[KeyState], limit: usiz
             after_unknown: false,
         })
         .collect();
-    while let Some(mut prefix) = open.pop() {
+    while let Some(mut prefix) = stack.pop() {
+        // Reads that fit the current value can be appended at once, without branching.
         search.place_observations(&mut prefix);
         // All answered operations are placed. The others need not have happened.
         if prefix.placed.first_missing == search.answered.len() {
@@ -74,12 +77,11 @@ pub(super) fn search(operations: &[&Operation], starts: &[KeyState], limit: usiz
         if seen.count > limit {
             return Found::Limit;
         }
-        let before = open.len();
-        search.successors(&prefix, &mut open);
-        // The most promising successor was found first. The end of `open` is taken first, so the order is
-        // reversed.
-        open[before..].reverse();
-        if open.len() > limit {
+        let before = stack.len();
+        search.successors(&prefix, &mut stack);
+        // The most promising successor was pushed first. Reverse them, so that it is popped first.
+        stack[before..].reverse();
+        if stack.len() > limit {
             return Found::Limit;
         }
     }
@@ -105,8 +107,10 @@ struct Value {
     may_be_set_by: Vec<usize>,
 }
 
-/// For each value of the key: the operations that are only possible with it, and those that can write it. They are
-/// given by their positions in the two lists.
+/// Builds an index for the check of linearizability of one key. For each value, it lists the answered operations whose answer is
+/// only possible if the key held that value (`needed_by`), the answered operations that wrote it (`set_by`), and the operations
+/// with an unknown outcome that may have written it (`may_be_set_by`). Operations are given by their positions in `answered` or
+/// `unknown`. The search uses the index to avoid overwriting a value that is still needed.
 fn by_value(answered: &[Answered<'_>], unknown: &[Unknown<'_>]) -> HashMap<KeyState, Value> {
     let mut values: HashMap<KeyState, Value> = HashMap::new();
     for (number, one) in answered.iter().enumerate() {
@@ -127,10 +131,9 @@ fn by_value(answered: &[Answered<'_>], unknown: &[Unknown<'_>]) -> HashMap<KeySt
 }
 
 impl<'a> Search<'a> {
-    /// Prepares the search for a linearizable order of the operations on one key. Sorts them by their calls into
-    /// those with an answer and those whose outcome is unknown; refused operations and reads without an answer
-    /// are left out. For each value of the key, notes which operations need it and which can set it, so that the
-    /// search can stop early on a hopeless path.
+    /// Prepares the search for a linearizable order of the operations on one key. Splits them into two lists, each sorted by the
+    /// time of the call: operations with an answer, and writes whose outcome is unknown. Refused operations and reads without an
+    /// answer say nothing about the key, and are left out.
     fn new(operations: &[&'a Operation]) -> Search<'a> {
         let mut answered = Vec::new();
         let mut unknown: Vec<Unknown<'_>> = Vec::new();
@@ -148,7 +151,8 @@ impl<'a> Search<'a> {
                     answer,
                 }),
                 super::Outcome::Unknown if !action.reads() => {
-                    // An earlier operation with an unknown outcome that does exactly the same.
+                    // The latest earlier write with an unknown outcome that does exactly the same. The search uses equal writes
+                    // only in order.
                     let same_before = unknown.iter().rposition(|other| other.action == action);
                     unknown.push(Unknown {
                         invoked,
@@ -161,7 +165,9 @@ impl<'a> Search<'a> {
         }
         let increments = |one: &Unknown<'_>| matches!(one.action, Action::Increment(_));
         Search {
+            // With such an increment, the key may hold numbers that appear in no answer.
             unknown_increments: unknown.iter().any(increments),
+            // For each value, which operations need it and which can write it. This lets the search drop hopeless paths early.
             values: by_value(&answered, &unknown),
             answered,
             unknown,
@@ -181,13 +187,14 @@ impl<'a> Search<'a> {
             || self.unknown_increments && state.as_ref().and_then(number).is_some()
     }
 
-    /// The answered operations that may come next in a linearization that holds those in `placed` already, as
-    /// positions in `self.answered`, which is sorted by the time of the call. Also returns the earliest time at
-    /// which an operation that is not placed yet was answered. Only operations that were called by then can come
-    /// next.
+    /// For the search for a linearizable order: which answered operations may come next, after those that are in the order
+    /// already (`placed`)? An operation cannot come next if another unplaced operation returned before it was called. Returns the
+    /// candidates as positions in `self.answered`, which is sorted by the time of the call. Also returns the earliest time at
+    /// which an unplaced operation returned.
     fn candidates(&self, placed: &Placed) -> (Vec<usize>, Time) {
         let mut candidates = Vec::new();
         let mut first_return = Time::MAX;
+        // All operations before `first_missing` are placed.
         for number in placed.first_missing..self.answered.len() {
             if placed.contains(number) {
                 continue;
@@ -199,19 +206,21 @@ impl<'a> Search<'a> {
             first_return = first_return.min(operation.returned);
             candidates.push(number);
         }
-        // A candidate may have been called after an end that was only found later.
+        // `first_return` may have fallen after a candidate was added, so check them all against its final value.
         candidates.retain(|number| self.answered[*number].invoked <= first_return);
         (candidates, first_return)
     }
 
-    /// Extends a beginning of a linearization by all operations that may come next, change nothing (reads, and
-    /// writes that failed), and whose answer fits the present value of the key. Repeats that until none is left.
-    /// Placing them early never prevents a solution, so the search need not branch for them.
+    /// A step of the search for a linearizable order of the operations on one key. `prefix` is the order so far. Appends to it
+    /// all operations that may come next, change nothing (reads, and writes that failed), and whose answer fits the current value
+    /// of the key (`prefix.state`). Repeats that until none is left. Placing them early never prevents a solution, so the search
+    /// need not branch for them.
     fn place_observations(&self, prefix: &mut Prefix) {
         loop {
             let (candidates, _) = self.candidates(&prefix.placed);
             let fitting = candidates.into_iter().filter(|number| {
                 let Answered { action, answer, .. } = self.answered[*number];
+                // `execute` gives the new value and the answer of a correct store.
                 action.changed_nothing(answer) && execute(&prefix.state, action).1 == *answer
             });
             let fitting: Vec<usize> = fitting.collect();
@@ -221,28 +230,28 @@ impl<'a> Search<'a> {
             for number in fitting {
                 prefix.placed.insert(number);
             }
-            prefix.after_unknown = false;
+            prefix.after_unknown = false; // The order no longer ends with an operation whose outcome is unknown.
         }
     }
 
-    /// Adds to `found` every way to extend this beginning of a linearization by one operation. First come the
-    /// answered operations that may be next and whose answer fits the present value (`state`) of the key.
-    /// Operations with an unknown outcome are tried only if some answer does not fit, because only then can one
-    /// of them be needed. `may_overwrite` drops paths that overwrite a value which is still needed.
+    /// A step of the search for a linearizable order of the operations on one key. `prefix` is the order so far: its answered
+    /// operations (`placed`), its writes with an unknown outcome (`used`), and the value of the key after them (`state`). Adds to
+    /// `found` the useful ways to extend it by one operation.
     fn successors(&self, prefix: &Prefix, found: &mut Vec<Prefix>) {
+        // First the answered operations that may come next, if a correct store would give their answer now.
         let (mut candidates, first_return) = self.candidates(&prefix.placed);
         candidates.sort_by_key(|number| self.answered[*number].returned);
-        let mut one_does_not_fit = false;
+        let mut some_answer_does_not_fit = false;
         for number in candidates {
             let Answered { action, answer, .. } = self.answered[number];
             let (state, correct_answer) = execute(&prefix.state, action);
             if correct_answer != *answer {
-                one_does_not_fit = true;
+                some_answer_does_not_fit = true;
                 continue;
             }
             let mut placed = prefix.placed.clone();
             placed.insert(number);
-            // Another operation still has to see the present value, and nobody could set it again.
+            // A dead end: an unplaced operation still needs the current value, and no remaining write could bring it back.
             if state != prefix.state && !self.may_overwrite(&prefix.state, &placed, &prefix.used) {
                 continue;
             }
@@ -253,19 +262,22 @@ impl<'a> Search<'a> {
                 after_unknown: false,
             });
         }
+        // Then the writes with an unknown outcome. One of them is needed only if some answer does not fit the current value.
         let Prefix { placed, used, .. } = prefix;
-        if !one_does_not_fit || !self.may_overwrite(&prefix.state, placed, used) {
+        if !some_answer_does_not_fit || !self.may_overwrite(&prefix.state, placed, used) {
             return;
         }
         for (number, unknown) in self.unknown.iter().enumerate() {
-            // Of operations that do the same, the earlier one comes first. And if one operation without an answer
-            // overwrites what another has just written, the order without that other one is the same.
-            let twin_comes_first = unknown.same_before.is_some_and(|same| !used.contains(same));
-            let overwrites = prefix.after_unknown && unknown.action.overwrites();
+            // Of two equal writes, use the earlier one first: the other way gives nothing new.
+            let earlier_equal_is_unused =
+                unknown.same_before.is_some_and(|same| !used.contains(same));
+            // If the order ends with another unknown write, overwriting its value unseen is the same as leaving that write out.
+            let hides_last_write = prefix.after_unknown && unknown.action.overwrites();
+            // A write cannot come next if an unplaced operation had returned before the write was called.
             if unknown.invoked > first_return
                 || used.contains(number)
-                || twin_comes_first
-                || overwrites
+                || earlier_equal_is_unused
+                || hides_last_write
             {
                 continue;
             }
@@ -354,10 +366,12 @@ struct Seen {
 }
 
 impl Seen {
-    /// Remembers a beginning of a linearization that the search has reached. Returns false if it need not be
-    /// followed, because an earlier one leaves at least the same choices: it has the same answered operations and
-    /// the same value, has used only a subset of these operations with an unknown outcome, and does not end with
-    /// such an operation unless this one does. (After one of those, the search tries fewer next steps.)
+    /// The visited set of the search for a linearizable order. `prefix` is a beginning of an order. Returns true and remembers
+    /// it, unless a visited prefix allows every continuation that this one allows.
+    ///
+    /// That is so if the visited prefix has the same answered operations (`placed`) and the same value of the key (`state`), and
+    /// has used up only a subset of this one's writes with an unknown outcome (`used`). Also, the search tries fewer next steps
+    /// directly after such a write (`after_unknown`). So the visited prefix may end with one only if this prefix does, too.
     fn is_new(&mut self, prefix: &Prefix) -> bool {
         let Prefix {
             placed,
@@ -365,14 +379,14 @@ impl Seen {
             state,
             after_unknown,
         } = prefix;
-        let others = self.met.entry((placed.clone(), state.clone())).or_default();
-        let covered = others.iter().any(|(other_used, other_after_unknown)| {
+        let visited = self.met.entry((placed.clone(), state.clone())).or_default();
+        let covered = visited.iter().any(|(other_used, other_after_unknown)| {
             (!other_after_unknown || *after_unknown) && other_used.is_part_of(used)
         });
         if covered {
             return false;
         }
-        others.push((used.clone(), *after_unknown));
+        visited.push((used.clone(), *after_unknown));
         self.count += 1;
         true
     }

@@ -25,13 +25,13 @@ struct Zone<'a> {
     last: &'a Operation,
 }
 
-/// A quick test of linearizability for one key, without a search. A "zone" stands for a value that only one
-/// operation (`setter`) can have written, and for all operations that wrote or saw it. If the first of them was
-/// answered before the last was called, the key certainly held that value for all the time between, and no other
-/// value fits in there. Otherwise it held the value at some moment between that call and that answer.
+/// A quick test of linearizability for one key, without a search. Returns two to six operations that contradict each other, in
+/// the order of their calls. `None` if there is no simple contradiction; the history may still be wrong.
 ///
-/// Returns two to six operations that contradict each other, in the order of their calls. `None` if there is no
-/// such simple contradiction; the history may still be wrong.
+/// A `Zone` is a value that only one operation (`setter`) can have written, with all operations that wrote or saw it. Of those,
+/// `first` was answered first, at `first_answer`, and `last` was called last. If `first` was answered before `last` was called,
+/// the key held the value during the whole interval between the two. Otherwise it held the value at least at one moment between
+/// them.
 pub(super) fn contradiction<'a>(operations: &[&'a Operation]) -> Option<Vec<&'a Operation>> {
     let zones = zones(operations);
     // An operation saw a value and ended before the only operation that can have set it was called.
@@ -39,17 +39,18 @@ pub(super) fn contradiction<'a>(operations: &[&'a Operation]) -> Option<Vec<&'a 
         let setter = zone.setter?;
         (zone.first_answer < setter.invoked).then(|| vec![setter, zone.first])
     });
-    // The key certainly held the values of `held` for some time. Of the others only a moment is known.
+    // `held`: the zones with a whole interval. `momentary`: the zones with only a moment.
     let (mut held, momentary): (Vec<Zone<'_>>, Vec<Zone<'_>>) = zones
         .into_iter()
         .partition(|zone| zone.first_answer < zone.last.invoked);
     held.sort_by_key(|zone| zone.first_answer);
-    // Two values at the same time.
+    // Two intervals overlap, so the key had two values at the same time.
     let overlap = held
         .windows(2)
         .find(|pair| pair[1].first_answer < pair[0].last.invoked)
         .map(|pair| pair[0].members().chain(pair[1].members()).collect());
-    // The moment of one value lies within the time of another.
+    // All possible times of a moment lie inside the interval of another value. Only the last interval that begins before them is
+    // tried.
     let within = momentary.iter().find_map(|moment| {
         let before = held.partition_point(|zone| zone.first_answer < moment.last.invoked);
         let zone = &held[before.checked_sub(1)?];
@@ -78,11 +79,12 @@ impl<'a> Zone<'a> {
     }
 }
 
-/// Groups the answered operations on one key by the value that they wrote (`value_after`) or saw (`value_before`). Each group
-/// is a "zone", which keeps the operation that was answered first and the one that was called last. Only values
-/// that exactly one operation can have written get a zone, because only those are held during a single interval.
-/// The key can be absent many times, so each operation that deletes it or finds it absent is a zone of its own.
+/// Prepares a quick test of linearizability for one key. Groups the answered operations by the value that they wrote
+/// (`value_after`) or saw (`value_before`). Each group is a `Zone`, which keeps the operation that was answered `first` and the
+/// one that was called `last`: these two bound the time during which the key held the value. Only a value with exactly one
+/// possible writer (`setter`) gets a zone, because only such a value is held during a single interval.
 fn zones<'a>(operations: &[&'a Operation]) -> Vec<Zone<'a>> {
+    // First pass: the possible writers of each value. A write with an unknown outcome may have succeeded.
     let mut setters: HashMap<KeyState, Vec<&Operation>> = HashMap::new();
     let mut numbers_are_unsure = false;
     for operation in operations {
@@ -98,6 +100,7 @@ fn zones<'a>(operations: &[&'a Operation]) -> Vec<Zone<'a>> {
         // An increment without an answer may have written any number.
         numbers_are_unsure |= increment && operation.outcome == Outcome::Unknown;
     }
+    // Second pass: build the zones.
     let mut zones: HashMap<KeyState, Zone<'_>> = HashMap::new();
     let mut found = Vec::new();
     for operation in operations {
@@ -113,6 +116,7 @@ fn zones<'a>(operations: &[&'a Operation]) -> Vec<Zone<'a>> {
         );
         for state in [&seen, &written].into_iter().flatten() {
             let Some(value) = state else {
+                // The key is absent. That can happen many times, so each such operation is a zone of its own.
                 found.push(Zone::at(operation, *returned));
                 continue;
             };

@@ -17,9 +17,10 @@ pub struct Arguments {
     names: Vec<String>,
 }
 
-/// The command `sim explore`: tries every order of events in a small cluster, once for each named set of limits
-/// ("bounds"), or for all sets if none is named. `--set` changes single limits. Prints a report for each, and
-/// fails if a safety property is broken in any.
+/// The command `sim explore`: runs the model checker, which tries every order of events in a small cluster. `Bounds` are a named
+/// set of limits for one such search, such as the number of nodes and of crashes. Runs the sets that the command line names, or
+/// all sets if it names none. `--set` changes single limits. Prints a report for each, and fails if any finds a violated safety
+/// property.
 pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
     let all = Bounds::all();
     let known: Vec<_> = all.iter().map(|bounds| bounds.name).collect();

@@ -63,7 +63,7 @@ const MUST_HAPPEN: &[&str] = &[
 ];
 
 /// Only a pool with at least this many seeds must have seen all of that.
-const ENOUGH: u64 = 1_000;
+const MIN_SEEDS_FOR_COVERAGE: u64 = 1_000;
 
 /// The arguments of `sim pool`.
 #[derive(Args)]
@@ -105,6 +105,7 @@ impl Table {
         self.steps += coverage.steps;
         self.operations += coverage.operations;
         self.answered += coverage.answered;
+        // `simulated` is in microseconds.
         let seconds = coverage.simulated / 1_000_000;
         let (operations, faults) = (coverage.operations, coverage.fault_count());
         let (min_seconds, min_operations, min_faults) =
@@ -138,7 +139,7 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
             scope.spawn(|| work(&next, end, &table, arguments.failures));
         }
     });
-    let _ = std::panic::take_hook();
+    let _ = std::panic::take_hook(); // Restores the default hook.
     let table = table.into_inner().unwrap_or_else(PoisonError::into_inner);
     print(&table, began.elapsed().as_secs_f64(), arguments.threads);
     for failure in &table.failures {
@@ -152,7 +153,7 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
         .chain(MUST_HAPPEN.iter().copied())
         .filter(|kind| !table.kinds.contains_key(kind))
         .collect();
-    if !missing.is_empty() && arguments.seeds >= ENOUGH {
+    if !missing.is_empty() && arguments.seeds >= MIN_SEEDS_FOR_COVERAGE {
         bail!("never happened: {}", missing.join(", "));
     }
     Ok(())

@@ -23,8 +23,9 @@ enum Verb {
     Try(trial::Arguments),
 }
 
-/// Lists the mutants (rules that can be taken out of the program), or tries whether the simulator notices
-/// them.
+/// A tool for mutation testing of the simulator. A mutant is the Raft code with one safety rule switched off, and the simulator
+/// should notice that. `list` prints all mutants, `try` runs the simulator on one, and `table` does so for many and prints the
+/// results.
 fn main() -> anyhow::Result<()> {
     match Verb::parse() {
         Verb::List => {

@@ -47,9 +47,9 @@ struct Summary {
     defects: Vec<String>,
 }
 
-/// Tests the simulator itself: tries each mutant (the program with one safety rule taken out), and once the
-/// program with all rules, in several threads. Prints one row for each in the order of the list, and then how
-/// many mutants each checker caught.
+/// Mutation testing of the simulator. A mutant is the Raft code with one safety rule switched off. Runs the simulator on each
+/// selected mutant, and once on the unchanged code, in several threads. Prints one row for each run, in the order of the list,
+/// and then how many mutants each checker caught. "Survivors" are the mutants that the simulator is known to miss.
 ///
 /// # Errors
 /// The simulator missed a mutant that is not on the list of survivors, or raised an alarm although no rule
@@ -80,7 +80,7 @@ pub fn print(arguments: &Arguments) -> anyhow::Result<()> {
                 }
             });
         }
-        drop(sender);
+        drop(sender); // So that the loop below ends when all threads have ended.
         // A thread may finish a later row first: `early` keeps such rows until their turn comes.
         let mut early = BTreeMap::new();
         let mut next_to_print = 0;
@@ -98,13 +98,16 @@ pub fn print(arguments: &Arguments) -> anyhow::Result<()> {
 }
 
 impl Summary {
-    /// Prints how many of the `tried` mutants each checker caught. It is an error if any result was not as expected.
+    /// Prints the summary of a mutation test of the simulator. `tried` mutants (versions of the code with a planted bug) were
+    /// run. `tally` has the number that each checker caught. Fails if there are `defects`: results that were not as expected,
+    /// such as a missed mutant or a false alarm.
     fn finish(&self, tried: usize, begun: Instant) -> anyhow::Result<()> {
         println!("\nwho noticed:");
         for (checker, times) in &self.tally {
             println!("{times:>5}  {checker}");
         }
         let caught: usize = self.tally.values().sum();
+        // The mutants that the simulator is known to miss ("survive") have a recorded reason.
         let known = Mutant::ALL.iter().filter_map(|it| why_it_survives(*it));
         let (known, seconds) = (known.count(), begun.elapsed().as_secs_f32());
         println!(
@@ -116,13 +119,14 @@ impl Summary {
         Ok(())
     }
 
-    /// Prints the row for one trial of the simulator, with a mutant (a rule taken out) or without. Counts which
-    /// checker caught it, and notes a defect if the result is not the expected one: an alarm without a mutant, a
-    /// mutant that survives and is not on the list of known survivors, or one on that list that is caught.
+    /// Prints one row of a mutation test: the result of running the simulator on a mutant (the code with one safety rule switched
+    /// off), or on the unchanged code (`row.mutant` is `None`). Counts in `tally` which checker caught the mutant. Adds to
+    /// `defects` if the result is unexpected: an alarm for the unchanged code, a missed ("surviving") mutant that is not on the
+    /// list of known survivors, or a caught one that is on that list.
     fn add(&mut self, row: &Row, arguments: &Arguments) {
         let (rule, name) = names(row.mutant);
         let known_survivor = row.mutant.and_then(why_it_survives);
-        // How many seeds were tried, and the text of the row.
+        // How many random seeds were tried, and the text of the row. Seeds run in order from `arguments.from` until one fails.
         let (seeds, text) = match (&row.result, row.mutant) {
             (TrialResult::Caught(seed, _, sentence), None) => {
                 self.defects
@@ -169,9 +173,9 @@ fn trials(arguments: &Arguments) -> Vec<Option<Mutant>> {
     std::iter::once(None).chain(mutants).collect()
 }
 
-/// Tries whether the simulator catches one mutant (the program with a rule taken out; `None`: with all rules).
-/// Starts this same program with the command `try` for it, and reads the result from the last line that it
-/// prints.
+/// Runs the simulator on one mutant (the code with one safety rule switched off; `None`: the unchanged code), and returns whether
+/// it noticed the bug. The run is a child process, because a mutant is chosen for a whole process, and may crash it. The child is
+/// this same executable with the command `try`, and prints its result as its last line.
 fn row(mutant: Option<Mutant>, arguments: &Arguments) -> anyhow::Result<Row> {
     let begun = Instant::now();
     let (_, name) = names(mutant);
@@ -183,7 +187,8 @@ fn row(mutant: Option<Mutant>, arguments: &Arguments) -> anyhow::Result<Row> {
         .output()
         .with_context(|| format!("{name} could not be tried"))?;
     let printed = String::from_utf8_lossy(&output.stdout);
-    // A mutant may break a rule so badly that the process runs out of memory or stack. That counts as caught.
+    // A child without a result has died, for example from a stack overflow. That counts as caught, at the first seed, by a
+    // checker with the name "process".
     let sentence = format!("it died: {}", output.status);
     let died = || TrialResult::Caught(arguments.from, "process".to_owned(), sentence);
     let result = printed.lines().last().and_then(TrialResult::parse);

@@ -84,9 +84,12 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Simulates these seeds in order, with the mutant that was chosen for this process, until one fails. The seeds
-/// run in a thread of their own, so that one that hangs can be noticed; that counts as caught, too. Such a thread
-/// is left behind, and ends with the process.
+/// Runs one simulation for each of these random seeds, in order, until one fails. The code under test is the mutant (a planted
+/// bug) that was chosen for this process. Returns `Caught` with the failing seed and the name of the checker, or `Survived` if
+/// all pass.
+///
+/// The simulations run in a second thread, so that this thread can notice one that hangs. A hang counts as caught, too. The
+/// hanging thread is left running, and ends with the process.
 fn try_seeds(seeds: std::ops::Range<u64>) -> anyhow::Result<TrialResult> {
     let (sender, receiver) = channel();
     let count = seeds.end - seeds.start;
