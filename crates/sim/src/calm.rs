@@ -52,11 +52,11 @@ const FIRST_REQUEST_ID: u64 = 1 << 60;
 type Course<'a> = fn(&mut Run<'a>) -> CheckResult;
 
 impl<'a> Run<'a> {
-    /// Runs the scripted tests ("courses") of this module, one after the other, on a simulated cluster in which
-    /// all nodes have the same state and no random faults happen. Each course disturbs the cluster in one way and
-    /// checks the reaction, for example that no leader is replaced without need. After each course all nodes must
-    /// reach the same state again. The names appear in the trace and in error messages.
-    pub(crate) fn prove_calm(&mut self) -> CheckResult {
+    /// Runs the scripted tests ("courses") of this module, one after the other, on a simulated cluster that is "calm": all
+    /// nodes have the same state, and no random faults happen. Each test disturbs the cluster in one way and checks the
+    /// reaction, for example that no leader is replaced without need. After each test all nodes must reach the same state
+    /// again. The text beside a test is only a label. It completes the error message "after ...: ".
+    pub(crate) fn run_calm_tests(&mut self) -> CheckResult {
         let courses: [(&str, Course<'a>); 16] = [
             ("all faults", Run::check_disks_healthy),
             ("words that were said again", Run::repeat_snapshot_message),
@@ -79,6 +79,7 @@ impl<'a> Run<'a> {
             ("a start of all", Run::cold_start),
         ];
         for (name, course) in courses {
+            // A trace line needs a node address. 0 is arbitrary.
             self.trace(0, || format!("CALM {name}"));
             course(self)?;
             self.converge_after(name)?;
@@ -113,6 +114,7 @@ impl<'a> Run<'a> {
     fn messages_from_outside(&mut self) -> CheckResult {
         let (leader, term) = self.require_leader()?;
         let from = self.unknown_node_id();
+        // Any higher term would do. From a member, it would make the leader step down.
         let higher_term = term + 3;
         let refusal = RequestVoteReply {
             term: higher_term,
@@ -126,7 +128,7 @@ impl<'a> Run<'a> {
             Message::RequestVoteReply(refusal),
             Message::ReadIndex {
                 term: higher_term,
-                ask: 1,
+                ask: 1, // The number of the read request. Any will do.
             },
         ];
         for message in messages {
@@ -145,7 +147,7 @@ impl<'a> Run<'a> {
         if max_delay * 2 >= PROBE_PATIENCE {
             return Ok(());
         }
-        // Followers only give up early on a leader that they have followed for some time.
+        // A follower reacts to a broken connection before its election timeout only if it has followed the leader for a while.
         self.run_for(LONG_LEADERSHIP)?;
         let (leader, term) = self.require_leader()?;
         for _ in 0..RESETS {

@@ -166,7 +166,8 @@ impl Client {
     /// refused connection. A refused request was certainly not carried out.
     pub fn handle_event(&mut self, event: Event<Wire, Task>) {
         match event {
-            // Only the latest pause counts. After it, the open request is repeated, or a new one begins.
+            // Pauses are numbered, and a new pause cancels the earlier ones. After the pause the client repeats its unanswered
+            // ("open") request, or begins a new request if it has none.
             Event::Task(Task::PauseOver(number)) if number == self.last_pause => match self.open {
                 Some(_) => self.send(),
                 None => self.begin_request(),
@@ -201,17 +202,18 @@ impl Client {
                 session.last_sequence += 1;
                 session.last_sequence
             }
+            // No sequence number: there is no session, or the request is a registration or a stale read.
             _ => 0,
         };
         let server = self.any_server();
         self.open = Some(OpenRequest {
             kind,
-            // Messages are numbered. None was sent for this request yet.
+            // Each try of the request is a message with its own number. `send` gives the first try this number.
             first_message: self.last_message + 1,
             last_message: 0,
             tries: 0,
             sequence,
-            maybe_sent: false,
+            maybe_sent: false, // Becomes true when a try ends with an unknown outcome.
             server,
         });
         self.send();
@@ -237,6 +239,7 @@ impl Client {
         } else {
             Bytes::from(format!("k{}", rng.below(self.settings.keys)))
         };
+        // The number of the client and of its request make the value unique, so the check can tell which write a read has seen.
         let value = Bytes::from(format!("c{}-{}", self.number, self.requests_made));
         let action = if rng.per_mille(self.settings.reads) {
             if rng.per_mille(300) {
@@ -247,6 +250,7 @@ impl Client {
             let by = i64::try_from(rng.between(1, 9)).unwrap_or(1);
             Action::Increment(by)
         } else {
+            // 30% compare-and-swap against the last value that this client has seen, 10% delete, and otherwise put.
             match (rng.below(10), self.last_values.get(&key)) {
                 (0..=2, Some(old)) => Action::CompareAndSwap {
                     old: old.clone(),
@@ -261,7 +265,7 @@ impl Client {
             key,
             action,
             invoked: now,
-            outcome: Outcome::Unknown,
+            outcome: Outcome::Unknown, // Until the answer arrives.
         });
         RequestKind::Operation(self.history.len() - 1)
     }
@@ -283,8 +287,8 @@ impl Client {
         RequestKind::Expiring(Bytes::from(command))
     }
 
-    /// Sends the open request of this simulated client to the node that was chosen for it, and sets the timeout
-    /// for the answer. Each try is a message with a new number, but keeps the sequence number of the session, so
+    /// Sends the unanswered ("open") request of this simulated client to the node that was chosen for it, and sets the timeout
+    /// (`patience`) for the answer. Each try is a message with a new number, but keeps the sequence number of the session, so
     /// that the cluster can recognize a retry.
     fn send(&mut self) {
         let Some(open) = &mut self.open else {
@@ -297,7 +301,8 @@ impl Client {
         self.retries += u64::from(open.tries > 1);
         let server = open.server;
         let (session, sequence) = (self.session.as_ref(), open.sequence);
-        // The client has one request at a time, so it has the outcomes of all earlier ones. Session 0 is none.
+        // `acked_below` lets the cluster forget the outcomes of all earlier requests: the client has only one request at a
+        // time, and is done with them. Session 0 means "no session".
         let write = |bytes| {
             Ask::Put(Payload::Command(Command {
                 session: session.map_or(0, |session| session.id),
@@ -315,6 +320,7 @@ impl Client {
             RequestKind::Operation(slot) => {
                 let operation = &self.history[*slot];
                 match command_of(&operation.key, &operation.action) {
+                    // A read needs no command in the log.
                     None => Ask::Query {
                         query: query_of(&operation.key),
                         stale: false,
@@ -322,6 +328,7 @@ impl Client {
                     Some(bytes) => write(bytes),
                 }
             }
+            // A ready-made command about a lock or a key with a time to live.
             RequestKind::Expiring(bytes) => write(bytes.clone()),
         };
         if self.tracing {
@@ -358,23 +365,24 @@ impl Client {
         }
     }
 
-    /// The last message of this client's open request brought no result. Tries again at a random node, or gives
-    /// the request up. If the message may have been carried out (`maybe_done`), it is repeated at once, but only
-    /// if that cannot run it twice. If it certainly was not, it is repeated after a pause.
+    /// Called when the last try of this client's unanswered ("open") request has brought no result. Tries again at a random
+    /// node, or gives the request up. If the try may have been carried out (`maybe_done`), the request is repeated at once, but
+    /// only if a repetition does no harm: for a read, or in a session. If the try was certainly not carried out, the request is
+    /// repeated after a pause.
     fn try_again(&mut self, maybe_done: bool) {
         let may_repeat = !maybe_done || self.is_repeatable();
         let server = self.any_server();
         let Some(open) = &mut self.open else {
             return;
         };
-        open.maybe_sent |= maybe_done;
+        open.maybe_sent |= maybe_done; // If the client gives up, the history then says "unknown" and not "refused".
         open.server = server;
         if !may_repeat || open.tries >= MAX_TRIES {
             self.give_up();
         } else if maybe_done {
             self.send();
         } else {
-            // No message has this number: a late answer to the last message is ignored.
+            // No message has this number. So the timeout of the last message, which is still pending, causes no further try.
             open.last_message = u64::MAX;
             self.wake_after(PAUSE);
         }
@@ -424,6 +432,8 @@ impl Client {
                 .push(format!("is told, number {number}: {reply:?}"));
         }
         match reply {
+            // The argument says whether the request may have been carried out. `NoAnswer` is a failed read, which changes
+            // nothing.
             Reply::NotDone | Reply::NoAnswer if is_last => self.try_again(false),
             Reply::Unknown if is_last => self.try_again(true),
             Reply::NotDone | Reply::NoAnswer | Reply::Unknown => {}
@@ -432,6 +442,7 @@ impl Client {
                     self.open = None;
                     self.sessions_opened += 1;
                     self.session = Some(Session {
+                        // The id of a session is the index of the entry that opened it.
                         id: position.index,
                         last_sequence: 0,
                     });
@@ -443,7 +454,8 @@ impl Client {
                 self.sessions_expired += 1;
                 self.give_up();
             }
-            // Each client counts its commands alone, and repeats them as they were.
+            // The cluster says that another command has used this sequence number. But this client never uses one for two
+            // commands.
             Reply::NumberTaken => {
                 let sentence = "a retry was taken for another command";
                 self.bad_answer = Some(sentence.to_owned());
@@ -463,20 +475,23 @@ impl Client {
         }
     }
 
-    /// A write of this simulated client was applied as the entry at `position`. Ends the open request, records its
-    /// `outcome` in the history, and pauses before the next request. Commands about keys that expire are in no history.
+    /// A write of this simulated client was applied as the entry at `position`. Ends the request that waited for this answer
+    /// (`open`), records the `outcome` in the history for the check of linearizability, and pauses before the next request.
     fn on_write_outcome(&mut self, position: Position, outcome: &AppliedOutcome) {
         let Some(open) = &mut self.open else {
             return;
         };
         match open.kind {
+            // These requests get other kinds of answers.
             RequestKind::Register | RequestKind::Stale(_) => return,
+            // Commands about locks and expiring keys are not in the history. The token of a lock is kept, to renew the lock
+            // later.
             RequestKind::Expiring(ref command) => {
                 if command.starts_with(b"LOCK") && outcome.kind == OutcomeKind::Ok {
                     self.token = String::from_utf8_lossy(&outcome.data).into_owned();
                 }
             }
-            // The write has happened, but the cluster no longer knows its outcome.
+            // The write has happened, but the cluster no longer knows its outcome. These two lines record it as "unknown".
             RequestKind::Operation(_) if outcome.kind == OutcomeKind::AlreadyApplied => {
                 open.maybe_sent = true;
                 return self.give_up();
@@ -484,6 +499,7 @@ impl Client {
             RequestKind::Operation(slot) => {
                 let operation = &self.history[slot];
                 let answer = answer_to(&operation.action, outcome);
+                // Remember the value as the expected one for a later compare-and-swap.
                 if let (Some(value), Answer::Done) = (operation.action.value_to_write(), &answer) {
                     self.last_values
                         .insert(operation.key.clone(), value.clone());
@@ -504,15 +520,16 @@ impl Client {
         };
     }
 
-    /// A read of this simulated client was answered from the state as of `index`, by the instance `nonce` of a
-    /// state machine. Ends the open request, records the answer for the checkers (a linearizable read in the
-    /// history, a stale one in a list of its own), and pauses before the next request.
+    /// A read of this simulated client was answered from the state as of `index`. `nonce` is the random id of the state machine
+    /// process that has answered. Ends the request that waited (`open`), records the answer for the checkers (a linearizable
+    /// read in the history, a stale one in a list of its own), and pauses before the next request.
     fn on_read_answer(&mut self, index: Index, nonce: u64, outcome: &AppliedOutcome) {
         let answer = answer_to(&Action::Get, outcome);
         let Some(open) = self.open.take() else {
             return;
         };
         match open.kind {
+            // These are no reads.
             RequestKind::Register | RequestKind::Expiring(_) => {}
             RequestKind::Stale(key) => self.stale.push(StaleRead {
                 key,
@@ -521,6 +538,7 @@ impl Client {
                 answer,
             }),
             RequestKind::Operation(slot) => {
+                // Remember the value as the expected one for a later compare-and-swap.
                 if let Answer::Value(value) = &answer {
                     self.last_values
                         .insert(self.history[slot].key.clone(), value.clone());

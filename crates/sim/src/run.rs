@@ -197,7 +197,7 @@ impl<'a> Run<'a> {
     pub(crate) fn new(seed: u64, settings: &'a Settings) -> Run<'a> {
         let plan = Plan::draw(seed, settings);
         let mut world = World::new(seed, plan.network.clone());
-        let servers = plan.nodes + plan.spares;
+        let servers = plan.nodes + plan.spares; // Spare nodes may join the cluster later.
         let mut clocks = Rng::new(seed, "clocks");
         for address in 0..servers {
             let mut server = Server::new(address, seed, plan.tuning.clone(), plan.durable_machines);
@@ -205,18 +205,19 @@ impl<'a> Run<'a> {
             // The clock of each node begins at another time.
             let clock = clocks.between(1_000_000, 1_000_000_000);
             world.add(Party::Server(Box::new(server)), clock);
-            world.kill(address); // A node is added as running.
+            world.kill(address); // `add` marks the node as running, but it must not run yet.
         }
         let mut clients = Vec::new();
         for (number, client_settings) in plan.clients.iter().enumerate() {
             let mut client = Client::new(number as u64, seed, plan.nodes, *client_settings);
             client.tracing = settings.trace;
-            clients.push(world.add(Party::Client(Box::new(client)), 0));
+            clients.push(world.add(Party::Client(Box::new(client)), 0)); // A client's clock begins at 0.
         }
         let mut coverage = Coverage {
             nodes: plan.nodes as u64,
             ..Coverage::default()
         };
+        // A "raw" network loses, duplicates and reorders messages, unlike TCP.
         if plan.network.is_raw {
             coverage.event("network without order");
         }
@@ -227,21 +228,21 @@ impl<'a> Run<'a> {
             checker: Checker::default(),
             coverage,
             rng: Rng::new(seed, "faults"),
-            agenda: BTreeMap::new(),
+            agenda: BTreeMap::new(), // Scheduled actions ("chores"), such as faults and restarts.
             chores: 0,
             trace: Vec::new(),
             servers,
             clients,
             begun: BTreeSet::new(),
             faults_enabled: false,
-            images: BTreeMap::new(),
+            images: BTreeMap::new(), // Copies of disks, for rollback faults.
             last_configurations: BTreeMap::new(),
             lost_ids: BTreeSet::new(),
             lost_at: None,
-            at_risk: BTreeSet::new(),
+            at_risk: BTreeSet::new(), // Nodes whose disks a fault has damaged.
             damaged_logs: BTreeSet::new(),
             other_cluster: None,
-            lost: 0..0,
+            lost: 0..0, // Log indexes that a scripted recovery has lost: none yet.
             stopping_nodes: BTreeSet::new(),
             stops_until: 0,
             votes_repeated_in: BTreeMap::new(),
@@ -254,6 +255,7 @@ impl<'a> Run<'a> {
     /// statistics of the run. Kinds of events that never happened are left out.
     fn finish_coverage(&mut self) {
         let counts = self.world.counts;
+        // A message that "straggled" was delayed far longer than usual.
         let mut events = vec![
             ("message lost", counts.lost),
             ("message doubled", counts.doubled),
@@ -285,7 +287,8 @@ impl<'a> Run<'a> {
     /// history of the whole run.
     fn run_all_phases(&mut self) -> CheckResult {
         self.form()?;
-        // Each of these three goes on by scheduling itself again: requests, images of disks, and faults.
+        // Start three activities, each of which schedules itself again: the requests of clients, copies ("images") of disks for
+        // later rollback faults, and the faults. Times are in microseconds.
         self.with_clients(|client| client.host.after(1_000, Task::PauseOver(0)));
         self.faults_enabled = true;
         self.schedule(1_000_000, Chore::MakeImage);
@@ -297,8 +300,9 @@ impl<'a> Run<'a> {
             run.coverage.fault_count() >= run.settings.faults
                 && run.operations_so_far() >= run.settings.operations
         })?;
-        self.end_run()?;
-        // If a scripted recovery has lost entries, the clients forget what they saw of them.
+        self.end_run()?; // Ends the faults, waits until all nodes agree, and runs the scripted tests.
+        // A scripted test may have destroyed a majority, and with it committed entries. The clients forget what they saw of
+        // those entries, so that the check of their histories does not report that expected loss.
         let lost = self.lost.clone();
         self.with_clients(|client| client.lose(&lost));
         let nodes: Vec<&Server> = (0..self.servers).map(|node| self.server(node)).collect();
@@ -306,24 +310,27 @@ impl<'a> Run<'a> {
         check::at_end(&self.checker, &nodes, &clients)
     }
 
-    /// The first phase of a run: forms the simulated cluster. Starts the nodes, and lets gossip tell each of the
-    /// others. Node 0 founds the cluster, unless the scripted false start of some runs has done that, and the
-    /// others join. Waits until the committed configuration has the expected number of voters.
+    /// The first phase of a run: forms the simulated cluster. Starts the nodes, and schedules the gossip that tells each node
+    /// of the others. Node 0 founds the cluster, and the others join. Waits until the committed configuration has the expected
+    /// number of voters.
     pub(crate) fn form(&mut self) -> CheckResult {
-        self.start_falsely()?;
+        // In some runs a scripted test comes first, in which two clusters are founded by mistake. It leaves a cluster behind.
+        self.maybe_found_two_clusters()?;
         for address in 0..self.plan.nodes {
             self.begun.insert(address);
             self.start(address);
             self.schedule(10_000, Chore::Gossip(address));
         }
-        // Spare nodes do not start yet. They may join later.
+        // Spare nodes do not start yet. Their gossip timer runs from now on, because they may join later.
         for address in self.plan.nodes..self.servers {
             self.schedule(10_000, Chore::Gossip(address));
         }
         let found = Input::Found {
             cluster_id: CLUSTER,
+            // The founder accepts no entries of clients until a second node has joined.
             alone: false,
         };
+        // Found the cluster, unless that test has done it.
         if self.running_cores().all(|raft| raft.cluster_id().is_none()) {
             self.input(0, found);
         }
@@ -339,15 +346,15 @@ impl<'a> Run<'a> {
         check::ensure(formed, "liveness", "the cluster did not form")
     }
 
-    /// Ends the time of random faults in a run: repairs the network, the clocks and the disks, gives all nodes
-    /// the newest program, and makes sure that every node that is down, or has to restart, is started soon.
+    /// Ends the time of random faults in a run: repairs the network, the clocks and the disks, gives all nodes the newest
+    /// version of the daemon, and makes sure that every node that is down, or has to restart, is started soon.
     pub fn end_faults(&mut self) {
         self.faults_enabled = false;
         self.world.heal();
-        self.set_clocks(&self.started(), 0);
+        self.set_clocks(&self.started(), 0); // 0: no offset from the true date.
         let network = self.world.network();
         network.loss = 0;
-        network.straggling = 0;
+        network.straggling = 0; // No more messages with very long delays.
         network.duplication = 0;
         for address in self.started() {
             self.world.drift_clock(address, NORMAL_RATE);
@@ -355,10 +362,11 @@ impl<'a> Run<'a> {
             env.disk.set_capacity(None);
             env.disk.clear_faults();
             env.stalled_until = 0;
-            // A node finds damage only when it starts.
+            // Restart a node whose disk a fault has damaged, because it finds the damage only when it starts.
             if self.at_risk.contains(&self.id(address)) {
                 self.cut_power(address);
             }
+            // True if the node had an older version. The new one needs a restart.
             if self.upgrade(address) {
                 self.kill(address);
             }
@@ -398,7 +406,7 @@ impl<'a> Run<'a> {
             self.trace_all_nodes();
             return check::fail("liveness", self.why_not_converged().unwrap_or_default());
         }
-        self.prove_calm()?;
+        self.run_calm_tests()?;
         self.take_course()?;
         self.converge_after("the last course")
     }
@@ -447,9 +455,10 @@ impl<'a> Run<'a> {
         if last != commit_index {
             return Some(format!("{commit_index} of {last} entries are committed"));
         }
-        // The cluster keeps a date in its log. It must be near the true one again, also after faults of the clocks.
+        // The leader derives a date for its entries from the clocks of the voters. After faults of the clocks, that date must
+        // come close to the true one (`right_ms`) again.
         let right_ms = date_at(self.world.now());
-        // The log has no dates while a node that was lost may come back with an older program.
+        // `None`: the log has no dates yet, so there is nothing to check.
         if let Some((_, by_clocks_ms)) = raft.date_ms()
             && by_clocks_ms.abs_diff(right_ms) > 2 * DATE_TOLERANCE_MS
         {
@@ -567,6 +576,7 @@ impl<'a> Run<'a> {
                 trace.push(line(now, address, &what));
             }
         };
+        // A cheap fingerprint of the node's Raft state. The 7 only fills the last argument of `mix`; any constant would do.
         let state = server.raft().map_or(0, |raft| {
             raft.commit_index() ^ (raft.term() << 32) ^ raft.last().index
         });
@@ -577,6 +587,7 @@ impl<'a> Run<'a> {
             _ => checker,
         };
         checker.after_step(server, coverage, &mut write_trace)?;
+        // Whether the node has just repaired its damaged log. Then the simulation no longer counts it as damaged.
         let repaired = std::mem::take(&mut server.env.repaired);
         if server.env.ending.is_some() {
             self.restart_if_ended(address);
@@ -663,8 +674,8 @@ impl<'a> Run<'a> {
         self.server(address).env.id
     }
 
-    /// Whether this id was ever in a committed configuration.
-    pub fn in_ledger(&self, id: NodeId) -> bool {
+    /// Whether this id is in the last committed configuration.
+    pub fn is_committed_member(&self, id: NodeId) -> bool {
         let last = self.checker.ledger.configuration_at(u64::MAX);
         last.is_some_and(|(_, configuration)| configuration.contains(id))
     }

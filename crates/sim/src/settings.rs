@@ -72,9 +72,10 @@ impl Plan {
     /// Times are in microseconds, and chances are given in 1,000: `either(300, a, b)` is `a` in 30% of the runs.
     pub fn draw(seed: u64, settings: &Settings) -> Plan {
         let mut rng = Rng::new(seed, "plan");
-        let cluster_sizes = [3, 4, 5, 5, 5, 5, 5, 6, 7];
+        let cluster_sizes = [3, 4, 5, 5, 5, 5, 5, 6, 7]; // Five nodes are the most likely.
         let nodes = rng.pick(&cluster_sizes).copied().unwrap_or(5);
-        let is_raw = rng.per_mille(350);
+        let is_raw = rng.per_mille(350); // A network that loses and reorders messages, unlike TCP.
+        // Chances that a message is lost, or is delayed far longer than usual.
         let (loss, straggling) = (rng.below(60), rng.below(10));
         let network = Network {
             delay: rng.either(300, (1_000, 30_000), (50, 1_000)),
@@ -83,6 +84,7 @@ impl Plan {
             straggling: rng.either(600, 0, straggling),
             is_raw,
         };
+        // Leave out some kinds in each run, because one fault can hide the effect of another.
         let mut kinds = FaultKind::ALL.to_vec();
         kinds.retain(|_| rng.per_mille(500));
         if kinds.is_empty() {
@@ -90,28 +92,29 @@ impl Plan {
         }
         let client_count = rng.between(4, 7);
         let keys = rng.between(2, 6);
-        let reads = rng.between(200, 600);
-        let think = rng.between(300_000, 900_000);
+        let reads = rng.between(200, 600); // Reads among 1,000 requests.
+        let think = rng.between(300_000, 900_000); // The longest pause between two requests.
         let clients = (0..client_count)
             .map(|_| ClientSettings {
                 in_session: rng.per_mille(650),
                 think,
-                patience: rng.between(700_000, 2_500_000),
+                patience: rng.between(700_000, 2_500_000), // The timeout of a request.
                 keys,
                 reads,
             })
             .collect();
         Plan {
             nodes: settings.nodes.unwrap_or(nodes),
-            spares: 2,
+            spares: 2, // Nodes that may join later.
             network,
             tuning: tuning(&mut rng),
             durable_machines: rng.per_mille(500),
             clients,
             kinds: settings.kinds.clone().unwrap_or(kinds),
             fault_gap: rng.between(1_500_000, 6_000_000),
+            // The longest time between two gossip updates.
             hint_gap: rng.between(100_000, 2_000_000),
-            wrong_hints: rng.below(100),
+            wrong_hints: rng.below(100), // The chance that gossip is wrong about a node.
         }
     }
 }
@@ -128,11 +131,12 @@ fn tuning(rng: &mut Rng) -> Tuning {
         snapshot_trailing_entries: rng.below(60),
         voters: rng.either(200, 3, 5),
         dead_server_timeout: Duration::from_secs(rng.between(4, 10)),
+        // Either so short that silent nodes are removed within a run, or three days, that is, never.
         remove_server_timeout: Duration::from_secs(rng.either(300, 25, 259_200)),
-        // Tests of the core cover the limit of changes per hour. In the simulator it would only make the end
-        // of a run very long.
+        // In effect no limit on automatic changes of membership. A limit would only make the end of a run very long.
         automatic_changes_per_hour: 1_000_000,
         max_uncommitted_entries: rng.either(200, 8, 1_024),
+        // The newest log format that the daemon can read.
         format: rng.either(300, OLDEST_FORMAT, FORMAT),
         ..Options::default()
     };
@@ -141,16 +145,16 @@ fn tuning(rng: &mut Rng) -> Tuning {
         segment_bytes: rng.between(2, 16) * 1024,
         sync: rng.either(250, (2_000, 60_000), (100, 3_000)),
         execute: (20, rng.between(100, 5_000)),
-        // At least 25, so that a cluster that was founded by mistake has no snapshot yet: with one it could not dissolve.
+        // At least 25. A test founds a second cluster that must dissolve, and a cluster with a snapshot refuses to do that.
         snapshot_entries: rng.between(25, 150),
-        kept_bytes: rng.between(0, 8) * 1024,
-        part_bytes: 1024,
+        kept_bytes: rng.between(0, 8) * 1024, // How much log is kept although a snapshot covers it.
+        part_bytes: 1024,                     // Snapshots are sent in parts of this size.
         session_timeout: Duration::from_millis(if rng.per_mille(200) {
             // Many clients pause for longer than this, so their sessions expire.
             rng.between(500, 2_500)
         } else {
             rng.between(8, 40) * 1_000
         }),
-        batch_entries: if small { 3 } else { 64 },
+        batch_entries: if small { 3 } else { 64 }, // Per call of the state machine.
     }
 }

@@ -28,18 +28,22 @@ const FINE_STEP: Micros = 200;
 const GROUP: u64 = 10;
 
 impl Run<'_> {
-    /// A scripted test of the simulator: the leader is cut off from all other nodes, and appends entries that can
-    /// never be committed. It must step down (rule: leader still heard). When the network is back, its log must
-    /// be replaced by that of the new leader (§5.3), even if it is longer (§5.4.1) and holds a newer
-    /// configuration (§6). The checkers that run after every step compare the logs.
+    /// A scripted test of the simulator: the leader is cut off from all other nodes, and appends entries that can never be
+    /// committed. It must step down (rule: leader still heard). When the network is back, its log must be replaced by that of
+    /// the new leader (§5.3), even if it is longer (§5.4.1) and holds a newer configuration (§6). The checkers that run after
+    /// every step compare the logs.
+    ///
+    /// There are three variants. The old leader simply returns; or it returns while the new leader is down; or it needs a
+    /// snapshot, and loses its power while it installs that snapshot.
     pub(super) fn isolated_leader(&mut self) -> CheckResult {
         let (leader, _) = self.require_leader()?;
+        // Fewer than two other voters could not elect a new leader.
         if self.other_voters(leader).len() < 2 {
             return Ok(());
         }
         let options = &self.plan.tuning.options;
-        // If the settings of this run allow it, the new leader appends so much that it compacts its log. Then the old
-        // leader can only catch up with a snapshot.
+        // `compacts`: the variant with a snapshot. With `MANY`, the old leader appends 150 entries and the new one 130. The
+        // settings must allow 150 uncommitted entries, and must make the new leader compact its log well before 130.
         let compacts_after = self.plan.tuning.snapshot_entries + options.snapshot_trailing_entries;
         let compacts = compacts_after <= 90 && options.max_uncommitted_entries > 150;
         let (old_entries, new_entries) = if compacts { MANY } else { FEW };
@@ -52,7 +56,7 @@ impl Run<'_> {
         self.input_and_check(leader, |_| {
             Input::Members(vec![MemberHint { node, joinable }])
         })?;
-        self.run_for(MAY_STILL_LEAD)?;
+        self.run_for(MAY_STILL_LEAD)?; // For so long the old leader may not notice that it is alone.
         // By now another node may lead. The checkers notice if the old leader answers a read with an old state.
         for _ in (0..CUT_TIME - MAY_STILL_LEAD).step_by(BETWEEN_READS as usize) {
             self.request_read(leader)?;
@@ -62,14 +66,15 @@ impl Run<'_> {
         let error = format!("node {leader} leads on, all alone");
         ensure(role != Some(RoleName::Leader), "calm", error)?;
         if let Some((new_leader, term)) = self.leader_and_term() {
-            // The new leader commits other entries at the same indexes, in groups.
+            // The new leader commits other entries at the same indexes. It gets them in small groups, with time to commit each.
             for _ in 0..new_entries.div_ceil(GROUP) {
                 self.request_appends(new_leader, new_entries.min(GROUP))?;
                 self.run_for(2 * POLL_STEP)?;
             }
             self.run_for(BETWEEN_READS)?;
             if !compacts && self.rng.per_mille(500) {
-                // Now the node with the longer log is back, and the leader that made the newer log is down.
+                // Force an election in which the old leader takes part. Its log is longer but ends in an older term, so it must
+                // lose.
                 self.kill(new_leader);
                 self.world.heal();
                 self.wait_for_new_leader(term, "its leader was killed, and another is back")?;
@@ -88,6 +93,7 @@ impl Run<'_> {
     /// and starts it again. The checkers see whether it starts correctly (rule: installed snapshot). If that moment
     /// does not come, nothing is tested.
     fn crash_during_install(&mut self, address: Address, term: Term) -> CheckResult {
+        // First wait until the node has stored the new term. That needs a write of the log, and these writes will hang below.
         let has_stored_term = |run: &Run<'_>| {
             let on_disk = run.raft(address).and_then(Raft::durable_claim);
             on_disk.is_some_and(|(stored_term, _)| stored_term >= term)
@@ -95,7 +101,7 @@ impl Run<'_> {
         if !self.wait_for(SHORT_WAIT, FINE_STEP, has_stored_term)? {
             return Ok(());
         }
-        // From now on writes of the log hang, so that the short moment lasts.
+        // From now on writes of the log hang. So the old log stays on the disk long enough for the test to hit that moment.
         self.stall(address, CUT_TIME);
         // In memory the log begins after the snapshot, while the log on the disk still ends before that.
         let is_installing = |raft: &Raft| raft.durable_index() < raft.base().index;
@@ -130,6 +136,7 @@ impl Run<'_> {
     pub(super) fn unheard_successor(&mut self) -> CheckResult {
         let (leader, term) = self.require_leader()?;
         let mut others = self.other_voters(leader);
+        // Choose only among voters that the leader does not need for its majority.
         others.retain(|address| self.has_majority_without(*address));
         let Some(successor) = others.last().copied() else {
             return Ok(());

@@ -45,11 +45,11 @@ impl Run<'_> {
         let ((_, max_delay), (_, max_write)) = (self.plan.network.delay, self.plan.tuning.sync);
         self.run_for(3 * max_delay + 2 * max_write + MARGIN)?;
         if last_index(self) != last {
-            // Another entry has followed, for example because the leader ends idle sessions. If it left before the
-            // commit, the followers hear of the commit only after they have acknowledged that entry, too. So this run
-            // cannot show the case.
+            // Another entry has followed, for example because the leader ends idle sessions. That entry may delay the notice of
+            // the commit, so the time limit does not hold, and nothing is checked.
             return Ok(());
         }
+        // A node that is down is not checked. If even the leader has not committed the entry yet, the followers need not know.
         let knows_commit = |node| self.raft(node).is_none_or(|it| it.commit_index() >= last);
         let all_know = !knows_commit(leader) || others.into_iter().all(knows_commit);
         let error = format!("a node was not told that entry {last} is committed");
@@ -93,10 +93,10 @@ impl Run<'_> {
         self.run_for(GRACE_TIME)
     }
 
-    /// A scripted test of the simulator: a follower whose disk hangs (it is "sick") no longer hears its leader.
-    /// It must wait longer than a healthy node before it campaigns, but not for ever. When the disk works again,
-    /// the node must count as healthy again (rule: sick disk). The checkers that run after every step judge when
-    /// it campaigns. The test ends with the same cut for a follower that is about to stop.
+    /// A scripted test of the simulator: the disk of a follower hangs (the follower is "sick"), and then the follower no longer
+    /// hears its leader. It would be a slow leader, so it must wait longer than a healthy node before it campaigns, but not for
+    /// ever. The checkers that run after every step judge the time of its campaign. When the disk works again, the node must
+    /// count as healthy again (rule: sick disk).
     pub(super) fn sick_follower(&mut self) -> CheckResult {
         let (leader, _) = self.require_leader()?;
         let Some(sick) = self.other_voters(leader).first().copied() else {
@@ -113,6 +113,7 @@ impl Run<'_> {
         self.request_appends(leader, 1)?; // A fast write shows that the disk works again.
         self.converge_after("a disk hung")?;
         self.check_disks_healthy()?;
+        // A related test: a follower that is shutting down and no longer hears its leader must not campaign at all.
         self.stopping_follower(leader)
     }
 
@@ -130,10 +131,10 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// A scripted test of the simulator: the leader is asked to remove all other voters from the cluster, shortly
-    /// one after the other. With five or more voters, half of the others are sometimes killed first, and only the
-    /// rest asks. This function checks nothing itself: the checkers that run after every step judge each change
-    /// of the configuration that the leader makes (rules: graceful leave; dead voter).
+    /// A scripted test of the simulator: all other voters ask the leader to remove them from the cluster, shortly one after the
+    /// other. With five or more voters, half of them are sometimes killed instead: the leader must not shrink the cluster so
+    /// that dead voters block the majority. This function checks nothing itself: the checkers that run after every step judge
+    /// each change of the configuration (rules: graceful leave; dead voter).
     pub(super) fn all_followers_leave(&mut self) -> CheckResult {
         let (leader, _) = self.require_leader()?;
         let mut leavers = self.other_voters(leader);
@@ -152,7 +153,7 @@ impl Run<'_> {
             self.request_leave(leader, address)?;
             self.run_for(BETWEEN_LEAVES)?;
         }
-        self.run_for(LEAVES_GATHERED)?;
+        self.run_for(LEAVES_GATHERED)?; // The leader collects the requests for a moment before it acts on them.
         for address in dead {
             self.start(address);
         }
@@ -170,6 +171,7 @@ impl Run<'_> {
         // The nodes that wait for the answer of the leader, each with the id of its request.
         let mut waiting = Vec::new();
         for address in &others {
+            // `boot` counts the starts of the node. It tells the leader which process is stopping.
             if let Some((node, boot)) = self.raft(*address).map(|raft| (raft.id(), raft.boot())) {
                 self.input_and_check(*address, |_| Input::Stopping)?;
                 waiting.push((*address, self.announce_stop(node, boot, STOP_TIMEOUT)));
@@ -184,6 +186,7 @@ impl Run<'_> {
             let error = "nodes stop, and are not answered (rule: stops that shrink the voters)";
             ensure(self.world.now() <= until, "calm", error)?;
         }
+        // Give the leader work and time. If it still needed the stopped nodes for a majority, it would step down.
         self.request_appends(leader, 1)?;
         self.run_for(GRACE_TIME)?;
         let after = "all others stopped (rule: stops that shrink the voters)";

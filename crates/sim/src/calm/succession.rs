@@ -19,14 +19,15 @@ const FIRST_CAMPAIGN_WITHIN: Micros = 155_000;
 const RESTART_TIME: Micros = 20_000;
 
 impl Run<'_> {
-    /// A scripted test of the simulator: the leader is killed, and started again when another node leads. Shortly
-    /// afterwards that second leader is killed and restarted, too. Each time a new leader must be elected soon:
-    /// first by the followers that the old leader had named as its successors, then by the ordinary election
-    /// timers (rules: order of succession; lost leader).
+    /// A scripted test of the simulator: two leaders are killed shortly one after the other, and each time a new leader must be
+    /// elected. The first leader has led for long. It has told its followers in which order they shall succeed it, so they
+    /// campaign without waiting for an election timeout. The second leader dies too early for that fast way, so the ordinary
+    /// election timers must elect the third (rules: order of succession; lost leader).
     pub(super) fn leaders_die(&mut self) -> CheckResult {
-        // Followers only give up early on a leader that they have followed for some time.
+        // The fast way is used only for a leader that has led for at least this time.
         self.run_for(LONG_LEADERSHIP)?;
         let (first, first_term) = self.require_leader()?;
+        // Without a majority no election is possible, so there is nothing to test.
         if !self.has_majority_without(first) {
             return Ok(());
         }
@@ -34,13 +35,11 @@ impl Run<'_> {
         let (second, second_term) =
             self.wait_for_new_leader(first_term, "its leader was killed")?;
         self.start(first);
-        self.run_for(TWO_CAMPAIGNS)?;
+        self.run_for(TWO_CAMPAIGNS)?; // Other successors of the first leader may still campaign.
         if self.leader_and_term() != Some((second, second_term)) {
             return Ok(()); // Another node has replaced it since: this run cannot show the second case.
         }
         self.coverage.event("two leaders died");
-        // The second leader has led for too short a time to have named its successors. Ordinary timers must elect
-        // the third.
         self.kill(second);
         self.run_for(RESTART_TIME)?;
         self.start(second);
@@ -84,7 +83,7 @@ impl Run<'_> {
                 term: term + 1,
                 pre_vote: true,
                 last,
-                transfer_token: 0,
+                transfer_token: 0, // 0: the request is not part of a leadership transfer.
             };
             let message = Message::RequestVote(request);
             self.input_and_check(*address, |_| Input::Message { from, message })?;

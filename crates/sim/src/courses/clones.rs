@@ -24,14 +24,13 @@ const NOTICED_WITHIN: Micros = 600_000;
 const NEW_ID_WITHIN: Micros = 30_000_000;
 
 impl Run<'_> {
-    /// A scripted test of the simulator: makes an image of the disks of one follower (`victim`), restarts the
-    /// follower twice, and then puts the image back, as if a virtual machine were restored from a backup. The
-    /// cluster must notice that this disk has forgotten what the node acknowledged, and the node must take a new
-    /// id (rule: rolled-back disk). But it must keep its id while the others need it for a majority.
+    /// A scripted test of the simulator: makes an image of the disks of one follower (`victim`), restarts the follower twice,
+    /// and then puts the image back, as if a virtual machine were restored from a backup. `restore_image` then checks that the
+    /// victim takes a new node id, because its disk has forgotten what it acknowledged (rule: rolled-back disk).
     ///
-    /// Nodes notice it by "receipts": sealed statements about a node's disk, which the other nodes keep and show
-    /// to it later. In half of the runs the leader acts as an older program that keeps none.
-    pub(super) fn put_back(&mut self) -> CheckResult {
+    /// The loss is proved with "receipts": signed statements of a node about its own disk, which its peers keep and show to it
+    /// later. In half of the runs the leader acts as an older version of the daemon, which keeps no receipts.
+    pub(super) fn roll_back_follower(&mut self) -> CheckResult {
         let (leader, _) = self.require_leader()?;
         let voters = self.running_voters();
         let Some(victim) = voters.iter().copied().find(|address| *address != leader) else {
@@ -41,16 +40,19 @@ impl Run<'_> {
             self.coverage.event("older program without receipts");
             self.with_server(leader, Server::forget_receipts);
         }
+        // First the opposite case: the leader suspects a rollback that has not happened. The cluster must go on working.
         self.raise_false_suspicion(leader, victim)?;
         let image = self.image_of(victim);
+        // Make the image outdated: the victim's count of starts and its log both grow, and the leader sees that.
         for _ in 0..STARTS {
             self.kill(victim);
             self.start(victim);
             self.run_for(ROUND_TIME * 4)?;
             self.propose_slowly(leader, 1)?;
         }
+        // Skip the test if the leader has changed, or if the rollback could lose a vote or a committed entry.
         let still_leads = self.leader() == Some(leader);
-        if !still_leads || !self.may_lose(victim) || !self.may_roll_back(victim, &image) {
+        if !still_leads || !self.may_lose_data(victim) || !self.may_roll_back(victim, &image) {
             return Ok(());
         }
         self.coverage.event("clone put back");
@@ -68,14 +70,15 @@ impl Run<'_> {
         voters: &[Address],
     ) -> CheckResult {
         let leader_before = self.leader_and_term();
-        // Whether all voters keep receipts (proofs of what a disk held), and none obeys its leader without such a
-        // proof. If not, the victim gives up its id as soon as the leader says so.
+        // Normally a node gives up its id only on proof of its loss ("receipts" that its peers keep), or if several nodes say
+        // so. Where a voter keeps no receipts, or `trusts_one` (believes its leader alone), the victim may give up its id too
+        // early.
         let can_prove = voters.iter().all(|address| {
             let trusts_one = self.raft(*address).is_some_and(Raft::trusts_one);
             self.server(*address).env.keeps_receipts && !trusts_one
         });
         // The leader needs the victim for a majority, once these voters are stopped.
-        let stopped = self.spare_voters(leader, victim);
+        let stopped = self.surplus_voters(leader, victim);
         self.cut_power(victim);
         for address in &stopped {
             self.kill(*address);
@@ -83,11 +86,13 @@ impl Run<'_> {
         let id = image.id;
         self.put_image(victim, image);
         self.start(victim);
+        // Traffic from the leader, so that the leader and the victim notice the loss.
         for _ in 0..ENTRIES {
             self.propose(leader, vec![put("PUT course clone")]);
             self.run_for(BETWEEN_ENTRIES)?;
         }
         self.run_for(NOTICED_WITHIN)?;
+        // If no voter could be stopped, the test does not demand that the victim keeps its id.
         let may_give_up = !can_prove || stopped.is_empty();
         let error =
             format!("{id} gives up its id while the others need its log (rule: lost memory)");
@@ -96,8 +101,8 @@ impl Run<'_> {
         for address in stopped {
             self.start(address);
         }
-        // The node must begin anew with another id. If another leader was elected meanwhile, this shows
-        // nothing.
+        // All voters are back, so the victim must now take a new id. This is demanded only if the leader has stayed the same: a
+        // new leader may not know what the victim had acknowledged.
         let until = self.world.now() + NEW_ID_WITHIN;
         let has_new_id = self.run_until(until, |run| run.id(victim) != id)?;
         let error = format!("{id} was put back, and nobody notices (rule: rolled-back disk)");
@@ -105,7 +110,7 @@ impl Run<'_> {
     }
 
     /// Voters that can be stopped so that the leader and `victim` are both needed for a majority.
-    fn spare_voters(&self, leader: Address, victim: Address) -> Vec<Address> {
+    fn surplus_voters(&self, leader: Address, victim: Address) -> Vec<Address> {
         let voters = self.running_voters();
         let needed = voters.len() / 2 + 1;
         let others = voters.into_iter();
@@ -113,13 +118,13 @@ impl Run<'_> {
         others.skip(needed.saturating_sub(2)).collect()
     }
 
-    /// Part of a scripted test: makes the leader suspect, wrongly, that the disk of the follower `suspect` went
-    /// back to an older state. For that it gets a late Hello from an earlier start of the follower, again and
-    /// again, while entries are written. After each one the follower's acknowledgements do not count until it has
-    /// answered a question about its disk. Other voters are down, so there is no majority without it: the writes
-    /// must wait, and then go on.
+    /// Part of a scripted test: makes the leader suspect, wrongly, that the disk of the follower `suspect` was rolled back. For
+    /// that the leader gets forged Hello messages (the first message of a connection, which says what the sender's disk holds).
+    /// After each Hello the leader ignores the follower's acknowledgements until the follower has confirmed what its disk
+    /// holds. So many other voters are down that the leader needs the follower for a majority: writes must wait, and then go
+    /// on.
     fn raise_false_suspicion(&mut self, leader: Address, suspect: Address) -> CheckResult {
-        let stopped = self.spare_voters(leader, suspect);
+        let stopped = self.surplus_voters(leader, suspect);
         let peer = self.id(suspect);
         for address in &stopped {
             self.kill(*address);
@@ -134,7 +139,7 @@ impl Run<'_> {
                     boot: 0,
                     term: 0,
                     durable_index: 0,
-                    challenged: None,
+                    challenged: None, // This Hello does not answer a question of the leader.
                 };
                 self.input(leader, late_hello);
             }

@@ -16,7 +16,7 @@ impl Run<'_> {
     /// written. Then all voters lose their power, and the followers go back to their images. Only the old leader
     /// has the whole log, so it must lead again. No follower may give up its id because of its loss, since then
     /// no majority would be left (rule: receipts).
-    pub(super) fn cut_all(&mut self) -> CheckResult {
+    pub(super) fn truncate_all_followers(&mut self) -> CheckResult {
         let (leader, term) = self.require_leader()?;
         let mut images: Vec<(Address, Image)> = Vec::new();
         for address in self.running_voters() {
@@ -26,8 +26,8 @@ impl Run<'_> {
             }
         }
         self.run_for(ROUND_TIME)?;
-        // In another term a node may have voted since its image was made. Then it must give up its id. New voters have no
-        // image.
+        // Skip the test if a voter has joined, because it has no image. Skip it also if the term has changed: a follower may
+        // then have voted since its image was made, and a node that forgets a vote must give up its id.
         let has_grown = self.running_voters().len() != images.len() + 1;
         if images.is_empty() || has_grown || self.leader_and_term() != Some((leader, term)) {
             return Ok(());

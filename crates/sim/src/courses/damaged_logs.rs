@@ -15,18 +15,17 @@ const ONLY_OLD_LEADER_FOR: Micros = 2_500_000;
 const REPAIRED_WITHIN: Micros = 60_000_000;
 
 impl Run<'_> {
-    /// A scripted test of the simulator: a leader is cut off and appends entries that are never committed, while
-    /// a new leader commits different ones at the same indexes. Then a bit is flipped in the log of the `victim`:
-    /// the old leader, or a follower of the new one. At its next start the victim asks other nodes for the
-    /// damaged entries (rule: damaged log).
+    /// A scripted test of the simulator: a leader is cut off and appends entries that are never committed, while a new leader
+    /// commits different ones at the same indexes. Then a bit is flipped in the log of the `victim`: the old leader, or a
+    /// follower of the new one. At its next start the victim must fetch the damaged entries from other nodes (rule: damaged
+    /// log). The checkers notice if it takes the wrong ones.
     ///
-    /// It must run again in time, and the checkers see whether it got the committed entries. It may drop its log
-    /// and take a new id only if a repair is not certain to be possible.
+    /// The victim may instead "give up", that is, drop its log and take a new node id, but only if a repair may be impossible.
     pub(super) fn damage_a_log(&mut self) -> CheckResult {
         let Some(old) = self.replaceable_leader() else {
             return Ok(());
         };
-        let last_common = self.checker.ledger.len();
+        let last_common = self.checker.ledger.len(); // The last committed index before the two logs diverge.
         self.replace_leader(old, ENTRIES)?;
         let Some(new) = self.leader() else {
             return Ok(());
@@ -41,6 +40,8 @@ impl Run<'_> {
             Some(follower) if asks_old_leader => follower,
             _ => old,
         };
+        // Usually the damage is near the end of the log, where the two logs differ. `anywhere`: at a random place of the newest
+        // file.
         let anywhere = self.rng.per_mille(400);
         let is_damaged = self.damage_log(victim, anywhere);
         self.world.heal();
@@ -67,6 +68,7 @@ impl Run<'_> {
         let is_running = |run: &Run<'_>| run.raft(victim).is_some();
         self.require_within(REPAIRED_WITHIN, "a damaged log is not repaired", is_running)?;
         let leader = self.leader_raft();
+        // The leader can supply the damaged entries if it has committed beyond `last_common`, and has not compacted that far.
         let leader_has_all = leader.is_some_and(|raft| {
             raft.base().index < last_common && raft.commit_index() > last_common
         });
@@ -86,7 +88,7 @@ impl Run<'_> {
         let Some((file, range)) = self.server(address).vouched() else {
             return false;
         };
-        if range.end < range.start + BYTES_FROM_END || !self.may_lose(address) {
+        if range.end < range.start + BYTES_FROM_END || !self.may_lose_data(address) {
             return false;
         }
         self.cut_power(address);

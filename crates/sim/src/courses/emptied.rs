@@ -31,8 +31,9 @@ impl Run<'_> {
     /// other: the second one if the first holds an entry of a client, and otherwise the one with the larger id.
     ///
     /// The ids are chosen so that `CLUSTER`, which is smaller than `RIVAL`, is always the one that must remain.
-    pub(super) fn empty_the_founder(&mut self) -> CheckResult {
+    pub(super) fn wipe_the_founder(&mut self) -> CheckResult {
         self.coverage.event("emptied founder");
+        // Whether the first cluster gets an entry of a client.
         let has_content = self.rng.per_mille(600);
         let (first, second) = match has_content || self.rng.per_mille(500) {
             true => (CLUSTER, RIVAL),
@@ -55,6 +56,7 @@ impl Run<'_> {
         self.found_with(second, &[FOUNDER, NEWCOMER], 1)?;
         // The first member returns with its disk. Alone it has no leader, and the second cluster must not
         // give way to it.
+        // The nodes of a cluster that dissolves take new ids. So an unchanged id shows that it has not.
         let id = self.id(FOUNDER);
         self.start(OTHERS[0]);
         for _ in 0..2 {
@@ -65,6 +67,7 @@ impl Run<'_> {
         let error =
             "a cluster gives way to one that has no leader (rule: to whom a cluster gives way)";
         ensure(self.id(FOUNDER) == id, "founding", error)?;
+        // With its second member the first cluster has a majority again, and elects a leader. Now one cluster must dissolve.
         self.start(OTHERS[1]);
         for _ in 0..ATTEMPTS {
             self.run_for(FOUNDING_TIME)?;
@@ -100,6 +103,8 @@ impl Run<'_> {
             let Some(ours) = raft.cluster_id() else {
                 continue;
             };
+            // `meet` is the daemon's rule for which of two clusters must dissolve. It depends on the ids, and on entries of
+            // clients.
             let has_entries = raft.client_entry().is_some();
             let has_precedence = |theirs| meet(ours, has_entries, theirs) == Meeting::GivesWay;
             if raft.leader().is_none() {

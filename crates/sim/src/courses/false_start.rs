@@ -18,7 +18,7 @@ use crate::world::{Address, Micros};
 pub(super) const RIVAL: ClusterId = ClusterId(CLUSTER.0 + 1);
 
 /// Of 1,000 runs this many begin with such a start.
-const FALSE_STARTS: u64 = 400;
+const TWO_CLUSTERS_CHANCE: u64 = 400;
 
 /// A term that is higher than that of any founder.
 const FORGED_TERM: Term = 20;
@@ -33,24 +33,23 @@ const SECOND: Address = 1;
 const JOINERS: [Address; 2] = [2, 3];
 
 impl Run<'_> {
-    /// In some runs of the simulator, begins with a scripted mistake: two nodes found a cluster each. The second
-    /// cluster is then told to dissolve ("give way"), after which its node takes a new id and can join the first.
-    /// If it holds an entry of a client it must refuse, because the entry would be lost. With four or more nodes,
+    /// In some runs of the simulator, begins with a scripted mistake: two nodes (`FIRST` and `SECOND`) found a cluster each.
+    /// The second cluster is then told to dissolve ("give way"), after which its node takes a new id and can join the first. If
+    /// the second cluster holds an entry of a client it must refuse, because the entry would be lost. With four or more nodes,
     /// one of two larger variants of this test may run instead.
-    ///
-    /// A cluster that is founded `alone` is meant for one node and takes entries at once. Any other one waits for
-    /// a second node first.
-    pub(crate) fn start_falsely(&mut self) -> CheckResult {
-        if !self.rng.per_mille(FALSE_STARTS) {
+    pub(crate) fn maybe_found_two_clusters(&mut self) -> CheckResult {
+        if !self.rng.per_mille(TWO_CLUSTERS_CHANCE) {
             return Ok(());
         }
         self.coverage.event("false start");
         if self.plan.nodes >= 4 && self.rng.per_mille(500) {
             return match self.rng.per_mille(500) {
-                true => self.end_with_members(),
-                false => self.empty_the_founder(),
+                true => self.dissolve_with_members(),
+                false => self.wipe_the_founder(),
             };
         }
+        // `alone`: the second cluster is meant for one node, and accepts entries at once. Otherwise it refuses entries until
+        // another node joins. So only a cluster that is `alone` can get content here.
         let alone = self.rng.per_mille(600);
         let with_content = alone && self.rng.per_mille(300);
         let second_id = self.id(SECOND);
@@ -61,13 +60,14 @@ impl Run<'_> {
         let cluster_id = RIVAL;
         self.start_with_input(SECOND, Input::Found { cluster_id, alone });
         self.run_for(FOUNDING_TIME)?;
-        // Rule: founding. A founder that waits for others takes no entries yet. One that was founded to be
-        // alone does.
+        // Rule: founding. The first cluster must refuse these entries, and so must the second unless it is `alone`. A cluster
+        // that is `alone` and shall stay empty gets none.
         self.propose_client_entries(FIRST);
         if !alone || with_content {
             self.propose_client_entries(SECOND);
         }
         self.run_for(FOUNDING_TIME / 4)?;
+        // An extra test: a forged message tries to replace the first entry of the second cluster, and must be refused.
         if self.rng.per_mille(500) {
             self.forge_first_entry()?;
         }
@@ -81,16 +81,15 @@ impl Run<'_> {
             self.kill(SECOND);
             self.wipe(SECOND);
         }
-        self.world.heal();
+        self.world.heal(); // `give_way` has cut the second node off.
         Ok(())
     }
 
-    /// A scripted test of the simulator: two clusters were founded by mistake, and the second one, which has
-    /// three voters and no entries of clients, is told to dissolve ("give way"). Its nodes then take new ids. One
-    /// of them (`sleeper`) is down meanwhile. When it is back, it must not believe the report of a single node
-    /// that its cluster has ended, but it must take a new id when it has the reports of all (rule: when a cluster
-    /// may dissolve).
-    fn end_with_members(&mut self) -> CheckResult {
+    /// A scripted test of the simulator: two clusters were founded by mistake. The second one has three voters and no entries
+    /// of clients, and is told to dissolve ("give way"): it commits a Dissolve entry, and its nodes take new ids and report
+    /// that their cluster has ended. One node (`sleeper`) is down meanwhile. When it is back, the report of a single node must
+    /// not make it take a new id, but the reports of all must (rule: when a cluster may dissolve).
+    fn dissolve_with_members(&mut self) -> CheckResult {
         self.coverage.event("false start with members");
         let sleeper = JOINERS[1];
         let members = [SECOND, JOINERS[0], sleeper];
@@ -101,6 +100,7 @@ impl Run<'_> {
         self.found_with(RIVAL, &members, 3)?; // All three vote.
         self.run_for(FOUNDING_TIME / 4)?;
         self.kill(sleeper);
+        // The order is repeated, because a node ignores it unless it leads and its configuration is committed.
         for _ in 0..5 {
             self.input(SECOND, Input::GiveWay);
             self.run_for(FOUNDING_TIME)?;
@@ -108,13 +108,12 @@ impl Run<'_> {
         let reports = self.ended_clusters(&members);
         let error = "a cluster with members, and without entries, does not give way";
         ensure(!reports.is_empty(), "course", error)?;
-        // The node is kept apart from the others. One of them may hold the Dissolve entry without knowing
-        // that it is committed, and would finish the end of the cluster together with this node.
+        // Cut the sleeper off, so that it can learn of the end only from the reports, and not from a peer's Dissolve entry.
         self.isolate(sleeper);
         self.start(sleeper);
         self.run_for(FOUNDING_TIME)?;
-        // Entries may come late: the node may have gone down before it heard of the second and third voter. Then the
-        // only voter that it knows is the majority of its last configuration, and the word of this voter is enough.
+        // An exception: the sleeper may have gone down so early that its configuration names only one voter. The report of that
+        // voter is then the report of a majority, and is enough.
         let voters = self
             .raft(sleeper)
             .map(|raft| raft.configuration().1.all_voters());
@@ -124,8 +123,7 @@ impl Run<'_> {
         let error = "a node goes because a single one says so (rule: when a cluster may dissolve)";
         let keeps_id = self.id(sleeper) == old_id;
         ensure(one_is_majority || keeps_id, "founding", error)?;
-        // The other joiner may have been down, too, with the Dissolve entry in its log. Both hear all reports
-        // now.
+        // Now give all reports to the sleeper, and also to the other joiner, which may not have learnt of the end either.
         for address in [JOINERS[0], sleeper] {
             self.input(address, Input::Ended(self.ended_clusters(&members)));
             self.run_for(FOUNDING_TIME)?;
@@ -155,6 +153,7 @@ impl Run<'_> {
         let founder = nodes[0];
         self.found(founder, cluster_id);
         self.run_for(FOUNDING_TIME)?;
+        // The list of nodes that gossip would deliver. `joinable`: the leader may add this node.
         let hint = |node: &NodeId| MemberHint {
             node: *node,
             joinable: true,
@@ -163,6 +162,7 @@ impl Run<'_> {
         let all_have_joined = |run: &Run<'_>| {
             run.raft(founder).is_some_and(|raft| {
                 let (index, configuration) = raft.committed_configuration();
+                // The committed configuration is also the latest one in the log.
                 let is_final = index == raft.configuration().0 && !configuration.is_joint();
                 is_final && configuration.members() == ids && configuration.voters.len() == voters
             })
@@ -194,11 +194,10 @@ impl Run<'_> {
         self.propose(address, entries);
     }
 
-    /// Part of a scripted test with two clusters of one node each. The founder of the second cluster restarts,
-    /// and at that moment receives a forged AppendEntries that would replace its first entry by that of the first
-    /// cluster. It does not know yet that its own first entry is committed, and must still refuse (rule: bound to
-    /// a cluster). The checkers notice if it does not. The daemon would drop such a message earlier; the core
-    /// must be safe without that.
+    /// Part of a scripted test with two clusters of one node each, `FIRST` and `SECOND`. `SECOND` restarts, and at once gets a
+    /// forged AppendEntries that would replace its first entry, which names its cluster, by the first entry of the other
+    /// cluster. Just after a start `SECOND` does not know that its first entry is committed, so plain Raft would overwrite it.
+    /// The node must refuse all the same (rule: bound to a cluster); the checkers notice if it does not.
     fn forge_first_entry(&mut self) -> CheckResult {
         let founder = self.id(FIRST);
         let founding = Entry {
@@ -239,9 +238,11 @@ impl Run<'_> {
         self.isolate(SECOND);
         self.require_within(FOUNDING_TIME * 5, "a founder does not lead", leads)?;
         self.run_for(FOUNDING_TIME / 4)?;
+        // The order is repeated, because a node ignores it unless it leads and its configuration is committed.
         for _ in 0..5 {
             let before = self.last_and_committed(SECOND);
             self.start_with_input(SECOND, Input::GiveWay);
+            // `other_cluster` lists the original ids of the second cluster. A new id is not among them.
             let id = self.id(SECOND);
             let second_cluster = self.other_cluster.as_ref();
             if second_cluster.is_some_and(|(members, _)| members.contains(&id)) {

@@ -21,6 +21,7 @@ impl Run<'_> {
         let mut unmounted = Vec::new();
         for address in voters.into_iter().take(majority) {
             self.cut_power(address);
+            // The argument of `SimDisk::new` is only a random seed.
             let (id, empty) = (self.id(address), SimDisk::new(address as u64));
             let disk = std::mem::replace(&mut self.env(address).disk, empty);
             self.at_risk.insert(id); // The simulation expects this node to miss its log.

@@ -18,7 +18,7 @@ impl Run<'_> {
     /// forged AppendEntries in the name of the leader. It holds a committed Dissolve entry, which ends a cluster
     /// and makes its nodes drop their data and take new ids. A cluster with entries of clients must never end so:
     /// the follower must refuse, and keep its id.
-    pub(super) fn forge_an_end(&mut self) -> CheckResult {
+    pub(super) fn forge_dissolve_entry(&mut self) -> CheckResult {
         let (leader, _) = self.require_leader()?;
         self.propose(leader, vec![put("PUT course content")]);
         self.run_for(ROUND_TIME)?;
@@ -27,12 +27,13 @@ impl Run<'_> {
             return Ok(());
         };
         let from = self.id(leader);
-        self.forge_refusals(victim, leader, from)?;
+        // First a related test: forged messages that tell the victim directly to take a new id must have no effect either.
+        self.forge_new_id_demands(victim, leader, from)?;
         let Some((term, last)) = self.raft(victim).map(|raft| (raft.term(), raft.last())) else {
             return Ok(());
         };
         self.coverage.event("forged end");
-        let term = term + AHEAD;
+        let term = term + AHEAD; // A term that no real leader reaches, so the message is not dropped as outdated.
         let dissolve = Entry {
             index: last.index + 1,
             term,
@@ -55,16 +56,17 @@ impl Run<'_> {
         self.converge_after("a forged end")
     }
 
-    /// Part of a scripted test: sends the node `victim` two forged messages from the node with the address `from`
-    /// and the id `by`. The first orders it to take a new id. The second shows it "receipts" (statements about
-    /// its own disk that a node seals with a secret) which claim that its disk has lost data, and whose seal is
-    /// wrong. The victim must believe neither, and keep its id.
-    fn forge_refusals(&mut self, victim: Address, from: Address, by: NodeId) -> CheckResult {
+    /// Part of a scripted test: sends the node `victim` two forged messages in the name of the node with the address `from` and
+    /// the id `by`. The first orders it to take a new id. The second shows it "receipts": statements about its own disk, which
+    /// a node signs ("seals") and its peers keep. The forged receipts say that the disk once held more than now, but their
+    /// signature is wrong. The victim must believe neither message, and keep its id.
+    fn forge_new_id_demands(&mut self, victim: Address, from: Address, by: NodeId) -> CheckResult {
         let id = self.id(victim);
         let forged = Receipt {
             says: (u64::from(u32::MAX), 1), // Far more than its disk has ever held.
             seal: 7,                        // Any wrong seal.
         };
+        // One receipt for a start of the node, and one for an entry that it has acknowledged.
         let told = Receipts {
             start: forged,
             entry: forged,
@@ -74,6 +76,8 @@ impl Run<'_> {
             question: (0, 0), // No answer is needed.
             told,
         };
+        // The sender claims to be the only voter, so that its word alone would be a majority. `stay_out: false`: the victim may
+        // join again under a new id.
         let verdict = IdRefusal {
             stay_out: false,
             voters: Some([by].into()),

@@ -46,11 +46,11 @@ impl Run<'_> {
         match self.rng.below(10) {
             0 | 1 => self.damage_a_log(),
             2 => self.skip_a_poison(),
-            3 => self.put_back(),
+            3 => self.roll_back_follower(),
             4 => self.mount_late(),
-            5 => self.forge_an_end(),
+            5 => self.forge_dissolve_entry(),
             6 | 7 => self.recover(),
-            8 => self.cut_all(),
+            8 => self.truncate_all_followers(),
             _ => self.try_sessions(),
         }
     }

@@ -31,6 +31,7 @@ impl Run<'_> {
             return Ok(()); // The leader lost its role before the entry was committed.
         };
         self.coverage.event("poison entry");
+        // Repeat the proposal until it is committed: the leader may change while the state machines keep crashing.
         for _ in 0..ATTEMPTS {
             let is_skip = |payload: &Payload| matches!(payload, Payload::Skip { .. });
             if self.last_committed(is_skip).is_some() {
@@ -42,8 +43,8 @@ impl Run<'_> {
             self.run_for(STUCK_TIME / 2)?;
         }
         self.converge_after("an entry was poison")?;
-        // Now the state machine can run the entry, and all nodes start again. They must skip it all the same,
-        // or their states would differ.
+        // Remove the bug (`cured`), so that the entry no longer crashes a state machine, and restart all nodes. A node that
+        // replays its log must still skip the entry, or the states would differ.
         for address in self.started() {
             self.env(address).machine.cured = true;
             self.cut_power(address);

@@ -39,10 +39,9 @@ const BEGINS_WITHIN: Micros = 20_000_000;
 const FAULT_TIME: Micros = 20_000_000;
 
 impl Run<'_> {
-    /// A scripted test of the simulator: a majority of the voters is lost while clients write, and an operator
-    /// "recovers" the cluster, that is, begins a new one with the best log among the survivors. That log must
-    /// hold every entry that the logs of the survivors show to be committed. If no majority can be lost at this
-    /// moment, nothing is tested.
+    /// A scripted test of the simulator: a majority of the voters is lost while clients write, and an operator "recovers" the
+    /// cluster, that is, begins a new one with the most up-to-date log among the survivors. That log must hold every entry that
+    /// the logs of the survivors show to be committed. If no majority can be lost at this moment, nothing is tested.
     pub(super) fn recover(&mut self) -> CheckResult {
         let Some(old_leader) = self.replaceable_leader() else {
             return Ok(());
@@ -62,8 +61,10 @@ impl Run<'_> {
         self.coverage.event("recovery");
         self.lose_voters(&lost)?;
         self.world.heal();
+        // Each survivor promises to take no more part in the old cluster, so that no log grows. `source` has the best log.
         let source = self.collect_promises()?;
         let survivors: Vec<NodeId> = self.survivors().into_keys().collect();
+        // The simulator's own record of committed entries (`ledger`) finds one that a survivor has and `source` lacks.
         let missing = self.checker.ledger.lost_by(source, &survivors);
         let error = format!(
             "{source} begins, and lacks {missing:?}, which others have and is committed (rule: best log for a recovery)"
@@ -100,7 +101,7 @@ impl Run<'_> {
         if return_early {
             self.restart_lost(returned);
         }
-        self.run_for(CAMPAIGNS_WITHIN)?;
+        self.run_for(CAMPAIGNS_WITHIN)?; // Time for an election, if the old cluster could hold one.
         let error =
             "somebody leads the old cluster beside a recovery (rule: promised to one recovery)";
         ensure(self.leader().is_none(), "recovery", error)?;
@@ -135,6 +136,7 @@ impl Run<'_> {
         if configuration.is_joint() || index > raft.commit_index() {
             return None;
         }
+        // Begin with all running voters, and remove random ones until exactly a majority is left.
         let mut lost = self.running_voters();
         let majority = configuration.voters.len() / 2 + 1;
         let spares_old = majority < lost.len() && self.rng.per_mille(800);
@@ -187,8 +189,8 @@ impl Run<'_> {
         must_agree: bool,
     ) -> CheckResult {
         let recovery = Recovery {
-            node: source,
-            cluster_id: CLUSTER,
+            node: source,        // `promise` replaces this by the id of the node that is asked.
+            cluster_id: CLUSTER, // The old cluster.
             successor,
             source,
             stage: Stage::Promised,
@@ -212,6 +214,7 @@ impl Run<'_> {
     fn begin_new_cluster(&mut self, address: Address, source: NodeId) -> CheckResult {
         // The new cluster gets new checkers. The old ones go on watching all other nodes.
         let new_checker = self.checker.succeeded_by(SUCCESSOR, source);
+        // The last committed index of the old cluster that the new one keeps.
         let last_kept = self.checker.ledger.kept_by(&new_checker.ledger);
         let old_checker = std::mem::replace(&mut self.checker, new_checker);
         let others = self.all_but(address).into_iter();
@@ -230,13 +233,15 @@ impl Run<'_> {
         }
         let error = "the survivor's state is not written down";
         ensure(is_saved, "course", error)?;
+        // `wipe` empties the log and gives the node a new id. The saved snapshot is in another folder, and stays.
         self.kill(address);
         self.wipe(address);
         self.start(address);
         let leads = |run: &Run<'_>| run.leader() == Some(address);
         self.require_within(BEGINS_WITHIN, "the new cluster has no leader", leads)?;
         let new_base = self.raft(address).map_or(0, |raft| raft.base().index);
-        // The final checks must know at which indexes committed entries of the old cluster may be lost.
+        // Committed entries of the old cluster may be lost between `last_kept` and the index at which the new log begins. The
+        // final checks of the clients' histories must allow for that.
         self.lost = last_kept + 1..new_base;
         Ok(())
     }
@@ -250,7 +255,8 @@ impl Run<'_> {
             self.start(*address);
             let is_successor = |raft: &Raft| raft.configuration().1.predecessors.contains(&CLUSTER);
             if self.running_cores().any(is_successor) {
-                // The node stores that its cluster was replaced. The two node ids do not matter here.
+                // Through `promise` the node stores that its cluster was replaced, and stops voting. The two node ids do not
+                // matter here.
                 let replaced = Recovery {
                     node: NodeId(0),
                     cluster_id: CLUSTER,

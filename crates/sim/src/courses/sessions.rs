@@ -34,15 +34,17 @@ impl Run<'_> {
         self.propose_and_wait(vec![request(8, 8)])?;
         // The client has acknowledged the outcome of request 6, and repeats it all the same.
         self.propose_and_wait(vec![request(6, 1)])?;
-        // The session was used after `seen_activity`, so this order to expire it must have no effect.
+        // An order to expire the session. It counts only if the session was not used after the index `seen_activity`.
         let expire = |seen_activity: Index| Payload::ExpireSession {
             session,
             seen_activity,
         };
-        // (The id of a session is the index of the entry that opened it.)
+        // The id of a session is the index of the entry that opened it. The session was used since, so this order must have no
+        // effect, and request 9 must run.
         self.propose_and_wait(vec![expire(session), request(9, 8)])?;
         if self.rng.per_mille(OVERFLOWS) {
-            // More requests than the session keeps outcomes for push the oldest ones out. Then those are repeated.
+            // The session keeps only `SESSION_WINDOW` outcomes. Send more requests than that, from number 10 on, so that the
+            // oldest outcomes are dropped. Then repeat the oldest requests: they must not run again.
             let last = 10 + SESSION_WINDOW as u64;
             for first in (10..=last).step_by(BATCH as usize) {
                 let batch = first..(first + BATCH).min(last + 1);
@@ -50,7 +52,7 @@ impl Run<'_> {
             }
             self.propose_and_wait(vec![request(9, 8), request(10, 8), request(11, 8)])?;
         }
-        // Now the session expires, and late repetitions arrive.
+        // With `Index::MAX` the order always counts. After it, neither a repeated request (9) nor a new one (1,000) may run.
         self.propose_and_wait(vec![expire(Index::MAX), request(9, 8), request(1_000, 8)])
     }
 

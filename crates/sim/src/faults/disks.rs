@@ -51,9 +51,10 @@ impl Run<'_> {
                 };
                 self.env(address).disk.inject(fault);
             }
-            FaultKind::Wipe if self.may_lose(address) => {
+            // The disk is emptied, and the node takes a new id.
+            FaultKind::Wipe if self.may_lose_data(address) => {
                 if self.world.is_up(address) {
-                    self.lose_power(address);
+                    self.cut_power_and_restart(address);
                 }
                 self.wipe(address);
             }
@@ -65,22 +66,21 @@ impl Run<'_> {
         true
     }
 
-    /// A fault of the simulation: flips a random bit on the disk of a node, at a place where the node must notice
-    /// it: in a snapshot, in an old file ("segment") of the log, or in the "vouched" part of the newest segment,
-    /// which a later batch proves to have been written completely. (Damage in the very last batch would look like
-    /// a write that a crash has cut off.) A damaged log must be repaired without losing a vote or an
-    /// acknowledgement (rule: damaged log).
+    /// A fault of the simulation: flips a random bit on the disk of a node, at a place where the node must notice it (rule:
+    /// damaged log). Such places are a snapshot, an old file ("segment") of the log, and the newest segment without its last
+    /// batch of entries (the `vouched` part). The last batch is spared, because damage there would look like a write that a
+    /// crash has cut off.
     ///
-    /// Returns false if there is no such place, or if the cluster cannot afford to lose this node now.
+    /// Returns false if there is no such place, or if the cluster cannot afford to lose this node's data now.
     fn flip_random_bit(&mut self, address: Address) -> bool {
-        if !self.may_lose(address) {
+        if !self.may_lose_data(address) {
             return false;
         }
         let server = self.server(address);
         let disk = &server.env.disk;
         let names = Disk::list(disk).unwrap_or_default();
         let newest = names.iter().filter(|name| is_segment(name)).max();
-        // A file, and the range of its bytes without the padding at its end.
+        // A file, and the range of its bytes without the zero padding at its end, where a flipped bit may go unnoticed.
         let used_bytes = |name: &String| {
             let bytes = disk.contents(name).unwrap_or_default();
             let end = match is_segment(name) {
@@ -125,10 +125,10 @@ impl Run<'_> {
     /// false, and does nothing, if the node is not running in a cluster, or if the cluster cannot afford to lose
     /// it now.
     fn lose_log(&mut self, address: Address) -> bool {
-        if self.server(address).cluster().is_none() || !self.may_lose(address) {
+        if self.server(address).cluster().is_none() || !self.may_lose_data(address) {
             return false;
         }
-        self.lose_power(address);
+        self.cut_power_and_restart(address);
         let whole_folder = self.rng.per_mille(500);
         let env = self.env(address);
         for name in Disk::list(&env.disk).unwrap_or_default() {
@@ -137,7 +137,7 @@ impl Run<'_> {
             }
         }
         let _ = env.disk.sync_dir();
-        self.expect_loss(address);
+        self.expect_loss(address); // Tells the simulation that this node may now report a lost log.
         true
     }
 
@@ -165,11 +165,11 @@ impl Run<'_> {
         let Some(image) = self.images.get(&address).cloned() else {
             return false;
         };
-        if !self.may_lose(address) || !self.may_roll_back(address, &image) {
+        if !self.may_lose_data(address) || !self.may_roll_back(address, &image) {
             return false;
         }
         if self.world.is_up(address) {
-            self.lose_power(address);
+            self.cut_power_and_restart(address);
         }
         if self.rng.per_mille(500) {
             self.put_image(address, &image);
@@ -179,10 +179,9 @@ impl Run<'_> {
         true
     }
 
-    /// A fault of the simulation: puts only the folder with the log of a node back to an older copy (`image`). A
-    /// "witness" file in another folder records how far the node has voted and acknowledged. If it shows that the
-    /// old log has less, the node must notice that and must not start with it (rule: older copy put back). If it
-    /// does not, because the witness lags behind, the checkers are told to forgive what this node has forgotten.
+    /// A fault of the simulation: puts only the log folder of a node back to an older copy (`image`). A "witness" file in
+    /// another folder (`env.member`) records the term and the entries that the node has acknowledged. If the old log has less
+    /// than that, the node must notice it, and must not start with that log (rule: older copy put back).
     fn put_folder(&mut self, address: Address, image: &Image) {
         let seed = self.rng.next_u64();
         let env = self.env(address);
@@ -195,11 +194,13 @@ impl Run<'_> {
             let term = log.hard_state.current_term;
             !witness.promised.is_kept_by(term, log.last)
         });
+        // The witness is updated only from time to time. If it shows no loss, the node cannot know of one, so the checkers are
+        // told to forgive what the node has forgotten.
         if !witness_shows_loss {
             return self.excuse_loss(address);
         }
         self.coverage.event("older copy");
-        self.expect_loss(address);
+        self.expect_loss(address); // The node may report a loss, but the checkers forgive nothing.
     }
 
     /// What a node would read from this copy of its disk.
@@ -228,7 +229,7 @@ impl Run<'_> {
     }
 
     /// Cuts the power of a node, and starts it again a little later.
-    fn lose_power(&mut self, address: Address) {
+    fn cut_power_and_restart(&mut self, address: Address) {
         self.cut_power(address);
         self.schedule_ms(50, 3_000, Chore::Start(address));
     }

@@ -1,6 +1,6 @@
 //! Makes the faults of a run, and repairs them later.
 //!
-//! Some faults cost a node what it has promised. `Run::may_lose` allows them only while a majority of every
+//! Some faults cost a node what it has promised. `Run::may_lose_data` allows them only while a majority of every
 //! configuration in force keeps its disks.
 
 mod disks;
@@ -123,6 +123,7 @@ impl Run<'_> {
             Chore::Fault => self.next_fault(),
             Chore::Gossip(address) => self.gossip_to(address),
             Chore::Start(address) => self.start(address),
+            // Tell the leader that this process (`boot` counts the starts of the node) is about to stop.
             Chore::AnnounceStop(node, boot) => {
                 self.announce_stop(node, boot, operators::STOP_GRACE);
             }
@@ -131,7 +132,9 @@ impl Run<'_> {
             Chore::RestoreNetwork => *self.world.network() = self.plan.network.clone(),
             Chore::FreeDiskSpace(address) => self.env(address).disk.set_capacity(None),
             Chore::ResetClockRate(address) => self.world.drift_clock(address, NORMAL_RATE),
+            // 0: no offset from the true date.
             Chore::ResetDates => self.set_clocks(&self.started(), 0),
+            // Copy the disks of a node, for a later rollback fault.
             Chore::MakeImage => self.make_image(),
         }
     }
@@ -182,6 +185,7 @@ impl Run<'_> {
                     FaultKind::Kill => self.kill(address),
                     _ => self.cut_power(address),
                 }
+                // In half of the cases (500 of 1,000) the node is back quickly.
                 let (low_ms, high_ms) = self.rng.either(500, (5, 300), (300, 9_000));
                 self.schedule_ms(low_ms, high_ms, Chore::Start(address));
             }
@@ -208,19 +212,21 @@ impl Run<'_> {
                 self.world.jump_clock(address, by);
             }
             FaultKind::ClockDrift => {
-                let rate = self.rng.between(700_000, 1_400_000);
+                let rate = self.rng.between(700_000, 1_400_000); // In millionths: 70% to 140% of the right speed.
                 self.change_clock_rate(address, rate);
             }
-            // A leader whose clock stands still would not notice that the lost node is gone.
-            FaultKind::ClockStop if self.lost_node_lately() => return false,
+            // A node has just lost its data. A leader whose clock stands still would not notice that, and might make it a
+            // voter.
+            FaultKind::ClockStop if self.lost_data_recently() => return false,
             FaultKind::ClockStop => self.change_clock_rate(address, 0),
             FaultKind::WrongDate => self.set_wrong_date(address),
             FaultKind::GracefulStop => return is_up && self.stop_some(address),
             FaultKind::Transfer | FaultKind::Leave | FaultKind::SetDate | FaultKind::Agree => {
-                return self.give_order(kind);
+                return self.give_operator_command(kind);
             }
             FaultKind::Join => return self.join(),
-            FaultKind::OtherProgram => return is_up && self.replace_program(address),
+            // Restart the node with an older or a newer version of the daemon.
+            FaultKind::OtherProgram => return is_up && self.switch_version(address),
             // The "machine" is the state machine of the node, which is a process of its own.
             FaultKind::MachineCrash => {
                 let restart_after = self.rng.millis(5, 3_000);
@@ -232,6 +238,7 @@ impl Run<'_> {
                 let until = self.world.now() + self.rng.millis(500, 4_000);
                 self.env(address).machine_hangs_until = until;
             }
+            // Flip a bit in the next part of a snapshot that this node sends.
             FaultKind::GarbledPart => self.env(address).corrupts_next_part = true,
             _ => return self.inject_on_disk(kind, address),
         }
@@ -265,7 +272,7 @@ impl Run<'_> {
     }
 
     /// Whether a node has lost its data so recently that the leader may not know it yet.
-    fn lost_node_lately(&self) -> bool {
+    fn lost_data_recently(&self) -> bool {
         let now = self.world.now();
         self.lost_at
             .is_some_and(|then| now < then + KNOWN_TO_BE_GONE)

@@ -16,12 +16,12 @@ pub(super) const STOP_GRACE: Micros = 2_000_000;
 const STOP_DELAY: Micros = 4_000_000;
 
 impl Run<'_> {
-    /// A fault of the simulation: an operator gracefully stops the node at `address`, and in half of the cases a
-    /// random share of the other running nodes with it, in a random order. All start again later. Returns false,
-    /// and does nothing, while the cluster cannot afford that.
+    /// A fault of the simulation: an operator gracefully stops the node at `address`, and in half of the cases a random share
+    /// of the other running nodes with it, in a random order. All start again later. Returns false, and does nothing, if a node
+    /// has just lost its data, or if a disk is damaged (`at_risk`).
     pub(super) fn stop_some(&mut self, address: Address) -> bool {
         // A node that stops takes its vote with it. The others could need it while a disk is lost or damaged.
-        if self.lost_node_lately() || !self.at_risk.is_empty() {
+        if self.lost_data_recently() || !self.at_risk.is_empty() {
             return false;
         }
         let mut stopped = vec![address];
@@ -88,7 +88,7 @@ impl Run<'_> {
     /// - `Transfer`: hand over to a random node, or to one that the leader chooses.
     ///
     /// Returns whether the order was given.
-    pub(super) fn give_order(&mut self, kind: FaultKind) -> bool {
+    pub(super) fn give_operator_command(&mut self, kind: FaultKind) -> bool {
         let Some(leader) = self.leader() else {
             return false;
         };
@@ -117,11 +117,12 @@ impl Run<'_> {
                 let number = present.map_or(0, |present| present.agreement.number);
                 Input::Agree {
                     request: 0,
-                    // The agreement that is to be replaced. Sometimes it is an outdated one, as if somebody else
-                    // had been faster.
+                    // The number of the agreement that is to be replaced, as in a compare-and-swap. Sometimes it is outdated on
+                    // purpose.
                     after: number.saturating_sub(self.rng.below(2)),
-                    content: vec![7; self.rng.below(20) as usize].into(),
-                    // Every second agreement needs the newest log format, which older programs cannot read.
+                    content: vec![7; self.rng.below(20) as usize].into(), // Any bytes will do.
+                    // Every second agreement demands the newest log format, which older daemons cannot read. The others demand
+                    // none (0).
                     format: (number % 2) as Format * FORMAT,
                 }
             }
@@ -169,16 +170,17 @@ impl Run<'_> {
             let is_mistaken = self.faults_enabled && self.rng.per_mille(self.plan.wrong_hints);
             let theirs = self.server(other).cluster();
             let is_ours = theirs.is_none() || theirs == ours;
-            let seems_up = self.world.is_up(other) != is_mistaken;
+            let seems_up = self.world.is_up(other) != is_mistaken; // A mistake turns "up" into "down", and the reverse.
             let joinable = is_ours && seems_up;
             let node = self.id(other);
             hints.push(MemberHint { node, joinable });
         }
-        // Sometimes the map still has an id that its node no longer uses.
+        // Sometimes gossip still lists an id that its node has given up. That id is called joinable only while it is still a
+        // member, so that the leader does not add a node that no longer exists.
         if self.faults_enabled && self.rng.per_mille(self.plan.wrong_hints) {
             hints.extend(self.lost_ids.iter().next_back().map(|node| MemberHint {
                 node: *node,
-                joinable: self.in_ledger(*node),
+                joinable: self.is_committed_member(*node),
             }));
         }
         hints

@@ -45,7 +45,7 @@ impl Run<'_> {
 
     /// An operator replaces the program of a node by a newer or an older version (rule: programs of different
     /// versions). The program of the state machine follows one step later, so that all combinations occur.
-    pub(super) fn replace_program(&mut self, address: Address) -> bool {
+    pub(super) fn switch_version(&mut self, address: Address) -> bool {
         self.kill(address);
         let env = self.env(address);
         let format = &mut env.tuning.options.format;
@@ -79,9 +79,9 @@ impl Run<'_> {
         self.coverage.event("new id");
     }
 
-    /// Starts the process of a simulated node, if none runs. If it refuses to start, does what an operator would
-    /// do, and plans the next start: empty a damaged disk, install the newest program, or just try again. Damage
-    /// that no fault of the simulation explains fails the run.
+    /// Starts the process of a simulated node, if none runs. If the node refuses to start, does what an operator would do, and
+    /// schedules the next start (in microseconds): empties a damaged disk, installs the newest version of the daemon, or just
+    /// tries again. Damage that no injected fault explains fails the run.
     pub(crate) fn start(&mut self, address: Address) {
         if self.world.is_up(address) {
             return;
@@ -119,12 +119,11 @@ impl Run<'_> {
         }
     }
 
-    /// Looks at a simulated node whose process has just started, and counts in which condition it is. If it finds
-    /// its log lost or damaged, a fault of the simulation must have done that (`at_risk` is true). Otherwise the
-    /// run fails.
+    /// Checks a simulated node whose process has just started, and counts its condition in the statistics. If the node finds
+    /// its log lost or damaged, an injected fault must have caused that (`at_risk` is true). Otherwise the run fails.
     fn check_start(&mut self, address: Address, at_risk: bool) {
         self.coverage.event("start");
-        if self.server(address).has_lost_its_memory() {
+        if self.server(address).has_lost_its_log() {
             self.coverage.event("memory lost");
             if !at_risk {
                 let error = format!("node {address} has lost its memory, and nobody took it");
@@ -140,6 +139,7 @@ impl Run<'_> {
                     format!("the log of node {address} is damaged, and nobody has damaged it");
                 self.failed.get_or_insert(("start", error));
             }
+            // The log was read without error. If a fault had damaged it earlier, the node no longer counts as `at_risk`.
             (false, _) => self.mark_log_intact(address),
         }
     }
@@ -172,9 +172,9 @@ impl Run<'_> {
         self.schedule(100_000, Chore::Start(address));
     }
 
-    /// Acts as the supervisor of a simulated node: if its process has decided to end, removes the process and
-    /// plans its next start. Before that, a node whose id must not be used any more gets an empty disk and a new
-    /// id, and one whose program cannot read the log gets the newest program.
+    /// Acts as the supervisor of a simulated node: if its process has decided to exit, removes the process and schedules the
+    /// next start. Before that start, a node whose id must not be used any more (`Retired`) gets an empty disk and a new id. A
+    /// node whose daemon is too old for the log format (`Outdated`) gets the newest version.
     pub(crate) fn restart_if_ended(&mut self, address: Address) {
         let Some(ending) = self.env(address).ending.clone() else {
             return;
@@ -186,6 +186,7 @@ impl Run<'_> {
                 self.coverage.event("retired");
                 self.wipe(address);
             }
+            // The node has learnt that its disk lost data. Its next start deals with that.
             Ending::Again => {}
             Ending::Failed(_) => self.coverage.event("disk failed"),
             Ending::Outdated => {

@@ -108,10 +108,8 @@ impl Log for LogView<'_> {
 }
 
 impl Process {
-    /// Applies committed entries to the state machine of this simulated node. `commits` is the logic that the
-    /// real daemon uses, too: it names the next step, and this loop carries the steps out until it has to wait.
-    /// If it waits for an entry that is committed already, it is told so. If it waits for a time, a timer is set,
-    /// unless one is set for that time already.
+    /// Applies committed entries to the state machine of this simulated node. Runs after each event. `commits` is the logic
+    /// that the real daemon uses, too: it names the next step, and this loop carries the steps out until `commits` has to wait.
     pub fn digest_commits(&mut self, env: &mut NodeEnv) {
         if self.identity.cluster_id().is_none() {
             return; // A node that belongs to no cluster yet has nothing to apply.
@@ -121,9 +119,11 @@ impl Process {
             let log = LogView(&self.raft, &self.reader, &self.snapshots);
             let applying = &mut self.applying;
             match applying.commits.next(now, &log) {
+                // `commits` waits for an entry that has been committed meanwhile: tell it the new commit index, and go on.
                 Next::Wait { entry, .. } if entry <= applying.committed => {
                     applying.commits.committed(applying.committed);
                 }
+                // `commits` must really wait. If it names a time, set a timer, unless one is set for that time already.
                 Next::Wait { until, .. } => {
                     if until != Time::NEVER && until != applying.wake_at {
                         applying.wake_at = until;
@@ -141,11 +141,13 @@ impl Process {
     /// machine. `commits.over` says that the epoch has ended, or could not begin.
     fn carry_out_next(&mut self, env: &mut NodeEnv, next: Next) {
         match next {
+            // The caller handles waiting.
             Next::Wait { .. } => {}
             // Take the session table from this snapshot.
             Next::TakeUp(position) => self.take_up(env, position),
             Next::Open(number) => self.open_epoch(env, number),
-            // Look up the term of the last entry that the state machine has applied.
+            // Look up the term of the last entry that the state machine has applied, so that `commits` can check that its state
+            // comes from this log. The 1 is a limit in bytes: one entry is enough.
             Next::Compare(index) => {
                 let read = self.reader.read(index, index, 1).unwrap_or_default();
                 let term = read.first().map(|entry| entry.term);
@@ -163,6 +165,7 @@ impl Process {
             Next::Fetch(at_least) => self.fetch_from_any_voter(env, at_least),
             // The connection is ready, and the state machine has applied everything up to here.
             Next::Begin(applied) => {
+                // `open_epoch` has stored these. The `nonce` is the random id of the state machine's process.
                 let (number, nonce) = self.applying.opening;
                 self.applying.epoch = Some(Epoch {
                     number,
@@ -171,6 +174,7 @@ impl Process {
                     timer_ms: env.machine.timer_ms(),
                 });
                 let restored = std::mem::take(&mut self.applying.restored);
+                // Tell the checkers, and then the Raft core, that the state machine is connected.
                 env.note(Note::Epoch { applied, restored });
                 self.report_machine_state(env);
             }
@@ -196,16 +200,20 @@ impl Process {
         }
     }
 
-    /// Connects this simulated node to its state machine. Each connection is an "epoch" with a `number`. Tells
-    /// `commits`, the logic that applies the log, how far the state machine has applied it and what it supports,
-    /// or that it cannot be reached. The `nonce` names this start of the state machine's process.
+    /// Connects this simulated node to its state machine. Each connection is an "epoch" with a `number`. The result goes to
+    /// `commits`, the logic that applies the log: how far the state machine has applied the log and what it supports, or
+    /// (`over`) that it cannot be reached.
     fn open_epoch(&mut self, env: &mut NodeEnv, number: u64) {
+        // The default is not used: a node applies entries only when it has a cluster id.
         let cluster = self.identity.cluster_id().unwrap_or(crate::run::CLUSTER);
         match env.machine.handshake(number, cluster, env.id) {
             Ok(hello) => {
+                // Kept until `commits` declares the connection ready. The `nonce` is the random id of the state machine's
+                // process.
                 self.applying.opening = (number, hello.nonce);
                 self.applying.commits.opened(Hello {
                     applied: hello.applied,
+                    // The simulated state machine sets no limits of its own on a batch.
                     batch_entries: usize::MAX,
                     batch_bytes: usize::MAX,
                     formats: vec![FORMAT.to_owned()],
@@ -266,13 +274,14 @@ impl Process {
             let log = LogView(&self.raft, &self.reader, &self.snapshots);
             return commits.unread(env.now(), &log);
         }
-        // The session table decides which commands are run, and which are retries.
+        // The session table decides which commands are run, and which are retries. Entries that it leaves for later (`_`) are
+        // read again for the next batch.
         let (sent, _) = commits.admit(entries);
-        self.applying.called_at = Some(env.now());
+        self.applying.called_at = Some(env.now()); // For the timeout of this call.
         let now = env.host.world_time();
         let hangs_for = env.machine_hangs_until.saturating_sub(now);
         let wait = env.draw(env.tuning.execute) + hangs_for;
-        // The number of the connection, and the index up to which the state machine may forget outcomes.
+        // `epoch` numbers the connection to the state machine. The state machine may forget outcomes up to the index `floor`.
         let ((epoch, _), floor) = (self.applying.opening, batch.floor);
         let task = Task::Execute { epoch, sent, floor };
         env.host.after(wait, task);
@@ -286,13 +295,13 @@ impl Process {
     /// its latest. It may forget the outcomes of entries up to `floor`, and must know all later ones (rule: kept
     /// outcomes). Both are checked here.
     pub fn execute(&mut self, env: &mut NodeEnv, epoch: u64, sent: Vec<Sent>, floor: Index) {
-        self.check_order(env, epoch, &sent);
-        // The nonce names the running process of the state machine. 0: none runs.
+        self.check_order(env, epoch, &sent); // No entry may be skipped or sent twice on one connection.
+        // The nonce is the random id of the state machine's running process. 0: none runs.
         let nonce = env.machine.nonce().unwrap_or(0);
-        env.outcome_floor = env.outcome_floor.max(floor);
+        env.outcome_floor = env.outcome_floor.max(floor); // What was once allowed to be forgotten stays so.
         let outcomes = env.machine.execute(epoch, floor, &sent);
         if nonce != 0 && env.machine.nonce().is_none() {
-            // The state machine crashed while it ran these entries.
+            // The state machine crashed in this batch. The node notices the broken connection after 200 microseconds.
             env.host.after(200, Task::MachineGone(nonce));
             env.host.after(MACHINE_BACK, Task::MachineStart);
         }
@@ -304,6 +313,7 @@ impl Process {
             }
             for (sent, outcome) in sent.iter().zip(outcomes) {
                 let index = sent.position.index;
+                // `AlreadyApplied`: the entry ran earlier, and the state machine no longer has its outcome.
                 let is_forgotten = outcome.kind == OutcomeKind::AlreadyApplied;
                 if is_forgotten && sent.command.is_some() && index > env.outcome_floor {
                     let floor = env.outcome_floor;
@@ -338,10 +348,11 @@ impl Process {
         }
     }
 
-    /// The answer to a batch of entries arrives from the state machine of this simulated node. It is ignored
-    /// unless it comes on the present connection (the "epoch" with this `number`) and from the present process of
-    /// the state machine (`nonce`). Records the outcomes, answers the clients that wait for these entries, and
-    /// then serves the reads that wait for this state.
+    /// The answer to a batch of entries arrives from the state machine of this simulated node. Records the outcomes, answers
+    /// the clients that wait for these entries, and then serves the reads that wait for this state.
+    ///
+    /// A late answer is ignored: it must come on the present connection (the "epoch" with this `number`), and from the state
+    /// machine process that still runs. `nonce` is the random id of the process that has answered.
     pub fn executed(
         &mut self,
         env: &mut NodeEnv,
@@ -359,6 +370,7 @@ impl Process {
         let outcomes = match outcomes {
             Ok(outcomes) => outcomes,
             Err(reason) => {
+                // Count the failure as one that the entries may have caused, not as a mere problem of the connection.
                 let blames_the_entries = true;
                 let failure = BatchFailure::new(reason, blames_the_entries);
                 return self.applying.commits.failed(&failure);
@@ -383,6 +395,7 @@ impl Process {
     /// in the session table, and answers the clients that wait for these entries. A client without a session must get
     /// the outcome of exactly the entry that was appended for it; otherwise the run fails.
     fn answer_writers(&mut self, env: &mut NodeEnv, applied: Index, outcomes: Vec<Outcome>) {
+        // First collect the answers, and send them afterwards: sending needs `self`, which is borrowed here.
         let mut answers = Vec::new();
         let (commits, waiters) = (&mut self.applying.commits, &mut self.waiters);
         commits.applied(applied, outcomes, |_, position, answer| {
@@ -395,6 +408,7 @@ impl Process {
             waiters.wake(position, || answer, collect);
         });
         for (writer, answer) in answers {
+            // `entry_position` is `None` in a session, because there an earlier try of the request may supply the outcome.
             if let (Some(expected), Answer::Outcome(position, _)) = (writer.entry_position, &answer)
                 && expected != *position
             {
@@ -440,12 +454,13 @@ impl Process {
         let now = env.now();
         let log = LogView(&self.raft, &self.reader, &self.snapshots);
         let applying = &mut self.applying;
+        // `taking` decides whether a snapshot is due. If so, it counts the snapshot as under way from now on.
         if !applying.taking.begin(now, applied, &log) {
             return;
         }
         match self.begin_snapshot(env, applied) {
             Ok(taken) => {
-                self.applying.writing = true;
+                self.applying.writing = true; // A power cut from now on may leave a partly written snapshot.
                 let wait = env.draw(env.tuning.sync) * 2;
                 let task = Task::WriteSnapshot(Box::new(taken));
                 env.host.after(wait, task);
@@ -487,15 +502,15 @@ impl Process {
         self.applying.writing = false;
         match taken.write(&self.snapshots) {
             Ok(()) => {
-                self.applying.taking.taken();
-                self.applying.commits.look(); // Another snapshot may be due already.
+                self.applying.taking.taken(); // The snapshot is no longer under way.
+                self.applying.commits.look(); // Check whether the next snapshot is due already.
                 let meta = Arc::new(taken.meta.clone());
                 self.check_snapshot_durable(env);
                 env.note(Note::Snapshot {
                     meta: meta.clone(),
-                    installed: false,
+                    installed: false, // Taken here, not received from a peer.
                 });
-                let _ = self.snapshots.retain(&[]);
+                let _ = self.snapshots.retain(&[]); // Keep only the newest. If this fails, the next call tries again.
                 let input = Input::SnapshotTaken {
                     snapshot: meta,
                     // Some of the log is kept for followers that lag behind.

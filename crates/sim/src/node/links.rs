@@ -48,7 +48,8 @@ impl Process {
         if kind == StreamKind::Bulk && matches!(message, Message::Heartbeat(_)) {
             env.report_bug("a heartbeat goes with the bulk (rule: heartbeats beside bulk)");
         }
-        // An acknowledgement carries a receipt: a sealed statement of what this disk holds, which the peer keeps.
+        // An acknowledgement carries a "receipt": a statement of what this node's disk holds (`held`), signed with the node's
+        // secret. The peer keeps it, and can later prove to this node that its disk has lost data.
         let seal = |secret: Secret| secret.of_message(&message, self.held);
         let wire = Wire::Raft {
             from: env.id,
@@ -57,6 +58,7 @@ impl Process {
             receipts: self.sealed(env, seal),
             message,
         };
+        // `Delivery::Sent`: the stream is open, and `streams` hands the message back to be sent now.
         if self.open_stream(env, to, kind)
             && let Delivery::Sent((), wire) = self.links.streams.send(to, kind, wire)
         {
@@ -121,7 +123,8 @@ impl Process {
                 greeting,
             } => (greeting.from, *to, *cluster),
             Wire::Goodbye if kind == StreamKind::Bulk => {
-                // The end of this stream is intended, so it is no sign of a crash.
+                // The peer will close this stream on purpose. Only the end of a bulk stream (the one for entries) would
+                // otherwise be taken as a sign of a crash.
                 self.links.said_goodbye.insert(address);
                 return;
             }
@@ -131,12 +134,13 @@ impl Process {
         if ours.is_some() && cluster.is_some() && ours != cluster {
             return;
         }
+        // A new node has no cluster id yet, and needs this one to accept a snapshot.
         self.links.cluster_heard = cluster.or(self.links.cluster_heard);
         if to != env.id {
             return;
         }
-        if self.is_outcast(from) {
-            return self.turn_away(env, address, from);
+        if self.must_take_new_id(from) {
+            return self.demand_new_id(env, address, from);
         }
         match message {
             Wire::Hello { greeting, .. } => {
@@ -144,12 +148,12 @@ impl Process {
                 if kind == StreamKind::Bulk {
                     self.links.said_goodbye.remove(&address);
                 }
-                // Show the peer what it has said about its disk before, so that it can notice a loss. (0, 0): this
-                // needs no answer.
-                self.ask_disk(env, from, (0, 0));
-                self.hello(env, greeting, None);
+                // Send the peer its "receipts" (its own earlier, signed statements about its disk), so that it can notice a
+                // loss of data. The question number (0, 0) means that no answer is needed.
+                self.ask_about_disk(env, from, (0, 0));
+                self.hello(env, greeting, None); // `None`: this Hello answers no question of ours.
             }
-            // The entries have a newer format than this program knows.
+            // The entries have a newer format than this version of the daemon can read: the process exits.
             Wire::Raft { message, .. } if !can_read(env, &message) => {
                 env.end(Ending::Outdated);
             }
@@ -179,7 +183,7 @@ impl Process {
     }
 
     /// Asks a peer what is on its disk, and shows it what it has told before (rule: receipts).
-    pub fn ask_disk(&self, env: &mut NodeEnv, to: NodeId, question: (u64, Boot)) {
+    pub fn ask_about_disk(&self, env: &mut NodeEnv, to: NodeId, question: (u64, Boot)) {
         let question = Wire::Challenge {
             to,
             question,
@@ -225,12 +229,12 @@ impl Process {
 
     /// Whether the peer has left for good (rule: removed for good), or its disk has lost promises (rule:
     /// rolled-back disk).
-    fn is_outcast(&self, peer: NodeId) -> bool {
+    fn must_take_new_id(&self, peer: NodeId) -> bool {
         let (_, committed) = self.raft.committed_configuration();
         committed.has_left(peer) || self.rolled_back.contains(&peer)
     }
 
-    fn turn_away(&mut self, env: &mut NodeEnv, address: Address, id: NodeId) {
+    fn demand_new_id(&mut self, env: &mut NodeEnv, address: Address, id: NodeId) {
         let (_, committed) = self.raft.committed_configuration();
         let verdict = IdRefusal {
             stay_out: false,
@@ -245,10 +249,10 @@ impl Process {
     }
 
     /// Tells nodes that may no longer use their ids, on the streams that they have open.
-    pub fn refuse_outcasts(&mut self, env: &mut NodeEnv) {
+    pub fn refuse_unusable_ids(&mut self, env: &mut NodeEnv) {
         for (address, id) in self.links.senders.clone() {
-            if self.is_outcast(id) {
-                self.turn_away(env, address, id);
+            if self.must_take_new_id(id) {
+                self.demand_new_id(env, address, id);
             }
         }
     }

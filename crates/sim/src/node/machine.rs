@@ -111,12 +111,13 @@ impl Machine {
         Some(self.process.as_ref()?.nonce)
     }
 
-    /// Opens a connection (the "epoch" with this number) from the node with these ids to its simulated state
-    /// machine. Returns the last entry that the state machine has applied, and the `nonce` that names this start
-    /// of its process.
+    /// The handshake with which a simulated node opens a connection to its state machine. `epoch` numbers the connections.
+    /// `cluster_id` and `node_id` say who connects, so that the state machine can refuse a node to which its state does not
+    /// belong. Returns the last entry that the state machine has applied, and the `nonce`: a random id of the state machine's
+    /// process, by which the node notices a restart.
     ///
     /// # Errors
-    /// It does not run, or it refuses.
+    /// The state machine does not run, or refuses.
     pub fn handshake(
         &mut self,
         epoch: u64,
@@ -150,12 +151,12 @@ impl Machine {
         Some(self.process.as_ref()?.engine.epoch())
     }
 
-    /// Has the key-value store of a simulated node run a batch of entries, and returns their outcomes. `epoch` is
-    /// the number of the connection, and the store may forget the outcomes of entries up to `floor`. If the
-    /// command `POISON` is in the batch, the process of the store crashes instead, unless a test has `cured` it.
+    /// Lets the key-value store of a simulated node run a batch of entries, and returns their outcomes. `epoch` is the number
+    /// of the connection, and the store may forget the outcomes of entries up to the index `floor`. The command `POISON`
+    /// imitates a bug: it crashes the store's process, until a test sets `cured` to imitate the fix.
     ///
     /// # Errors
-    /// It does not run or refuses; nothing of the batch was applied.
+    /// The store does not run, refuses, or has crashed; nothing of the batch was applied.
     pub fn execute(
         &mut self,
         epoch: u64,
@@ -168,7 +169,8 @@ impl Machine {
                 term: sent.position.term,
                 log_time: Duration::from_millis(sent.log_time_ms),
                 date: SystemTime::UNIX_EPOCH + Duration::from_millis(sent.unix_time_ms),
-                // An older program behaves as it always did, whatever the node says.
+                // The version of the store's behaviour that the cluster has chosen. An older store knows none above
+                // `self.newest`.
                 version: sent.version.min(self.newest),
             },
             command: sent.command.clone(),
@@ -218,6 +220,7 @@ impl Machine {
     /// # Errors
     /// It does not run, or has failed.
     pub fn snapshot(&mut self) -> Result<(Position, Vec<Bytes>), String> {
+        // `export` takes a callback that cannot borrow mutably, hence the `RefCell`.
         let chunks = RefCell::new(Vec::new());
         let keep = |chunk: Chunk| {
             chunks.borrow_mut().push(chunk);
@@ -226,7 +229,7 @@ impl Machine {
         let exported = engine::export(&*self.running()?.storage, &keep);
         exported.map_err(|failure| format!("{failure:?}"))?;
         let chunks = chunks.into_inner();
-        let first = chunks.first().ok_or("it sent nothing")?;
+        let first = chunks.first().ok_or("it sent nothing")?; // Every chunk names the position of the snapshot.
         let position = Position {
             index: first.index,
             term: first.term,

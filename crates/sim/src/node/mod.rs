@@ -433,7 +433,7 @@ impl Server {
     pub fn new(address: Address, seed: u64, tuning: Tuning, durable: bool) -> Server {
         let mut rng = Rng::new(seed, &format!("node {address}"));
         let mut machine = Machine::new(durable);
-        // A node with the oldest program also has the oldest version of the state machine.
+        // A node whose daemon knows only the oldest log format also gets the oldest version of the state machine.
         if tuning.options.format == OLDEST_FORMAT {
             machine.newest = FIRST_VERSION;
         }
@@ -441,7 +441,10 @@ impl Server {
             env: NodeEnv {
                 host: Host::default(),
                 address,
+                // 0: its first id. It takes the next one when it loses its data.
                 id: id_at(address, 0),
+                // Three folders, each a simulated disk with a random seed: for the Raft log, for gossip, and for the rest of
+                // the data.
                 disk: SimDisk::new(rng.next_u64()),
                 member: SimDisk::new(address as u64),
                 data: SimDisk::new(address as u64),
@@ -460,6 +463,7 @@ impl Server {
                 clock_ms: 0,
                 clock_ahead_ms: 0,
                 outcome_floor: 0,
+                // It keeps its peers' signed statements about their disks, as new daemons do.
                 keeps_receipts: true,
                 rng,
                 generation: 0,
@@ -515,6 +519,7 @@ impl Server {
             }
             opened => {
                 let process = Box::new(opened?);
+                // After one second the state machine begins to sync its state to its disk regularly.
                 env.host.after(1_000_000, Task::MachineSync);
                 self.start_machine();
                 Daemon::Serving(process)
@@ -538,7 +543,7 @@ impl Server {
     }
 
     /// Whether it waits because it has lost its votes and acknowledgements.
-    pub fn has_lost_its_memory(&self) -> bool {
+    pub fn has_lost_its_log(&self) -> bool {
         matches!(self.daemon, Daemon::Waiting(_))
     }
 
@@ -569,10 +574,10 @@ impl Server {
     /// ends, too, and what was not synced is lost or only partly there, as `rng` decides.
     pub fn crash(&mut self, crash: Crash, rng: &mut Rng) {
         if let Daemon::Serving(mut process) = std::mem::take(&mut self.daemon) {
-            process.die(&mut self.env, rng);
+            process.die(&mut self.env, rng); // Writes that were under way reach the disk completely, partly, or not at all.
         }
         let (env, seed) = (&mut self.env, rng.next_u64());
-        // The three folders of a node: that of its log, that of its gossip, and the one around both.
+        // Each folder of the node is a simulated disk: the Raft log, the data of gossip, and the directory that contains both.
         for disk in [&env.disk, &env.member, &env.data] {
             match crash {
                 Crash::Power => disk.crash(seed),
@@ -653,8 +658,9 @@ impl Server {
         };
         if is_repaired {
             match self.start() {
+                // Tell the simulation that the log is intact again, unless this start has found more damage.
                 Ok(()) => self.env.repaired = self.process().is_some(),
-                // The process is started again, and then it reports this again.
+                // The process exits. The simulation restarts it, and handles the error if it comes again.
                 Err(error) => self.env.end(Ending::Failed(format!("{error:?}"))),
             }
         }

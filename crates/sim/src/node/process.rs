@@ -145,13 +145,13 @@ pub(super) struct Process {
 }
 
 impl Process {
-    /// Starts the process of a simulated node from what its disks hold, in the same steps as the real daemon, and
-    /// sets its first timers. The comments below name the steps.
+    /// Starts the process of a simulated node from what its disks hold, in the same steps as the real daemon: checks that the
+    /// log is not lost, opens the files, makes the Raft core, and sets the first timers.
     ///
     /// # Errors
     /// Why the node cannot start.
     pub fn open(env: &mut NodeEnv) -> Result<Process, StartError> {
-        let power = Power::on(&env.disk);
+        let power = Power::on(&env.disk); // A wrapper by which the simulation can cut the power in the middle of a write.
         let disk: Arc<dyn Disk> = Arc::new(power.clone());
         // The "witness" is a file on another disk that says how far this node has voted and acknowledged. It shows
         // whether the log is missing or older than that.
@@ -160,13 +160,14 @@ impl Process {
         if let Some(lost) = witness::missing(&*disk, old_witness.as_ref())? {
             return Err(StartError::Lost(Box::new(lost)));
         }
-        // Open identity, log and snapshots. If a recovery has left a saved state, a new cluster begins with it.
+        // Open the identity file (node id and cluster id), the log and the snapshots. `restore` is a saved state from which a
+        // new cluster begins after the loss of a majority. Usually there is none.
         let mut identity = Identity::open_or_create(disk.clone(), Some(env.id))?;
         let restore = env.restore(&identity, disk.clone())?;
         let options = raft_disk::Options {
             segment_bytes: env.tuning.segment_bytes,
             tail_cache_bytes: env.tuning.options.log_cache_bytes,
-            lay_out_ahead: false,
+            lay_out_ahead: false, // No background thread: runs must be repeatable.
         };
         let (store, recovered) =
             LogStore::open_witnessed(disk.clone(), options, old_witness.as_ref())?;
@@ -174,7 +175,7 @@ impl Process {
             return Err(StartError::Outdated);
         }
         let snapshots = SnapshotStore::open(disk, snapshot_options())?;
-        identity.settle(recovered.cluster_id)?;
+        identity.settle(recovered.cluster_id)?; // The identity file and the log must name the same cluster.
         if let Some(restore) = restore {
             env.restored(restore, &recovered)?;
         }
@@ -183,18 +184,20 @@ impl Process {
         let folder = Arc::new(env.member.clone());
         let witness = WitnessKeeper::new(folder, env.id, &store, old_witness);
         witness.renew()?;
-        // "Receipts" are statements about a disk, which its node seals with a secret and its peers keep. If the
-        // secret is younger than the node, nobody can prove a loss to it, so it has to believe its leader alone.
+        // "Receipts" are statements of a node about its disk, which it signs with its `secret`. Its peers keep them, and can so
+        // prove a later loss of data. `secret_is_late`: the secret was made after the node's first start, so such proofs may be
+        // missing.
         let (secret, secret_is_late) = raft_disk::receipts::secret(&power, boot)?;
         let receipts = match env.keeps_receipts {
             true => raft_disk::receipts::read(&power)?,
             false => Book::default(),
         };
         let raft = new_core(env, boot, recovered, secret_is_late);
-        env.host.after(500_000, Task::Sweep);
-        env.host.after(1_000, Task::WakeUp);
+        env.host.after(500_000, Task::Sweep); // Periodic housekeeping.
+        env.host.after(1_000, Task::WakeUp); // Begin to apply the log.
         Ok(Process {
             reader: store.reader(),
+            // The term and the last index on the disk.
             held: raft.durable_claim().unwrap_or_default(),
             raft: Entries::new(raft, env.tuning.options.max_batch_bytes, env.now()),
             identity,
@@ -243,14 +246,15 @@ impl Process {
         self.raft.role() == RoleName::Leader
     }
 
-    /// Handles one event of the simulated world in the running process of a node, as one round of the real
-    /// daemon's main loop does. `self.raft` wraps the Raft core: it is told when the round begins and ends, and
-    /// at the end it appends the requests of clients as one batch. After that, committed entries go to the state
-    /// machine, and the connections to the peers are adjusted.
+    /// Handles one event of the simulated world in the running process of a node, as one round of the real daemon's main loop
+    /// does. `self.raft` wraps the Raft core. It is told when the round begins and ends, and at the end it appends the requests
+    /// of clients as one batch. After each such call, `carry_out_all` performs the actions that the core has asked for.
     pub fn handle_event(&mut self, env: &mut NodeEnv, event: Event<Wire, Task>) {
         env.step_begins(InputSummary::Other); // The checkers learn the time on this node's clock.
+        // Set the node's wall clock: the true date, plus the error that a fault has given it.
         let date_ms = date_at(env.host.world_time());
         env.clock_ms = date_ms.saturating_add_signed(env.clock_ahead_ms);
+        // What the core needs to know of the state machine, the disk and the clock.
         let view = NodeView(&self.applying, env);
         self.raft.begin_round(env.now(), &view);
         self.carry_out_all(env);
@@ -273,21 +277,22 @@ impl Process {
         let view = NodeView(&self.applying, env);
         self.raft.end_round(env.now(), &view);
         self.carry_out_all(env);
-        self.digest_commits(env);
-        self.act_on_changes(env);
+        self.digest_commits(env); // Apply committed entries to the state machine.
+        self.act_on_changes(env); // Adjust the connections to the peers.
     }
 
     /// Handles a task that this process of a simulated node had scheduled for now. Tasks stand for what takes
     /// time in the real daemon: work of the disk, calls of the state machine, and timers.
     fn run_task(&mut self, env: &mut NodeEnv, task: Task) {
         match task {
-            Task::Stored => self.stored(env),
-            // If the log was idle since that write, it notes that all of it is on the disk.
+            Task::Stored => self.stored(env), // A group of writes has reached the disk.
+            // If nothing was written since the group number `written`, mark in the log that this group is complete.
             Task::MarkDurable(written) => self.mark(written),
             Task::Input(input) => self.step(env, input),
-            // Only wakes the node: the state machine is looked at after every event.
+            // The caller applies entries after every event, so only the record of the pending timer is cleared here.
             Task::WakeUp => self.applying.wake_at = Time(0),
-            // A batch reaches the state machine, and its answer comes back.
+            // A batch reaches the state machine, and its answer comes back. `epoch` numbers the connection to the state
+            // machine, `nonce` identifies its process, and outcomes up to the index `floor` may be forgotten.
             Task::Execute { epoch, sent, floor } => self.execute(env, epoch, sent, floor),
             Task::Executed {
                 epoch,
@@ -298,14 +303,14 @@ impl Process {
             Task::Query(request) => self.query(env, request),
             Task::WriteSnapshot(taken) => self.write_snapshot(env, &taken),
             // A peer has not sent a part of its snapshot in time.
-            Task::PullTimeout(serial) => self.pull_late(env, serial),
+            Task::PullTimeout(serial) => self.on_pull_timeout(env, serial),
             Task::Open(peer, kind) => env.host.open(address_of(peer), kind),
-            Task::Sweep => self.sweep(env),
+            Task::Sweep => self.sweep(env), // Periodic housekeeping.
             // Entries were read for a peer that repairs its log.
             Task::AnswerLog(requester, question, entries) => {
                 self.answer_log(env, requester, &question, entries);
             }
-            // These are for a node that does not serve, for its state machine, or for a client.
+            // Not for this process: these belong to a node with a damaged or lost log, to the state machine, or to a client.
             Task::Repair(_)
             | Task::AskLed
             | Task::MachineSync
@@ -339,13 +344,15 @@ impl Process {
         self.sweep_commits(env);
     }
 
-    /// Gives the Raft core of this simulated node one input, after a note of it for the checkers, and carries out
-    /// the actions that come back. `self.raft` wraps the core, and keeps track of requests that get an answer
-    /// later: reads, leaves and stops. So those go through methods of their own, with their request id.
+    /// Gives the Raft core of this simulated node one input, and carries out the actions that come back. The input is first
+    /// recorded for the checkers. Reads, and requests to remove (`Leave`, `Expel`) or to stop a node, are answered later. So
+    /// they go through special methods of `self.raft`, the wrapper around the core, which remembers who waits:
+    /// `Numbered(request id, caller)`.
     pub fn step(&mut self, env: &mut NodeEnv, input: Input) {
         env.step_begins(InputSummary::of(&self.raft, &input));
         let now = env.now();
         match input {
+            // The list of nodes from gossip. Remember them, to ask them for help if this node's log gets damaged or lost.
             Input::Members(hints) => {
                 env.known.extend(hints.iter().map(|hint| hint.node));
                 self.raft.step(now, Input::Members(hints));
@@ -404,11 +411,14 @@ impl Process {
                 in_session,
                 caller,
             } => {
+                // The wrapper must not append for a client whose deadline has passed, or when the disk is full.
                 if caller.gave_up(env.now()) || NodeView(&self.applying, env).log_full() {
                     env.report_bug(format!(
                         "{position:?} is appended for nobody, or without room"
                     ));
                 }
+                // Without a session, the answer must later come from exactly this entry. In a session it may come from an
+                // earlier try.
                 let entry_position = (!in_session).then_some(position);
                 let requester = Writer {
                     entry_position,
@@ -416,7 +426,7 @@ impl Process {
                 };
                 self.waiters.wait(position, in_session, requester);
             }
-            // The entry was not appended.
+            // The entry was not appended. That is a certain outcome, so the answer must not be "unknown".
             Action::Answer(Writer { sender, .. }, answer) => {
                 env.trace(|| format!("answers {sender:?}: {answer:?}"));
                 if answer == Answer::Unknown {
@@ -426,7 +436,7 @@ impl Process {
             }
             Action::Digested(_) => {} // Only for metrics.
             Action::Committed { mut entries, index } => {
-                // The core no longer has them in memory.
+                // Empty: the core no longer has the entries in memory. Read those that the log still has, for the checkers.
                 if entries.is_empty() {
                     let from = self.applying.committed + 1;
                     entries = self.entries(from.max(self.reader.first()), index);
@@ -434,7 +444,8 @@ impl Process {
                 env.note(Note::Committed { index, entries });
                 self.applying.committed = index;
             }
-            // Clients that wait in a session for a later entry are told that its outcome is unknown, and may retry.
+            // This node no longer leads. Clients with a session that wait for an entry after the index `answered` are told that
+            // the outcome is unknown, and may retry. By default that index is the last applied one.
             Action::SteppedDown(answered) => {
                 let answered = answered.unwrap_or(self.recorded());
                 for Writer { sender, .. } in self.waiters.stepped_down(answered) {
@@ -446,6 +457,7 @@ impl Process {
                 env.note(Note::Read { request, index });
                 self.read_decided(env, request, reader, index);
             }
+            // Requests to remove or to stop a node come from the simulation itself, so only the checkers get the answers.
             Action::LeaveDecided {
                 caller, removed, ..
             } => {
@@ -458,8 +470,8 @@ impl Process {
                     env.note(Note::StopDecided(request));
                 }
             }
-            // Find out whether this node is still a member: a new stream begins with a Hello, which a node that has
-            // removed this one refuses. After a refusal, all known nodes are asked.
+            // Find out whether this node is still a member, by opening a stream to each member: a peer that knows of its
+            // removal refuses the stream. After a first refusal, all other known nodes are asked, too.
             Action::Knock => {
                 let mut asked = self.raft.configuration().1.members();
                 if self.raft.refused_by().next().is_some() {
@@ -482,7 +494,8 @@ impl Process {
         match effect {
             Effect::Persist(write) => self.submit(env, write),
             Effect::Send { to, message } => {
-                if is_promise(&message) {
+                // The checkers verify that a vote or an acknowledgement is sent only after it is on the disk.
+                if needs_durable_state(&message) {
                     let message = message.clone();
                     env.note(Note::Sent { to, message });
                 }
@@ -509,35 +522,37 @@ impl Process {
                 meta: snapshot,
                 installed: true,
             }),
-            // Ask the leader whether it still leads.
+            // Ask the leader whether it still leads. `boot` counts the starts of a node, and so identifies its process.
             Effect::Probe { peer, boot, term } => {
                 let leadership = (peer, boot, term);
                 env.note(Note::Probe(leadership));
                 let question = Wire::Probe(leadership);
                 env.host.call(address_of(peer), question);
             }
-            // The disk of a peer may have lost data: ask it. One of the next two effects follows.
+            // The disk of a peer may have lost data: ask the peer what it holds. The answer leads to `RolledBack` (it has lost
+            // data, and its id is refused from now on) or to `TrustedAgain`.
             Effect::Challenge { peer, number } => {
-                self.ask_disk(env, peer, (number, self.raft.boot()));
+                self.ask_about_disk(env, peer, (number, self.raft.boot()));
                 env.note(Note::Challenged(peer));
             }
             Effect::RolledBack { peer } => {
                 self.rolled_back.insert(peer);
                 env.note(Note::RolledBack(peer));
-                self.refuse_outcasts(env);
+                self.refuse_unusable_ids(env);
             }
             Effect::TrustedAgain { peer } => {
                 self.rolled_back.remove(&peer);
                 env.note(Note::Trusted(peer));
             }
-            // This node's id must not be used any more: others refuse it, or it has left, or its cluster has ended.
+            // This node's id must not be used any more, so the process exits. `Disowned`: other nodes refuse the id. `Retired`:
+            // the node has left, or its cluster has dissolved, which the node records in order to tell others.
             Effect::Disowned { .. } => env.end(Ending::Retired),
             Effect::Retired => {
                 env.ended.extend(self.raft.ended());
                 env.end(Ending::Retired);
             }
             Effect::Event(event) => env.note(Note::Event(event)),
-            // `Entries` turns these effects into actions of their own.
+            // These never arrive here: the wrapper around the core turns them into actions of its own.
             Effect::Committed { .. }
             | Effect::Accepted { .. }
             | Effect::Refused { .. }
@@ -570,10 +585,12 @@ impl Process {
     fn act_on_changes(&mut self, env: &mut NodeEnv) {
         let (index, latest) = self.raft.configuration();
         let indexes = (index, self.raft.committed_configuration().0);
+        // Has the latest or the committed configuration changed since the last event?
         if std::mem::replace(&mut self.configurations, indexes) != indexes {
             env.known.extend(latest.members());
-            self.refuse_outcasts(env);
+            self.refuse_unusable_ids(env);
         }
+        // `kept` lists the peers whose streams are opened again when they break.
         if let Some(members) = self.raft.kept_open() {
             for peer in &members {
                 self.open_stream(env, *peer, StreamKind::Bulk);
@@ -598,9 +615,9 @@ impl Process {
     }
 }
 
-/// Makes the Raft core of a simulated node that starts for the `boot`-th time and has read `recovered` from its disk,
-/// and tells the checkers of that start. With `trusts_one` the core believes its leader alone if that says that this
-/// disk has lost data.
+/// Makes the Raft core of a simulated node that starts for the `boot`-th time and has read `recovered` from its disk, and tells
+/// the checkers of that start. `trusts_one`: if the leader says that this node's disk has lost data, the core believes it
+/// without proof and without a second opinion.
 fn new_core(env: &mut NodeEnv, boot: Boot, recovered: Recovered, trusts_one: bool) -> Raft {
     env.note(Note::Started {
         recovered: Box::new(recovered.clone()),
@@ -612,16 +629,16 @@ fn new_core(env: &mut NodeEnv, boot: Boot, recovered: Recovered, trusts_one: boo
     let promised = env.promised(recovered.cluster_id);
     let mut raft = Raft::new(env.id, boot, options, recovered, now, seed);
     if promised.is_some() {
-        // The node has promised its log to a recovery, so it must neither vote nor acknowledge. The core is
-        // new and has sent nothing yet, so this input has no effects to carry out.
+        // An operator is replacing this cluster after the loss of a majority, and this node has promised to take no more part
+        // in it. `StandAside` stops its votes and acknowledgements. A new core returns no effects for this input.
         raft.step(now, Input::StandAside(true));
-        env.step_begins(InputSummary::Input(Input::StandAside(true)));
+        env.step_begins(InputSummary::Input(Input::StandAside(true))); // Tell the checkers.
     }
     raft
 }
 
 /// Whether this message may leave only when something is on the sender's disk: its term, its vote, or its entries.
-fn is_promise(message: &Message) -> bool {
+fn needs_durable_state(message: &Message) -> bool {
     matches!(
         message,
         Message::RequestVote(_)

@@ -71,12 +71,13 @@ impl Process {
         let question = Wire::AskOffer {
             to: from,
             position: fetch.request(unfinished, self.raft.commit_index()),
+            // The peer shall take a new snapshot if its own ends before this index.
             at_least: fetch.at_least(),
         };
         self.pulling.now = Some(Pull {
             fetch,
             from,
-            receiver: None,
+            receiver: None, // The file is opened when the peer has answered.
         });
         self.ask_peer(env, from, question);
     }
@@ -88,7 +89,7 @@ impl Process {
         env.host.call(address_of(peer), question);
     }
 
-    pub fn pull_late(&mut self, env: &mut NodeEnv, serial: u64) {
+    pub fn on_pull_timeout(&mut self, env: &mut NodeEnv, serial: u64) {
         if self.pulling.serial == serial {
             self.give_up_pull(env, "no answer in time");
         }
@@ -118,9 +119,9 @@ impl Process {
         }
     }
 
-    /// A peer has offered a snapshot to this simulated node. If it is of use, opens the file in which its parts
-    /// are collected, or continues an earlier transfer of it. The error says why it is of no use, or why it
-    /// cannot be received.
+    /// A peer has offered a snapshot to this simulated node. `fetch` says which snapshots the node can use. If the offered one
+    /// is among them, opens the file in which its parts are collected, or continues an earlier transfer of it. The error says
+    /// why the snapshot is of no use, or why it cannot be received.
     fn receive(
         &self,
         env: &mut NodeEnv,
@@ -129,7 +130,8 @@ impl Process {
     ) -> Result<SnapshotReceiver, String> {
         let committed = self.raft.commit_index();
         fetch.check_offer(offer.position, committed, self.raft.term())?;
-        // Unless the state machine needs it (`at_least`), a snapshot of what is committed here should have been refused.
+        // A cross-check of `check_offer`. If `at_least` is 0, the snapshot is for the Raft core and not for the state machine.
+        // The core can use only a snapshot that goes beyond its commit index.
         if fetch.at_least() == 0 && offer.position.index <= committed {
             env.report_bug("a snapshot is fetched that the core has no use for");
         }
@@ -165,6 +167,7 @@ impl Process {
         (offer, offset): (SnapshotOffer, u64),
         bytes: &[u8],
     ) {
+        // `pulling.now` is the present transfer, and its `receiver` writes the file. `continue_pull` puts the receiver back.
         let is_next = |it: &mut SnapshotReceiver| *it.offer() == offer && it.offset() == offset;
         let pull = self.pulling.now.as_mut();
         let pull = pull.filter(|pull| address_of(pull.from) == from);

@@ -20,10 +20,10 @@ impl NodeEnv {
         written.filter(|recovery| recovery.binds(self.id, cluster))
     }
 
-    /// Called when a simulated node starts. A recovery (the start of a new cluster after a majority was lost)
-    /// leaves a saved state in the data directory. If there is one, makes it the first snapshot of the new
-    /// cluster in `folder`, the empty folder of the log, and returns it, so that the caller can remove it when
-    /// the start has succeeded.
+    /// Called when a simulated node starts. A "recovery" (an operator begins a new cluster after a majority was lost) leaves a
+    /// saved state in the data directory. If there is such a state, this function makes it the first snapshot of the new
+    /// cluster, in the still empty log `folder`. Returns the saved state, so that the caller can remove it when the start has
+    /// succeeded. `None` is the usual case: there is no saved state.
     pub(super) fn restore(
         &self,
         identity: &Identity,
@@ -34,6 +34,7 @@ impl NodeEnv {
         let Some(restore) = Restore::waiting(data).map_err(damaged)? else {
             return Ok(None);
         };
+        // The record of the recovery names the id of the new cluster (`successor`).
         if let Ok(Some(recovery)) = Recovery::read(&self.data) {
             let (options, cluster, is_recovery) = (snapshot_options(), recovery.successor, true);
             let begun = restore.begin_anew(identity, folder, options, cluster, is_recovery);
@@ -82,13 +83,14 @@ impl Server {
 }
 
 impl Process {
-    /// For a recovery, in which a new cluster begins with the log of this node: saves the state of its state
-    /// machine and its sessions as a snapshot in the data directory, under the name at which the next start
-    /// looks. `None` if the whole log is not applied yet, or if writing fails.
+    /// Part of a recovery, in which a new cluster begins with the log of this node. Saves the state of the state machine and
+    /// the client sessions as a snapshot in the data directory, as `RESTORE_FILE`, where the next start looks for it. `None` if
+    /// the whole log is not applied yet, or if writing fails.
     fn save_state(&self, env: &mut NodeEnv) -> Option<()> {
         let apply_state = &self.applying.commits.apply_state;
         let last = self.raft.last();
         let epoch = self.applying.epoch?; // The connection to the state machine.
+        // Both parts of the snapshot must be as of the last entry: the session table (`apply_state`), and the state machine.
         let has_all_outcomes = apply_state.is_settled() && apply_state.recorded == last.index;
         if !has_all_outcomes || epoch.applied != last.index {
             return None;
@@ -99,6 +101,7 @@ impl Process {
             sessions: apply_state.table.encode(),
             chunks,
         };
+        // Write an ordinary snapshot into the data directory, and then rename its file (`take_out`).
         let data = Arc::new(env.data.clone());
         let store = SnapshotStore::open(data, snapshot_options()).ok()?;
         taken.write(&store).ok()?;

@@ -54,9 +54,9 @@ impl Repairing {
         }
     }
 
-    /// Handles an event for a simulated node that asks its peers, one after the other, for the damaged entries of
-    /// its log. Questions are numbered, and only the latest counts. It ends with an answer, a refused connection,
-    /// or a timeout (`Task::Repair`); all other events are ignored. Returns whether the log is repaired.
+    /// Handles an event for a simulated node that asks its peers, one after the other, for the damaged entries of its log.
+    /// Returns whether the log is repaired. Questions are numbered, and only the latest one (`self.number`) counts. A question
+    /// ends with an answer, a refused connection, or a timeout (`Task::Repair`). All other events are ignored.
     pub fn handle_event(&mut self, env: &mut NodeEnv, event: Event<Wire, Task>) -> bool {
         let (number, answer) = match event {
             Event::Task(Task::Repair(number)) => (number, None),
@@ -74,7 +74,7 @@ impl Repairing {
             return false;
         }
         let is_repaired = answer.is_some_and(|answer| self.use_answer(env, answer));
-        // Unless that has sent a further question to the same peer, the next peer is asked.
+        // If `use_answer` has asked the same peer a further question, `self.number` has grown. If not, try the next peer.
         if !is_repaired && self.number == number {
             self.ask_next(env);
         }
@@ -119,13 +119,15 @@ impl Repairing {
             return false;
         };
         let peer = *peer;
+        // `repair` collects the answers. It says whether to ask again, or what to write into the log.
         let step = repair.take(answer);
         if matches!(step, Step::Ask) && self.questions < MAX_QUESTIONS {
             self.ask(env);
             return false;
         }
         let disk = Arc::new(Power::on(&env.disk));
-        // The disk of `member` has the record of how far this node has voted and acknowledged.
+        // The folder `member` records how far this node has voted and acknowledged, which the repair must respect. If the
+        // peer's answers were not enough, the result is `RepairError::Invalid`.
         let repaired = self.damaged_log.repair(disk, &env.member, step);
         match &repaired {
             Ok(what) => {

@@ -57,9 +57,10 @@ impl NodeEnv {
 }
 
 impl Process {
-    /// Handles a single message to this simulated node that does not belong to a stream: a request of a client, a
-    /// question of a peer, or an answer to one of this node's questions. A question names the id (`to`) for which
-    /// it is meant; one for an earlier id of this node is not carried out.
+    /// Handles a single message to this simulated node that does not belong to a stream, like a unary RPC or its answer: a
+    /// request of a client, a question of a peer, or an answer to one of this node's questions. A node takes a new id when it
+    /// loses its data, but keeps its address. So a question names the id (`to`) for which it is meant, and is carried out only
+    /// by that id.
     pub fn on_call(&mut self, env: &mut NodeEnv, from: Address, message: Wire) {
         match message {
             Wire::Request {
@@ -70,29 +71,31 @@ impl Process {
             } => self.on_request(env, (from, number), ask, patience, forwarded),
             // The leader answers a request that this node has forwarded.
             Wire::Reply { number, reply } => self.pass_back(env, number, reply),
-            // A follower asks whether this start of this node still leads that term.
+            // A follower asks whether this node still leads. `leadership` is (node id, count of its starts, term).
             Wire::Probe(leadership) => {
                 let leads =
                     self.leads() && leadership == (env.id, self.raft.boot(), self.raft.term());
                 env.host.call(from, Wire::Probed(leadership, leads));
             }
             Wire::Probed(leadership, leads) => self.step(env, probed(leadership, leads)),
-            // A peer asks what this node's disk holds, and the answer of a peer to the same question.
+            // A peer asks what this node's disk holds; `greeting` says that. `told` is what this node has stated about its disk
+            // earlier. If the disk holds less now, `check_receipts` ends the process.
             Wire::Challenge { to, question, told } if to == env.id => {
                 let greeting = self.greeting(env);
                 env.host.call(from, Wire::Challenged(question, greeting));
                 self.check_receipts(env, &told, &greeting);
             }
+            // A peer's answer to that question. It is ignored if this node has restarted since it asked.
             Wire::Challenged((number, requester), greeting) if requester == self.raft.boot() => {
                 self.hello(env, greeting, Some(number));
             }
-            // A peer orders this node to take a new id. The core decides whether to believe it.
-            // An older program obeys at once.
+            // A peer orders this node to take a new id. The core decides whether to believe the peer. An older version of the
+            // daemon (one without `keeps_receipts`) obeys at once.
             Wire::TakeNewId { id, by, verdict } if id == env.id => match env.keeps_receipts {
                 true => self.step(env, Input::Refused { by, verdict }),
                 false => env.end(Ending::Retired),
             },
-            // A node that has lost its log asks whether a majority follows a leader. A read finds that out.
+            // A node that has lost its log asks whether a majority follows a leader. A ReadIndex succeeds only if that is so.
             Wire::IsLed { to, number } if to == env.id => {
                 let deadline = Time(env.host.now() + IS_LED_DEADLINE);
                 self.read(env, deadline, Reader::Node((from, number)));
@@ -116,7 +119,7 @@ impl Process {
                 at_least,
             } if to == env.id => {
                 env.host.call(from, Wire::Offered(self.offer(position)));
-                self.want_snapshot(at_least);
+                self.want_snapshot(at_least); // Take a new snapshot if the present one is too old for the peer.
             }
             Wire::Offered(offer) => self.offered(env, from, offer),
             Wire::AskPart { to, offer, offset } if to == env.id => {
@@ -197,14 +200,16 @@ impl Process {
             return self.put(payload, sender, deadline);
         }
         let serving = &mut self.serving;
+        // `serving.forwarded` maps the number of each forwarded request to its client. Drop those whose deadline has passed.
         serving.forwarded.retain(|_, (_, until)| *until > now);
         let leader = self.raft.leader().filter(|_| !forwarded && !is_full);
         let Some(leader) = leader.filter(|_| serving.forwarded.len() < MAX_WAITING) else {
             return env.reply(sender, Reply::NotDone);
         };
         serving.next += 1;
-        // After a restart this node must not use the same numbers again, or a late answer would go to the wrong client.
-        // A node that lost its disk counts its starts from 1 again, so its id is a part of the number, too.
+        // The forwarded request gets a number that this address never uses again, or a late answer could go to the wrong
+        // client. It consists of the node id, the count of the node's starts (`boot`), and a counter. The id is needed because
+        // a node that loses its disk takes a new id and counts its starts from 1 again.
         let id_bits = env.id.0 as u64 & 0xffff;
         let number = (id_bits << 48) | (self.raft.boot() << 32) | serving.next;
         serving.forwarded.insert(number, (sender, deadline));
@@ -264,8 +269,8 @@ impl Process {
             sender,
             query,
             deadline,
-            index: 0, // Any state will do, until the core names an index.
-            asked_in: None,
+            index: 0,       // Any state will do, until the core names an index.
+            asked_in: None, // Not yet sent to the state machine.
         };
         if stale {
             self.next_request += 1;
@@ -276,10 +281,8 @@ impl Process {
         }
     }
 
-    /// The Raft core has finished a ReadIndex: `index` is the entry that a linearizable answer must include, or
-    /// `None` if no leader could confirm one. A query of a client then waits until the state machine has applied
-    /// that entry, or fails. A node that has lost its log only wanted to know whether a majority follows a
-    /// leader, and is told so.
+    /// The Raft core has finished a ReadIndex for `reader`. `index` is the entry that a linearizable answer must include, or
+    /// `None` if no leader could confirm one.
     pub fn read_decided(
         &mut self,
         env: &mut NodeEnv,
@@ -288,12 +291,15 @@ impl Process {
         index: Option<Index>,
     ) {
         match (reader, index) {
+            // A read of a scripted test: only the checkers look at it.
             (Reader::Nobody, _) => {}
+            // The query of a client now waits until the state machine has applied that entry.
             (Reader::Query(reading), Some(index)) => {
                 self.reads.insert(request, Reading { index, ..reading });
                 self.serve_ready_reads(env);
             }
             (Reader::Query(reading), None) => env.reply(reading.sender, Reply::NoAnswer),
+            // A peer that has lost its log has asked whether a majority follows a leader. A successful ReadIndex proves that.
             (Reader::Node((to, number)), index) => {
                 let answer = LedAnswer {
                     cluster_id: self.raft.cluster_id(),
@@ -320,9 +326,10 @@ impl Process {
         }
     }
 
-    /// The query with this id reaches the state machine of a simulated node, after its delay. Runs it and answers
-    /// the client. If the connection ("epoch") or the process of the state machine (`nonce`) is another one than
-    /// when the query was sent, nothing happens here: it is sent again on the next connection.
+    /// The query with this id reaches the state machine of a simulated node, after its delay. Runs the query and answers the
+    /// client. An "epoch" is one connection to the state machine, and a "nonce" is the random id of the state machine's
+    /// process. If either has changed since the query was sent, nothing happens here: the query is sent again on the next
+    /// connection.
     pub fn query(&mut self, env: &mut NodeEnv, request: RequestId) {
         let (Some(reading), Some(epoch)) = (self.reads.get(&request), self.applying.epoch) else {
             return;
@@ -340,6 +347,7 @@ impl Process {
                 env.reply(reading.sender, reply);
                 self.reads.remove(&request);
             }
+            // The client gets no answer, and tries again after its timeout.
             Err(reason) => env.trace(|| format!("a query failed: {reason}")),
         }
     }

@@ -75,16 +75,18 @@ impl Process {
                 self.storing.written += 1;
                 self.storing.one_by_one = false;
                 env.note(Note::Stored(group));
-                // The witness is a file on another disk by which a later start notices that this log is gone.
+                // The "witness" is a file on another disk, by which a later start notices that the log is gone. It must exist
+                // before the first write is acknowledged.
                 if let Err(failure) = self.witness.begin() {
                     return env.end(Ending::Failed(failure.to_string()));
                 }
                 if self.storing.queue.is_empty() {
-                    // If nothing follows for a while, the log notes that this group was written completely.
+                    // If no write follows for a while, add a mark to the log that this group is complete. With that mark a
+                    // later start can tell damage in this group from a write that a crash has cut off.
                     let written = self.storing.written;
                     env.host.after(IDLE_MARK, Task::MarkDurable(written));
                 }
-                self.begin_group(env, 0);
+                self.begin_group(env, 0); // 0: without extra delay.
                 self.step(env, Input::Persisted(report));
             }
             Err(WriteError::Full(_)) => {
@@ -96,6 +98,7 @@ impl Process {
                 self.storing.one_by_one = true;
                 self.begin_group(env, FULL_RETRY);
             }
+            // A write or a sync has failed, so the log cannot be used any more.
             Err(error @ WriteError::Poisoned(_)) => {
                 env.note(Note::WriteInDoubt);
                 env.end(Ending::Failed(error.to_string()));

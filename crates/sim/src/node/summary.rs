@@ -55,9 +55,9 @@ impl InputSummary {
     }
 }
 
-/// Reduces a message that the Raft core `raft` is about to get to what the checkers need to know: it asks for a
-/// vote, it answers this leader, it comes from a leader that this node must accept, or none of these. A message
-/// of a leader may also prove that both logs are equal up to an index (`matches_up_to`).
+/// Reduces a message that the Raft core `raft` is about to get to what the simulator's checkers need to know. The result is one
+/// of four: a request for a vote, an answer to this node as leader, a message of a leader that this node must accept, or
+/// `Other`. A message of a leader may also prove that both logs are equal up to an index (`matches_up_to`).
 fn of_message(raft: &Raft, from: NodeId, message: &Message) -> InputSummary {
     let matches_up_to = match message {
         Message::RequestVote(request) => {
@@ -69,9 +69,9 @@ fn of_message(raft: &Raft, from: NodeId, message: &Message) -> InputSummary {
         }
         Message::AppendEntries(append) => {
             let previous = append.previous;
+            // Raft's consistency check. Entries up to `base` are in this node's snapshot. They are committed, so they match.
             let previous_matches = previous.index <= raft.base().index
                 || raft.term_at(previous.index) == Some(previous.term);
-            // What a snapshot covers is committed, so the leader's log has the same entries.
             let end = previous.index + append.entries.len() as Index;
             previous_matches.then_some(end.max(raft.base().index))
         }

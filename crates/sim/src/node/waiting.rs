@@ -48,11 +48,10 @@ impl Waiting {
         }
     }
 
-    /// One round of a simulated node that has lost its log, and with it its votes and acknowledgements. It may
-    /// start again with a new id only when the cluster works without the old one. If the answers of the last
-    /// round show that, and the node has waited as long as a leader waits for a dead voter, the process ends for
-    /// that purpose. Otherwise it asks all peers again whether a majority follows a leader, and schedules the
-    /// next round.
+    /// One round of a simulated node that has lost its log, and with it its votes and acknowledgements. The node may start
+    /// again with a new id only when the cluster works without the old id. Two conditions must hold: the peers' answers of the
+    /// last round show a leader with a majority, and the node has waited as long as a leader waits for a dead voter. Then the
+    /// process exits, to restart with a new id. Otherwise the node asks all peers again, and schedules the next round.
     fn ask(&mut self, env: &mut NodeEnv) {
         let now = env.host.now();
         let min_wait = env.tuning.options.dead_server_timeout.as_micros();
@@ -61,6 +60,7 @@ impl Waiting {
         // Only nodes of its own cluster count, and more than half of those that have answered must agree.
         let answers: Vec<_> = answers.filter(|it| self.lost.concerns(it)).collect();
         let cluster_works = most(&answers, |it| self.lost.may_begin_anew(Some(it)));
+        // True only if a test has injected a bug on purpose, to see whether the checkers find it.
         let needs_no_answer = self.lost.may_begin_anew(None);
         if (cluster_works || needs_no_answer) && !is_too_early {
             return env.end(Ending::Retired);

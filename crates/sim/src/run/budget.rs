@@ -22,11 +22,11 @@ impl Run<'_> {
         all
     }
 
-    /// Whether the simulation may inject a fault that costs this node its votes and acknowledgements, without
-    /// going beyond what Raft can survive. In every configuration that may be in force, a majority must keep its
-    /// data, and only one node at a time may be in danger (`at_risk`). Nothing may be lost while stopping nodes
-    /// may reduce the number of voters (rule: stops that shrink the voters).
-    pub fn may_lose(&self, address: Address) -> bool {
+    /// Whether the simulation may inject a fault that destroys the data of this node, without going beyond what Raft can
+    /// survive. In every configuration that may be in force, a majority must keep its data. No other node may have a damaged
+    /// disk at the same time (`at_risk`). And nothing may be lost while nodes are shutting down, because the leader may then
+    /// reduce the number of voters (rule: stops that shrink the voters).
+    pub fn may_lose_data(&self, address: Address) -> bool {
         let lost = self.id(address);
         let nodes_are_stopping = self.world.now() < self.stops_until;
         if nodes_are_stopping || self.at_risk.iter().any(|at_risk| *at_risk != lost) {
@@ -37,12 +37,13 @@ impl Run<'_> {
         if self.begun.iter().any(|node| self.world.clock_stands(*node)) {
             return false;
         }
+        // Without ids that were given up.
         let existing: BTreeSet<NodeId> = self.begun.iter().map(|node| self.id(*node)).collect();
         let keeps_data =
             |id: NodeId| id != lost && existing.contains(&id) && !self.at_risk.contains(&id);
         self.configurations().iter().all(|configuration| {
-            // The leader may put a lost learner in the place of any voter before it notices the loss. So there must
-            // be a majority without each of them.
+            // If the lost node is a learner, the leader may promote it in the place of any voter before it notices the loss. So
+            // the majority must then hold without each voter in turn.
             let mut missing = BTreeSet::from([lost]);
             if configuration.learners.contains(&lost) {
                 missing = configuration.all_voters();

@@ -245,16 +245,17 @@ impl<N: Node> World<N> {
     pub fn new(seed: u64, network: Network) -> World<N> {
         World {
             now: 0,
-            slots: Vec::new(),
+            slots: Vec::new(), // One for each node.
             links: BTreeMap::new(),
             streams: BTreeMap::new(),
             network,
             rng: Rng::new(seed, "network"),
             queue: BinaryHeap::new(),
+            // The events. `queue` holds only their times and their positions here.
             waiting: Vec::new(),
-            free: Vec::new(),
-            next: 0,
-            serials: 0,
+            free: Vec::new(), // Unused positions in `waiting`.
+            next: 0,          // Counts events, to order those with equal times.
+            serials: 0,       // Counts streams.
             counts: network::Counts::default(),
         }
     }
@@ -322,15 +323,15 @@ impl<N: Node> World<N> {
 
     // ---- faults ----
 
-    /// Ends the process of a simulated node. Events that were scheduled for it are dropped, because they name an
-    /// earlier `life`. All its streams are reset, and the other ends notice it when a message can reach them.
+    /// Ends the process of a simulated node. All its streams are reset, and the other ends notice that when a message can reach
+    /// them.
     pub fn kill(&mut self, address: Address) {
         let slot = &mut self.slots[address];
         slot.up = false;
-        slot.life += 1;
-        slot.deadline = NEVER;
+        slot.life += 1; // Events name the `life` for which they were scheduled, so all pending ones will be dropped.
+        slot.deadline = NEVER; // Cancel its timer.
         slot.paused_until = None;
-        slot.held.clear();
+        slot.held.clear(); // Events that were held back during a pause.
         let its_streams: Vec<StreamName> = self
             .streams
             .keys()
@@ -459,9 +460,8 @@ impl<N: Node> World<N> {
         self.now = self.now.max(then.min(self.next_at()));
     }
 
-    /// Moves the simulated time to the next event, and lets it happen: the earliest timer of a node, or the first
-    /// event in the queue, which wins a tie. Returns the node that has handled an event, if any. The queue holds
-    /// only positions in `self.waiting`, which are used again.
+    /// Moves the simulated time to the next event, and lets that event happen. It is the earliest timer of a node, or the first
+    /// event in the queue; the queue wins a tie. Returns the node that has handled an event, if any.
     pub fn step(&mut self) -> Option<Address> {
         let (timer_time, address) = self.next_timer();
         let queued_time = self.queue.peek().map_or(NEVER, |Reverse((time, ..))| *time);
@@ -469,10 +469,11 @@ impl<N: Node> World<N> {
             return None;
         }
         if timer_time < queued_time {
-            self.now = self.now.max(timer_time);
+            self.now = self.now.max(timer_time); // Time never goes back, even for an overdue timer.
             self.deliver_event(address, Event::Timer);
             return Some(address);
         }
+        // The queue holds only the position of the event in `self.waiting`. That position is free for reuse afterwards.
         let Reverse((then, _, position)) = self.queue.pop()?;
         self.now = self.now.max(then);
         let waiting = self.waiting[position].take();
@@ -540,13 +541,13 @@ impl<N: Node> World<N> {
                 for event in std::mem::take(&mut self.slots[address].held) {
                     self.schedule_event(now, address, event);
                 }
-                self.update_deadline(address);
+                self.update_deadline(address); // Its timer may have become due during the pause.
                 None
             }
             Scheduled::Event(..) | Scheduled::Resume(_) => None,
             Scheduled::Connect(stream, began) => self.connect(stream, began),
             Scheduled::Opened(stream) => {
-                self.stream(stream)?;
+                self.stream(stream)?; // Return if the stream has ended meanwhile.
                 let (from, peer, kind) = stream.0;
                 self.deliver_event(from, Event::Opened { peer, kind })
             }

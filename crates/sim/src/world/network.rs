@@ -103,9 +103,9 @@ impl<N: Node> World<N> {
             serial: self.serials,
             open: false,
             under_way: VecDeque::new(),
-            last: 0,
+            last: 0, // When the last message arrives. Later ones must not overtake it.
             is_delivery_scheduled: false,
-            stuck_since: None,
+            stuck_since: None, // Since when a cut of the network has blocked it.
         };
         if self.streams.insert(name, begun).is_some() {
             self.end_incoming(name);
@@ -115,13 +115,12 @@ impl<N: Node> World<N> {
         self.schedule(then, Scheduled::Connect((name, self.serials), self.now));
     }
 
-    /// The first packet of a simulated stream arrives, which the sender `began` to open at that time. If a
-    /// process runs at the receiver, the stream is open, and the sender learns it when the answer is back. If
-    /// none runs, the sender learns that the stream is closed. A packet that is lost is sent again until a
-    /// deadline, at which the sender gives up. Always returns `None`, because no node handles an event at this
-    /// moment.
+    /// The first packet of a simulated stream is due at the receiver, like a TCP SYN. `began` is when the sender began to
+    /// connect. If a process runs at the receiver, the stream opens; if not, it is refused. The sender learns the result when
+    /// the answer is back. A lost packet is sent again until a deadline, at which the sender gives up. Always returns `None`,
+    /// which tells the caller that no node has handled an event.
     pub(super) fn connect(&mut self, id: StreamId, began: Micros) -> Option<Address> {
-        self.stream(id)?;
+        self.stream(id)?; // Return if the stream has ended meanwhile.
         let (from, to, kind) = id.0;
         let is_lost =
             self.is_cut(from, to) || self.is_cut(to, from) || self.rng.per_mille(self.network.loss);
@@ -197,6 +196,7 @@ impl<N: Node> World<N> {
             }
             return self.schedule(arrives, Scheduled::Unordered(id, message));
         }
+        // Keep the order: do not arrive before the last message of this stream.
         arrives = arrives.max(stream.last);
         stream.last = arrives;
         stream.under_way.push_back((arrives, message));
@@ -229,7 +229,7 @@ impl<N: Node> World<N> {
     pub(super) fn deliver_next(&mut self, id: StreamId) -> Option<Address> {
         let (name @ (from, to, _), _) = id;
         let (now, cut) = (self.now, self.is_cut(from, to));
-        let stream = self.stream(id)?;
+        let stream = self.stream(id)?; // Return if the stream has ended meanwhile.
         if cut {
             let since = *stream.stuck_since.get_or_insert(now);
             match now.saturating_sub(since) >= UNACKNOWLEDGED {
