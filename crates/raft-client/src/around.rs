@@ -42,6 +42,7 @@ where
         if Instant::now() >= deadline {
             break;
         }
+        // Keeps only addresses that were not asked before (`insert` returns false for the others), up to a limit in total.
         next.retain(|address| asked.len() < ASKED_MAX && asked.insert(*address));
         let (mut waiting, mut asking) = (next.into_iter(), JoinSet::new());
         loop {
@@ -55,7 +56,7 @@ where
                 None => break,
                 Some(Ok((address, Ok(answer)))) => answers.push((address, answer)),
                 Some(Ok((address, Err(failure)))) => _ = failures.insert(address, failure),
-                // The task failed: it is as if there was no answer.
+                // The task panicked, and its address is lost with it: neither an answer nor a failure is recorded.
                 Some(Err(_)) => {}
             }
         }

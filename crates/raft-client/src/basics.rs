@@ -15,7 +15,7 @@ const TIMEOUT_MAX: Duration = Duration::from_secs(3600);
 
 /// Prepares a node's sentence for a terminal: no control characters, limited in length, and without the full stop
 /// that the surrounding sentence adds.
-pub(crate) fn quoted(sentence: &str) -> String {
+pub(crate) fn printable(sentence: &str) -> String {
     const SENTENCE_CHARACTERS_MAX: usize = 600;
     let mut characters = sentence.trim().trim_end_matches('.').chars();
     let start = characters.by_ref().take(SENTENCE_CHARACTERS_MAX);

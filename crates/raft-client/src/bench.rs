@@ -49,16 +49,19 @@ pub use tally::Latency;
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Client {
-    /// Runs a benchmark and returns its report. First it finds the nodes to send to, then it makes the callers of the kind that
-    /// the plan names, and then it measures them. The client's timeout applies to each call.
+    /// Runs the load test of `raft-client bench`, and returns its report. It chooses the nodes to send to, creates the *callers*
+    /// (concurrent workers that each send one request after another), and measures them. The client's timeout applies to each
+    /// call.
     ///
     /// # Errors
     /// Any error of a query that is sent before the load begins. Later failures are counted; if no operation
     /// succeeds, [`Report::failure`] is the error.
     pub async fn bench(&mut self, plan: &Plan) -> Result<Report, ClientError> {
         plan.check()?;
+        // `findings` collects facts and notes for the report.
         let (mut plan, mut findings) = (plan.clone(), Findings::default());
         if plan.calls == Calls::Etcd {
+            // The target is an etcd cluster, for comparison. We cannot ask etcd for its leader, so all endpoints get calls.
             plan.through = Through::Any;
         } else {
             // Checks that the cluster answers, and remembers its id.
@@ -69,12 +72,14 @@ impl Client {
         let endpoints = resolved.addresses;
         if endpoints.is_empty() {
             return Err(no_node_answered(
+                // No connection was tried, so there are no failures to list.
                 [],
                 resolved.unresolved,
                 &self.options.endpoints,
             ));
         }
         let targets = choose_targets(&plan, &endpoints, &mut findings);
+        // The default number of connections depends on the number of target nodes.
         plan.fill_in_defaults(targets.len());
         let settings = Arc::new(Settings {
             value: load::value_of(&plan),
@@ -89,6 +94,7 @@ impl Client {
                 let callers = etcd::callers(&settings).await?;
                 self.measure(plan, findings, callers).await
             }
+            // The callers use this client library, with its sessions and retries.
             Calls::Library => {
                 let caller = |_| LibraryCaller {
                     client: self.clone(),
@@ -97,6 +103,7 @@ impl Client {
                 let callers = (0..plan.callers).map(caller).collect();
                 self.measure(plan, findings, callers).await
             }
+            // The callers make plain gRPC calls, without retries.
             Calls::Unary => {
                 let credentials = &self.options.credentials;
                 let callers = load::unary_callers(&settings, credentials, &targets).await;
@@ -105,10 +112,11 @@ impl Client {
         }
     }
 
-    /// Notes the leader in `findings`, if the benchmark sends to it, or writes: the leader measures the stages of a PUT.
+    /// Before a benchmark: finds the leader, and stores it in `findings`. The benchmark needs the leader for two reasons: to send
+    /// calls to it (`Through::Leader`), and to read from its metrics how long the steps of a PUT take.
     ///
-    /// If the plan says to send to the leader, and this client cannot connect to it, changes the plan to all endpoints and
-    /// leaves a note. A follower forwards what it gets to the leader.
+    /// If the plan is to send to the leader, but this client cannot connect to the leader, the plan is changed to send to all
+    /// endpoints (`Through::Any`), and the report gets a note. That works because followers forward requests to the leader.
     async fn find_leader(
         &mut self,
         plan: &mut Plan,
@@ -117,6 +125,7 @@ impl Client {
         let leader = match plan.through {
             Through::Leader => Some(self.leader().await?),
             Through::Any if plan.operation == Operation::Get => None,
+            // The leader is needed only for its metrics, so a failure is no error.
             Through::Any => self.leader().await.ok(),
         };
         findings.leader = Leader::from_reference(leader.as_ref());
@@ -138,25 +147,26 @@ impl Client {
         Ok(())
     }
 
-    /// Runs the phases of a benchmark with these callers, and makes the report. It writes every key once if the plan says so,
-    /// warms up, and then measures. During the last phase it also measures the processes of the nodes, and the stages of a PUT
-    /// on the leader.
+    /// Runs the phases of a benchmark with these `callers` (concurrent workers), and makes the report. The phases are: fill
+    /// (optional: write every key once), warm-up (optional), and the measured phase. During the measured phase it also records
+    /// the CPU time and memory of the nodes' processes, and how long each stage of a PUT (append, sync, ...) takes on the leader.
     async fn measure<C: Caller>(
         &mut self,
         plan: &Plan,
         mut findings: Findings,
         mut callers: Vec<C>,
     ) -> Result<Report, ClientError> {
-        let patience = self.options.timeout;
+        let time_limit = self.options.timeout;
         if plan.fill {
-            let phase = Arc::new(Phase::fill(plan, patience));
+            let phase = Arc::new(Phase::fill(plan, time_limit));
             self.run_phase(&phase, &mut callers).await;
+            // `failure` is `Some` only if not a single call has succeeded.
             if let Some(failure) = phase.failure() {
                 return Err(failure);
             }
         }
         if !plan.warm_up.is_zero() {
-            let phase = Arc::new(Phase::warm_up(plan, patience));
+            let phase = Arc::new(Phase::warm_up(plan, time_limit));
             let elapsed = self.run_phase(&phase, &mut callers).await;
             if phase.failure().is_some() {
                 // Every operation failed, so a measurement would show nothing new.
@@ -165,6 +175,7 @@ impl Client {
                 return Ok(Report::new(plan, findings, &phase, elapsed));
             }
         }
+        // The stage times come from the leader's metrics, and exist only for writes.
         let stages = match &findings.leader {
             Some(leader) if plan.operation != Operation::Get => {
                 Some(StageMeter::begin(leader.address.ip()).await)
@@ -172,7 +183,7 @@ impl Client {
             _ => None,
         };
         let processes = ProcessMeter::begin(&findings.nodes);
-        let phase = Arc::new(Phase::new(plan, patience));
+        let phase = Arc::new(Phase::new(plan, time_limit));
         let elapsed = self.run_phase(&phase, &mut callers).await;
         findings.used = processes.end();
         if let Some(stages) = stages {
@@ -184,8 +195,9 @@ impl Client {
         Ok(Report::new(plan, findings, &phase, elapsed))
     }
 
-    /// Runs each caller in a task of its own until the phase is over, and then puts it back into `callers`. If the plan says so,
-    /// sends a notice with the progress every second. Returns how long the phase lasted.
+    /// Runs one phase of a benchmark, such as the warm-up, and returns how long it lasted. Each caller (a worker that sends one
+    /// request after another) runs in its own task, and is put back into `callers` afterwards, for the next phase. With
+    /// `--progress`, the user gets a notice with the current rate every second.
     async fn run_phase<C: Caller>(&mut self, phase: &Arc<Phase>, callers: &mut Vec<C>) -> Duration {
         let work = |caller| load::work(caller, phase.clone());
         let mut working: JoinSet<C> = callers.drain(..).map(work).collect();
@@ -205,6 +217,7 @@ impl Client {
                         let tally = phase.tally();
                         (tally.operations, tally.errors.values().sum())
                     };
+                    // The `max` prevents a division by zero.
                     let seconds = (now - notified_at).as_secs_f64().max(f64::MIN_POSITIVE);
                     let rate = (operations - notified_operations) as f64 / seconds;
                     (notified_at, notified_operations) = (now, operations);
@@ -220,8 +233,9 @@ impl Client {
     }
 }
 
-/// The nodes that the callers send to at first: the leader if the plan says so, or else all endpoints. Notes this in `findings`
-/// for the report, and also the nodes whose processes are measured.
+/// Returns the nodes that a benchmark sends its first calls to: the leader if the plan says so, or else all endpoints. Also fills
+/// in two fields of `findings`: `route` describes this choice for the report, and `nodes` lists the nodes whose CPU time and
+/// memory are measured.
 fn choose_targets(
     plan: &Plan,
     endpoints: &[SocketAddr],

@@ -46,35 +46,41 @@ pub struct Found {
     pub result: Result<(), End>,
 }
 
-/// Tests whether a state-machine program keeps the contract: runs all [`CHECKS`] on it in order, and calls `tell` with the result of
-/// each as soon as it has ended. If a basic check fails, on which all later ones build, the rest is not run.
+/// Tests whether a user's state-machine program follows the gRPC protocol that the Raft daemon expects. Runs all [`CHECKS`] on it
+/// in order, playing the role of the daemon, and calls `tell` with the result of each. If a basic check fails, on which all later
+/// ones build, the rest is not run.
 ///
 /// # Errors
 /// When the check itself cannot be done. What the program does wrong is no error.
 pub async fn run(plan: Plan, mut tell: impl FnMut(&Found)) -> Result<(), ClientError> {
     let folder = TempDir::new()
         .map_err(|error| ClientError::Io(format!("cannot make a folder: {error}")))?;
+    // The state that all checks share.
     let mut trial = Trial {
         program: plan.program,
+        // An older build of the program, for the upgrade check.
         before: plan.before,
         log: Log::new(plan.commands, plan.queries),
         daemon: Rc::new(Daemon {
             cluster_id: rand::random(),
             node_id: rand::random(),
+            // A counter that each handshake with the program increases.
             epoch: 0.into(),
         }),
         folder,
+        // How many data directories were created in `folder` so far.
         data_directories: 0,
     };
     for check in CHECKS {
         let result = (check.run)(&mut trial).await;
-        let is_last = check.is_base && matches!(result, Err(End::Fault(_)));
+        let must_stop = check.is_base && matches!(result, Err(End::Fault(_)));
         tell(&Found {
             name: check.name,
+            // A hint for the author of the program, shown if the check fails.
             look: check.look,
             result,
         });
-        if is_last {
+        if must_stop {
             break;
         }
     }

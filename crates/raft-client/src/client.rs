@@ -75,7 +75,7 @@ pub(crate) struct SharedByClones {
     /// The cluster that answered first.
     pub(crate) cluster_id: OnceLock<Bytes>,
     /// The endpoints were asked whether they belong to one cluster.
-    pub(crate) is_compared: OnceLock<()>,
+    pub(crate) is_checked: OnceLock<()>,
     /// Held while one of the clones asks that.
     pub(crate) comparing: tokio::sync::Mutex<()>,
 }
@@ -110,7 +110,8 @@ struct Attempts {
 }
 
 impl Client {
-    /// A client that knows no node yet. Nothing is connected before the first call.
+    /// Creates a client that knows no node yet. It opens no connection before the first call. The fields that start as `None` are
+    /// hints about which node to ask; the client learns them from replies and failures.
     pub fn new(options: Options) -> Self {
         let connections = Connections::new(options.credentials.clone());
         Self {
@@ -125,6 +126,7 @@ impl Client {
             approached: None,
             denied_by: None,
             redirected: false,
+            // Notices for the user, such as a redirect, are dropped until `on_notice` sets a handler.
             notices: Box::new(|_| {}),
         }
     }
@@ -154,9 +156,10 @@ impl Client {
             };
             let result = self.perform(&request, deadline).await;
             match &result {
-                // The entry may still be applied, so the cluster must remember its number: it is dropped without `settle`.
+                // The entry may still be applied, so the cluster must go on remembering its sequence number: no `settle` here.
                 Err(ClientError::OutcomeUnknown(_)) => {}
                 Err(ClientError::SessionExpired(_)) => {
+                    // Forgets the session, so that no further entry uses it.
                     number.expire();
                     // An old session was idle for too long. No attempt was applied, so the entry may be sent again in another
                     // session. If even a new session has expired, another one would do no better.
@@ -164,11 +167,12 @@ impl Client {
                         continue;
                     }
                 }
+                // The outcome is known. Later requests tell the cluster that it may forget this sequence number.
                 _ => number.settle(),
             }
             return match result? {
                 Reply::PutEntry(reply) => Ok(reply),
-                _ => Err(mixed_up()),
+                _ => Err(wrong_reply_kind()),
             };
         }
     }
@@ -180,7 +184,7 @@ impl Client {
     pub async fn query(&mut self, query: Bytes, stale: bool) -> Result<QueryReply, ClientError> {
         match self.ask(Request::Query { query, stale }).await? {
             Reply::Query(reply) => Ok(reply),
-            _ => Err(mixed_up()),
+            _ => Err(wrong_reply_kind()),
         }
     }
 
@@ -196,7 +200,7 @@ impl Client {
         let to = to.unwrap_or_default();
         match self.ask(Request::TransferLeadership { to }).await? {
             Reply::TransferLeadership(reply) => Ok(reply.leader),
-            _ => Err(mixed_up()),
+            _ => Err(wrong_reply_kind()),
         }
     }
 
@@ -207,7 +211,7 @@ impl Client {
     pub async fn leave(&mut self, node_id: Bytes) -> Result<LeaveReply, ClientError> {
         match self.ask(Request::Leave { node_id }).await? {
             Reply::Leave(reply) => Ok(reply),
-            _ => Err(mixed_up()),
+            _ => Err(wrong_reply_kind()),
         }
     }
 
@@ -220,7 +224,7 @@ impl Client {
     pub async fn skip(&mut self, index: u64) -> Result<SkipReply, ClientError> {
         match self.ask(Request::Skip { index }).await? {
             Reply::Skip(reply) => Ok(reply),
-            _ => Err(mixed_up()),
+            _ => Err(wrong_reply_kind()),
         }
     }
 
@@ -231,7 +235,7 @@ impl Client {
     pub async fn set_date(&mut self) -> Result<SetDateReply, ClientError> {
         match self.ask(Request::SetDate).await? {
             Reply::SetDate(reply) => Ok(reply),
-            _ => Err(mixed_up()),
+            _ => Err(wrong_reply_kind()),
         }
     }
 
@@ -245,7 +249,7 @@ impl Client {
     ) -> Result<Vec<ListedCredential>, ClientError> {
         match self.ask(Request::Credentials { changed }).await? {
             Reply::Credentials(reply) => Ok(reply.credentials),
-            _ => Err(mixed_up()),
+            _ => Err(wrong_reply_kind()),
         }
     }
 
@@ -256,7 +260,7 @@ impl Client {
     pub async fn tokens(&mut self, change: TokensRequest) -> Result<TokensReply, ClientError> {
         match self.ask(Request::Tokens(change)).await? {
             Reply::Tokens(reply) => Ok(reply),
-            _ => Err(mixed_up()),
+            _ => Err(wrong_reply_kind()),
         }
     }
 
@@ -296,8 +300,9 @@ impl Client {
         LAST_ATTEMPT_MIN.min(self.options.timeout / 4)
     }
 
-    /// Takes the next sequence number of a session, for one entry. If no session has a free number, registers another session
-    /// with the cluster. Also returns whether the number is of a session that this call has just registered.
+    /// Returns a client session and its next sequence number, by which the cluster detects retries of one entry. A session allows
+    /// only a limited window of unanswered numbers. If there is no session with room in its window, registers a new one with the
+    /// cluster. The `bool` says whether the number belongs to a session that this call has just registered.
     async fn take_number(&mut self, deadline: Instant) -> Result<(Number, bool), ClientError> {
         let sessions = self.shared.sessions.clone();
         if let Some(number) = sessions.take_number() {
@@ -308,6 +313,7 @@ impl Client {
         let _opening = timeout_at(deadline, sessions.opening.lock()).await;
         let mut opened = None;
         loop {
+            // A loop, because other clones may use up the window of the new session before this one gets a number.
             if let Some(number) = sessions.take_number() {
                 let is_new = opened == Some(number.session);
                 return Ok((number, is_new));
@@ -317,7 +323,7 @@ impl Client {
                     sessions.opened(reply.session);
                     opened = Some(reply.session);
                 }
-                _ => return Err(mixed_up()),
+                _ => return Err(wrong_reply_kind()),
             }
         }
     }
@@ -331,8 +337,9 @@ impl Client {
         self.shared.cluster_id.get().cloned().unwrap_or_default()
     }
 
-    /// Sends a request until a node gives a final answer or the time is up. Each round tries every address once, and the
-    /// pause between two rounds grows.
+    /// The retry loop of the client: sends a request until a node replies, a failure forbids a retry, or `deadline` is near. Each
+    /// round tries every address once. Between rounds there is exponential backoff, or the longer pause that a node has asked
+    /// for. `give_up` chooses the error to report from the failures so far.
     pub(crate) async fn perform(
         &mut self,
         request: &Request,
@@ -343,12 +350,13 @@ impl Client {
         let mut pause = PAUSE_MIN;
         loop {
             attempts.round.failures.clear();
-            // A log index is only valid in its own cluster, so the request must say which cluster it means.
+            // `Skip` names a log index, which is only valid in one cluster. So the client must learn the cluster id first.
             let needs_cluster_id = matches!(request, Request::Skip { .. });
+            // Checks that all endpoints belong to one cluster, unless that was done before.
             let resolved = match self.first_contact(deadline, needs_cluster_id).await {
                 Ok(resolved) => resolved,
                 Err(error) if attempts.doubt.is_none() => return Err(error),
-                // An earlier attempt may have written something, and that matters more.
+                // An earlier attempt may have written something, so the error must be "outcome unknown".
                 Err(_) => return Err(self.give_up(attempts, None)),
             };
             if let Some(end) = self.round(request, deadline, &mut attempts, resolved).await {
@@ -356,6 +364,7 @@ impl Client {
             }
             let wait = back_off(&mut pause).max(std::mem::take(&mut attempts.retry_after));
             let next_attempt = Instant::now() + wait + self.shortest_attempt();
+            // Gives up early if, for about a second, every address has only refused this client or has not been a Raft daemon.
             let is_hopeless = !attempts.answered && attempts.round.is_hopeless(begun, next_attempt);
             if is_hopeless || next_attempt >= deadline {
                 return Err(self.give_up(attempts, None));
@@ -382,8 +391,9 @@ impl Client {
         let (mut tried, mut has_listed_endpoints, mut redirects) = (to_try.clone(), false, 0);
         loop {
             let min_left = match attempts.most_informative {
-                // Without any failure to report, even a short attempt is better than none.
+                // No attempt was made yet, so even a very short one is better than none.
                 None => Duration::ZERO,
+                // A very short attempt would probably time out, and turn a clear "not written" into "outcome unknown".
                 Some(_) => self.shortest_attempt(),
             };
             if Instant::now() + min_left >= deadline {
@@ -396,6 +406,7 @@ impl Client {
                 }
                 to_try = self.candidates(deadline, attempts, looked_up.take()).await;
                 to_try.retain(|address| !tried.contains(address));
+                // `pop` takes from the end.
                 to_try.reverse();
                 continue;
             };
@@ -406,11 +417,12 @@ impl Client {
                 Err(failure) => failure,
             };
             attempts.note_failure(request, address, &failure);
-            // After a failure that "leaves doubt", the node may have carried out the request.
-            let repeatable = request.may_repeat() || !failure.leaves_doubt();
+            // A request that is not idempotent must not be sent again if the node may have executed it.
+            let repeatable = request.may_repeat() || !failure.may_have_executed();
             if failure.is_final() || !repeatable {
                 return Some(Err((address, failure)));
             }
+            // This node has failed, so it is no longer the first choice.
             self.leader.take_if(|leader| leader.address == address);
             self.last_answered.take_if(|last| *last == address);
             if let CallFailure::Refused(refusal) = failure
@@ -457,8 +469,8 @@ impl Client {
     /// Makes the leader that a node named the next address to try, which is the last one in the list. If we cannot connect to
     /// the leader, the list stays as it is, and one of the other nodes forwards the request.
     async fn redirect(&mut self, leader: Leader, deadline: Instant, to_try: &mut Vec<SocketAddr>) {
-        let patience = connect_deadline(until(deadline), 1);
-        let connected = self.shared.connections.get(leader.address, patience);
+        let time_limit = connect_deadline(until(deadline), 1);
+        let connected = self.shared.connections.get(leader.address, time_limit);
         if connected.await.is_err() {
             return;
         }
@@ -472,8 +484,8 @@ impl Client {
         self.leader = Some(leader);
     }
 
-    /// Sends a request to one address, once. `candidates` is the number of addresses that are still to try, this one included.
-    /// After a reply, remembers the node, its cluster, and the leader that it names.
+    /// Sends a request to one address, once. `candidates` is the number of addresses that are still to try, this one included:
+    /// they share the time for connecting. After a reply, remembers the node, its cluster, and the leader that the reply names.
     async fn attempt(
         &mut self,
         address: SocketAddr,
@@ -482,17 +494,20 @@ impl Client {
         candidates: usize,
     ) -> Result<Reply, CallFailure> {
         let cluster_id = self.cluster_id();
-        let call = |calls, left| exchange(calls, request, cluster_id, left, Via::Stream);
-        let answer = self.call(address, deadline, candidates, request.patience(), call);
+        // `Via::Stream`: entries and queries travel on one gRPC stream that all users of the connection share.
+        let call = |connection, left| exchange(connection, request, cluster_id, left, Via::Stream);
+        let answer = self.call(address, deadline, candidates, request.time_limit(), call);
         let reply = answer.await?;
+        // Fails if the reply comes from another cluster than the earlier replies.
         self.pin_cluster(address, reply.cluster_id())?;
         self.last_answered = Some(address);
+        // If another node leads, connects to it in the background, so that later requests can go there directly.
         self.approach_leader(address, reply.leader());
         Ok(reply)
     }
 
     /// Connects to one address and makes one gRPC call there. `call` gets the connection, and the time that it may take: at most
-    /// `patience`. The time for connecting is shared among `candidates` addresses, so that a dead one does not use it all up.
+    /// `time_limit`. The time for connecting is shared among `candidates` addresses, so that a dead one does not use it all up.
     ///
     /// Unless the node itself refused the call, a failure closes the connection: the next call on it would fail or hang, too.
     pub(crate) async fn call<T, F: Future<Output = Result<T, Status>>>(
@@ -500,31 +515,34 @@ impl Client {
         address: SocketAddr,
         deadline: Instant,
         candidates: usize,
-        patience: Duration,
+        time_limit: Duration,
         call: impl FnOnce(Calls, Duration) -> F,
     ) -> Result<T, CallFailure> {
         let connections = &self.shared.connections;
         let connect_deadline = connect_deadline(until(deadline), candidates);
-        let calls = connections.get(address, connect_deadline).await?;
-        let left = until(deadline).min(patience);
-        let failure = match answer_or_failure(timeout(left, call(calls.clone(), left)).await) {
+        let connection = connections.get(address, connect_deadline).await?;
+        let left = until(deadline).min(time_limit);
+        let failure = match answer_or_failure(timeout(left, call(connection.clone(), left)).await) {
             Ok(answer) => return Ok(answer),
             Err(failure) => failure,
         };
         let CallFailure::Refused(refusal) = &failure else {
-            connections.close(address, Some(&calls));
+            connections.close(address, Some(&connection));
             return Err(failure);
         };
-        // The node has answered, so the connection stays. Its refusal also says which cluster it belongs to.
+        // The node has answered, so the connection stays. If it denies access, remember that: the client then does not
+        // switch to this node when a successful reply names it as the leader. Other nodes forward the requests.
         if failure.is_denial() {
             self.denied_by = Some(address);
         }
+        // A refusal also names the node's cluster. An answer from the wrong cluster is the more important error.
         self.pin_cluster(address, &refusal.cluster_id)?;
         Err(failure)
     }
 
-    /// Checks the cluster `id` in an answer of the node at `address`. The client remembers the first id that it sees, and an answer with any
-    /// other one is a failure. An empty id says nothing. (Rule: only the first introducer founds.)
+    /// Checks the cluster `id` in an answer of the node at `address`, so that a client never mixes two clusters. The client
+    /// remembers (*pins*) the first id that it sees. An answer with another id is a failure. An empty id means that the answer
+    /// names no cluster, and is accepted. (Rule: only the first introducer founds.)
     pub(crate) fn pin_cluster(
         &mut self,
         address: SocketAddr,
@@ -583,7 +601,7 @@ impl Attempts {
     fn note_failure(&mut self, request: &Request, address: SocketAddr, failure: &CallFailure) {
         self.answered |= !matches!(failure, CallFailure::Connect(_)) && !failure.is_hopeless();
         self.round.failures.push((address, failure.clone()));
-        if request.writes() && failure.leaves_doubt() {
+        if request.writes() && failure.may_have_executed() {
             self.doubt = Some((address, failure.clone()));
         }
         self.retry_after = self.retry_after.max(failure.retry_after());
@@ -595,6 +613,6 @@ impl Attempts {
 }
 
 /// [`exchange`] answers each request with its own reply; this would be a mistake in it.
-pub(crate) fn mixed_up() -> ClientError {
+pub(crate) fn wrong_reply_kind() -> ClientError {
     ClientError::Invalid("a reply of another kind than the request".to_owned())
 }

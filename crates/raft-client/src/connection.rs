@@ -81,13 +81,14 @@ impl Connections {
             return Ok(calls.clone());
         }
         let opening = open(&cell, &self.credentials, address, deadline);
-        let patience = self.credentials.patience(deadline);
-        let opened = timeout(patience, opening).await;
-        opened.map_err(|_| silent(patience))?
+        let time_limit = self.credentials.time_limit(deadline);
+        let opened = timeout(time_limit, opening).await;
+        opened.map_err(|_| timed_out(time_limit))?
     }
 
-    /// Begins to connect to `address` in a background task, unless there is a connection already. There is only one such task:
-    /// a new address ends the attempt for the previous one.
+    /// Starts to connect to `address`, the leader's, in a background task, so that no request has to wait for the connection.
+    /// Does nothing if the connection exists or is being opened. There is only one such task: a new address cancels the attempt
+    /// for the previous one.
     pub fn connect_in_background(&self, address: SocketAddr) {
         let mut background = locked(&self.background);
         let (connecting_to, task) = &mut *background;
@@ -97,10 +98,10 @@ impl Connections {
             return;
         }
         let (cell, credentials) = (self.cell(address), self.credentials.clone());
-        // This ends an attempt to reach another address.
+        // Dropping the old set cancels its task.
         *task = JoinSet::new();
         task.spawn(async move {
-            // If this fails, the other nodes go on forwarding.
+            // A failure does no harm: the client keeps sending to a follower, which forwards to the leader.
             let _ = open(&cell, &credentials, address, CONNECT_DEADLINE).await;
         });
         *connecting_to = Some(address);
@@ -164,7 +165,7 @@ async fn open(
 }
 
 /// The error when the machine has not answered within this time.
-fn silent(deadline: Duration) -> ConnectError {
+fn timed_out(deadline: Duration) -> ConnectError {
     ConnectError {
         reason: format!("no answer within {} ms", deadline.as_millis()),
         ..ConnectError::default()
@@ -204,20 +205,21 @@ pub(crate) async fn open_channel(
         endpoint = endpoint.http2_keep_alive_interval(KEEP_ALIVE_INTERVAL);
         endpoint = endpoint.keep_alive_timeout(KEEP_ALIVE_DEADLINE);
     }
-    let (credentials, patience) = (credentials.clone(), credentials.patience(deadline));
+    // The limit for the whole connection. It is longer than `deadline` if there is a TLS handshake.
+    let (credentials, time_limit) = (credentials.clone(), credentials.time_limit(deadline));
     // tonic calls this now, and again whenever it needs a new connection for the channel.
     let open = move || -> Opening {
         let credentials = credentials.clone();
         Box::pin(async move {
-            // Only TLS gets more time. A machine that is gone is given up as soon as without it.
-            let accepted = timeout(deadline, TcpStream::connect(address)).await;
-            let stream = accepted.map_err(|_| io::Error::other(silent(deadline).reason))??;
+            // The TCP connect keeps the short `deadline`, so that TLS does not delay the detection of a dead machine.
+            let tcp = timeout(deadline, TcpStream::connect(address)).await;
+            let stream = tcp.map_err(|_| io::Error::other(timed_out(deadline).reason))??;
             stream.set_nodelay(true)?;
             credentials.start_tls(address, stream).await
         })
     };
-    let connected = timeout(patience, wire::connect::connect(endpoint, Box::new(open))).await;
-    let channel = connected.map_err(|_| silent(patience))?;
+    let connected = timeout(time_limit, wire::connect::connect(endpoint, Box::new(open))).await;
+    let channel = connected.map_err(|_| timed_out(time_limit))?;
     channel.map_err(|error| reason_of(&error))
 }
 
@@ -234,25 +236,27 @@ fn causes<'a>(error: &'a (dyn Error + 'static)) -> impl Iterator<Item = &'a (dyn
     std::iter::successors(Some(error), |&error| error.source())
 }
 
-/// Says in a few words why connecting failed: by the `io::Error` among the causes of `error`, or else by its innermost cause.
+/// Converts the error of a failed connection attempt into a `ConnectError`: a short reason, whether the port is closed
+/// (`refused`), and whether a certificate was rejected (`denied`). Uses the `io::Error` among the causes of `error`, or else the
+/// innermost cause.
 fn reason_of(error: &(dyn Error + 'static)) -> ConnectError {
     let cause = causes(error).find_map(|error| error.downcast_ref::<io::Error>());
     let kind = cause.map(io::Error::kind);
     let refused = kind == Some(io::ErrorKind::ConnectionRefused);
     // Our TLS reports a refused certificate as `PermissionDenied`. So may a firewall, but then with an error number.
-    let is_of_system = cause.and_then(io::Error::raw_os_error).is_some();
+    let is_os_error = cause.and_then(io::Error::raw_os_error).is_some();
     ConnectError {
         reason: match cause {
             _ if refused => "refused".to_owned(),
             Some(cause) => cause.to_string(),
-            None => deepest(error),
+            None => innermost_cause(error),
         },
         refused,
-        denied: kind == Some(io::ErrorKind::PermissionDenied) && !is_of_system,
+        denied: kind == Some(io::ErrorKind::PermissionDenied) && !is_os_error,
     }
 }
 
 /// The innermost cause: "transport error" alone does not explain anything.
-pub(crate) fn deepest(error: &(dyn Error + 'static)) -> String {
+pub(crate) fn innermost_cause(error: &(dyn Error + 'static)) -> String {
     causes(error).last().unwrap_or(error).to_string()
 }

@@ -27,18 +27,18 @@ impl From<Credential> for Credentials {
 }
 
 impl Credentials {
-    /// Reads a file that `raft-client credentials create` has made. `path` may also be the data directory of a node: whoever
-    /// can read what is in it may do everything that the node may. If the cluster of that node is not secure, the client speaks
-    /// plain text.
+    /// Loads the TLS credential of this client. `path` is either a file from `raft-client credentials create`, or the data
+    /// directory of a node. In the second case, the node's secrets give the client an administrator's credential. If that node's
+    /// cluster does not use TLS, there are no secrets, and the client connects without TLS.
     ///
     /// # Errors
     /// [`ClientError::Io`] when there is no such file, or it is damaged.
     pub fn read(path: &Path) -> Result<Self, ClientError> {
         if path.is_dir() {
-            // The secrets of a node give an administrator's credential. No join token is needed to read them.
-            let secrets = Secrets::read(path, "").map_err(unusable)?;
+            // The empty string is the join token. Only a new node that wants to join a cluster needs one.
+            let secrets = Secrets::read(path, "").map_err(tls_error)?;
             let credential = secrets.map(|secrets| secrets.credential(LIFE)).transpose();
-            return Ok(Self(credential.map_err(unusable)?.map(Arc::new)));
+            return Ok(Self(credential.map_err(tls_error)?.map(Arc::new)));
         }
         let failed = |why: String| {
             ClientError::Io(format!(
@@ -53,7 +53,7 @@ impl Credentials {
 
     /// The time for a whole connection, if the node has to accept it within `deadline`. With TLS, question and answer go to and
     /// fro twice more, and the node may be far away.
-    pub(crate) fn patience(&self, deadline: Duration) -> Duration {
+    pub(crate) fn time_limit(&self, deadline: Duration) -> Duration {
         match self.0 {
             None => deadline,
             Some(_) => deadline * 3,
@@ -79,8 +79,10 @@ impl Credentials {
 /// Writes a new file that only the present user can read, and fails if `path` exists. The content goes to a temporary file in
 /// the same folder first, so that nobody sees half of it.
 pub(crate) fn write_new(path: &Path, content: &[u8]) -> Result<(), ClientError> {
+    // The parent of a bare file name is the empty path, which means the current directory.
     let folder = path.parent().filter(|it| !it.as_os_str().is_empty());
     let write = || {
+        // `tempfile` creates the file with mode 0600.
         let mut file = tempfile::NamedTempFile::new_in(folder.unwrap_or(Path::new(".")))?;
         file.write_all(content)?;
         file.as_file().sync_all()?;
@@ -97,6 +99,6 @@ pub(crate) fn write_new(path: &Path, content: &[u8]) -> Result<(), ClientError> 
 }
 
 /// The sentences of these errors name the file.
-pub(crate) fn unusable(error: TlsError) -> ClientError {
+pub(crate) fn tls_error(error: TlsError) -> ClientError {
     ClientError::Io(error.to_string())
 }

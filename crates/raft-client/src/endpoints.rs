@@ -61,6 +61,7 @@ fn host_and_port(endpoint: &str) -> Option<(String, u16)> {
         return Some((ip.to_string(), RAFT_PORT));
     }
     let (host, port) = match endpoint.rsplit_once(':') {
+        // In `[::1]` the last colon is part of the address, and no port follows.
         Some((host, port)) if !endpoint.ends_with(']') => (host, port.parse().ok()?),
         _ => (endpoint, RAFT_PORT),
     };

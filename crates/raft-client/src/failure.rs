@@ -9,8 +9,8 @@ use tonic::{Code, Status};
 use wire::raft::ErrorKind;
 use wire::status::{detail_of, is_surely_unwritten};
 
-use crate::basics::quoted;
-use crate::connection::{ConnectError, deepest, never_connected};
+use crate::basics::printable;
+use crate::connection::{ConnectError, innermost_cause, never_connected};
 use crate::error::ClientError;
 
 /// The longest pause that a daemon may ask for.
@@ -41,7 +41,7 @@ pub(crate) enum CallFailure {
     /// A raft daemon refused the request and says why.
     Refused(Box<Refusal>),
     /// The program that answered is not a raft daemon, or is too old to know the call.
-    Foreign(String),
+    NoRaftDaemon(String),
 }
 
 /// The typed answer of a raft daemon.
@@ -70,7 +70,7 @@ impl Leader {
         let address: SocketAddr = reference.address.parse().ok()?;
         let usable = !address.ip().is_unspecified() && address.port() > 0;
         usable.then(|| Self {
-            name: quoted(&reference.name),
+            name: printable(&reference.name),
             address,
         })
     }
@@ -109,18 +109,19 @@ impl CallFailure {
         if let Some(detail) = detail_of(status) {
             return Self::Refused(Box::new(Refusal {
                 kind: detail.kind(),
-                sentence: quoted(status.message()),
+                sentence: printable(status.message()),
                 leader: Leader::from_reference(detail.leader.as_ref()),
                 retry_after: Duration::from_millis(detail.retry_after_ms),
                 cluster_id: detail.cluster_id,
                 index: detail.index,
             }));
         }
+        // tonic could not reconnect, so nothing was sent.
         if let Some(error) = never_connected(status) {
             return error.into();
         }
         let source = std::error::Error::source(status);
-        let mut sentence = quoted(&source.map_or(status.message().to_owned(), deepest));
+        let mut sentence = printable(&source.map_or(status.message().to_owned(), innermost_cause));
         // An old daemon answers an unknown call with an empty message.
         if sentence.is_empty() {
             sentence = status.code().description().to_owned();
@@ -128,9 +129,11 @@ impl CallFailure {
         match status.code() {
             // tonic refuses a message that is too large before the daemon sees it.
             Code::OutOfRange => Self::of_kind(ErrorKind::TooLarge, sentence),
+            // The server does not understand the call: it is another program, or a daemon that is too old.
             Code::Unimplemented | Code::InvalidArgument | Code::Unauthenticated => {
-                Self::Foreign(sentence)
+                Self::NoRaftDaemon(sentence)
             }
+            // Treated as a broken connection: the request may or may not have arrived.
             _ => Self::Broken(sentence),
         }
     }
@@ -150,9 +153,9 @@ impl CallFailure {
     }
 
     /// Whether the request may have been carried out, or may still be.
-    pub(crate) fn leaves_doubt(&self) -> bool {
+    pub(crate) fn may_have_executed(&self) -> bool {
         match self {
-            Self::Connect(_) | Self::Foreign(_) => false,
+            Self::Connect(_) | Self::NoRaftDaemon(_) => false,
             Self::Silent | Self::Broken(_) => true,
             // Whether an earlier attempt in the session left doubt is remembered by the client.
             Self::Refused(refusal) => {
@@ -170,7 +173,7 @@ impl CallFailure {
     pub(crate) fn is_hopeless(&self) -> bool {
         match self {
             Self::Connect(error) => error.refused,
-            Self::Foreign(_) => true,
+            Self::NoRaftDaemon(_) => true,
             Self::Silent | Self::Broken(_) => false,
             Self::Refused(_) => self.is_denial(),
         }
@@ -185,7 +188,7 @@ impl CallFailure {
     pub(crate) fn weight(&self) -> u8 {
         match self {
             Self::Connect(_) => 0,
-            Self::Foreign(_) => 1,
+            Self::NoRaftDaemon(_) => 1,
             Self::Silent | Self::Broken(_) => 2,
             Self::Refused(refusal) => match refusal.kind {
                 // A node without a cluster knows less than a member of the cluster. So does one that does not listen.
@@ -203,7 +206,7 @@ impl CallFailure {
             Self::Connect(error) => error.reason.clone(),
             Self::Silent => "connected, but no answer in time".to_owned(),
             Self::Broken(sentence) => format!("the connection broke: {sentence}"),
-            Self::Foreign(sentence) => format!("no raft daemon: {sentence}"),
+            Self::NoRaftDaemon(sentence) => format!("no raft daemon: {sentence}"),
             Self::Refused(refusal) => refusal.sentence.clone(),
         }
     }
@@ -212,6 +215,7 @@ impl CallFailure {
     /// written nothing: otherwise the caller reports [`ClientError::OutcomeUnknown`] instead.
     pub(crate) fn into_error(self, address: SocketAddr) -> ClientError {
         let mut message = self.reason();
+        // The message must name the node, but only once.
         if !message.contains(&address.to_string()) {
             message = format!("{address} says: {message}");
         }
@@ -223,7 +227,7 @@ impl CallFailure {
             Self::Broken(sentence) => {
                 ClientError::TimedOut(format!("{address} broke the connection ({sentence})"))
             }
-            Self::Foreign(sentence) => ClientError::Invalid(format!(
+            Self::NoRaftDaemon(sentence) => ClientError::Invalid(format!(
                 "what listens at {address} is no raft daemon, or an older one, which must be upgraded first ({sentence}); the \
                  port of raft is 6004"
             )),
@@ -239,11 +243,12 @@ impl CallFailure {
                 ErrorKind::NoCluster | ErrorKind::Founding => ClientError::NoCluster(message),
                 ErrorKind::StateMachineDown => ClientError::StateMachineDown(message),
                 ErrorKind::LogFull => ClientError::LogFull(message),
+                // The node no longer has the changes that a watch asks for. `first` is the oldest index that it still has.
                 ErrorKind::WatchCompacted => ClientError::Compacted {
                     first: refusal.index,
                     sentence: message,
                 },
-                // The client goes on with the watch at other nodes, until its time is up.
+                // A watch retries at other nodes, so this error reaches the user only when the time is up.
                 ErrorKind::WatchEnded => ClientError::TimedOut(message),
                 ErrorKind::NoSnapshot => ClientError::NoSnapshot(message),
                 ErrorKind::NoRecovery => ClientError::NoRecovery(message),

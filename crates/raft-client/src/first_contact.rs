@@ -41,11 +41,11 @@ pub(crate) async fn ask_for_status(
     address: SocketAddr,
     deadline: Instant,
 ) -> Result<(Channel, StatusReply), CallFailure> {
-    let patience = until(deadline).min(CONNECT_DEADLINE);
-    let channel = connect(&credentials, address, patience).await?;
+    let time_limit = until(deadline).min(CONNECT_DEADLINE);
+    let channel = connect(&credentials, address, time_limit).await?;
     let mut raft = service(channel.clone());
-    let patience = until(deadline).min(STATUS_DEADLINE);
-    let reply = answer_or_failure(timeout(patience, raft.status(StatusRequest {})).await)?;
+    let time_limit = until(deadline).min(STATUS_DEADLINE);
+    let reply = answer_or_failure(timeout(time_limit, raft.status(StatusRequest {})).await)?;
     Ok((channel, reply.into_inner()))
 }
 
@@ -60,11 +60,11 @@ pub(crate) fn cluster_of(status: &StatusReply) -> Bytes {
 
 impl Client {
     /// Before the first request of a client: asks all endpoints for their status, checks that they belong to one cluster, and
-    /// remembers its id. The clones of a client do this once for all of them. A single endpoint is only asked if the request
-    /// `needs_cluster_id`, because it names a log index, which is only valid in its own cluster.
+    /// remembers the cluster id. The clones of a client share the result. With a single address there is nothing to compare, so
+    /// it is asked only if `needs_cluster_id`: the request names a log index, which is only valid in one cluster.
     ///
-    /// Returns the addresses of the endpoints, those that have answered before the silent ones. `None`: the check was done
-    /// before, and nothing was looked up.
+    /// Returns the addresses of the endpoints, with those that did not answer at the end. `None`: nothing was looked up, usually
+    /// because the check was done before.
     ///
     /// # Errors
     /// [`ClientError::OtherCluster`] when the endpoints belong to several clusters.
@@ -75,11 +75,11 @@ impl Client {
     ) -> Result<Option<Resolved>, ClientError> {
         let needs_cluster_id = needs_cluster_id && self.cluster_id().is_empty();
         let shared = self.shared.clone();
-        let is_done = || shared.is_compared.get().is_some() && !needs_cluster_id;
+        let is_done = || shared.is_checked.get().is_some() && !needs_cluster_id;
         if is_done() {
             return Ok(None);
         }
-        // If another clone asks until the time is up, the call itself reports why there was no answer.
+        // Only one clone checks at a time. If the deadline passes while we wait for the lock, the caller reports the timeout.
         let comparing = timeout_at(deadline, shared.comparing.lock()).await;
         if comparing.is_err() || is_done() {
             return Ok(None);
@@ -88,33 +88,35 @@ impl Client {
         let mut resolved = resolve(&self.options.endpoints, left).await;
         if resolved.addresses.len() < 2 && !needs_cluster_id {
             if !resolved.addresses.is_empty() {
-                shared.is_compared.get_or_init(|| ());
+                shared.is_checked.get_or_init(|| ());
             }
             return Ok(Some(resolved));
         }
+        // Waits at most a quarter of the time for a first answer, so that the request itself has time left.
         let first_by = Instant::now() + FIRST_ANSWER.min(left / 4);
         let addresses = &resolved.addresses;
         let statuses = self.quick_statuses(addresses, first_by, deadline).await;
-        // If no node takes part in its cluster, a recovery is under way. Then the index belongs to the log with which the new
-        // cluster begins, so the ids of the old cluster count.
+        // `cluster_of` is empty for a node that does not serve its cluster. If that holds for all nodes, they may be waiting for
+        // a disaster recovery. The log index then refers to the old cluster's log, so the old cluster id is used.
         let is_recovery = needs_cluster_id && statuses.values().all(|it| cluster_of(it).is_empty());
         let cluster_of = |(address, status): (SocketAddr, StatusReply)| match is_recovery {
             true => (address, status.cluster_id),
             false => (address, cluster_of(&status)),
         };
         let answers: BTreeMap<_, _> = statuses.into_iter().map(cluster_of).collect();
-        // After an error nothing was compared, so every further call asks again, and is refused, too.
+        // Fails if the ids differ. The check is then not marked as done, so the next request repeats it.
         self.pin_all(&answers)?;
         if !answers.is_empty() {
-            shared.is_compared.get_or_init(|| ());
+            shared.is_checked.get_or_init(|| ());
         }
-        let silent = |address: &SocketAddr| !answers.contains_key(address);
-        resolved.addresses.sort_by_key(silent);
+        let has_not_answered = |address: &SocketAddr| !answers.contains_key(address);
+        resolved.addresses.sort_by_key(has_not_answered);
         Ok(Some(resolved))
     }
 
-    /// Asks these addresses for their status at the same time, and keeps the connections. Waits for the first answer until
-    /// `wait_until`, and then [`GRACE`] for the others. Addresses without an answer by then are left out.
+    /// Asks these addresses for their status in parallel, and keeps the connections for later requests. Waits for the first
+    /// answer until `wait_until`, and then only for the short time [`GRACE`], so that a dead node does not delay the client.
+    /// Addresses without an answer by then are left out. `deadline` limits each single call.
     async fn quick_statuses(
         &mut self,
         addresses: &[SocketAddr],
@@ -139,8 +141,8 @@ impl Client {
         statuses
     }
 
-    /// Takes the cluster id that each address has answered with. If all are the same, remembers it: from then on the client
-    /// refuses other clusters. An empty id is that of a node without a cluster, and does not count.
+    /// `answers` has the cluster id that each address has reported. If all ids are the same, the client remembers (*pins*) that
+    /// id, and from then on refuses answers of other clusters. An empty id comes from a node without a cluster, and is ignored.
     ///
     /// # Errors
     /// [`ClientError::OtherCluster`] when there are several clusters, or another one than before; the error lists the
@@ -168,6 +170,7 @@ impl Client {
             format!("cluster {} at {}", hex(cluster), addresses.join(", "))
         });
         let mut found = described.collect::<Vec<_>>().join("; ");
+        // The nodes agree with each other, but not with the id that was pinned earlier.
         if is_one {
             found.push_str(&format!("; cluster {} was meant", hex(&pinned)));
         }

@@ -8,7 +8,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use wire::raft::NodeReference;
 
-use crate::basics::{hex, quoted};
+use crate::basics::{hex, printable};
 
 /// Fewer digits of an id name nobody: a short name may look like them.
 const ID_DIGITS_MIN: usize = 6;
@@ -17,8 +17,8 @@ const ID_DIGITS_MIN: usize = 6;
 const ID_DIGITS_SHOWN: usize = 8;
 
 /// What people call a node.
-pub(crate) fn called(node: &NodeReference) -> String {
-    match quoted(&node.name) {
+pub(crate) fn display_name(node: &NodeReference) -> String {
+    match printable(&node.name) {
         name if !name.is_empty() => name,
         _ => short_id(node),
     }

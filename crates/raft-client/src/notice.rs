@@ -47,6 +47,7 @@ impl fmt::Display for Notice {
             Self::Redirect { name, address } => {
                 write!(f, "[REDIRECT] the leader is {name} at {address}")
             }
+            // A watch has lost its node because of `reason`, and continues at the node at `address`.
             Self::WatchMoved {
                 address,
                 from,

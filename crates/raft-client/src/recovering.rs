@@ -20,14 +20,14 @@ use tokio::time::{Instant, sleep, timeout};
 use wire::raft::{NodeReference, RecoverReply, RecoverRequest, RecoverStep};
 
 use crate::around::{ROUNDS_MAX, ask_around};
-use crate::basics::{hex, quoted};
+use crate::basics::{hex, printable};
 use crate::client::Client;
 use crate::connection::{connect, service};
 use crate::credentials::Credentials;
 use crate::endpoints::resolve;
 use crate::error::ClientError;
 use crate::failure::{CallFailure, answer_or_failure};
-use crate::names::{address_of, called};
+use crate::names::{address_of, display_name};
 use crate::retry::no_node_answered;
 
 /// How long one node may take to accept a connection. It is long, because a slow node must not count as lost.
@@ -48,7 +48,7 @@ pub struct Survivors {
     credentials: Credentials,
     logs: BTreeMap<NodeId, NodeLog>,
     /// Why an address gave no answer.
-    silent: BTreeMap<SocketAddr, String>,
+    unanswered: BTreeMap<SocketAddr, String>,
     /// The node whose log the new cluster begins with.
     source: NodeId,
     /// The lost cluster.
@@ -79,27 +79,30 @@ struct KnownAddress {
 }
 
 impl NodeLog {
-    /// Reads what the running node at `address` has answered about its log. Returns the node's id with it. `None`: a field of the
-    /// answer is missing or malformed.
+    /// For a disaster recovery: parses the `reply` in which the running node at `address` describes its log. Returns the node's
+    /// id and the description. `None`: a field of the reply is missing or malformed.
     fn new(address: SocketAddr, reply: RecoverReply) -> Option<(NodeId, NodeLog)> {
         let node = NodeId(wire::id_from_bytes("node_id", &reply.node.as_ref()?.node_id).ok()?);
         let wire::raft::Position { index, term } = reply.ends?;
         let configuration = Configuration::decode(&mut reply.configuration.clone()).ok()?;
+        // The facts that decide which node's log the new cluster starts from.
         let survivor = Survivor {
+            // The last entry of the log.
             ends: Position { index, term },
             configuration: Arc::new(configuration),
+            // A running node counts as able to vote in the old cluster. Only for a stopped node can this be false.
             may_vote: true,
         };
-        let logs = NodeLog {
+        let log = NodeLog {
             address: Some(address),
             reply,
             survivor,
         };
-        Some((node, logs))
+        Some((node, log))
     }
 
-    /// Describes a node whose daemon does not run by what was read from its data directory. It makes up the reply that the node
-    /// would have given, so that all other code can treat running and stopped nodes alike.
+    /// For a disaster recovery: describes the log of a stopped node, from what was read in its data directory. Builds the reply
+    /// that the node would have sent, so that the other code can treat running and stopped nodes alike.
     fn of_stopped(stopped: &Stopped) -> NodeLog {
         // The log has only the ids of the members. The daemon keeps their names and addresses in this file.
         let file = std::fs::read(format!("{}/addresses", stopped.path())).unwrap_or_default();
@@ -121,12 +124,14 @@ impl NodeLog {
             members: members.map(reference).collect(),
             ..RecoverReply::default()
         };
-        // Before it stopped, the node may have promised to take part in an earlier recovery.
+        // Before it stopped, the node may have agreed to an earlier recovery attempt. `successor` is the id of that attempt's new
+        // cluster, and `source` is the node whose log that cluster starts from.
         if let Some(promised) = &stopped.promised {
             reply.successor = wire::id_bytes(promised.successor.0);
             reply.source = Some(reference(promised.source));
             reply.begun = promised.stage == Stage::Begun;
         }
+        // The facts that decide whether the new cluster may start from this log.
         let survivor = Survivor {
             ends: stopped.last,
             configuration: stopped.configuration.clone(),
@@ -158,12 +163,16 @@ impl NodeLog {
     }
 
     fn name(&self) -> String {
-        self.reply.node.as_ref().map(called).unwrap_or_default()
+        self.reply
+            .node
+            .as_ref()
+            .map(display_name)
+            .unwrap_or_default()
     }
 }
 
 /// Asks only for the state of the log.
-fn look_request() -> RecoverRequest {
+fn log_state_request() -> RecoverRequest {
     RecoverRequest {
         step: RecoverStep::Look.into(),
         ..RecoverRequest::default()
@@ -181,12 +190,13 @@ async fn ask(
 }
 
 /// Asks the node at `address` for the state of its log.
-async fn look_at(
+async fn ask_log_state(
     credentials: Credentials,
     address: SocketAddr,
 ) -> Result<(NodeId, NodeLog), CallFailure> {
-    let reply = ask(&credentials, address, look_request()).await?;
-    NodeLog::new(address, reply).ok_or_else(|| CallFailure::Foreign("it makes no sense".to_owned()))
+    let reply = ask(&credentials, address, log_state_request()).await?;
+    NodeLog::new(address, reply)
+        .ok_or_else(|| CallFailure::NoRaftDaemon("it makes no sense".to_owned()))
 }
 
 impl Client {
@@ -206,13 +216,15 @@ impl Client {
             first_round.extend(log.known_addresses());
             logs.insert(stopped.node, log);
         }
-        let ask = |address| look_at(self.options.credentials.clone(), address);
-        let named = |answers: &[(SocketAddr, (NodeId, NodeLog))]| {
+        let ask = |address| ask_log_state(self.options.credentials.clone(), address);
+        let member_addresses = |answers: &[(SocketAddr, (NodeId, NodeLog))]| {
             let logs = answers.iter().map(|(_, (_, log))| log);
             logs.flat_map(NodeLog::known_addresses).collect()
         };
+        // Enough time to connect and to get an answer in each round of asking.
         let deadline = Instant::now() + (REACH_DEADLINE + ANSWER_DEADLINE) * ROUNDS_MAX as u32;
-        let (answers, silent) = ask_around(first_round, ROUNDS_MAX, deadline, ask, named).await;
+        let (answers, unanswered) =
+            ask_around(first_round, ROUNDS_MAX, deadline, ask, member_addresses).await;
         for (_, (node, log)) in answers {
             // A node may answer at several addresses. Keep the first one, which is the endpoint.
             logs.entry(node).or_insert(log);
@@ -220,6 +232,7 @@ impl Client {
         // Only the nodes that the user has named say which cluster is meant, and can be the source.
         let (mut clusters, mut candidates) = (BTreeSet::new(), BTreeMap::new());
         for (node, log) in &logs {
+            // If there is a stopped node, it is the only candidate.
             let is_endpoint = |address| stopped.is_none() && resolved.addresses.contains(&address);
             // Only the stopped node has no address.
             if log.address.is_none_or(is_endpoint) {
@@ -232,17 +245,20 @@ impl Client {
             let sentence = format!("the endpoints belong to {}", names.join(" and "));
             return Err(ClientError::OtherCluster(sentence));
         }
+        // The best log has the highest last term, and then the highest last index. `None`: no node is preferred in a tie.
         let Some((source, cluster_id)) = best(&candidates, None).zip(clusters.pop_first()) else {
             let endpoints = &self.options.endpoints;
-            return Err(no_node_answered(silent, resolved.unresolved, endpoints));
+            return Err(no_node_answered(unanswered, resolved.unresolved, endpoints));
         };
         let mut survivors = Survivors {
             credentials: self.options.credentials.clone(),
             logs,
-            silent: silent.into_iter().map(with_reason).collect(),
+            unanswered: unanswered.into_iter().map(with_reason).collect(),
             source,
             cluster_id,
+            // The id of the new cluster.
             successor: wire::id_bytes(rand::random()),
+            // `leave_out_other_clusters` sets this if an earlier recovery has replaced the cluster already.
             replaced: None,
             stopped,
         };
@@ -279,7 +295,7 @@ impl Survivors {
             let is_ours = *theirs == self.cluster_id;
             if !is_ours && let Some(address) = log.address {
                 let reason = format!("belongs to cluster {}", hex(theirs));
-                self.silent.insert(address, reason);
+                self.unanswered.insert(address, reason);
                 let mut predecessors = log.survivor.configuration.predecessors.iter();
                 if predecessors.any(|it| wire::id_bytes(it.0) == self.cluster_id) {
                     self.replaced = Some((theirs.clone(), address));
@@ -300,9 +316,11 @@ impl Survivors {
         logs.filter(|log| !log.reply.successor.is_empty())
     }
 
-    /// The members of the lost cluster that gave no answer. The survivor with the best log has the newest configuration, so
-    /// its list of members counts.
+    /// For a disaster recovery: lists the members of the lost cluster that did not answer, each with its name, its address and
+    /// the reason. The list of members comes from the surviving node with the most up-to-date log, because that log has the
+    /// newest configuration.
     fn unseen(&self) -> Vec<UnseenNode> {
+        // In a tie, prefer the source: the node whose log the new cluster starts from.
         let best = best(&self.survivors(), Some(self.source));
         let members = best.and_then(|best| self.logs.get(&best));
         let members = members.into_iter().flat_map(|log| &log.reply.members);
@@ -311,18 +329,19 @@ impl Survivors {
             !seen.any(|seen| seen.node_id == node.node_id)
         };
         let in_words = |node: &NodeReference| {
-            let reason = address_of(node).and_then(|address| self.silent.get(&address));
+            let reason = address_of(node).and_then(|address| self.unanswered.get(&address));
             UnseenNode {
-                name: called(node),
-                address: quoted(&node.address),
-                reason: quoted(reason.map_or("its address is not known", String::as_str)),
+                name: display_name(node),
+                address: printable(&node.address),
+                reason: printable(reason.map_or("its address is not known", String::as_str)),
             }
         };
         members.filter(is_unseen).map(in_words).collect()
     }
 
-    /// What is left of the lost cluster, for the person who decides about the recovery: a line for each node that was found, with
-    /// the end of its log, and a line for each member that was not found.
+    /// The overview that the operator sees before confirming a disaster recovery. It has a line for each surviving node, with the
+    /// end of its log, and a line for each member that was not found. An arrow marks the source: the node whose log the new
+    /// cluster would start from.
     pub fn table(&self) -> String {
         let mut text = format!("What is left of cluster {}:\n", hex(&self.cluster_id));
         for (node, log) in &self.logs {
@@ -331,6 +350,7 @@ impl Survivors {
                 true => "  <- the new cluster would begin with this",
                 false => "",
             };
+            // A stopped node has no address, and its commit index is not known. It is shown by its data directory.
             let (location, committed) = match (log.address, &self.stopped) {
                 (None, Some(stopped)) => (format!("in {}", stopped.path()), String::new()),
                 (address, _) => (
@@ -346,6 +366,7 @@ impl Survivors {
                 log.reply.snapshot_index,
             );
         }
+        // The log of the stopped node lacks entries that the node once acknowledged.
         if let Some(lost) = self.stopped.as_ref().and_then(|it| it.lost.as_ref()) {
             let _ = writeln!(text, "  Beware: {lost}");
         }
@@ -356,8 +377,9 @@ impl Survivors {
         text.trim_end().to_owned()
     }
 
-    /// The warning that a person reads before a recovery: which writes may be lost, and which nodes must be switched off because they
-    /// gave no answer.
+    /// The warning that the operator reads before a disaster recovery, which starts a new cluster from the log of one node (the
+    /// source). It says which writes may be lost. It also names the members that did not answer: they must be switched off, or
+    /// they could continue as the old cluster.
     pub fn loss(&self) -> String {
         let (name, index) = (self.source().name(), self.source().survivor.ends.index);
         let unseen: Vec<String> = self.unseen().into_iter().map(|it| it.name).collect();
@@ -375,9 +397,9 @@ impl Survivors {
         )
     }
 
-    /// Checks whether a new cluster may begin with the log of the source, as far as the answers of the nodes show. It may not if
-    /// another recovery is under way or has ended, if a node runs that could not be asked, if a majority of the old voters can
-    /// still be reached, or if another node has a better log.
+    /// Checks whether a disaster recovery is safe: whether a new cluster may start from the log of the chosen node, the *source*.
+    /// It may not if another recovery is under way or has finished, if a running node could not be asked, if a majority of the
+    /// old voters is still reachable, or if another node has a more up-to-date log.
     ///
     /// # Errors
     /// [`ClientError::NoRecovery`], with what to do instead.
@@ -386,6 +408,7 @@ impl Survivors {
         if self.source().reply.begun {
             return Ok(()); // An earlier attempt has begun the new cluster already, and that cannot be undone.
         }
+        // The nodes that have already agreed to a recovery attempt. An attempt with the same source can be continued.
         for log in self.promised() {
             let source = log.reply.source.clone().unwrap_or_default();
             if source.node_id != wire::id_bytes(self.source.0) {
@@ -394,8 +417,8 @@ impl Survivors {
                      `raft-client recover --withdraw` takes that back, if it has not begun",
                     log.name(),
                     hex(&log.reply.successor),
-                    called(&source),
-                    quoted(&source.address)
+                    display_name(&source),
+                    printable(&source.address)
                 ));
             }
         }
@@ -406,6 +429,8 @@ impl Survivors {
                 hex(successor)
             ));
         }
+        // The members that did not answer. Two reasons show that such a node does run: its daemon is too old, or access was
+        // denied.
         let unseen = self.unseen();
         let unseen_because = |why: &str| unseen.iter().find(|it| it.reason.starts_with(why));
         if let Some(UnseenNode { address, .. }) = unseen_because("no raft daemon") {
@@ -438,13 +463,14 @@ impl Survivors {
                     "{name} has a better log. Recover from there: raft-client --endpoints {address} recover"
                 ))
             }
+            // The source itself is not among the survivors.
             Err(Objection::Unreached) => refuse("the node is gone".to_owned()),
         }
     }
 
-    /// The request that asks a node to take one `step` of this recovery. It names the lost cluster, the new one (`successor`), and the
-    /// node with whose log the new one begins (`source`). The new cluster keeps the `note`, so that people can read later what was
-    /// recovered.
+    /// Builds the request that asks a node to take one `step` of this disaster recovery. It names the lost cluster, the new
+    /// cluster (`successor`), and the node whose log the new cluster starts from (`source`). The new cluster stores the `note`,
+    /// so that operators can read later what was recovered, and which members did not answer (`unseen`).
     fn request(&self, step: RecoverStep) -> RecoverRequest {
         let unseen = self.unseen().into_iter();
         let unseen = unseen.map(|it| format!("{} at {}", it.name, it.address));
@@ -463,32 +489,37 @@ impl Survivors {
                 hex(&self.cluster_id),
                 self.source().name(),
             ),
+            // Matters only when a recovery is cancelled, and `take_back` sets it then.
             source_is_gone: false,
         }
     }
 
-    /// The second step of a recovery: makes every node that was found promise to take part in this recovery, and in nothing else.
-    /// From then on its log does not grow. The nodes are asked in the order of their ids. So when two people recover at the same
-    /// time, the second one is refused by the first node that both ask, and does not block the other.
+    /// The second step of a disaster recovery, like the prepare phase of a two-phase commit. Every surviving node *promises* to
+    /// take part only in this recovery, and stops appending to its log. The nodes are asked in the order of their ids, as locks
+    /// are taken in a fixed order: of two operators who recover at the same time, the second is refused by the first node that
+    /// both ask.
     ///
     /// # Errors
     /// A node refuses, or its log is better than before. Then all promises are taken back.
     pub async fn promise(&mut self) -> Result<(), ClientError> {
-        // If an earlier attempt was interrupted, continue that one.
-        let begun = self.promised().next();
-        if let Some(successor) = begun.map(|log| log.reply.successor.clone()) {
+        // If nodes have promised already, an earlier attempt was interrupted. Continue it, with its id for the new cluster
+        // (`successor`).
+        let earlier = self.promised().next();
+        if let Some(successor) = earlier.map(|log| log.reply.successor.clone()) {
             self.successor = successor;
         }
+        // The source, the node whose log the new cluster starts from, has started that cluster already.
         if self.source().reply.begun {
             return Ok(());
         }
         let promised = self.collect_promises().await;
-        // After the promises no log grows any more, so this check is final.
+        // Logs may have grown since the first safety check. Now they are frozen, so this second check is final.
         let checked = promised.and_then(|()| self.check());
         if checked.is_err() {
-            // A node that cannot be reached keeps its promise, and its status says so.
+            // Releases the nodes again. If that fails, a node keeps its promise, and its status shows that.
             let is_ours = |log: &&NodeLog| log.reply.successor == self.successor;
-            // A source that does not run cannot begin the new cluster behind our back.
+            // A stopped source cannot start the new cluster meanwhile, so the nodes need not ask it before they drop their
+            // promise.
             let source_is_gone = self.stopped.is_some();
             let _ = self.take_back(is_ours, source_is_gone).await;
         }
@@ -511,9 +542,10 @@ impl Survivors {
         Ok(())
     }
 
-    /// The last step of a recovery: tells the source to begin the new cluster with its log, and waits until it has done so, or until
-    /// `deadline`. The new cluster begins even if nobody waits. If the source does not run, the order is written into its data
-    /// directory instead. Returns a sentence that tells the person what comes next.
+    /// The last step of a disaster recovery: tells the chosen node (the *source*) to start the new cluster from its log. Polls
+    /// until the source reports the id of the new cluster (`successor`), or until `deadline`. Reaching the deadline is no error,
+    /// because the source continues by itself. If the source is stopped, the instruction is written into its data directory
+    /// instead. Returns a sentence that tells the operator what comes next.
     ///
     /// # Errors
     /// The source refuses. The promises stay, so the call can be repeated.
@@ -536,7 +568,7 @@ impl Survivors {
         source.ask(&self.credentials, request).await?;
         let name = source.name();
         while Instant::now() < deadline {
-            if let Ok(Some(reply)) = source.ask(&self.credentials, look_request()).await
+            if let Ok(Some(reply)) = source.ask(&self.credentials, log_state_request()).await
                 && reply.cluster_id == self.successor
             {
                 return Ok(format!("{name} has begun cluster {successor}. {advice}"));
@@ -561,8 +593,10 @@ impl Survivors {
         self.take_back(|_| true, are_gone).await
     }
 
-    /// Releases nodes from their promise to take part in a recovery; `which` selects them. Returns their names. A node only agrees
-    /// if it sees that the source has not begun the new cluster, or if `source_is_gone` says that the source never will.
+    /// Cancels a disaster recovery. Nodes have *promised* to take part in it, which freezes their logs. This releases the nodes
+    /// that `which` selects, and returns their names. The *source* is the node whose log the new cluster would start from. A node
+    /// drops its promise only if it sees that the source has not started the new cluster, or if `source_is_gone` says that the
+    /// source never will.
     async fn take_back(
         &self,
         which: impl Fn(&&NodeLog) -> bool,
@@ -574,6 +608,7 @@ impl Survivors {
         let mut names = Vec::new();
         for log in promised {
             let request = RecoverRequest {
+                // The id of the new cluster identifies the attempt that this node has promised to.
                 successor: log.reply.successor.clone(),
                 source_is_gone,
                 ..self.request(RecoverStep::Withdraw)

@@ -123,7 +123,7 @@ impl Request {
 
     /// How long one node may take for one attempt. Requests that another node can also answer leave time for another
     /// attempt. The leader alone carries out an order, and a snapshot must first be written to a disk.
-    pub(crate) fn patience(&self) -> Duration {
+    pub(crate) fn time_limit(&self) -> Duration {
         const ATTEMPT_DEADLINE: Duration = Duration::from_secs(2);
         // A large entry needs more time on a slow link: we allow for 256 kB a second.
         const MICROS_PER_BYTE: u64 = 4;
@@ -192,6 +192,7 @@ pub(crate) async fn exchange(
     left: Duration,
     via: Via,
 ) -> Result<Reply, Status> {
+    // The margin takes at most half of the time. The timeout that is sent is at least 1 ms, never 0.
     let wait = left.saturating_sub(ANSWER_MARGIN).max(left / 2);
     let timeout_ms = u32::try_from(wait.as_millis()).unwrap_or(u32::MAX).max(1);
     // Only a node that forwards a request to the leader sets this field.
@@ -220,6 +221,8 @@ pub(crate) async fn exchange(
                 forwarded,
                 timeout_ms,
             };
+            // Entries and queries travel either as a gRPC call of their own, or on a stream that the users of the connection
+            // share.
             let reply = match via {
                 Via::UnaryCall => RaftClient::put_entry(&mut raft, message).await?,
                 Via::Stream => raft.put_entry(message).await?,
@@ -247,6 +250,7 @@ pub(crate) async fn exchange(
             let message = LeaveRequest {
                 node_id,
                 forwarded,
+                // An operator removes the node, so it must not rejoin by itself.
                 stay_out: true,
             };
             Reply::Leave(raft.leave(message).await?.into_inner())
@@ -303,9 +307,11 @@ pub(crate) async fn exchange(
                 cluster_id,
                 timeout_ms,
                 stale,
+                // The newest format that this client can read.
                 log_format: raft_core::FORMAT,
             };
             let mut rest = raft.save_snapshot(message).await?.into_inner();
+            // Waits for the first part here, so that a node that sends nothing counts as a failed attempt.
             let first = rest.message().await?;
             let first = first.ok_or_else(|| Status::unavailable("it sent nothing"))?;
             Reply::SaveSnapshot(Box::new(SavedParts { first, rest }))

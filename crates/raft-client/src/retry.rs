@@ -71,7 +71,7 @@ pub(crate) fn no_node_answered(
 ) -> ClientError {
     let mut tried = Vec::new();
     for (address, failure) in failures {
-        // A secure node that denies access did answer, and its sentence says what to do.
+        // A node that denies access was reached. Its own message is more useful than the list, so it is returned instead.
         if failure.is_denial() {
             return failure.into_error(address);
         }

@@ -7,8 +7,8 @@ use raft_disk::{SaveError, Saving, SnapshotError, SnapshotInfo, SnapshotOffer};
 use tokio::time::{Instant, sleep, timeout_at};
 use wire::raft::SnapshotPart;
 
-use crate::basics::{quoted, until};
-use crate::client::{Client, mixed_up};
+use crate::basics::{printable, until};
+use crate::client::{Client, wrong_reply_kind};
 use crate::error::ClientError;
 use crate::failure::CallFailure;
 use crate::request::{Reply, Request, SavedParts};
@@ -39,11 +39,12 @@ impl From<SaveError> for TransferError {
 }
 
 impl Client {
-    /// Saves a snapshot from any node. It contains everything that was acknowledged before this call. With `stale` it
-    /// is the node's own state, which may lack some of that.
+    /// Downloads a snapshot from any node into the file of `saving`. If a transfer breaks off, starts again at another node. The
+    /// snapshot contains every write that was acknowledged before this call. With `stale` it is the node's local state, which may
+    /// be older.
     ///
-    /// The file gets its name only after it is complete, checked and on disk. This function blocks while it writes to
-    /// the disk.
+    /// The file gets its final name only after it is complete, verified and on disk. This function blocks while it writes to the
+    /// disk.
     ///
     /// # Errors
     /// [`ClientError::NoSnapshot`] when no complete snapshot arrived in time; [`ClientError::InTheWay`] and
@@ -59,13 +60,14 @@ impl Client {
             let request = Request::SaveSnapshot { stale };
             let parts = match self.perform(&request, deadline).await {
                 Ok(Reply::SaveSnapshot(parts)) => *parts,
-                Ok(_) => return Err(mixed_up()),
+                Ok(_) => return Err(wrong_reply_kind()),
                 Err(error @ ClientError::OtherCluster(_)) => return Err(error),
-                // "The transfer broke off" is a better explanation than "no time for another attempt".
+                // If an earlier transfer broke off, report that: this later error may only say that the time is up.
                 Err(error) => return Err(earlier_reason.map_or(error, ClientError::NoSnapshot)),
             };
             let mut reason = match receive(parts, saving, deadline).await {
                 Ok(info) => return Ok(info),
+                // A problem of the local file: another node would not help.
                 Err(TransferError::OfFile(error)) => return Err(error.into()),
                 Err(TransferError::OfNode(reason)) => reason,
             };
@@ -95,7 +97,9 @@ async fn receive(
     deadline: Instant,
 ) -> Result<SnapshotInfo, TransferError> {
     let SavedParts { first, mut rest } = parts;
+    // The first part also describes the whole snapshot (`offer`), for example its size.
     let (offer, cluster_id) = offered(&first).map_err(TransferError::OfNode)?;
+    // Discards what an earlier, failed transfer has written.
     saving.begin_again()?;
     let mut part = first;
     loop {
@@ -110,8 +114,8 @@ async fn receive(
         if length == left {
             return Ok(saving.finish(&offer, cluster_id)?);
         }
-        let until = deadline.min(Instant::now() + PART_DEADLINE);
-        let why = match timeout_at(until, rest.message()).await {
+        let part_deadline = deadline.min(Instant::now() + PART_DEADLINE);
+        let why = match timeout_at(part_deadline, rest.message()).await {
             Ok(Ok(Some(next))) => {
                 part = next;
                 continue;
@@ -133,7 +137,7 @@ fn offered(first: &SnapshotPart) -> Result<(SnapshotOffer, ClusterId), String> {
         return Err("it does not say which snapshot it sends".to_owned());
     };
     let cluster_id = wire::id_from_bytes("cluster_id", &first.cluster_id);
-    let cluster_id = cluster_id.map_err(|error| quoted(&error.to_string()))?;
+    let cluster_id = cluster_id.map_err(|error| printable(&error.to_string()))?;
     let offer = SnapshotOffer {
         position: Position { index, term },
         file_bytes: first.file_bytes,

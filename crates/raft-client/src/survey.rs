@@ -13,7 +13,7 @@ use tonic_health::pb::health_client::HealthClient;
 use wire::raft::{NodeReference, NodeStatus, StatusReply};
 
 use crate::around::{ROUNDS_MAX, ask_around};
-use crate::basics::{hex, quoted, until};
+use crate::basics::{hex, printable, until};
 use crate::client::Client;
 use crate::connection::connect;
 use crate::credentials::Credentials;
@@ -21,10 +21,10 @@ use crate::endpoints::resolve;
 use crate::error::ClientError;
 use crate::failure::{CallFailure, answer_or_failure};
 use crate::first_contact::{STATUS_DEADLINE, ask_for_status, cluster_of};
-use crate::names::{address_of, called, names};
+use crate::names::{address_of, display_name, names};
 use crate::retry::no_node_answered;
 use crate::verdict::{
-    ClusterHealth, Seen, best_view, is_in_doubt, judge, leads, nodes_in, stored_by_laggards,
+    ClusterHealth, Seen, best_view, is_in_doubt, judge, lagging_voters, leads, nodes_in,
 };
 
 /// How long to wait until all nodes support keys that expire. A new leader waits for about so long for members that are away.
@@ -115,7 +115,7 @@ impl Survey {
         });
         // It may not know its own address yet.
         for row in survey.nodes.iter_mut().filter(|row| row.answered) {
-            row.address = quoted(&node.address);
+            row.address = printable(&node.address);
         }
         survey
     }
@@ -125,7 +125,7 @@ impl Survey {
 #[derive(Default)]
 struct Answers {
     answers: Vec<(SocketAddr, StatusReply)>,
-    silent: BTreeMap<SocketAddr, CallFailure>,
+    unanswered: BTreeMap<SocketAddr, CallFailure>,
     unresolved: Vec<String>,
     /// See [`Answers::find_idle_voters`].
     idle: BTreeSet<Bytes>,
@@ -157,23 +157,23 @@ impl Client {
         Ok(callers.cloned().collect())
     }
 
-    /// Waits until the key-value store of this cluster supports keys that expire (SETEX, TTL, locks). They came with version 2 of
-    /// the store, and a version is only in force once every node can run it (rule: version in force). In a new cluster that takes a
-    /// moment, and in one that is being upgraded until its last node has the new program.
+    /// Waits until the key-value store of this cluster supports keys that expire (SETEX, TTL, locks). They need version 2 of the
+    /// store. The cluster activates a version only when every node can run it (rule: version in force). A new cluster needs a
+    /// moment for that. During a rolling upgrade it happens after the last node is upgraded.
     ///
     /// # Errors
-    /// [`ClientError::Rejected`] when a node does not know them in time; the errors of [`Client::status`].
+    /// [`ClientError::Rejected`] when version 2 is not active in time; the errors of [`Client::status`].
     pub(crate) async fn wait_for_expiry_support(&mut self) -> Result<(), ClientError> {
         let deadline = self.deadline();
-        let patience = deadline.min(Instant::now() + EXPIRY_PATIENCE);
+        let give_up_at = deadline.min(Instant::now() + EXPIRY_PATIENCE);
         loop {
             let found = self.survey(ROUNDS_MAX, deadline).await?;
-            // A version that is in force on one node is committed, even if another node has not heard of it yet. If no node has an
-            // old key-value store, the cluster runs another program, and there is nothing to wait for.
+            // One node with version 2 active is enough, because the activation is committed. And if no node runs an old key-value
+            // store, the cluster has another state machine, so there is nothing to wait for.
             if found.all().any(|it| it.machine_version >= 2) || !found.all().any(lacks_expiry) {
                 return Ok(());
             }
-            if Instant::now() + LEADER_PAUSE >= patience {
+            if Instant::now() + LEADER_PAUSE >= give_up_at {
                 return Err(ClientError::Rejected(
                     "Keys that end are not in force yet: a node has an older key-value store, or none that runs. Nothing was \
                      written: upgrade the programs of all nodes, and try again some seconds later"
@@ -184,8 +184,8 @@ impl Client {
         }
     }
 
-    /// Asks the endpoints who leads, again and again until one of them knows a leader. If they name several, it is the one of the
-    /// highest term.
+    /// Polls the endpoints until one of them knows a leader, and returns that leader. If they name different leaders, the answer
+    /// with the highest term wins.
     ///
     /// # Errors
     /// [`ClientError::NoLeader`] when none appears within the timeout, [`ClientError::OtherCluster`] when the
@@ -194,13 +194,15 @@ impl Client {
         let deadline = self.deadline();
         let mut no_leader = None;
         loop {
+            // 1: asks only the endpoints, and not the further nodes that they name.
             let found = self.survey(1, deadline).await;
             let is_last_round = Instant::now() + LEADER_PAUSE >= deadline;
-            // If the time was too short for the last round, the result of the round before counts.
+            // The last poll may fail only because the time is up. Then "no leader" from the previous poll is the better error.
             let error_before = no_leader.filter(|_| is_last_round);
             let found = found.map_err(|error| error_before.unwrap_or(error))?;
             let answers = found.answers.iter();
             let clusters = answers.map(|(address, answer)| (*address, cluster_of(answer)));
+            // Fails unless all answers come from the same cluster.
             self.pin_all(&clusters.collect())?;
             if let Some(leader) = leader_of(&found) {
                 return Ok(leader.clone());
@@ -216,24 +218,25 @@ impl Client {
         }
     }
 
-    /// Finds the one node that a person means by `word`: its name, its address, or the beginning of its id, as `status` shows them
-    /// (rule: an order names one node). Requests such as `leave` then use the id, because a new node may have the name and the
-    /// address of one that it has replaced.
+    /// Finds the one node that the user means by `word`, which is a name, an address, or a prefix of a node id
+    /// (rule: an order names one node). Commands such as `leave` then send the id, because a replacement node may have the same
+    /// name and address as the old node.
     ///
     /// # Errors
     /// [`ClientError::Usage`] when no node or several nodes match; the error lists the matching nodes with id and
     /// health.
     pub async fn node_called(&mut self, word: &str) -> Result<NodeReference, ClientError> {
         let deadline = self.deadline();
-        // Checks that the endpoints belong to one cluster.
+        // Checks that the endpoints belong to one cluster. `false`: the cluster id itself is not needed.
         self.first_contact(deadline, false).await?;
+        // Gets the status of the endpoints, and of all nodes that they know.
         let found = self.survey(ROUNDS_MAX, deadline).await?;
         let nodes = found.known_nodes();
         let matching: Vec<&NodeReference> = nodes.values().filter(|it| names(word, it)).collect();
         match matching.as_slice() {
             [one] => Ok((*one).clone()),
             [] => {
-                let names: Vec<String> = nodes.values().map(called).collect();
+                let names: Vec<String> = nodes.values().map(display_name).collect();
                 let names = names.join(", ");
                 let sentence = format!("No node is called {word}; there are {names}");
                 Err(ClientError::Usage(sentence))
@@ -244,7 +247,7 @@ impl Client {
                     let id = hex(&node.node_id);
                     let row = rows.iter().find(|row| row.node_id == id);
                     let health = row.map_or("unknown", |row| &row.health);
-                    let (name, address) = (quoted(&node.name), quoted(&node.address));
+                    let (name, address) = (printable(&node.name), printable(&node.address));
                     format!("\n  {id}  {name} at {address}: {health}")
                 });
                 let lines: String = lines.collect();
@@ -261,7 +264,7 @@ impl Client {
     /// [`ClientError::Usage`] when there are several endpoints, since it is not clear which one is meant.
     pub async fn node_behind_endpoint(&mut self) -> Result<NodeReference, ClientError> {
         let found = self.survey(1, self.deadline()).await?;
-        let ([(_, answer)], true) = (found.answers.as_slice(), found.silent.is_empty()) else {
+        let ([(_, answer)], true) = (found.answers.as_slice(), found.unanswered.is_empty()) else {
             let sentence = "There are several endpoints: say which node is meant, by its name";
             return Err(ClientError::Usage(sentence.to_owned()));
         };
@@ -282,8 +285,8 @@ impl Client {
         }
         for address in &resolved.addresses {
             let failed = |failure: CallFailure| failure.into_error(*address);
-            let patience = until(deadline).min(STATUS_DEADLINE);
-            let channel = connect(&self.options.credentials, *address, patience).await;
+            let time_limit = until(deadline).min(STATUS_DEADLINE);
+            let channel = connect(&self.options.credentials, *address, time_limit).await;
             let mut health = HealthClient::new(channel.map_err(|it| failed(it.into()))?);
             let check = health.check(HealthCheckRequest::default());
             let reply = answer_or_failure(timeout(until(deadline), check).await).map_err(failed)?;
@@ -296,22 +299,25 @@ impl Client {
         Ok(resolved.addresses)
     }
 
-    /// Waits until the node at every endpoint serves, is a voter, and has stored the entries that were committed at the beginning.
-    /// A new node serves before it votes. Until it votes, the cluster cannot lose one more node than before.
+    /// Waits until the node at every endpoint serves requests, is a voter, and has caught up with the leader. The goal for
+    /// catching up is the leader's commit index when it is first asked. A new node serves as a learner before it votes, and adds
+    /// no fault tolerance until then.
     ///
     /// # Errors
     /// [`ClientError::NotServing`] when one does not vote within the timeout, [`ClientError::NoNodeAnswered`] when none answers.
     pub async fn wait_for_votes(&mut self) -> Result<(), ClientError> {
         let deadline = self.deadline();
+        // `committed`: the index to catch up with. `lagging`: a sentence about a node that lacks it. `reason`: why we still wait.
         let (mut committed, mut lagging, mut reason) = (None, None, None);
         loop {
+            // 1: asks only the endpoints for their status. `error` is returned if there is no time for another poll.
             let error = match self.survey(1, deadline).await {
                 Ok(found) => {
                     reason = found.without_vote();
                     if reason.is_none() {
-                        let now = self.lagging_endpoint(&found, &mut committed, deadline);
+                        let lag_check = self.lagging_endpoint(&found, &mut committed, deadline);
                         // If the leader does not answer now, what it said before still counts.
-                        lagging = now.await.unwrap_or(lagging);
+                        lagging = lag_check.await.unwrap_or(lagging);
                         reason.clone_from(&lagging);
                     }
                     match &reason {
@@ -319,7 +325,8 @@ impl Client {
                         None => return Ok(()),
                     }
                 }
-                // The time may have been too short for this round. Then the reason of the round before says more.
+                // This poll may have failed only because the time is up. Then the reason from the previous poll is the better
+                // error.
                 Err(error) => reason.take().map_or(error, ClientError::NotServing),
             };
             if Instant::now() + VOTE_PAUSE >= deadline {
@@ -339,6 +346,7 @@ impl Client {
         committed: &mut Option<u64>,
         deadline: Instant,
     ) -> Option<Option<String>> {
+        // The leader may be none of the endpoints, so all known nodes are asked for their status.
         let found = self.survey(ROUNDS_MAX, deadline).await.ok()?;
         let (_, leader) = found.leader()?;
         let committed = *committed.get_or_insert(leader.commit_index);
@@ -347,7 +355,7 @@ impl Client {
             let node = answer.node.as_ref()?;
             let stored = status_in(Some(leader), &node.node_id)?.match_index;
             let lags = leader_id != Some(&node.node_id) && stored < committed;
-            let name = called(node);
+            let name = display_name(node);
             lags.then(|| format!("{name} at {address} has stored {stored} of {committed} entries"))
         });
         Some(lagging)
@@ -358,17 +366,19 @@ impl Client {
     async fn survey(&mut self, rounds: usize, deadline: Instant) -> Result<Answers, ClientError> {
         let resolved = resolve(&self.options.endpoints, until(deadline)).await;
         let ask = |address| status_of(self.options.credentials.clone(), address, deadline);
+        // `named` picks the addresses for the next round: nodes that an answer mentions, and that have not answered yet.
         let (addresses, named) = (resolved.addresses, named_without_answer);
-        let (mut answers, silent) = ask_around(addresses, rounds, deadline, ask, named).await;
+        let (mut answers, unanswered) = ask_around(addresses, rounds, deadline, ask, named).await;
         if answers.is_empty() {
             let endpoints = &self.options.endpoints;
-            return Err(no_node_answered(silent, resolved.unresolved, endpoints));
+            return Err(no_node_answered(unanswered, resolved.unresolved, endpoints));
         }
         answers.sort_by_key(|(address, _)| *address);
         Ok(Answers {
             answers,
-            silent,
+            unanswered,
             unresolved: resolved.unresolved,
+            // The voters that store no entries. `find_idle_voters` fills this in later.
             idle: BTreeSet::new(),
         })
     }
@@ -384,14 +394,16 @@ async fn status_of(
 }
 
 impl Answers {
-    /// A node may refuse this client's connection although the leader has heard it a moment ago. Then it has just died, or only
-    /// this client cannot reach it. To find out which, asks the leader again until it has heard the node after the refusal, or has
-    /// not heard it for too long. The leader's last answer replaces its first one.
+    /// Makes `raft-client status` accurate just after a crash. A node may refuse this client's TCP connection although the leader
+    /// heard from it a moment ago. Either the node has just died, or only this client cannot reach it. To find out which, this
+    /// polls the leader until the leader has heard from the node after the refusal, or has not heard from it for too long. The
+    /// leader's last answer replaces its first one. The answers of the other nodes stay as they are.
     async fn await_fresh_contacts(&mut self, credentials: &Credentials, deadline: Instant) {
         let (since, refused) = (Instant::now(), self.refused());
         for (address, answer) in std::mem::take(&mut self.answers) {
             let mut answer = Ok(answer);
-            // How long after the refusals the question left. When the answer came does not count: it may have been long on its way.
+            // The time from the refusals to the sending of the latest poll. The arrival of its answer proves nothing: it may be
+            // delayed.
             let mut asked_after = Duration::ZERO;
             while let Ok(status) = &answer
                 && is_in_doubt(status, &refused, asked_after)
@@ -403,33 +415,36 @@ impl Answers {
             }
             match answer {
                 Ok(status) => self.answers.push((address, status)),
-                Err(failure) => _ = self.silent.insert(address, failure),
+                Err(failure) => _ = self.unanswered.insert(address, failure),
             }
         }
     }
 
-    /// Finds the voters that answer the leader but store no entries, for example because a disk is full, and notes them in `self.idle`.
-    /// It takes the voters that are behind the leader, and watches their match index for [`STORING_PATIENCE`]: those whose index does
-    /// not grow are idle. If the time is up before that, or the leader changes, nothing is noted.
+    /// Finds the *idle* voters, and stores their ids in `self.idle`: voters that answer the leader but append no entries, for
+    /// example because their disk is full. It starts with the voters whose match index is below the leader's last index, and
+    /// polls the leader for [`STORING_PATIENCE`]. A voter whose match index does not grow in that time is idle. If the deadline
+    /// comes first, or the leader fails or changes, nothing is stored.
     async fn find_idle_voters(&mut self, credentials: &Credentials, deadline: Instant) {
         let (since, refused) = (Instant::now(), self.refused());
         let Some((address, leader)) = self.leader() else {
             return;
         };
-        let mut idle = stored_by_laggards(leader, &refused);
+        // Maps each lagging voter to its match index. Nodes that refused this client's connection are left out: they are probably
+        // dead.
+        let mut idle = lagging_voters(leader, &refused);
         while !idle.is_empty() && since.elapsed() < STORING_PATIENCE {
             if Instant::now() + RECHECK_PAUSE >= deadline {
                 return;
             }
             sleep(RECHECK_PAUSE).await;
-            let Ok(now) = status_of(credentials.clone(), *address, deadline).await else {
+            let Ok(latest) = status_of(credentials.clone(), *address, deadline).await else {
                 return;
             };
-            if !leads(&now) || now.term != leader.term {
+            if !leads(&latest) || latest.term != leader.term {
                 return;
             }
             idle.retain(|node_id, stored| {
-                status_in(Some(&now), node_id).is_some_and(|it| it.match_index <= *stored)
+                status_in(Some(&latest), node_id).is_some_and(|it| it.match_index <= *stored)
             });
         }
         self.idle = idle.into_keys().collect();
@@ -465,8 +480,8 @@ impl Answers {
 
     /// Which endpoint does not vote yet, or gave no answer.
     fn without_vote(&self) -> Option<String> {
-        let silent = self.silent.keys();
-        let silent = silent.map(|address| format!("{address} does not answer"));
+        let unanswered = self.unanswered.keys();
+        let unanswered = unanswered.map(|address| format!("{address} does not answer"));
         let unresolved = self.unresolved.iter();
         let unresolved = unresolved.map(|endpoint| format!("there is no node at {endpoint}"));
         let answers = self.answers.iter().filter_map(|(address, answer)| {
@@ -474,15 +489,18 @@ impl Answers {
             let votes =
                 status_in(Some(answer), &node.node_id).is_some_and(|it| it.standing == "voter");
             let is_done = votes && !answer.joint && answer.not_serving.is_empty();
-            (!is_done).then(|| format!("{} at {address} does not vote yet", called(node)))
+            (!is_done).then(|| format!("{} at {address} does not vote yet", display_name(node)))
         });
-        silent.chain(unresolved).chain(answers).next()
+        unanswered.chain(unresolved).chain(answers).next()
     }
 
     /// The addresses at which a machine answered that no process listens.
     fn refused(&self) -> BTreeSet<SocketAddr> {
         let refuses = |it: &CallFailure| matches!(it, CallFailure::Connect(error) if error.refused);
-        let refused = self.silent.iter().filter(|(_, failure)| refuses(failure));
+        let refused = self
+            .unanswered
+            .iter()
+            .filter(|(_, failure)| refuses(failure));
         refused.map(|(address, _)| *address).collect()
     }
 }
@@ -492,8 +510,8 @@ fn named_without_answer(answers: &[(SocketAddr, StatusReply)]) -> Vec<SocketAddr
     let answers = answers.iter().map(|(_, answer)| answer);
     let own = answers.clone().flat_map(|answer| &answer.node);
     let answered: BTreeSet<&Bytes> = own.map(|node| &node.node_id).collect();
-    let silent = nodes_in(answers).filter(|node| !answered.contains(&node.node_id));
-    silent.filter_map(address_of).collect()
+    let unanswered = nodes_in(answers).filter(|node| !answered.contains(&node.node_id));
+    unanswered.filter_map(address_of).collect()
 }
 
 fn leader_of(found: &Answers) -> Option<&NodeReference> {
@@ -514,24 +532,27 @@ fn lacks_expiry(status: &StatusReply) -> bool {
 fn summary(found: &Answers) -> Survey {
     let answers: Vec<&StatusReply> = found.all().collect();
     let view = best_view(found.all());
+    // What this client has observed itself: addresses that refused the connection, and voters that append no entries.
     let seen_by_client = Seen {
         refused: found.refused(),
         idle: found.idle.clone(),
     };
     let verdict = judge(&answers, &seen_by_client);
     let in_cluster = found.all().find(|it| !it.cluster_id.is_empty());
+    // If the cluster was created by a disaster recovery, a node has a note about that.
     let recovered = found.all().find(|it| !it.recovered.is_empty());
     let formats = found.all().map(|answer| answer.log_format);
     let versions = found.all().map(|answer| answer.machine_version);
     Survey {
         cluster_id: in_cluster.map_or(String::new(), |it| hex(&it.cluster_id)),
         leader: name_of(leader_of(found)),
-        // Older programs do not send the format, which reads as 0.
+        // A lagging node may still report an older format or version, so take the highest. Old daemons send 0 for format 1.
         log_format: formats.max().unwrap_or_default().max(1),
         machine_version: versions.max().unwrap_or_default(),
         term: view.map_or(0, |view| view.term),
         leader_for_ms: view.map_or(0, |view| view.leader_for_ms),
-        recovered: recovered.map_or(String::new(), |it| quoted(&it.recovered)),
+        recovered: recovered.map_or(String::new(), |it| printable(&it.recovered)),
+        // A node accepts anybody, without authentication.
         is_open: found.all().any(|answer| answer.is_open),
         nodes: rows(found, view),
         alarms: alarms(found, &verdict),
@@ -539,7 +560,9 @@ fn summary(found: &Answers) -> Survey {
     }
 }
 
-/// The rows of the status table, sorted by address. `view` is the answer that is believed about other nodes, mostly the leader's.
+/// Builds the rows of the table of `raft-client status`, sorted by address. `found` has the status answers of the nodes, and the
+/// failures of the addresses that did not answer. `view` is the answer that is trusted for facts about other nodes, usually the
+/// leader's.
 fn rows(found: &Answers, view: Option<&StatusReply>) -> Vec<NodeRow> {
     let mut rows: BTreeMap<Bytes, NodeRow> = BTreeMap::new();
     // The nodes that have answered.
@@ -555,7 +578,7 @@ fn rows(found: &Answers, view: Option<&StatusReply>) -> Vec<NodeRow> {
     let mut rows: Vec<NodeRow> = rows.into_values().collect();
     // The addresses that gave no answer, and at which no node is known.
     let shown: BTreeSet<String> = rows.iter().map(|row| row.address.clone()).collect();
-    for (address, failure) in &found.silent {
+    for (address, failure) in &found.unanswered {
         if !shown.contains(&address.to_string()) {
             rows.push(NodeRow {
                 address: address.to_string(),
@@ -585,8 +608,9 @@ fn status_in<'a>(view: Option<&'a StatusReply>, node_id: &Bytes) -> Option<&'a N
     nodes.find(|status| status.node.as_ref().is_some_and(is_it))
 }
 
-/// The row in the status table of a node that gave this `answer` at `address`. Its standing (voter or learner) and its health
-/// come from `view`, which is mostly the leader's answer, if that knows the node. All else comes from the node itself.
+/// Builds the row of `raft-client status` for a node that gave this `answer` at `address`. The node's membership (`standing`:
+/// voter or learner) and its gossip health come from `view`, which is usually the leader's answer. If `view` does not know the
+/// node, they come from the node's own answer, like all other fields.
 fn own_row(
     address: SocketAddr,
     node: &NodeReference,
@@ -602,14 +626,15 @@ fn own_row(
         founding => founding,
     };
     NodeRow {
-        node: quoted(&node.name),
+        node: printable(&node.name),
         node_id: hex(&node.node_id),
+        // A node may not know its own address yet.
         address: match node.address.as_str() {
             "" => address.to_string(),
-            own => quoted(own),
+            own => printable(own),
         },
         answered: true,
-        role: quoted(role),
+        role: printable(role),
         term: answer.term,
         leader: name_of(answer.leader.as_ref()),
         last: answer.last_index,
@@ -617,20 +642,21 @@ fn own_row(
         applied: answer.applied_index,
         log_bytes: answer.log_bytes,
         max_log_bytes: answer.max_log_bytes,
-        standing: status.map_or(String::new(), |status| quoted(&status.standing)),
-        health: quoted(if health.is_empty() { "alive" } else { health }),
+        standing: status.map_or(String::new(), |status| printable(&status.standing)),
+        // The node has answered, so it is alive even if gossip says nothing about it.
+        health: printable(if health.is_empty() { "alive" } else { health }),
     }
 }
 
 fn name_of(node: Option<&NodeReference>) -> String {
-    node.map_or(String::new(), |node| quoted(&node.name))
+    node.map_or(String::new(), |node| printable(&node.name))
 }
 
-/// The row in the status table of a node that others name, but that did not answer. It says why there was no answer, and what
-/// `view`, which is mostly the leader's answer, knows of the node.
+/// Builds the row of `raft-client status` for a node that other nodes know, but that did not answer. The row says why there was
+/// no answer, and what `view` knows about the node. `view` is the most trusted status answer, usually the leader's.
 fn absent_row(node: &NodeReference, view: Option<&StatusReply>, found: &Answers) -> NodeRow {
     let address = address_of(node);
-    let failure = address.and_then(|address| found.silent.get(&address));
+    let failure = address.and_then(|address| found.unanswered.get(&address));
     let mut answered = found.answers.iter().map(|(address, _)| Some(*address));
     let reason = match failure {
         // A table only has room for the first sentence.
@@ -642,21 +668,22 @@ fn absent_row(node: &NodeReference, view: Option<&StatusReply>, found: &Answers)
         None => String::new(),
     };
     let mut row = NodeRow {
-        node: quoted(&node.name),
+        node: printable(&node.name),
         node_id: hex(&node.node_id),
-        address: quoted(&node.address),
+        address: printable(&node.address),
         health: reason,
         ..NodeRow::default()
     };
     let Some((view, status)) = view.zip(status_in(view, &node.node_id)) else {
         return row;
     };
-    let health = [quoted(&status.health), row.health];
+    let health = [printable(&status.health), row.health];
     let health = health.into_iter().filter(|part| !part.is_empty());
     row.health = health.collect::<Vec<_>>().join(", ");
-    (row.standing, row.last) = (quoted(&status.standing), status.match_index);
-    // A node of a secure cluster answers a client without a credential only on its own machine. A node that has denied access
-    // does run, so its row is filled with what `view` knows.
+    // `standing` is voter or learner. The match index stands in for the node's last log index.
+    (row.standing, row.last) = (printable(&status.standing), status.match_index);
+    // A node that denied access, for example because this client has no certificate, does run. So its role and indexes are
+    // estimated from `view`.
     if failure.is_some_and(CallFailure::is_denial) {
         let leader = view.leader.as_ref();
         row.role = match leader {

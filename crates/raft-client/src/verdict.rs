@@ -13,9 +13,9 @@ use bytes::Bytes;
 use serde::Serialize;
 use wire::raft::{NodeReference, NodeStatus, StatusReply};
 
-use crate::basics::{hex, listed, quoted};
+use crate::basics::{hex, listed, printable};
 use crate::exit_codes::ExitCode;
-use crate::names::{address_of, called, short_id, word_for};
+use crate::names::{address_of, display_name, short_id, word_for};
 
 /// If the leader has not heard a node for this many milliseconds, the node counts as dead. This is twice the time after
 /// which a leader steps down because no majority answers it.
@@ -109,7 +109,9 @@ impl fmt::Display for Trouble {
 }
 
 impl fmt::Display for ClusterHealth {
-    /// The health of the cluster in one line: its state, how many voters live, how many more may be lost, and the worst trouble.
+    /// The health of the cluster in one line: its state, how many voters are alive, how many more may fail, and the worst
+    /// problem. For example: `OK: 3 of 3 voters live, 1 more may be lost.` The state `LOOK` means that the cluster works, but an
+    /// operator should look at it.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let word = match self.state {
             State::Ok => "OK",
@@ -119,6 +121,7 @@ impl fmt::Display for ClusterHealth {
         let (living, voters) = (self.living, self.voters);
         let majority = majority_of(voters);
         let more = match self.may_be_lost {
+            // Gives, for example, "1 of 3 voters live, and 2 must".
             _ if living < majority => format!("and {majority} must"),
             0 => "none more may be lost".to_owned(),
             more => format!("{more} more may be lost"),
@@ -180,11 +183,12 @@ fn is_own(answer: &StatusReply, node: &NodeReference) -> bool {
     own.is_some_and(|own| own.node_id == node.node_id)
 }
 
-/// Judges the health of a cluster by the status answers of its nodes, and by what the client has seen beside them. It collects
-/// every kind of trouble, and the worst one decides the state.
+/// Computes the health of a cluster from the status answers of its nodes, and from the client's own observations, such as refused
+/// connections. Collects all problems (`troubles`); the worst one decides the state. `State::Look` means that an operator should
+/// look.
 ///
-/// One answer is believed about the other nodes, the `view`: the leader's if possible. A node that gave no answer is judged by
-/// what that answer says of it, because the node may run where this client cannot reach it.
+/// One answer, the `view`, is trusted for facts about the other nodes: the leader's if possible. A node that did not answer is
+/// judged by the `view`, because the node may run where this client cannot reach it.
 pub fn judge(answers: &[&StatusReply], seen_by_client: &Seen) -> ClusterHealth {
     let all = answers.iter().copied();
     let in_cluster = all.clone().filter(|it| !it.cluster_id.is_empty());
@@ -194,7 +198,7 @@ pub fn judge(answers: &[&StatusReply], seen_by_client: &Seen) -> ClusterHealth {
     };
     let is_of_other_cluster =
         |it: &&StatusReply| !it.cluster_id.is_empty() && it.cluster_id != view.cluster_id;
-    let (strangers, ours): (Vec<_>, Vec<_>) = all.partition(is_of_other_cluster);
+    let (others, ours): (Vec<_>, Vec<_>) = all.partition(is_of_other_cluster);
     let cluster = ClusterView::new(view, ours, seen_by_client);
     let mut troubles = Vec::new();
     let voters = cluster.voters().count();
@@ -203,17 +207,19 @@ pub fn judge(answers: &[&StatusReply], seen_by_client: &Seen) -> ClusterHealth {
     }
     let (missing, missing_learners) = cluster.missing_nodes();
     troubles.extend(missing);
+    // Voters that are alive but append no entries, for example because of a full disk.
     troubles.extend(cluster.idle_voters());
     troubles.extend(cluster.trouble_with_leader());
-    troubles.extend(strangers.into_iter().map(belongs_elsewhere));
+    troubles.extend(others.into_iter().map(belongs_elsewhere));
     troubles.extend(cluster.nodes_that_do_not_serve());
     troubles.extend(cluster.duplicate_names());
     troubles.extend(cluster.answers.iter().flat_map(|answer| alarms_of(answer)));
     sum_up(troubles, voters, cluster.living(), missing_learners)
 }
 
-/// Makes the health of a cluster from its troubles. The worst one decides the state and comes first, and each is listed once.
-/// `living` of the `voters` take part. `remains` are about missing members without a vote, and do not change the state.
+/// Builds the health summary of a cluster from its problems (`troubles`). The worst problem decides the state and is listed
+/// first. Duplicates are removed. `living` is how many of the `voters` work. `remains` are remarks about learners that do not
+/// answer; they do not change the state.
 fn sum_up(
     mut troubles: Vec<RatedTrouble>,
     voters: usize,
@@ -257,17 +263,21 @@ struct ClusterView<'a> {
 }
 
 impl<'a> ClusterView<'a> {
-    /// Decides for each node that `view` names whether it lives and takes part. `view` is the answer that is believed about the
-    /// other nodes, `answers` are those of all nodes of its cluster, and `seen` is what this client has found out by itself.
+    /// Prepares the health check of a cluster: combines, for each node, what is known about it. `view` is the status answer that
+    /// is trusted for facts about other nodes, usually the leader's. `answers` are the status answers of all nodes of that
+    /// cluster. `seen` has this client's own observations.
     fn new(view: &'a StatusReply, answers: Vec<&'a StatusReply>, seen: &Seen) -> Self {
         let node = |status: &'a NodeStatus| {
             let node = status.node.as_ref()?;
+            // The node's own answer, if it gave one.
             let answer = answers.iter().find(|answer| is_own(answer, node));
             Some(NodeView {
                 node,
                 status,
                 lives: lives(node, status, view, answer.is_some(), &seen.refused),
+                // The node runs, but says that it stays out of Raft, for example because its log is lost.
                 takes_no_part: answer.is_some_and(|answer| answer.takes_no_part),
+                // The node is a lagging voter that appends no entries, for example because its disk is full.
                 is_idle: seen.idle.contains(&node.node_id),
             })
         };
@@ -297,28 +307,28 @@ impl<'a> ClusterView<'a> {
     /// The voters that live and store nothing. What keeps a node from it is one of its own alarms, if it knows.
     fn idle_voters(&self) -> Option<RatedTrouble> {
         let idle = self.voters().filter(|it| it.is_idle && it.lives);
-        let names = listed(idle.map(|it| called(it.node)).collect());
+        let names = listed(idle.map(|it| display_name(it.node)).collect());
         let what = format!("no write can count on {names}, which stores no new entries");
         let advice = "look at its alarms and its log. Until it stores them, restart no other node";
         (!names.is_empty()).then(|| rated(self.look_or_down(), what, advice))
     }
 
-    /// Describes the members that do not live, and what a person can do about each. The first list has real troubles: dead voters,
-    /// and members that a new node of the same name seems to have replaced. The second list has the first few dead learners:
-    /// no majority needs them, so they do not change the state of the cluster.
+    /// Describes the members that are not alive, with advice for the operator. The first list has the problems that affect the
+    /// health of the cluster: dead voters, and members that a new node of the same name seems to have replaced. The second list
+    /// has the first few dead learners: no majority needs them, so they do not affect the health.
     fn missing_nodes(&self) -> (Vec<RatedTrouble>, Vec<Trouble>) {
         let (mut troubles, mut dead_voters, mut dead_learners) =
             (Vec::new(), Vec::new(), Vec::new());
-        // A node that answers that it takes no part is not missing. It is reported elsewhere, with its reason.
+        // A node that answers, but says that it stays out of Raft (`takes_no_part`), is reported elsewhere, with its reason.
         let is_missing = |it: &&NodeView| is_member(it.status) && !it.lives && !it.takes_no_part;
         for missing in self.nodes.iter().filter(is_missing) {
-            let (old, name) = (missing.node, called(missing.node));
+            let (old, name) = (missing.node, display_name(missing.node));
             let has_its_name = |new: &NodeReference| {
                 !old.name.is_empty() && new.name == old.name && new.node_id != old.node_id
             };
-            // Without a majority no node can be taken out, so another node with the same name replaces nobody.
+            // The advice is to remove the old node. That is a configuration change, which needs a majority.
             if self.has_majority() && self.living_nodes().any(has_its_name) {
-                let address = quoted(&old.address);
+                let address = printable(&old.address);
                 let what = format!(
                     "the {name} that was at {address} does not answer, and another node has its name now"
                 );
@@ -340,15 +350,16 @@ impl<'a> ClusterView<'a> {
         (troubles, dead_learners)
     }
 
-    /// One trouble for all voters that are `dead`; `None` if there are none. The advice is to start them again. Else they can be
-    /// removed, if a majority is left to agree to that; without a majority only a recovery helps.
+    /// Describes all `dead` voters as one problem, with advice for the operator; `None` if there are none. The advice is to
+    /// restart them. The alternative is to remove them if a majority is left, and otherwise a disaster recovery (the text
+    /// `LAST_RESORT`).
     fn dead_voters(&self, dead: &[&NodeReference]) -> Option<RatedTrouble> {
         let (does, them) = match dead.len() {
             0 => return None,
             1 => ("does", "it"),
             _ => ("do", "them"),
         };
-        let names = listed(dead.iter().map(|node| called(node)).collect());
+        let names = listed(dead.iter().map(|node| display_name(node)).collect());
         let advice = match self.has_majority() {
             true => {
                 let leave = self.leave_commands(dead);
@@ -357,6 +368,7 @@ impl<'a> ClusterView<'a> {
             false => format!("start {them} again{LAST_RESORT}"),
         };
         let what = format!("{names} {does} not answer");
+        // The severity is a warning while a majority is left, and "down" without one.
         Some(rated(self.look_or_down(), what, advice))
     }
 
@@ -388,7 +400,10 @@ impl<'a> ClusterView<'a> {
         };
         let answer = self.answers.iter().find(|answer| is_own(answer, leader));
         let reason = not_serving(answer?)?;
-        let what = format!("the leader, {}, does not serve: {reason}", called(leader));
+        let what = format!(
+            "the leader, {}, does not serve: {reason}",
+            display_name(leader)
+        );
         Some(rated(State::Down, what, ""))
     }
 
@@ -413,9 +428,10 @@ impl<'a> ClusterView<'a> {
         own.chain(alive.map(|it| it.node))
     }
 
-    /// A trouble for each name that several living nodes have, with the id and the address of each of them.
+    /// Reports a warning (`State::Look`) for each name that several live nodes share, with the id and the address of each of
+    /// these nodes.
     fn duplicate_names(&self) -> Vec<RatedTrouble> {
-        // By name, and then by id, because the same node may come several times.
+        // Groups the nodes by name. The inner map is by id, because `living_nodes` may yield the same node more than once.
         let mut by_name: BTreeMap<&str, BTreeMap<&Bytes, &NodeReference>> = BTreeMap::new();
         for node in self.living_nodes().filter(|node| !node.name.is_empty()) {
             let same = by_name.entry(&node.name).or_default();
@@ -423,10 +439,15 @@ impl<'a> ClusterView<'a> {
         }
         let shared = by_name.into_iter().filter(|(_, nodes)| nodes.len() > 1);
         let trouble = |(name, nodes): (&str, BTreeMap<&Bytes, &NodeReference>)| {
-            let each =
-                |node: &&NodeReference| format!("{} at {}", short_id(node), quoted(&node.address));
+            let each = |node: &&NodeReference| {
+                format!("{} at {}", short_id(node), printable(&node.address))
+            };
             let each = listed(nodes.values().map(each).collect());
-            let what = format!("{} nodes are called {}: {each}", nodes.len(), quoted(name));
+            let what = format!(
+                "{} nodes are called {}: {each}",
+                nodes.len(),
+                printable(name)
+            );
             rated(State::Look, what, "give each a Name of its own")
         };
         shared.map(trouble).collect()
@@ -445,17 +466,17 @@ impl<'a> ClusterView<'a> {
 /// The trouble that an endpoint leads to a node of another cluster.
 fn belongs_elsewhere(stranger: &StatusReply) -> RatedTrouble {
     let node = stranger.node.clone().unwrap_or_default();
-    let (name, address) = (called(&node), quoted(&node.address));
+    let (name, address) = (display_name(&node), printable(&node.address));
     let cluster_id = hex(&stranger.cluster_id);
     let what = format!("{name} at {address} belongs to another cluster, {cluster_id}");
     let advice = "name nodes of one cluster alone as endpoints";
     rated(State::Look, what, advice)
 }
 
-/// The troubles in the status answer of one node that a person should look at: a slow disk, a log that is nearly full, and the
-/// alarms that the node itself has raised.
+/// The warnings (`State::Look`) for the operator in the status answer of one node: a slow disk, a log that is nearly full, and
+/// the alarms that the node itself has raised. Each has a description and advice, which may be empty.
 fn alarms_of(answer: &StatusReply) -> Vec<RatedTrouble> {
-    let Some(name) = answer.node.as_ref().map(called) else {
+    let Some(name) = answer.node.as_ref().map(display_name) else {
         return Vec::new();
     };
     let mut troubles = Vec::new();
@@ -464,6 +485,7 @@ fn alarms_of(answer: &StatusReply) -> Vec<RatedTrouble> {
         let what = format!("the disk of {name} is slow: a write takes {disk_ms} ms");
         troubles.push(rated(State::Look, what, "look what else uses that disk"));
     }
+    // A limit of 0 means that it is not known. The `max` prevents a division by zero then.
     let percent = answer.log_bytes.saturating_mul(100) / log_bytes_max.max(1);
     if log_bytes_max > 0 && percent >= LOG_FULL_PERCENT {
         let what = format!(
@@ -473,30 +495,33 @@ fn alarms_of(answer: &StatusReply) -> Vec<RatedTrouble> {
             "it shrinks with a snapshot, if the state machine takes them; else raise MaxLogBytes";
         troubles.push(rated(State::Look, what, advice));
     }
-    // The reason why a node does not serve may be one of its alarms. The verdict names that reason elsewhere.
+    // The reason why a node does not serve may also be one of its alarms. That reason is reported separately, so it is skipped
+    // here.
     let alarms = answer.alarms.iter();
     let alarms = alarms.filter(|alarm| **alarm != answer.not_serving);
-    let alarms = alarms.map(|alarm| format!("{name}: {}", quoted(alarm)));
+    let alarms = alarms.map(|alarm| format!("{name}: {}", printable(alarm)));
     troubles.extend(alarms.map(|alarm| rated(State::Look, alarm, "")));
     troubles
 }
 
-/// The troubles when nodes answer, but none of them belongs to a cluster yet. The advice depends on what the nodes wait for, which
-/// each says in words in the field `founding`.
+/// Describes the problems, with advice for the operator, when nodes answer but none of them belongs to a cluster yet. The advice
+/// depends on what the nodes wait for before they bootstrap (*found*) or join a cluster. Each node says that as text in its field
+/// `founding`.
 fn without_cluster(answers: &[&StatusReply]) -> Vec<RatedTrouble> {
-    // A node that takes no part gives its own reason, which is better than our guess. For example, a new node of a secure cluster
-    // founds no cluster while it waits for its certificate.
+    // A node that stays out of Raft (`takes_no_part`) gives its own reason, which is better than our guess below. For example, a
+    // new node of a TLS cluster waits for its certificate.
     let outside = answers.iter().filter(|answer| answer.takes_no_part);
     let outside = outside.filter_map(|answer| does_not_serve(answer));
     let mut troubles: Vec<RatedTrouble> = outside.map(|it| rated(State::Down, it, "")).collect();
     if troubles.is_empty() {
         let nodes = answers.iter().filter_map(|answer| answer.node.as_ref());
-        let names = listed(nodes.map(called).collect());
+        let names = listed(nodes.map(display_name).collect());
         let any_waits =
             |is_reason: fn(&str) -> bool| answers.iter().any(|it| is_reason(&it.founding));
         let advice = if any_waits(|it| it.ends_with("before one is founded")) {
             "one is founded within seconds"
         } else if any_waits(|it| it.starts_with("joining")) {
+            // `Introducers` is the configured list of seed nodes.
             "start a node that has the cluster's data, or the first of Introducers"
         } else if answers.len() == 1 {
             "start a second node with an empty disk, and they found a cluster"
@@ -538,11 +563,12 @@ fn is_member(status: &NodeStatus) -> bool {
     ["voter", "learner"].contains(&status.standing.as_str())
 }
 
-/// Whether `node` counts as alive. `view` is the answer that is believed, and `status` is what it says of the node.
-/// `has_answered`: the node has answered this client. `refused`: the addresses at which nothing listens, as this client has seen.
+/// Whether `node` counts as alive in the health check of a cluster. `view` is the most trusted status answer, usually the
+/// leader's, and `status` is what `view` says about the node. `has_answered`: the node has answered this client. `refused`: the
+/// addresses that have refused this client's TCP connection.
 ///
-/// If `view` is a leader's, the time since its last contact with the node decides, because a node that answers this client but
-/// not the leader is of no use. Otherwise the client's own attempt and gossip decide.
+/// If `view` comes from a leader, the time since the leader's last contact with the node decides, because a node that the leader
+/// cannot reach is of no use. Otherwise the client's own attempt and the gossip health decide.
 fn lives(
     node: &NodeReference,
     status: &NodeStatus,
@@ -551,25 +577,27 @@ fn lives(
     refused: &BTreeSet<SocketAddr>,
 ) -> bool {
     if is_own(view, node) {
+        // The node itself gave the answer `view`.
         return true;
     }
     let refuses = refuses(node, refused);
-    // A new leader has not heard every node yet. That only says something after some time.
+    // If a new leader has not heard from the node yet (`is_unheard`), `contact_ms_ago` counts from the election. A small value
+    // then proves nothing.
     let is_contact_known = !status.is_unheard || status.contact_ms_ago >= CONTACT_MAX_MS;
     if leads(view) && is_contact_known {
-        // A node that refuses this client only counts as alive if the leader has heard it just now. Then it has another
-        // address than the one that was tried.
-        let patience = match refuses {
+        // A node that refuses this client has probably just died, so the limit is shorter. If the leader still hears from it, the
+        // client has only tried an address that does not work.
+        let time_limit = match refuses {
             true => CONTACT_NOW_MS,
             false => CONTACT_MAX_MS,
         };
-        return status.contact_ms_ago < patience;
+        return status.contact_ms_ago < time_limit;
     }
     !refuses && (has_answered || status.health == "alive")
 }
 
 /// The voters that the leader hears, and that lack entries of its log, each with the last index that it has stored.
-pub(crate) fn stored_by_laggards(
+pub(crate) fn lagging_voters(
     leader: &StatusReply,
     refused: &BTreeSet<SocketAddr>,
 ) -> BTreeMap<Bytes, u64> {
@@ -588,15 +616,15 @@ pub(crate) fn stored_by_laggards(
 fn not_serving(answer: &StatusReply) -> Option<String> {
     match (answer.not_serving.as_str(), answer.founding.as_str()) {
         ("", "") => None,
-        ("", founding) => Some(format!("it has no cluster yet ({})", quoted(founding))),
-        (reason, _) => Some(quoted(reason)),
+        ("", founding) => Some(format!("it has no cluster yet ({})", printable(founding))),
+        (reason, _) => Some(printable(reason)),
     }
 }
 
 /// The same with the name of the node.
 fn does_not_serve(answer: &StatusReply) -> Option<String> {
     let (node, reason) = (answer.node.as_ref()?, not_serving(answer)?);
-    Some(format!("{} does not serve: {reason}", called(node)))
+    Some(format!("{} does not serve: {reason}", display_name(node)))
 }
 
 #[cfg(test)]

@@ -76,9 +76,9 @@ impl Client {
 }
 
 impl Watch<'_> {
-    /// Waits for the changes of the next log entry that concerns this watch, or for news that the index has advanced. If no node serves the
-    /// watch, or its node fails, it is opened at another node, after the last index that was delivered. It is safe to drop the returned
-    /// future and call again.
+    /// Waits for the next result of this watch: the changes of one log entry, or only the news that the log index has advanced.
+    /// If there is no open stream, or the stream fails, opens one at some node, starting after the last index that was delivered.
+    /// It is safe to drop the returned future and call again.
     ///
     /// # Errors
     /// [`ClientError::Compacted`] when no node keeps the changes from the next index on; any other error when no node
@@ -93,11 +93,13 @@ impl Watch<'_> {
             };
             match open.replies.message().await {
                 Ok(Some(reply)) => {
+                    // After a reconnect a node may repeat changes. Those are skipped.
                     if let Some(changes) = self.new_changes(reply) {
                         self.reset_retries();
                         return Ok(changes);
                     }
                 }
+                // `note_failure` closes the stream, so the next turn of the loop looks for a node.
                 Ok(None) => self.note_failure(CallFailure::Broken("it ended the watch".to_owned())),
                 Err(status) => self.note_failure(CallFailure::from_status(&status)),
             }
@@ -147,9 +149,11 @@ impl Watch<'_> {
     async fn find_node(&mut self) -> Result<Option<Changes>, ClientError> {
         let begun = Instant::now();
         let deadline = self.client.deadline();
+        // Nodes may accept the watch and end it at once, again and again. So the deadline and `self.pause` carry over from the
+        // previous call, until the watch has delivered something or has stayed open for a while.
         let deadline = *self.give_up_at.get_or_insert(deadline);
         sleep(self.pause).await;
-        // Nodes may accept the watch again and again, and end it before they deliver anything.
+        // That deadline has passed: report why the last stream ended.
         if let (Some(failure), Some(address)) = (&self.last_failure, self.last_node)
             && Instant::now() >= deadline
         {
@@ -157,7 +161,7 @@ impl Watch<'_> {
         }
         let (mut pause, mut compacted) = (PAUSE_MIN, None);
         loop {
-            // An index is only valid in its own cluster.
+            // Checks that the endpoints belong to one cluster. A start index (0 means "from now on") also needs the cluster id.
             let names_index = self.next != 0;
             self.client.first_contact(deadline, names_index).await?;
             let mut round = Round::default();
@@ -170,15 +174,17 @@ impl Watch<'_> {
                     Err(failure) => round.failures.push((address, failure)),
                 }
             }
-            // Remember the node that keeps most: in a later round the time may be up before it answers.
+            // Remembers the refusal of the node with the longest history: in a later round the time may be up before it answers.
             compacted = least_compacted(&round).or(compacted);
             let wait = back_off(&mut pause);
             let next_attempt = Instant::now() + wait;
+            // Gives up early if no node has ever served this watch, and for about a second all addresses have refused this
+            // client.
             let is_hopeless = self.last_node.is_none() && round.is_hopeless(begun, next_attempt);
             if all_compacted(&round) || is_hopeless || next_attempt >= deadline {
                 // "Compacted" is the failure that the caller can act on, so it comes before all others.
-                let heaviest = round.failures.iter().max_by_key(|(_, it)| it.weight());
-                let reported = compacted.or(heaviest.cloned());
+                let most_informative = round.failures.iter().max_by_key(|(_, it)| it.weight());
+                let reported = compacted.or(most_informative.cloned());
                 return Err(round.error(&self.client.options.endpoints, reported));
             }
             sleep(wait).await;
@@ -196,9 +202,9 @@ impl Watch<'_> {
         addresses
     }
 
-    /// Asks one node to serve the watch, and waits for its first reply. `candidates` is the number of addresses that are still to
-    /// try. If the node accepts, keeps the stream, tells the user if the watch has moved, and returns the changes in the first
-    /// reply if they are new.
+    /// Asks one node to open the stream of a watch, and waits for the first reply. `candidates` is the number of addresses that
+    /// are still to try: they share the time for connecting. If the node accepts, stores the stream, and returns the changes in
+    /// the first reply unless they were delivered before.
     async fn attempt(
         &mut self,
         address: SocketAddr,
@@ -211,14 +217,15 @@ impl Watch<'_> {
             from_index: self.next,
             cluster_id: client.cluster_id(),
         };
-        let open = |mut calls: Calls, _| async move {
-            let mut replies = calls.watch(request).await?.into_inner();
+        let open = |mut connection: Calls, _| async move {
+            let mut replies = connection.watch(request).await?.into_inner();
             let first = replies.message().await?;
             let first = first.ok_or_else(|| Status::unavailable("it ended the watch at once"))?;
             Ok::<_, Status>((first, replies))
         };
         let opened = client.call(address, deadline, candidates, OPEN_DEADLINE, open);
         let (first, replies) = opened.await?;
+        // Fails if the node belongs to another cluster than the earlier answers.
         client.pin_cluster(address, &first.cluster_id)?;
 
         self.open = Some(OpenStream {
@@ -227,6 +234,7 @@ impl Watch<'_> {
             since: Instant::now(),
         });
         self.last_node = Some(address);
+        // If an earlier stream has failed, tell the user where the watch continues, and why.
         if let Some(failure) = self.last_failure.take() {
             let (from, reason) = (self.next, failure.reason());
             self.client.notify(Notice::WatchMoved {

@@ -87,12 +87,14 @@ impl Caller for EtcdCaller {
 }
 
 impl EtcdCaller {
-    /// Reads or writes the key `bench-N` in etcd with one gRPC call. Returns whether the key exists, which it always does after a PUT.
+    /// For a benchmark that compares with etcd: reads or writes the key `bench-N` in etcd with one gRPC call. Returns whether the
+    /// key exists, which it always does after a PUT.
     async fn exchange(&mut self, call: Call) -> Result<bool, Status> {
         match call {
             Call::Get(key) => {
                 let message = RangeRequest {
                     key: format!("bench-{key}").into(),
+                    // "Serializable" is etcd's word for a local read that may be stale.
                     serializable: self.settings.plan.stale,
                 };
                 let reply: RangeResponse = self.ask("/etcdserverpb.KV/Range", message).await?;

@@ -35,7 +35,7 @@ pub(super) struct Phase {
     /// When the calls begin, and when the phase ends.
     pub(super) plan: Plan,
     /// A call that has waited so long for a free caller is given up.
-    patience: Duration,
+    time_limit: Duration,
     pub(super) begun: Instant,
     started: AtomicU64,
     tally: Mutex<Tally>,
@@ -43,13 +43,13 @@ pub(super) struct Phase {
 
 impl Phase {
     /// The phase that is measured begins now.
-    pub(super) fn new(plan: &Plan, patience: Duration) -> Self {
+    pub(super) fn new(plan: &Plan, time_limit: Duration) -> Self {
         Self {
             name: plan.operation.name(),
             reads: plan.reads_percent(),
             in_turn: false,
             plan: plan.clone(),
-            patience,
+            time_limit,
             begun: Instant::now(),
             started: AtomicU64::new(0),
             tally: Mutex::new(Tally::new()),
@@ -57,7 +57,7 @@ impl Phase {
     }
 
     /// The same load before that, whose figures do not count.
-    pub(super) fn warm_up(plan: &Plan, patience: Duration) -> Self {
+    pub(super) fn warm_up(plan: &Plan, time_limit: Duration) -> Self {
         let plan = Plan {
             duration: plan.warm_up,
             operations: None,
@@ -65,12 +65,12 @@ impl Phase {
         };
         Self {
             name: "warm-up",
-            ..Self::new(&plan, patience)
+            ..Self::new(&plan, time_limit)
         }
     }
 
     /// Puts every key once, as fast as the callers can.
-    pub(super) fn fill(plan: &Plan, patience: Duration) -> Self {
+    pub(super) fn fill(plan: &Plan, time_limit: Duration) -> Self {
         let plan = Plan {
             operation: Operation::Put,
             operations: Some(plan.keys),
@@ -80,7 +80,7 @@ impl Phase {
         Self {
             name: "fill",
             in_turn: true,
-            ..Self::new(&plan, patience)
+            ..Self::new(&plan, time_limit)
         }
     }
 
@@ -111,9 +111,9 @@ impl Phase {
             self.begun + Duration::from_secs_f64(number as f64 / f64::from(rate))
         });
         let is_over = match self.plan.operations {
-            // Those that fail count, too.
+            // The phase has a fixed number of calls. Failed calls count, too.
             Some(operations) => number >= operations,
-            // There is always a first call, even if the machine is so busy that this task runs too late.
+            // The phase has a fixed duration. Call 0 is always made, even if this task starts only after that duration.
             None => number > 0 && due >= self.begun + self.plan.duration,
         };
         if is_over {
@@ -128,7 +128,7 @@ impl Phase {
                 counts_from = woken;
             }
         } else if due < now && number >= u64::from(self.plan.callers) {
-            // The first call of each caller is not counted as late: its task was only just started.
+            // The call is late because all callers were busy. The first call of each caller is exempt: its task has just started.
             self.tally().late += 1;
         }
         Some((self.call(number), counts_from))
@@ -165,13 +165,14 @@ pub(super) trait Caller: Send + Sized + 'static {
     fn recover(&mut self, failed_call: FailedCall) -> impl Future<Output = ()> + Send;
 }
 
-/// The task of one caller: sends one call after another until the phase is over, and counts each result in the tally of the phase.
-/// Returns the caller, for the next phase.
+/// The task of one caller (a worker of the benchmark): sends one call after another until the phase, such as the warm-up, is
+/// over. Counts each result in the statistics (`tally`) of the phase. Returns the caller, for the next phase.
 pub(super) async fn work<C: Caller>(mut caller: C, phase: Arc<Phase>) -> C {
     while let Some((call, due)) = phase.next().await {
-        // With a rate, a call may have been due so long ago that its time is up before it begins.
-        if due.elapsed() > phase.patience {
+        // With `--rate`, each call has a planned start time (`due`). If the timeout has passed since then, the call is not sent.
+        if due.elapsed() > phase.time_limit {
             phase.tally().failed(&FailedCall::NotBegun);
+            // Nothing else on this path waits, so let the other tasks run.
             yield_now().await;
             continue;
         }
@@ -181,6 +182,7 @@ pub(super) async fn work<C: Caller>(mut caller: C, phase: Arc<Phase>) -> C {
             Ok(key_exists) => phase.tally().succeeded(call, now - due, now, key_exists),
             Err(failed_call) => {
                 phase.tally().failed(&failed_call);
+                // Pauses, and may switch to another node.
                 caller.recover(failed_call).await;
             }
         }
@@ -228,7 +230,9 @@ fn found(call: Call, kind: ResultKind, data: Bytes) -> Result<bool, FailedCall> 
         (ResultKind::Ok, _) => Ok(true),
         (ResultKind::NotFound, Call::Get(_)) => Ok(false),
         (ResultKind::Rejected | ResultKind::NotFound, _) => Err(FailedCall::Rejected(data)),
-        (ResultKind::AlreadyApplied | ResultKind::Unspecified, _) => Err(FailedCall::Strange),
+        (ResultKind::AlreadyApplied | ResultKind::Unspecified, _) => {
+            Err(FailedCall::UnexpectedKind)
+        }
     }
 }
 
@@ -275,8 +279,8 @@ pub(super) struct UnaryCaller {
     pause: Duration,
 }
 
-/// Makes the callers that send unary calls. Opens as many connections as the plan says, to each of the `targets` in turn, and
-/// shares them evenly among the callers.
+/// Creates the workers (*callers*) of a benchmark that uses unary gRPC calls. Opens as many connections as the plan says,
+/// round-robin over the `targets`, and shares the connections evenly among the callers.
 pub(super) async fn unary_callers(
     settings: &Arc<Settings>,
     credentials: &Credentials,
@@ -285,7 +289,7 @@ pub(super) async fn unary_callers(
     let mut connected = Vec::new();
     for node in settings.nodes_to_connect(targets) {
         let connections = Arc::new(Connections::new(credentials.clone()));
-        // If this fails, the callers count it, and go to another node.
+        // Connects before the measurement begins. An error is ignored here: the first call tries again, and counts its failure.
         let _ = connections.get(node, CONNECT_DEADLINE).await;
         connected.push(UnaryCaller {
             settings: settings.clone(),
@@ -295,6 +299,7 @@ pub(super) async fn unary_callers(
             pause: PAUSE_MIN,
         });
     }
+    // `cycle` clones the callers, and each clone shares the connection of its original.
     let callers = connected.into_iter().cycle();
     callers.take(settings.plan.callers.into()).collect()
 }
@@ -309,10 +314,13 @@ impl Caller for UnaryCaller {
         found(call, kind, data)
     }
 
-    /// Prepares the next call after a failed one, and waits a little. If the node has refused the call, its answer may name the
-    /// leader or ask for a new session. If it did not answer at all, the next call goes to the next endpoint.
+    /// Prepares a benchmark worker for its next call after a failed one, and backs off. If the node answered with an error, the
+    /// worker drops an expired session, or follows the redirect to the leader. After any other failure, such as a timeout, it
+    /// closes the connection and moves on to the next endpoint.
     async fn recover(&mut self, failed_call: FailedCall) {
         let FailedCall::Failed(node, failure) = failed_call else {
+            // The node and the connection work, for example the state machine has rejected the command. There is nothing to
+            // repair.
             return;
         };
         let wait = back_off(&mut self.pause).max(failure.retry_after());
@@ -337,34 +345,36 @@ impl Caller for UnaryCaller {
 impl UnaryCaller {
     /// Sends one GET or PUT of the benchmark to the present node as a unary gRPC call. Returns what the state machine answers.
     async fn exchange(&mut self, call: Call) -> Result<(ResultKind, Bytes), CallFailure> {
-        let calls = self.connections.get(self.node, CONNECT_DEADLINE).await?;
-        let (words, stale) = (self.settings.words(call), self.settings.plan.stale);
+        let connection = self.connections.get(self.node, CONNECT_DEADLINE).await?;
+        let (command, stale) = (self.settings.words(call), self.settings.plan.stale);
         let request = match call {
             Call::Get(_) => Request::Query {
-                query: words,
+                query: command,
                 stale,
             },
             Call::Put(_) => {
                 let (session, sequence) = match self.settings.plan.session {
-                    true => self.next_sequence(&calls).await?,
-                    // Session 0 is none.
+                    true => self.next_sequence(&connection).await?,
+                    // Session 0 means that the entry has no session.
                     false => (0, 0),
                 };
                 Request::PutEntry {
-                    entry: words,
+                    entry: command,
                     session,
                     sequence,
-                    // The caller sends one entry at a time: all earlier ones are answered or given up.
+                    // The node may forget the results of lower sequence numbers: this worker sends one entry at a time, and
+                    // repeats none.
                     acked_below: sequence,
                 }
             }
         };
-        let reply = self.ask(&calls, request).await?;
+        let reply = self.ask(&connection, request).await?;
+        // If the benchmark sends to the leader, later calls go to the leader that this reply names.
         self.follow_leader(reply.leader());
         match reply {
             Reply::Query(reply) => Ok((reply.kind(), reply.data)),
             Reply::PutEntry(reply) => Ok((reply.kind(), reply.data)),
-            _ => Err(CallFailure::Foreign("another answer".to_owned())),
+            _ => Err(CallFailure::NoRaftDaemon("another answer".to_owned())),
         }
     }
 
@@ -380,7 +390,7 @@ impl UnaryCaller {
             Some(session) => session,
             None => match self.ask(calls, Request::RegisterSession).await? {
                 Reply::RegisterSession(reply) => (reply.session, 1),
-                _ => return Err(CallFailure::Foreign("another answer".to_owned())),
+                _ => return Err(CallFailure::NoRaftDaemon("another answer".to_owned())),
             },
         };
         self.session = Some((session, sequence + 1));

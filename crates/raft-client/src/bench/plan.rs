@@ -164,8 +164,10 @@ impl Plan {
     pub(super) fn check(&self) -> Result<(), ClientError> {
         let reads = self.operation != Operation::Put;
         let writes = self.operation != Operation::Get;
+        // The client library chooses its connections, sessions and target by itself, so these flags cannot apply to it.
         let has_unary_flags =
             self.connections.is_some() || self.session || self.through == Through::Any;
+        // Each caller (concurrent worker) holds one value in memory.
         let values_bytes = u64::from(self.callers) * u64::from(self.value_bytes);
         let sentence = if (self.stale || self.fill) && !reads {
             "--stale and --fill are for bench get and mixed"

@@ -119,10 +119,12 @@ impl ProcessMeter {
         }
     }
 
-    /// Ends the measurement: reads again what each process has used, and returns the difference to the beginning. A process that
-    /// has ended meanwhile gets a note instead.
+    /// Ends the measurement of a benchmark's processes: this client, and the processes of the nodes. Returns the CPU time that
+    /// each has used since the beginning, and its memory now. A process that has exited meanwhile gets a note for the report
+    /// instead.
     pub(super) fn end(self) -> Used {
         let mut used = Used {
+            // "self" stands for the process id in the path `/proc/self`.
             client: usage_since(self.own, "self"),
             servers: Vec::new(),
             notes: self.notes,
@@ -156,10 +158,12 @@ fn usage_since(before: Option<Usage>, pid: &str) -> Option<Usage> {
     (usage.cpu_seconds >= 0.0).then_some(usage)
 }
 
-/// Finds the processes of the nodes at these `addresses` among the `listeners` of this machine. A node's `raft` is the process that
-/// listens at its address, if that address `is_here`. Its other processes are found by [`Listener::belongs_to`].
+/// Finds the local processes of the nodes at these `addresses`, so that a benchmark can measure their CPU time and memory.
+/// `listeners` are the processes of this machine that listen on a socket. `is_here` says whether an IP address belongs to this
+/// machine.
 ///
-/// Also returns a note for the report if some nodes were not found.
+/// A node consists of the `raft` daemon, which listens at the node's address, and of companion processes such as gossip and the
+/// state machine. Also returns a note for the report if some nodes were not found.
 fn nodes(
     addresses: &[SocketAddr],
     listeners: &[Listener],
@@ -169,6 +173,7 @@ fn nodes(
     let mut unseen = Vec::new();
     for endpoint in addresses {
         let raft = listeners.iter().find(|it| it.serves(*endpoint));
+        // A local process that listens on 0.0.0.0 also matches a remote address with the same port, so the IP must be checked.
         let Some(raft) = raft.filter(|_| is_here(endpoint.ip())) else {
             unseen.push(endpoint.to_string());
             continue;
@@ -222,6 +227,7 @@ fn listeners() -> Result<Vec<Listener>, String> {
     let mut listeners = Vec::new();
     for process in fs::read_dir("/proc").map_err(|_| no_proc)?.flatten() {
         let name = process.file_name();
+        // Only the entries of `/proc` whose name is a number are processes.
         let Some(pid) = name.to_str().and_then(|name| name.parse().ok()) else {
             continue;
         };
@@ -230,6 +236,7 @@ fn listeners() -> Result<Vec<Listener>, String> {
             continue;
         };
         let mut addresses = BTreeSet::new();
+        // `FILES_MAX` limits the work for all processes together.
         for file in open_files.flatten().take(FILES_MAX - files_seen) {
             files_seen += 1;
             let target = fs::read_link(file.path()).unwrap_or_default();
@@ -239,6 +246,7 @@ fn listeners() -> Result<Vec<Listener>, String> {
         if addresses.is_empty() {
             continue;
         }
+        // The file `stat` has the name and the process group. It is missing if the process has exited meanwhile.
         let stat = fs::read_to_string(process.path().join("stat")).unwrap_or_default();
         let Some(stat) = Stat::read(&stat) else {
             continue;

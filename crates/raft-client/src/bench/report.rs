@@ -75,6 +75,7 @@ impl Report {
     pub(super) fn new(plan: &Plan, findings: Findings, phase: &Phase, elapsed: Duration) -> Self {
         let (mut notes, used) = (findings.notes, findings.used);
         let seconds = elapsed.as_secs_f64();
+        // `Some` if not a single call has succeeded.
         let failure = phase.failure();
         let tally = phase.tally();
         notes.extend(used.notes);
@@ -93,6 +94,7 @@ impl Report {
             operations: tally.operations,
             not_found: tally.not_found,
             late: tally.late,
+            // The `max` prevents a division by zero.
             operations_per_second: tally.operations as f64 / seconds.max(f64::MIN_POSITIVE),
             errors: tally.errors.clone(),
             latency_us: tally.latency(ALL),
@@ -107,8 +109,8 @@ impl Report {
         }
     }
 
-    /// The report as a person reads it: on each line a heading in a column of its own, and a figure or a note. Every line ends with a
-    /// line feed.
+    /// Formats the report of a benchmark as text in two columns: a heading on the left, and a figure or a note on the right. A
+    /// line with an empty heading continues the line above. Every line ends with a line feed.
     pub fn text(&self) -> String {
         let mut lines = vec![("what", self.load_in_words())];
         let rate = self.operations_per_second;
@@ -129,10 +131,12 @@ impl Report {
         for (heading, latency) in latencies {
             lines.extend(latency.as_ref().map(|latency| (heading, latency.text())));
         }
+        // How long each stage of a PUT (append, sync, ...) took on the leader.
         for (number, stage) in self.stages.iter().enumerate() {
             let heading = if number == 0 { "leader" } else { "" };
             lines.push((heading, stage.text()));
         }
+        // CPU time and memory: of this client, of all server processes together, and then of each server process.
         if let Some(client) = &self.client {
             lines.push(("client", client.text(seconds)));
         }
@@ -340,6 +344,7 @@ note        the machine is small
         assert!(lines[4].starts_with("of PUTs    ") && lines[4].contains(mean));
     }
 
+    /// If no operation has succeeded, the text of a benchmark report has only three lines, and none about latencies or processes.
     #[test]
     fn a_report_without_successes_is_short() {
         let report = Report {
@@ -351,6 +356,7 @@ note        the machine is small
             client: None,
             servers: Vec::new(),
             notes: Vec::new(),
+            // The other fields come from a sample report for these flags of `raft-client bench`.
             ..report("get --stale")
         };
         let expected = "\

@@ -84,10 +84,12 @@ async fn read(page: SocketAddr) -> Result<String, String> {
     answer.map_err(|error| format!("cannot be read: {error}"))
 }
 
-/// Takes the page `/metrics` of the leader from `before` and `after` a benchmark, and returns the median and the 99th percentile
-/// of each stage of a PUT in between. The histograms on the page only grow, so the earlier counts are subtracted. The error
-/// completes a sentence that begins with the address of the page.
+/// Computes how long each stage of a PUT (append, sync, ...) took on the leader during a benchmark: the median and the 99th
+/// percentile. `before` and `after` are the leader's Prometheus page `/metrics` before and after the benchmark. Its histograms
+/// count from the start of the process, so the earlier counts are subtracted. The error is the end of a sentence; the caller puts
+/// the page's URL in front.
 fn difference(before: &str, after: &str) -> Result<Vec<Stage>, String> {
+    // If the node leads now and its term is unchanged, it has led during the whole benchmark.
     let leads = after.lines().any(|line| line == "leeky_raft_is_leader 1");
     let is_term = |line: &&str| line.starts_with("leeky_raft_term ");
     if !leads || before.lines().find(is_term) != after.lines().find(is_term) {

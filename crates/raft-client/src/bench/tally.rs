@@ -10,7 +10,7 @@ use hdrhistogram::Histogram;
 use serde::Serialize;
 use tokio::time::Instant;
 
-use crate::basics::{label_of, quoted};
+use crate::basics::{label_of, printable};
 use crate::error::ClientError;
 use crate::failure::CallFailure;
 
@@ -49,7 +49,7 @@ pub(super) enum FailedCall {
     /// The state machine refused the call.
     Rejected(Bytes),
     /// The answer is of a kind that says neither yes nor no.
-    Strange,
+    UnexpectedKind,
     /// All callers were busy for so long that the call was given up before it began.
     NotBegun,
 }
@@ -60,38 +60,42 @@ impl FailedCall {
     fn label(&self) -> String {
         let label = match self {
             Self::Rejected(_) => "rejected",
-            Self::Strange => "strange-answer",
+            Self::UnexpectedKind => "strange-answer",
             Self::NotBegun => "not-begun",
+            // `Error` comes from the client library, and `Failed` from a plain gRPC call. The same cause gets the same label in
+            // both.
             Self::Error(ClientError::NoNodeAnswered { .. }) => "no-connection",
             Self::Error(ClientError::TimedOut(_)) => "no-answer",
+            // `label_of` writes the name of a variant in kebab case: `NoLeader` becomes `no-leader`.
             Self::Error(error) => return label_of(error.exit_code()),
             Self::Failed(_, failure) => match failure {
                 CallFailure::Connect(_) => "no-connection",
                 CallFailure::Silent => "no-answer",
                 CallFailure::Broken(_) => "connection-broke",
-                CallFailure::Foreign(_) => "no-raft-daemon",
+                CallFailure::NoRaftDaemon(_) => "no-raft-daemon",
                 CallFailure::Refused(refusal) => return label_of(refusal.kind),
             },
         };
         label.to_owned()
     }
 
-    /// The error that `raft-client bench` ends with when no call succeeded, and this failure says most about the reason. `writes`:
-    /// the benchmark sent PUTs, so a call without an answer may have changed something.
+    /// Converts the failure of one call into the error that `raft-client bench` exits with. This is used if no call at all has
+    /// succeeded. `writes`: the benchmark sent PUTs, so a call without an answer may have changed something.
     fn into_error(self, writes: bool) -> ClientError {
         match self {
-            Self::Failed(address, failure) if writes && failure.leaves_doubt() => {
+            Self::Failed(address, failure) if writes && failure.may_have_executed() => {
                 ClientError::OutcomeUnknown(format!("{address}: {}", failure.reason()))
             }
             Self::Failed(address, failure) => failure.into_error(address),
             Self::Error(error) => error,
             Self::Rejected(sentence) => ClientError::Rejected(format!(
                 "the state machine refused every operation, at last with: {}",
-                quoted(&String::from_utf8_lossy(&sentence))
+                printable(&String::from_utf8_lossy(&sentence))
             )),
-            Self::Strange => ClientError::Invalid(
+            Self::UnexpectedKind => ClientError::Invalid(
                 "the answers are of a kind that this raft-client does not know".to_owned(),
             ),
+            // The call was never sent: its timeout passed while it waited for a free worker.
             Self::NotBegun => ClientError::TimedOut("all callers were busy".to_owned()),
         }
     }
@@ -102,7 +106,7 @@ impl FailedCall {
             Self::Failed(_, failure) => failure.weight(),
             Self::NotBegun | Self::Error(ClientError::NoNodeAnswered { .. }) => 0,
             Self::Error(_) => 1,
-            Self::Rejected(_) | Self::Strange => u8::MAX,
+            Self::Rejected(_) | Self::UnexpectedKind => u8::MAX,
         }
     }
 }

@@ -1,6 +1,6 @@
 //! The checks. `proto/CONTRACT.md` has the reason for each.
 //!
-//! Each check acts as the `raft` daemon of the state-machine program under test. Everywhere, `done` says in words what the check
+//! Each check acts as the `raft` daemon of the state-machine program under test. Everywhere, `step` says in words what the check
 //! has just done: the report of a fault shows that.
 
 use std::ops::RangeInclusive;
@@ -17,7 +17,7 @@ use wire::state_machine::{
 };
 
 use super::machine::{
-    BATCH_ENTRIES_MAX, Machine, Surroundings, described_status, versions_of, with_deadline,
+    BATCH_ENTRIES_MAX, Environment, Machine, described_status, versions_of, with_deadline,
 };
 use super::trial::{
     Answer, ENTRIES_MIN, End, Log, Program, Trial, described, expect_same, fault, term_of,
@@ -33,7 +33,7 @@ const ROUNDS: u32 = 6;
 const KILLS: u32 = 4;
 
 /// How long such a batch should take, so that the process can be killed within it.
-const CUT_TIME: Duration = Duration::from_millis(200);
+const LARGE_BATCH_TIME: Duration = Duration::from_millis(200);
 
 /// The largest command of a node with its default configuration, in bytes.
 const COMMAND_BYTES: usize = 4 << 20;
@@ -184,9 +184,9 @@ async fn started(trial: &mut Trial) -> Result<(), End> {
 
 async fn first_run(trial: &mut Trial) -> Result<(), End> {
     let mut machine = trial.machine().await?;
-    let done = "sent each entry in a batch of its own";
+    let step = "sent each entry in a batch of its own";
     for _ in 0..trial.log.length() {
-        machine.apply_next(1, done).await?;
+        machine.apply_next(1, step).await?;
     }
     machine.ask_queries("sent all entries").await
 }
@@ -197,36 +197,37 @@ async fn understood(trial: &mut Trial) -> Result<(), End> {
     if outcomes.values().any(|it| it.0 == OutcomeKind::Ok) {
         return Ok(());
     }
-    let came = outcomes.first_key_value().map(|(index, outcome)| {
+    let actual = outcomes.first_key_value().map(|(index, outcome)| {
         let entry = described(&trial.log.entry(*index));
         format!("{entry} is answered by {outcome}, and the others likewise")
     });
-    let came = came.unwrap_or_default();
-    fault("sent all commands", "at least one is OK", came)
+    let actual = actual.unwrap_or_default();
+    fault("sent all commands", "at least one is OK", actual)
 }
 
 async fn elsewhere(trial: &mut Trial) -> Result<(), End> {
-    let mut machine = trial.new_machine(Surroundings::Other).await?;
+    let mut machine = trial.new_machine(Environment::Other).await?;
     // A program that asks for the time in seconds must get another answer than the first process.
     sleep(Duration::from_millis(1100)).await;
-    let done = "sent the same entries to another process, in larger batches";
-    machine.apply_and_ask(trial.log.length(), done).await
+    let step = "sent the same entries to another process, in larger batches";
+    machine.apply_and_query(trial.log.length(), step).await
 }
 
 async fn only_asked(trial: &mut Trial) -> Result<(), End> {
     let mut machine = trial.machine().await?;
-    let done = "asked all queries twice between two entries";
+    let step = "asked all queries twice between two entries";
     for _ in 0..ENTRIES_MIN {
-        machine.ask_queries(done).await?;
-        machine.ask_queries(done).await?;
+        machine.ask_queries(step).await?;
+        machine.ask_queries(step).await?;
         machine.ask_queries_at_once().await?;
-        machine.apply_next(1, done).await?;
+        machine.apply_next(1, step).await?;
     }
     Ok(())
 }
 
-/// Checks that a command which the state machine refuses changes nothing. A new process gets the same log, but with an empty entry in
-/// place of each command that the first process refused. It must give the same outcomes and answers as the first one.
+/// Checks that a command which the state machine under test refuses changes nothing. An earlier check has sent a test log to a
+/// first process, and recorded the results. Now a new process gets the same log, but with an empty entry in place of each refused
+/// command. It must give the same command results and query answers as the first process.
 async fn refused(trial: &mut Trial) -> Result<(), End> {
     let is_refused = |kind| matches!(kind, OutcomeKind::Rejected | OutcomeKind::NotFound);
     let mut refused = trial.log.outcomes.borrow().clone();
@@ -234,19 +235,20 @@ async fn refused(trial: &mut Trial) -> Result<(), End> {
     if refused.is_empty() {
         return Err(End::NotTried("the program has refused no command"));
     }
-    let mut machine = trial.new_machine(Surroundings::Usual).await?;
-    let done = "sent the same entries, but none of those that were REJECTED or NOT_FOUND";
+    let mut machine = trial.new_machine(Environment::Usual).await?;
+    let step = "sent the same entries, but none of those that were REJECTED or NOT_FOUND";
     for index in 1..=trial.log.length() {
         let mut entry = trial.log.entry(index);
         if refused.contains_key(&index) {
             entry.payload = Some(Payload::Empty(Empty {}));
         }
-        machine.run(&[entry], done).await?;
+        machine.run(&[entry], step).await?;
     }
-    machine.ask_queries(done).await
+    machine.ask_queries(step).await
 }
 
-/// Texts that programs often fail over. The longest has `largest` bytes.
+/// Inputs that often crash a parser, to be sent to a state machine under test: blank text, a zero byte, invalid UTF-8, line
+/// breaks, unusual Unicode, numbers that overflow, odd JSON, deep nesting, and a text of the `largest` allowed size in bytes.
 fn nonsense_texts(largest: usize) -> [Vec<u8>; 13] {
     [
         b" ".to_vec(),
@@ -265,146 +267,161 @@ fn nonsense_texts(largest: usize) -> [Vec<u8>; 13] {
     ]
 }
 
-/// Checks that the state machine survives any bytes, as a command and as a query. If the check can start a second process, both
-/// must give the same outcome for each such command.
+/// Checks that the state machine under test survives malformed input, sent as a command and as a query. It may reject the input,
+/// but it must answer. If the check can start a second process, both must give the same result for each command: replicas must be
+/// deterministic.
 async fn nonsense(trial: &mut Trial) -> Result<(), End> {
     const QUERY_BYTES_MAX: usize = 1 << 20;
     let mut machines = vec![trial.machine().await?];
-    let largest = match usize::try_from(machines[0].hello.max_batch_bytes) {
+    let largest = match usize::try_from(machines[0].handshake.max_batch_bytes) {
         Ok(bytes @ 1..) => bytes.min(COMMAND_BYTES),
         // 0: the program has no limit of its own.
         _ => COMMAND_BYTES,
     };
     if let Program::Start(_) = trial.program {
-        machines.push(trial.new_machine(Surroundings::Other).await?);
+        // The second process gets another time zone and locale.
+        machines.push(trial.new_machine(Environment::Other).await?);
     }
     for text in nonsense_texts(largest).map(Bytes::from) {
         let mut first_outcome = None;
         for machine in &mut machines {
+            // The next entry of the test log, with its payload replaced.
             let entry = Entry {
                 payload: Some(Payload::Command(text.clone())),
                 ..trial.log.entry(machine.applied + 1)
             };
             let what = described(&entry);
-            let done = format!("sent {what}");
-            for outcome in machine.execute(&[entry], 0, &done).await?.outcomes {
+            let step = format!("sent {what}");
+            // 0: the state machine may not forget any result.
+            for outcome in machine.execute(&[entry], 0, &step).await?.outcomes {
                 let outcome = Answer(outcome.kind(), outcome.data);
                 let first = first_outcome.get_or_insert_with(|| outcome.clone());
-                expect_same(first, &outcome, &what, &format!("{done} to two processes"))?;
+                expect_same(first, &outcome, &what, &format!("{step} to two processes"))?;
             }
             if text.len() <= QUERY_BYTES_MAX {
                 let query = machine.query(text.clone());
                 let answer = with_deadline(machine.client().query(query)).await;
-                let done = format!("{done}, and then the same as a query");
-                machine.expect_answer(answer, &done, "an answer").await?;
+                let step = format!("{step}, and then the same as a query");
+                machine.expect_answer(answer, &step, "an answer").await?;
             }
         }
     }
     Ok(())
 }
 
-/// Checks that the state machine does not run an entry twice. After a new handshake the daemon may send entries again. They must
-/// change nothing, and get their first outcomes. Only outcomes up to the `results_floor` of a batch may be forgotten, and are
-/// then `AlreadyApplied`.
+/// Checks that the state machine under test does not execute an entry twice. After a reconnect, which begins with a handshake,
+/// the Raft daemon may send entries again. They must change nothing, and must get the same results (*outcomes*) as the first
+/// time.
+///
+/// Each batch has a `results_floor`: the state machine may forget the outcomes up to that index, and answer `AlreadyApplied`
+/// instead.
 async fn repeated(trial: &mut Trial) -> Result<(), End> {
     let mut machine = trial.machine().await?;
     let first = machine.applied + 1;
-    machine.apply_and_ask(FEW, "sent some entries").await?;
+    machine.apply_and_query(FEW, "sent some entries").await?;
 
     let end = machine.applied;
-    let done = "shook hands again, and sent entries a second time, with a new one behind them";
+    let step = "shook hands again, and sent entries a second time, with a new one behind them";
     // First only old entries. Then a few old ones and a new one in the same batch.
     for indices in [first..=end, end - 3..=end + 1] {
         machine.shake_hands().await?;
-        machine.run(&trial.log.entries(indices), done).await?;
-        machine.ask_queries(done).await?;
+        machine.run(&trial.log.entries(indices), step).await?;
+        machine.ask_queries(step).await?;
     }
 
     // The next new entry allows the program to forget the first half of the outcomes.
     let floor = first + FEW / 2;
-    let done =
+    let step =
         format!("sent an entry with results_floor {floor}, and then entries before it again");
     let entries = [trial.log.entry(end + 2)];
-    let reply = machine.execute(&entries, floor, &done).await?;
-    trial.log.compare_batch(&entries, reply, &done)?;
+    let reply = machine.execute(&entries, floor, &step).await?;
+    trial.log.compare_batch(&entries, reply, &step)?;
     machine.shake_hands().await?;
     let entries = trial.log.entries(first..=end);
-    let reply = machine.execute(&entries, floor, &done).await?;
+    let reply = machine.execute(&entries, floor, &step).await?;
     for (entry, outcome) in entries.iter().zip(reply.outcomes) {
+        // Only `AlreadyApplied` at or below the floor is exempt from the comparison with the first outcome.
         if entry.index > floor || outcome.kind() != OutcomeKind::AlreadyApplied {
             let outcome = Answer(outcome.kind(), outcome.data);
-            trial.log.compare(entry, outcome, &done)?;
+            trial.log.compare(entry, outcome, &step)?;
         }
     }
-    machine.apply_and_ask(FEW, &done).await
+    // The state machine must still work normally.
+    machine.apply_and_query(FEW, &step).await
 }
 
 async fn gap(trial: &mut Trial) -> Result<(), End> {
     let mut machine = trial.machine().await?;
     machine.apply_next(FEW, "sent some entries").await?;
     let applied = machine.applied;
-    let done = format!("sent entry {} when {applied} was applied", applied + 2);
+    let step = format!("sent entry {} when {applied} was applied", applied + 2);
     let batch = machine.batch(vec![trial.log.entry(applied + 2)], 0);
     let answer = with_deadline(machine.client().execute(batch)).await;
-    expect_refusal(&mut machine, answer, Code::FailedPrecondition, &done).await
+    expect_refusal(&mut machine, answer, Code::FailedPrecondition, &step).await
 }
 
-/// Checks that the state machine refuses what comes late from an old connection. Each handshake opens a new epoch. After it, a batch
-/// and a query of the epoch before must be refused, and so must a handshake whose epoch is not higher.
+/// Checks that the state machine under test refuses delayed calls from an old connection. The Raft daemon begins each connection
+/// with a handshake that carries a higher number, the *epoch*, and later calls repeat that number. After a new handshake, a batch
+/// and a query with the previous epoch must be refused with `ABORTED`. So must a handshake whose epoch is not higher.
 async fn old_epoch(trial: &mut Trial) -> Result<(), End> {
     let mut machine = trial.machine().await?;
     machine.apply_next(FEW, "sent some entries").await?;
     // These two are made now, and sent after the next handshake.
     let batch = machine.batch(vec![trial.log.entry(machine.applied + 1)], 0);
     let mut query = machine.query(trial.log.queries.first().cloned().unwrap_or_default());
+    // The query accepts any applied index, so the old epoch is the only reason to refuse it.
     query.min_index = 0;
     machine.shake_hands().await?;
     let latest = machine.epoch;
     let answer = with_deadline(machine.client().execute(batch)).await;
-    let done = format!("sent a batch of an older epoch than {latest}");
-    expect_refusal(&mut machine, answer, Code::Aborted, &done).await?;
+    let step = format!("sent a batch of an older epoch than {latest}");
+    expect_refusal(&mut machine, answer, Code::Aborted, &step).await?;
     let answer = with_deadline(machine.client().query(query)).await;
-    let done = format!("sent a query of an older epoch than {latest}");
-    expect_refusal(&mut machine, answer, Code::Aborted, &done).await?;
-    // Each check of a refusal has shaken hands again.
+    let step = format!("sent a query of an older epoch than {latest}");
+    expect_refusal(&mut machine, answer, Code::Aborted, &step).await?;
+    // `expect_refusal` makes a new handshake, so the epoch has grown.
     let latest = machine.epoch;
     let mut again = machine.next_handshake();
     again.epoch = latest;
     let answer = with_deadline(machine.client().handshake(again)).await;
-    let done = format!("shook hands with epoch {latest} again");
-    expect_refusal(&mut machine, answer, Code::Aborted, &done).await
+    let step = format!("shook hands with epoch {latest} again");
+    expect_refusal(&mut machine, answer, Code::Aborted, &step).await
 }
 
-/// Checks that a batch of an old epoch does not run after a newer handshake was answered. Sends a batch and a handshake at nearly the
-/// same time, with another delay in each round. Whichever wins, the applied index in the reply to the handshake must stay true: a
-/// second handshake must report the same one.
+/// Checks a race in the state machine under test. A handshake begins a new connection of the Raft daemon, with a higher number
+/// (*epoch*). Once the handshake is answered, a batch of entries from the old connection must not run any more.
+///
+/// Each round sends a batch, and a few milliseconds later a handshake. Either may win. But the applied index in the reply to the
+/// handshake must not change afterwards: a second handshake must report the same index.
 async fn overtaken(trial: &mut Trial) -> Result<(), End> {
     let mut machine = trial.machine().await?;
     for round in 0..ROUNDS {
         let batch = machine.batch(machine.next_entries(FEW / 2), 0);
         let call = machine.next_handshake();
-        let (mut one, mut other) = (machine.client(), machine.client());
-        let (_, hello) = tokio::join!(with_deadline(one.execute(batch)), async {
+        let (mut batch_client, mut second_client) = (machine.client(), machine.client());
+        let (_, handshake) = tokio::join!(with_deadline(batch_client.execute(batch)), async {
             sleep(Duration::from_millis(u64::from(round))).await;
-            with_deadline(other.handshake(call)).await
+            with_deadline(second_client.handshake(call)).await
         });
-        let done = "sent a batch, and shook hands before it was answered";
-        let hello: HandshakeReply = machine.expect_answer(hello, done, "an answer").await?;
+        let step = "sent a batch, and shook hands before it was answered";
+        let handshake: HandshakeReply = machine.expect_answer(handshake, step, "an answer").await?;
         machine.shake_hands().await?;
-        if machine.applied != hello.applied_index {
+        if machine.applied != handshake.applied_index {
             let expected = format!(
                 "applied_index {}, as this handshake was answered, until a batch of its own epoch comes",
-                hello.applied_index
+                handshake.applied_index
             );
-            let came = format!("applied_index {} in the next handshake", machine.applied);
-            return fault(done, expected, came);
+            let actual = format!("applied_index {} in the next handshake", machine.applied);
+            return fault(step, expected, actual);
         }
     }
+    // The state machine must still work normally.
     expect_unchanged(&mut machine, "shook hands while batches ran").await
 }
 
-/// Checks that the state machine belongs to the node that first shook hands with it: it must refuse a handshake with another cluster id
-/// or another node id.
+/// Checks that the state machine under test stays bound to the node that sent the first handshake (the call that begins a
+/// connection). It must refuse a handshake with another cluster id or node id, because its state belongs to the log of the first
+/// node.
 async fn one_owner(trial: &mut Trial) -> Result<(), End> {
     let mut machine = trial.machine().await?;
     let (cluster, node) = (trial.daemon.cluster_id, trial.daemon.node_id);
@@ -417,48 +434,52 @@ async fn one_owner(trial: &mut Trial) -> Result<(), End> {
         call.cluster_id = wire::id_bytes(cluster_id);
         call.node_id = wire::id_bytes(node_id);
         let answer = with_deadline(machine.client().handshake(call)).await;
-        let done = format!("shook hands for another {another}");
-        expect_refusal(&mut machine, answer, Code::FailedPrecondition, &done).await?;
+        let step = format!("shook hands for another {another}");
+        expect_refusal(&mut machine, answer, Code::FailedPrecondition, &step).await?;
     }
     Ok(())
 }
 
-/// Checks the optional call `ExecuteStream`: several batches on one stream must get the same outcomes as with a call for each.
+/// Checks the optional gRPC call `ExecuteStream` of the state machine under test. Batches of entries that are sent on one stream
+/// must get the same results as were recorded earlier, when each batch was sent in a call of its own.
 async fn streamed(trial: &mut Trial) -> Result<(), End> {
     let mut machine = trial.machine().await?;
-    if !machine.hello.execute_stream {
+    if !machine.handshake.execute_stream {
         return Err(End::NotTried("the program does not offer ExecuteStream"));
     }
-    let done = "sent batches on one ExecuteStream";
+    let step = "sent batches on one ExecuteStream";
     let (sender, batches) = tokio::sync::mpsc::channel(1);
     let mut entries = machine.next_entries(FEW / 4);
     // The first batch is queued before the call begins: some servers do not open the stream before they have a message.
     let _ = sender.send(machine.batch(entries.clone(), 0)).await;
     let call = ReceiverStream::new(batches);
     let answer = with_deadline(machine.client().execute_stream(call)).await;
-    let mut replies = machine.expect_answer(answer, done, "a stream").await?;
+    let mut replies = machine.expect_answer(answer, step, "a stream").await?;
     for round in 1.. {
-        let reply = machine.next_message(&mut replies, done, "an answer to each batch");
+        let reply = machine.next_message(&mut replies, step, "an answer to each batch");
         let reply = reply.await?;
-        let reply = machine.check_reply(&entries, reply, done)?;
-        trial.log.compare_batch(&entries, reply, done)?;
+        // Checks the form of the reply, and then compares its results with the recorded ones.
+        let reply = machine.check_reply(&entries, reply, step)?;
+        trial.log.compare_batch(&entries, reply, step)?;
         if round == ROUNDS {
             break;
         }
         entries = machine.next_entries(FEW / 4);
         let _ = sender.send(machine.batch(entries.clone(), 0)).await;
     }
-    machine.ask_queries(done).await
+    // The answers to the test queries show whether the state is right, too.
+    machine.ask_queries(step).await
 }
 
-/// Checks that the state machine survives `kill -9` between two batches. After a restart it must have the state after one of the
-/// entries that it got, and no earlier one than it had reported as durable.
+/// Checks that the state machine under test survives `kill -9` between two batches of entries. It may lose entries that it has
+/// not synced to disk. So after the restart its applied index must lie between the index that it had reported as durable and the
+/// last index it applied.
 async fn killed(trial: &mut Trial) -> Result<(), End> {
-    let mut machine = trial.new_machine(Surroundings::Usual).await?;
+    let mut machine = trial.new_machine(Environment::Usual).await?;
     for round in 0..KILLS {
-        let done =
+        let step =
             "killed the process with SIGKILL after a batch was answered, and started it again";
-        machine.apply_next(FEW / 2, done).await?;
+        machine.apply_next(FEW / 2, step).await?;
         if round == KILLS / 2 {
             // A program may sync later than it answers. Wait for that once, so that not every restart begins with an empty state.
             wait_for_sync(&mut machine).await?;
@@ -466,51 +487,57 @@ async fn killed(trial: &mut Trial) -> Result<(), End> {
         let (applied, durable) = (machine.applied, machine.durable);
         machine.kill_9();
         machine.start_again(trial).await?;
-        check_after_restart(&mut machine, durable..=applied, done).await?;
+        check_after_restart(&mut machine, durable..=applied, step).await?;
     }
     Ok(())
 }
 
-/// Finds how many entries a batch needs to take about [`CUT_TIME`], and sends [`KILLS`] such batches to a process that nobody kills.
-/// Its outcomes are the ones that a killed process must give later. Returns the number of entries, and how long the last batch took.
+/// Prepares the check that kills a state machine in the middle of a batch. Estimates how many entries a batch needs to run for
+/// about [`LARGE_BATCH_TIME`], which is long enough to be hit by a kill. Then sends [`KILLS`] batches of that size to `machine`,
+/// which is not killed. Its results are recorded as the reference for the killed process. Returns the number of entries, and how
+/// long the last batch took.
 async fn time_large_batches(machine: &mut Machine) -> Result<(u64, Duration), End> {
     let begun = Instant::now();
     machine.apply_next(FEW, "sent some entries").await?;
     let time_per_entry = begun.elapsed() / u32::try_from(FEW).unwrap_or(1);
-    let count = CUT_TIME.as_nanos() / time_per_entry.as_nanos().max(1);
+    // The `max` prevents a division by zero.
+    let count = LARGE_BATCH_TIME.as_nanos() / time_per_entry.as_nanos().max(1);
     let count = count.clamp(FEW.into(), BATCH_ENTRIES_MAX as u128) as u64;
     let mut took = Duration::ZERO;
     for _ in 0..KILLS {
         let entries = machine.next_entries(count);
-        let (begun, done) = (Instant::now(), "sent large batches");
-        machine.run(&entries, done).await?;
+        let (begun, step) = (Instant::now(), "sent large batches");
+        machine.run(&entries, step).await?;
         took = begun.elapsed();
-        machine.ask_queries(done).await?;
+        machine.ask_queries(step).await?;
     }
     Ok((count, took))
 }
 
-/// Checks that a batch is atomic: after `kill -9` in its middle, the state machine must have applied all of it or nothing. Each
-/// round kills the process a little later within a large batch.
+/// Checks that the state machine under test applies a batch of entries atomically: after `kill -9` in the middle of a batch and a
+/// restart, it must have all of the batch or nothing of it. Each round kills the process a little later within a large batch.
 async fn cut_off(trial: &mut Trial) -> Result<(), End> {
-    let mut reference = trial.new_machine(Surroundings::Usual).await?;
-    if !reference.hello.durable {
+    let mut reference = trial.new_machine(Environment::Usual).await?;
+    if !reference.handshake.durable {
         let reason = "the program is in memory, and begins at 0 after a crash";
         return Err(End::NotTried(reason));
     }
+    // A process that is not killed gives the correct results, and shows how many entries a large batch needs and how long it
+    // takes.
     let (count, took) = time_large_batches(&mut reference).await?;
-    let mut machine = trial.new_machine(Surroundings::Usual).await?;
+    let mut machine = trial.new_machine(Environment::Usual).await?;
     machine.apply_next(FEW, "sent some entries").await?;
     for round in 0..KILLS {
         let before = machine.applied;
         let entries = machine.next_entries(count);
         let end = entries.last().map_or(before, |entry| entry.index);
-        let done = format!(
+        let step = format!(
             "killed the process with SIGKILL while it ran entries {} to {end}, and started it again",
             before + 1
         );
         let mut client = machine.client();
         let batch = machine.batch(entries, 0);
+        // Lets the batch run for a part of its expected time.
         tokio::select! {
             _ = client.execute(batch) => {}
             () = sleep(took * round / KILLS) => {}
@@ -519,85 +546,93 @@ async fn cut_off(trial: &mut Trial) -> Result<(), End> {
         machine.kill_9();
         machine.start_again(trial).await?;
         let applied = machine.applied;
+        // An index below `before` is no partial batch: earlier entries were not synced yet. `check_after_restart` checks that
+        // case.
         if applied > before && applied != end {
             let expected = format!("applied_index {before} or {end}");
-            return fault(&done, expected, format!("applied_index {applied}"));
+            return fault(&step, expected, format!("applied_index {applied}"));
         }
-        check_after_restart(&mut machine, durable..=end, &done).await?;
+        check_after_restart(&mut machine, durable..=end, &step).await?;
     }
     Ok(())
 }
 
 /// After SIGTERM nothing may be lost.
 async fn terminated(trial: &mut Trial) -> Result<(), End> {
-    let mut machine = trial.new_machine(Surroundings::Usual).await?;
-    let done = "sent SIGTERM after a batch was answered";
-    machine.apply_next(FEW, done).await?;
+    let mut machine = trial.new_machine(Environment::Usual).await?;
+    let step = "sent SIGTERM after a batch was answered";
+    machine.apply_next(FEW, step).await?;
     let (applied, status) = (machine.applied, machine.terminate().await?);
     if status.code() != Some(0) {
-        return fault(done, "the process exits with 0", status.to_string());
+        return fault(step, "the process exits with 0", status.to_string());
     }
-    let done = "sent SIGTERM after a batch was answered, and started the program again";
+    let step = "sent SIGTERM after a batch was answered, and started the program again";
     machine.start_again(trial).await?;
-    check_after_restart(&mut machine, applied..=applied, done).await
+    check_after_restart(&mut machine, applied..=applied, step).await
 }
 
-/// Checks that a snapshot has the whole state. A second process restores the snapshot of the first one, and must then give the same
-/// answers. If the program keeps its state on disk, the restored state must also survive `kill -9`.
+/// Checks that a snapshot of the state machine under test has the whole state. A second process restores the snapshot of the
+/// first one, and must then give the same answers. If the state machine says that it is durable, the restored state must also
+/// survive `kill -9`.
 async fn snapshot(trial: &mut Trial) -> Result<(), End> {
     let mut old = trial.machine().await?;
-    old.apply_and_ask(2 * FEW, "sent some entries").await?;
+    old.apply_and_query(2 * FEW, "sent some entries").await?;
     let index = old.applied;
     let chunks = take_snapshot(&mut old).await?;
 
-    let mut new = trial.new_machine(Surroundings::Usual).await?;
-    let done = format!(
+    let mut new = trial.new_machine(Environment::Usual).await?;
+    let step = format!(
         "gave the snapshot as of entry {index} to another process, which had applied a few entries"
     );
+    // The second process gets some state of its own, which the snapshot must replace.
     new.apply_next(FEW / 4, "sent some entries").await?;
-    restore_and_check(&mut new, &chunks, &done).await?;
-    if new.hello.durable {
+    restore_and_check(&mut new, &chunks, &step).await?;
+    if new.handshake.durable {
         new.kill_9();
         new.start_again(trial).await?;
-        let done = format!("{done}; then killed that one with SIGKILL, and started it again");
+        let step = format!("{step}; then killed that one with SIGKILL, and started it again");
         if new.applied < index {
             let expected = format!("at least applied_index {index}: a restored state is on disk");
-            let came = format!("applied_index {}", new.applied);
-            return fault(&done, expected, came);
+            let actual = format!("applied_index {}", new.applied);
+            return fault(&step, expected, actual);
         }
-        new.apply_and_ask(FEW, &done).await?;
+        new.apply_and_query(FEW, &step).await?;
     }
     Ok(())
 }
 
-/// Sends the `chunks` of a snapshot to the state machine. Afterwards its applied index must be that of the snapshot, and it must answer
-/// queries and further entries like the process that made the snapshot. `done` says in the report of a fault what the check has done.
+/// Restores a snapshot in the state machine under test, by sending its `chunks`. Afterwards the applied index must be that of the
+/// snapshot, and queries and further entries must get the same answers as from the process that made the snapshot. `step`
+/// describes the test step, for the failure report.
 async fn restore_and_check(
     machine: &mut Machine,
     chunks: &[RestoreChunk],
-    done: &str,
+    step: &str,
 ) -> Result<(), End> {
     let index = chunks.first().map_or(0, |chunk| chunk.index);
     let answer = machine.restore(chunks).await;
-    let reply = machine.expect_answer(answer, done, "an answer to Restore");
+    let reply = machine.expect_answer(answer, step, "an answer to Restore");
     let restored = reply.await?.applied_index;
+    // A new handshake makes the state machine report its applied index again, in `machine.applied`.
     machine.shake_hands().await?;
     let applied = machine.applied;
     if restored != index || applied != index {
-        let came = format!("{restored} from Restore, and {applied} in the next handshake");
-        return fault(done, format!("applied_index {index}"), came);
+        let actual = format!("{restored} from Restore, and {applied} in the next handshake");
+        return fault(step, format!("applied_index {index}"), actual);
     }
-    machine.ask_queries(done).await?;
-    machine.apply_and_ask(FEW, done).await
+    machine.ask_queries(step).await?;
+    machine.apply_and_query(FEW, step).await
 }
 
-/// Checks that the state machine refuses a snapshot that is incomplete, damaged or older than its own state, and that it keeps its state
-/// then.
+/// Checks that the state machine under test refuses to restore a snapshot that is incomplete, damaged, or older than its own
+/// state, and that the refusal leaves its state unchanged. One process (`old`) makes the snapshot, and a second one (`machine`)
+/// gets it.
 async fn bad_snapshot(trial: &mut Trial) -> Result<(), End> {
     let mut old = trial.machine().await?;
     old.apply_next(FEW, "sent some entries").await?;
     let good = take_snapshot(&mut old).await?;
-    let mut machine = trial.new_machine(Surroundings::Usual).await?;
+    let mut machine = trial.new_machine(Environment::Usual).await?;
+    // Fewer entries than the snapshot has, so that its age is no reason to refuse it yet.
     machine.apply_next(FEW / 2, "sent some entries").await?;
 
     let (mut unfinished, mut damaged) = (good.clone(), good.clone());
@@ -611,89 +646,97 @@ async fn bad_snapshot(trial: &mut Trial) -> Result<(), End> {
         (unfinished, "without a last chunk"),
         (damaged, "whose bytes do not match their CRC-32C"),
     ] {
-        let done = format!("sent a snapshot {what}");
+        let step = format!("sent a snapshot {what}");
         let answer = machine.restore(&chunks).await;
-        expect_refusal(&mut machine, answer, Code::DataLoss, &done).await?;
+        expect_refusal(&mut machine, answer, Code::DataLoss, &step).await?;
     }
     machine.apply_next(FEW, "sent some entries").await?;
     // Now the process is ahead of the intact snapshot.
     let applied = machine.applied;
-    let done = format!("sent a snapshot as of entry {FEW} when {applied} was applied");
+    let step = format!("sent a snapshot as of entry {FEW} when {applied} was applied");
     let answer = machine.restore(&good).await;
-    expect_refusal(&mut machine, answer, Code::FailedPrecondition, &done).await
+    expect_refusal(&mut machine, answer, Code::FailedPrecondition, &step).await
 }
 
-/// Checks that a changed state-machine program can replace the earlier one (`--before`) in a running cluster. The earlier program
-/// answers all entries first. The changed one must give the same answers, both when it runs the entries itself and when it restores a
-/// snapshot of the earlier one. This is the last check, because it forgets the answers that the other checks have recorded.
+/// Checks that a new build of a state machine can replace the old build (`--before`) in a running cluster. The old build executes
+/// the whole test log first, and its answers are recorded. The new build must give the same answers, both when it executes the
+/// log itself and when it restores a snapshot of the old build. This is the last check, because it discards the answers that the
+/// other checks have recorded.
 async fn changed(trial: &mut Trial) -> Result<(), End> {
     let Some(before) = trial.before.clone() else {
         return Err(End::NotTried("it needs the program as it was: --before"));
     };
     trial.log = Log::new(trial.log.commands.clone(), trial.log.queries.clone());
     let changed_program = std::mem::replace(&mut trial.program, before);
-    let mut old = trial.new_machine(Surroundings::Usual).await?;
-    let done = "sent all entries to the program as it was";
-    old.apply_and_ask(trial.log.length(), done).await?;
+    let mut old = trial.new_machine(Environment::Usual).await?;
+    let step = "sent all entries to the program as it was";
+    old.apply_and_query(trial.log.length(), step).await?;
     let chunks = match take_snapshot(&mut old).await {
+        // The old build offers no snapshots, so that part is skipped.
         Err(End::NotTried(_)) => None,
         chunks => Some(chunks?),
     };
 
     trial.program = changed_program;
-    // Timers are not compared: the changed program may have one that the earlier program does not know.
+    // Forgets the wake-up times that the old build asked for: the new build may have additional timers.
     trial.log.timers.borrow_mut().clear();
-    let mut new = trial.new_machine(Surroundings::Usual).await?;
-    let done = "sent the entries of the program as it was to the changed one";
+    let mut new = trial.new_machine(Environment::Usual).await?;
+    let step = "sent the entries of the program as it was to the changed one";
+    // Each entry names the version of the state machine's behaviour that executes it. The new build must support the old build's
+    // version.
     let version = trial.log.entry(trial.log.length()).version;
-    let (lowest, highest) = versions_of(&new.hello);
+    let (lowest, highest) = versions_of(&new.handshake);
     if !(lowest..=highest).contains(&version) {
         let expected = format!("it can run version {version}, which is in force");
-        let came = format!("it can run versions {lowest} to {highest}");
-        return fault(done, expected, came);
+        let actual = format!("it can run versions {lowest} to {highest}");
+        return fault(step, expected, actual);
     }
-    new.apply_and_ask(trial.log.length(), done).await?;
+    new.apply_and_query(trial.log.length(), step).await?;
     if let Some(chunks) = chunks {
-        let mut new = trial.new_machine(Surroundings::Usual).await?;
-        let done = "gave a snapshot of the program as it was to the changed one";
-        restore_and_check(&mut new, &chunks, done).await?;
+        let mut new = trial.new_machine(Environment::Usual).await?;
+        let step = "gave a snapshot of the program as it was to the changed one";
+        restore_and_check(&mut new, &chunks, step).await?;
     }
     Ok(())
 }
 
-/// Asks the state machine for a snapshot, and returns its chunks in the form in which they are restored. Checks the index, term, number
-/// and checksum of each. After the first chunk it sends further entries, as the daemon may: they must not get into the snapshot.
+/// Asks the state machine under test for a snapshot, and returns the chunks as messages for a later `Restore` call. Checks the
+/// index, term, number and checksum of each chunk. After the first chunk it sends more log entries, as the Raft daemon may do.
+/// These entries must not get into the snapshot.
 async fn take_snapshot(machine: &mut Machine) -> Result<Vec<RestoreChunk>, End> {
-    let Some(format) = machine.hello.snapshot_formats.first().cloned() else {
+    let Some(format) = machine.handshake.snapshot_formats.first().cloned() else {
         return Err(End::NotTried(
             "the program offers no snapshots, so a node keeps its whole log",
         ));
     };
     let index = machine.applied;
-    let done = format!(
+    let step = format!(
         "asked for a snapshot when entry {index} was applied, and sent entries while it was read"
     );
     let call = SnapshotRequest {
+        // The number of the current connection, which each call carries.
         epoch: machine.epoch,
         format: format.clone(),
     };
     let answer = with_deadline(machine.client().snapshot(call)).await;
-    let stream = machine.expect_answer(answer, &done, "a stream of chunks");
+    let stream = machine.expect_answer(answer, &step, "a stream of chunks");
     let mut stream = stream.await?;
     let mut chunks = Vec::<RestoreChunk>::new();
     while chunks.last().is_none_or(|chunk| !chunk.last) {
-        let chunk = machine.next_message(&mut stream, &done, "chunks, until one has `last`");
+        let chunk = machine.next_message(&mut stream, &step, "chunks, until one has `last`");
         let chunk = chunk.await?;
         let number = chunks.len() as u64;
+        // The chunk is compared as text, because the failure report needs that text anyway.
         let in_words = |index: u64, term: u64, number: u64, crc: u32| {
             format!("a chunk with index {index}, term {term}, number {number}, CRC-32C {crc:08x}")
         };
         let expected = in_words(index, term_of(index), number, crc32c::crc32c(&chunk.data));
-        let came = in_words(chunk.index, chunk.term, chunk.chunk, chunk.crc32c);
-        if came != expected {
-            return fault(&done, expected, came);
+        let actual = in_words(chunk.index, chunk.term, chunk.chunk, chunk.crc32c);
+        if actual != expected {
+            return fault(&step, expected, actual);
         }
         chunks.push(RestoreChunk {
+            // A placeholder: `Machine::restore` fills in the number of its own connection.
             epoch: 0,
             format: format.clone(),
             index: chunk.index,
@@ -704,7 +747,7 @@ async fn take_snapshot(machine: &mut Machine) -> Result<Vec<RestoreChunk>, End> 
             last: chunk.last,
         });
         if number == 0 {
-            machine.apply_next(FEW / 2, &done).await?;
+            machine.apply_next(FEW / 2, &step).await?;
         }
     }
     Ok(chunks)
@@ -715,24 +758,23 @@ async fn wait_for_sync(machine: &mut Machine) -> Result<(), End> {
     const WAIT: Duration = Duration::from_secs(5);
     const PAUSE: Duration = Duration::from_millis(100);
     let (applied, until) = (machine.applied, Instant::now() + WAIT);
-    while machine.hello.durable && machine.durable < applied && Instant::now() < until {
+    while machine.handshake.durable && machine.durable < applied && Instant::now() < until {
         sleep(PAUSE).await;
         machine.apply_next(1, "sent entries one by one").await?;
     }
     Ok(())
 }
 
-/// Checks a state machine that was started again. If it keeps its state on disk, its applied index must be one of the `possible` ones;
-/// else it must be 0. It must still know the outcomes up to there. Then it gets the entries that it has lost again. `done` says in the
-/// report of a fault what the check has done.
+/// Checks the state machine under test after a restart. If it is durable (keeps its state on disk), its applied index must be one
+/// of the `possible` ones. Otherwise the index must be 0. `step` describes the test step, for the failure report.
 async fn check_after_restart(
     machine: &mut Machine,
     possible: RangeInclusive<u64>,
-    done: &str,
+    step: &str,
 ) -> Result<(), End> {
     let (applied, end) = (machine.applied, *possible.end());
     // What the applied index should have been, if it is wrong.
-    let expected = match machine.hello.durable {
+    let expected = match machine.handshake.durable {
         true if possible.contains(&applied) => None,
         true if *possible.start() == end => Some(format!("applied_index {end}")),
         true => Some(format!(
@@ -743,38 +785,40 @@ async fn check_after_restart(
         false => Some("applied_index 0, because `durable` is false".to_owned()),
     };
     if let Some(expected) = expected {
-        return fault(done, expected, format!("applied_index {applied}"));
+        return fault(step, expected, format!("applied_index {applied}"));
     }
+    // Sends the applied entries again: the state machine must still know their results.
     if applied > 0 {
-        machine.run(&machine.log.entries(1..=applied), done).await?;
+        machine.run(&machine.log.entries(1..=applied), step).await?;
         machine.shake_hands().await?;
     }
-    machine.apply_and_ask(end - applied, done).await
+    // Sends the entries that were lost in the restart, and compares the answers to the test queries with the recorded ones.
+    machine.apply_and_query(end - applied, step).await
 }
 
 /// After a call that was refused: the program has applied nothing, and goes on.
-async fn expect_unchanged(machine: &mut Machine, done: &str) -> Result<(), End> {
+async fn expect_unchanged(machine: &mut Machine, step: &str) -> Result<(), End> {
     let applied = machine.applied;
     machine.shake_hands().await?;
     if machine.applied != applied {
         let expected = format!("applied_index {applied}, as before");
-        let came = format!("applied_index {}", machine.applied);
-        return fault(done, expected, came);
+        let actual = format!("applied_index {}", machine.applied);
+        return fault(step, expected, actual);
     }
-    machine.apply_and_ask(FEW / 4, done).await
+    machine.apply_and_query(FEW / 4, step).await
 }
 
-/// Checks that the `answer` of the state machine to a wrong call is a refusal with this gRPC `code`, and that the call has changed
-/// nothing. `done` says in the report of a fault what the check has sent.
+/// A test has sent an invalid call to a state machine. Checks that the `answer` is a gRPC error with this `code`, and that the
+/// call has changed nothing. `step` describes the invalid call, for the failure report.
 async fn expect_refusal<T>(
     machine: &mut Machine,
     answer: Result<T, Status>,
     code: Code,
-    done: &str,
+    step: &str,
 ) -> Result<(), End> {
-    let came = match answer {
+    let actual = match answer {
         Err(status) if status.code() == code => {
-            return expect_unchanged(machine, done).await;
+            return expect_unchanged(machine, step).await;
         }
         Err(status) => described_status(&status),
         Ok(_) => "it was accepted".to_owned(),
@@ -782,5 +826,5 @@ async fn expect_refusal<T>(
     // The name of the code alone, without the colon that would lead to a message.
     let wanted = described_status(&Status::new(code, ""));
     let expected = format!("it is refused with {}", wanted.trim_end_matches([':', ' ']));
-    fault(done, expected, came)
+    fault(step, expected, actual)
 }

@@ -37,10 +37,10 @@ pub(super) const CALL_WAIT: Duration = Duration::from_secs(10);
 const END_WAIT: Duration = Duration::from_secs(10);
 
 /// How long a process may take, after a call has failed, to end and say why.
-const LAST_WORDS_WAIT: Duration = Duration::from_secs(2);
+const CRASH_WAIT: Duration = Duration::from_secs(2);
 
 /// How often a process is looked at that starts or ends.
-const LOOK_INTERVAL: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The most entries in one batch. The daemon sends up to 1024.
 pub(super) const BATCH_ENTRIES_MAX: usize = 200;
@@ -53,7 +53,7 @@ type Client = StateMachineClient<Channel>;
 
 /// What a process can see of its machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Surroundings {
+pub(super) enum Environment {
     /// What this process sees.
     Usual,
     /// Another time zone, language and order of hash tables.
@@ -67,7 +67,7 @@ pub(super) struct Machine {
     daemon: Rc<Daemon>,
     pub log: Rc<Log>,
     /// The answer to the latest handshake.
-    pub hello: HandshakeReply,
+    pub handshake: HandshakeReply,
     pub epoch: u64,
     pub applied: u64,
     /// The last entry that a crash would leave, as the program says.
@@ -78,34 +78,37 @@ struct Process {
     /// The program, with all that it has started.
     group: ProcessGroup,
     data_directory: PathBuf,
-    surroundings: Surroundings,
+    environment: Environment,
 }
 
 impl Trial {
     /// A program with an empty state; or the one that runs already, with the state that it has.
     pub async fn machine(&mut self) -> Result<Machine, End> {
         match self.program {
-            Program::Start(_) => self.new_machine(Surroundings::Usual).await,
+            Program::Start(_) => self.new_machine(Environment::Usual).await,
             Program::Port(port) => Machine::connect_to(self, port).await,
         }
     }
 
-    /// Starts a new process of the state-machine program with an empty data directory, and shakes hands with it as the daemon would.
-    /// It is a fault if the program says that it has applied entries already.
-    pub async fn new_machine(&mut self, surroundings: Surroundings) -> Result<Machine, End> {
+    /// Starts a new process of the state machine under test with an empty data directory, connects, and sends the handshake, as
+    /// the Raft daemon would. The check fails if the process reports applied entries. `environment` selects the usual time zone
+    /// and locale, or different ones.
+    pub async fn new_machine(&mut self, environment: Environment) -> Result<Machine, End> {
+        // The user has started the state machine, and has only told us its port.
         if let Program::Port(_) = self.program {
             return Err(End::NotTried(
                 "it needs a program that this check can start and end: -- PROGRAM",
             ));
         }
+        // Each process gets a new, numbered directory.
         self.data_directories += 1;
         let data_directory = self.folder.path().join(self.data_directories.to_string());
-        let (process, client) = start_program(self, data_directory, surroundings).await?;
+        let (process, client) = start_program(self, data_directory, environment).await?;
         let machine = Machine::new(self, client, Some(process)).await?;
         if machine.applied != 0 {
-            let done = "started the program with an empty LEEKY_DATA_DIR";
+            let step = "started the program with an empty LEEKY_DATA_DIR";
             let expected = "applied_index 0 in the answer to the handshake";
-            return fault(done, expected, format!("applied_index {}", machine.applied));
+            return fault(step, expected, format!("applied_index {}", machine.applied));
         }
         Ok(machine)
     }
@@ -114,15 +117,16 @@ impl Trial {
 impl Machine {
     /// Connects to a state-machine program that the user has started at this port, and shakes hands with it as the daemon would.
     pub async fn connect_to(trial: &mut Trial, port: u16) -> Result<Self, End> {
-        let done = format!("connected to 127.0.0.1:{port}");
+        let step = format!("connected to 127.0.0.1:{port}");
         let client = connect((Ipv4Addr::LOCALHOST, port).into()).await;
-        let client = client.or_else(|came| fault(&done, "a state machine listens there", came))?;
+        let client =
+            client.or_else(|actual| fault(&step, "a state machine listens there", actual))?;
         let machine = Self::new(trial, client, None).await?;
         // No check has sent a command yet, so what the program has applied is somebody else's state. The checks would spoil it.
         if trial.log.outcomes.borrow().is_empty() && machine.applied != 0 {
             let expected = "a program that has applied nothing yet";
-            let came = format!("applied_index {}", machine.applied);
-            return fault("shook hands", expected, came);
+            let actual = format!("applied_index {}", machine.applied);
+            return fault("shook hands", expected, actual);
         }
         Ok(machine)
     }
@@ -134,7 +138,7 @@ impl Machine {
             process,
             daemon: trial.daemon.clone(),
             log: trial.log.clone(),
-            hello: HandshakeReply::default(),
+            handshake: HandshakeReply::default(),
             epoch: 0,
             applied: 0,
             durable: 0,
@@ -155,21 +159,24 @@ impl Machine {
         }
     }
 
-    /// Kills the process if it still runs, starts the program again on the same data directory, and shakes hands. It is a fault if the
-    /// new process has the same nonce as the old one: by the nonce the daemon notices a restart.
+    /// Restarts the state machine under test: kills its process if it still runs, starts a new one on the same data directory,
+    /// and sends the handshake. The reply has a *nonce*, a random number that each process draws when it starts. The Raft daemon
+    /// detects a restart by a new nonce, so the check fails if the nonce is the same as before.
     pub async fn start_again(&mut self, trial: &mut Trial) -> Result<(), End> {
         let Some(mut old) = self.process.take() else {
+            // The user has started this process, so we cannot restart it.
             return Ok(());
         };
+        // Kills the whole process group.
         old.group.end();
         let directory = old.data_directory.clone();
-        let (process, client) = start_program(trial, directory, old.surroundings).await?;
-        let nonce = self.hello.nonce;
+        let (process, client) = start_program(trial, directory, old.environment).await?;
+        let nonce = self.handshake.nonce;
         *self = Self::new(trial, client, Some(process)).await?;
-        if self.hello.nonce == nonce {
-            let done = "ended the process, started another one, and shook hands";
+        if self.handshake.nonce == nonce {
+            let step = "ended the process, started another one, and shook hands";
             let expected = "another nonce, because it is another process";
-            return fault(done, expected, format!("nonce {nonce} again"));
+            return fault(step, expected, format!("nonce {nonce} again"));
         }
         Ok(())
     }
@@ -198,85 +205,91 @@ impl Machine {
         }
     }
 
-    /// Sends the program a handshake with a new epoch, as the daemon does on each new connection. Checks the reply against the contract,
-    /// and remembers it with the epoch and the program's applied index.
+    /// Sends a handshake to the state machine under test, as the Raft daemon does at the start of each connection. Each handshake
+    /// has a higher *epoch*, a number that later calls repeat so that calls of old connections can be refused. Validates the
+    /// reply, and stores the reply, the epoch and the applied index.
     pub async fn shake_hands(&mut self) -> Result<(), End> {
         let call = self.next_handshake();
         let epoch = call.epoch;
-        let done = "shook hands";
+        let step = "shook hands";
         let answer = with_deadline(self.client.handshake(call)).await;
-        let hello = self.expect_answer(answer, done, "an answer").await?;
-        // The first demand of the contract that the reply breaks.
-        let expected = if hello.protocol != 1 {
+        let handshake = self.expect_answer(answer, step, "an answer").await?;
+        // Describes the first requirement that the reply violates. If there is none, the last branch returns.
+        let expected = if handshake.protocol != 1 {
             "protocol 1, which is the only one there is"
-        } else if !hello.cluster_id.is_empty()
-            && hello.cluster_id != wire::id_bytes(self.daemon.cluster_id)
+        } else if !handshake.cluster_id.is_empty()
+            && handshake.cluster_id != wire::id_bytes(self.daemon.cluster_id)
         {
             "the cluster_id of the call, which the state belongs to from now on"
-        } else if hello.applied_index > 0 && hello.applied_term != term_of(hello.applied_index) {
+        } else if handshake.applied_index > 0
+            && handshake.applied_term != term_of(handshake.applied_index)
+        {
             "in applied_term the term of the entry at applied_index"
         } else {
-            self.log.versions.get_or_init(|| versions_of(&hello));
-            (self.hello, self.epoch, self.applied) = (hello.clone(), epoch, hello.applied_index);
+            // The first reply decides which versions of the state machine the entries of the test log ask for.
+            self.log.versions.get_or_init(|| versions_of(&handshake));
+            (self.handshake, self.epoch, self.applied) =
+                (handshake.clone(), epoch, handshake.applied_index);
             return Ok(());
         };
-        fault(done, expected, format!("{hello:?}"))
+        fault(step, expected, format!("{handshake:?}"))
     }
 
     /// The next message of a stream, which must not have ended.
     pub async fn next_message<T>(
         &mut self,
         stream: &mut Streaming<T>,
-        done: &str,
+        step: &str,
         expected: &str,
     ) -> Result<T, End> {
         let message = with_deadline(stream.message()).await;
         let message =
             message.and_then(|it| it.ok_or_else(|| Status::unavailable("the stream ended")));
-        self.expect_answer(message.map(Response::new), done, expected)
+        self.expect_answer(message.map(Response::new), step, expected)
             .await
     }
 
-    /// The message that a call returned. If the call failed, that is a fault: after the check has `done` something, it `expected` more.
+    /// The message that a call returned. If the call failed, that is a fault: `step` says what the check did, `expected` what was due.
     pub async fn expect_answer<T>(
         &mut self,
         answer: Result<Response<T>, Status>,
-        done: &str,
+        step: &str,
         expected: &str,
     ) -> Result<T, End> {
         match answer {
             Ok(answer) => Ok(answer.into_inner()),
-            Err(status) => fault(done, expected, self.explain_failure(&status).await),
+            Err(status) => fault(step, expected, self.explain_failure(&status).await),
         }
     }
 
-    /// Describes a failed call for the author of the program: how the process ended if it did, or else the gRPC status; and the last
-    /// lines that the program printed.
+    /// Describes a failed call to the state machine under test, for its author: the exit status if the process has exited, or
+    /// else the gRPC status. Appends the last lines that the process printed.
     async fn explain_failure(&mut self, status: &Status) -> String {
         let status_text = described_status(status);
         let Some(process) = &mut self.process else {
+            // The user has started the process, so we see neither its exit nor its output.
             return status_text;
         };
-        // A process that fails breaks the connection first, and ends then. `state-machine run` ends when its program has been
-        // silent for as long as a call may take, and says what may be wrong.
+        // A crashing process breaks the connection shortly before it exits, so wait a moment for the exit. The same holds for a
+        // timeout: our wrapper `state-machine run` exits with an explanation when the program inside it does not answer in time.
         let may_have_ended = matches!(
             status.code(),
             Code::Unavailable | Code::Unknown | Code::Cancelled | Code::DeadlineExceeded
         );
-        if may_have_ended && let Some(ended) = process.ended_within(LAST_WORDS_WAIT).await {
+        if may_have_ended && let Some(ended) = process.ended_within(CRASH_WAIT).await {
             return format!("the process ended ({ended}){}", process.last_lines());
         }
         format!("{status_text}{}", process.last_lines())
     }
 
-    /// Sends entries to the program, in as few batches as its limits allow, and checks the form of each reply. Returns the last reply,
-    /// with the outcomes of all batches. The program may forget outcomes up to `results_floor`. `done` says in the report of a fault
-    /// what the check has done.
+    /// Sends log entries to the state machine under test, in as few batches as its limits allow, and validates each reply.
+    /// Returns the last reply, with the results (`outcomes`) of all batches in it. The state machine may forget the results up to
+    /// the index `results_floor`. `step` describes the test step, for the failure report.
     pub async fn execute(
         &mut self,
         entries: &[Entry],
         results_floor: u64,
-        done: &str,
+        step: &str,
     ) -> Result<ExecuteReply, End> {
         let (mut rest, mut outcomes) = (entries, Vec::new());
         loop {
@@ -284,8 +297,8 @@ impl Machine {
             let call = self.batch(batch.to_vec(), results_floor);
             let answer = with_deadline(self.client.execute(call)).await;
             let expected = format!("an outcome for {}", described_batch(batch));
-            let reply = self.expect_answer(answer, done, &expected).await?;
-            let mut reply = self.check_reply(batch, reply, done)?;
+            let reply = self.expect_answer(answer, step, &expected).await?;
+            let mut reply = self.check_reply(batch, reply, step)?;
             outcomes.append(&mut reply.outcomes);
             if later.is_empty() {
                 return Ok(ExecuteReply { outcomes, ..reply });
@@ -303,13 +316,13 @@ impl Machine {
         }
     }
 
-    /// Checks the form of the program's reply to a batch of `entries`, and remembers its applied and durable index. What the outcomes
-    /// say is not checked here. `done` says in the report of a fault what the check has done.
+    /// Validates the reply of the state machine under test to a batch of `entries`, and stores its applied and durable index. The
+    /// content of the results (`outcomes`) is not checked here. `step` describes the test step, for the failure report.
     pub fn check_reply(
         &mut self,
         entries: &[Entry],
         reply: ExecuteReply,
-        done: &str,
+        step: &str,
     ) -> Result<ExecuteReply, End> {
         let last = entries.last().map_or(0, |entry| entry.index);
         // A batch may repeat entries that were applied before.
@@ -319,53 +332,57 @@ impl Machine {
         if answered != sent {
             let batch = described_batch(entries);
             let expected = format!("an outcome for each of {batch}, with its index");
-            return fault(done, expected, format!("outcomes for {answered:?}"));
+            return fault(step, expected, format!("outcomes for {answered:?}"));
         }
         let mut outcomes = reply.outcomes.iter();
         if let Some(outcome) = outcomes.find(|it| it.kind() == OutcomeKind::Unspecified) {
-            let came = format!("none for entry {}", outcome.index);
-            return fault(done, "each outcome has a kind", came);
+            let actual = format!("none for entry {}", outcome.index);
+            return fault(step, "each outcome has a kind", actual);
         }
         if reply.applied_index != applied {
             let expected = format!("applied_index {applied} in the answer");
-            let came = format!("applied_index {}", reply.applied_index);
-            return fault(done, expected, came);
+            let actual = format!("applied_index {}", reply.applied_index);
+            return fault(step, expected, actual);
         }
-        let is_durable = self.hello.durable;
+        // Only applied entries can be on disk. A state machine that has declared itself in-memory must report 0.
+        let is_durable = self.handshake.durable;
         let durable_max = if is_durable { applied } else { 0 };
         if reply.durable_index > durable_max {
             let expected = format!(
                 "a durable_index that a crash leaves, which is at most {durable_max}, because `durable` is {is_durable}"
             );
-            let came = format!("durable_index {}", reply.durable_index);
-            return fault(done, expected, came);
+            let actual = format!("durable_index {}", reply.durable_index);
+            return fault(step, expected, actual);
         }
-        self.check_source(reply.epoch, reply.nonce, done)?;
+        // The reply must repeat the number of the connection (epoch) and the random id of the process (nonce) from the handshake.
+        self.check_epoch_and_nonce(reply.epoch, reply.nonce, step)?;
         (self.applied, self.durable) = (applied, reply.durable_index);
         Ok(reply)
     }
 
     /// An answer must name the epoch of the call and the nonce of the process. The daemon takes no other.
-    fn check_source(&self, epoch: u64, nonce: u64, done: &str) -> Result<(), End> {
-        let came = format!("epoch {epoch} and nonce {nonce}");
-        let right = format!("epoch {} and nonce {}", self.epoch, self.hello.nonce);
-        if came == right {
+    fn check_epoch_and_nonce(&self, epoch: u64, nonce: u64, step: &str) -> Result<(), End> {
+        let actual = format!("epoch {epoch} and nonce {nonce}");
+        let right = format!("epoch {} and nonce {}", self.epoch, self.handshake.nonce);
+        if actual == right {
             return Ok(());
         }
         let expected = format!("{right} in the answer, as in the handshake");
-        fault(done, expected, came)
+        fault(step, expected, actual)
     }
 
-    /// How many of these entries, from the first one on, fit into one batch by the limits that the program has named in its handshake.
-    /// It is at least one: like the daemon, this check sends an entry alone that is larger than `max_batch_bytes`.
+    /// How many of these entries, from the first one on, fit into one batch for the state machine under test. The state machine
+    /// has named its limits in its handshake reply. The result is at least 1: like the Raft daemon, we send an oversized entry in
+    /// a batch of its own.
     fn batch_length(&self, entries: &[Entry]) -> usize {
         // In a handshake, 0 means no limit.
-        let most = |limit: u64| match limit {
+        let or_unlimited = |limit: u64| match limit {
             0 => usize::MAX,
             limit => usize::try_from(limit).unwrap_or(usize::MAX),
         };
-        let entries_max = most(self.hello.max_batch_entries.into()).min(BATCH_ENTRIES_MAX);
-        let bytes_max = most(self.hello.max_batch_bytes);
+        let entries_max =
+            or_unlimited(self.handshake.max_batch_entries.into()).min(BATCH_ENTRIES_MAX);
+        let bytes_max = or_unlimited(self.handshake.max_batch_bytes);
         let mut bytes = 0;
         let fitting = entries.iter().take(entries_max).take_while(|entry| {
             if let Some(Payload::Command(command)) = &entry.payload {
@@ -385,27 +402,27 @@ impl Machine {
     }
 
     /// Sends these entries. Each outcome must be the same as the first one that any process has given for its entry.
-    pub async fn run(&mut self, entries: &[Entry], done: &str) -> Result<(), End> {
-        let reply = self.execute(entries, 0, done).await?;
-        self.log.compare_batch(entries, reply, done)
+    pub async fn run(&mut self, entries: &[Entry], step: &str) -> Result<(), End> {
+        let reply = self.execute(entries, 0, step).await?;
+        self.log.compare_batch(entries, reply, step)
     }
 
     /// Sends the next entries, in small batches.
-    pub async fn apply_next(&mut self, count: u64, done: &str) -> Result<(), End> {
+    pub async fn apply_next(&mut self, count: u64, step: &str) -> Result<(), End> {
         const BATCH_ENTRIES: u64 = 7;
         let end = self.applied + count;
         while self.applied < end {
             let last = end.min(self.applied + BATCH_ENTRIES);
             let entries = self.log.entries(self.applied + 1..=last);
-            self.run(&entries, done).await?;
+            self.run(&entries, step).await?;
         }
         Ok(())
     }
 
     /// The same, and then [`Machine::ask_queries`].
-    pub async fn apply_and_ask(&mut self, count: u64, done: &str) -> Result<(), End> {
-        self.apply_next(count, done).await?;
-        self.ask_queries(done).await
+    pub async fn apply_and_query(&mut self, count: u64, step: &str) -> Result<(), End> {
+        self.apply_next(count, step).await?;
+        self.ask_queries(step).await
     }
 
     /// A query of the latest epoch about the present state.
@@ -418,60 +435,62 @@ impl Machine {
     }
 
     /// Asks all queries. Each answer must be the same as the first one that any process has given at this applied index.
-    pub async fn ask_queries(&mut self, done: &str) -> Result<(), End> {
+    pub async fn ask_queries(&mut self, step: &str) -> Result<(), End> {
         for (number, query) in self.log.queries.clone().into_iter().enumerate() {
             let answer = with_deadline(self.client.query(self.query(query.clone()))).await;
             let expected = format!("an answer to the query {}", shown(&query));
-            let reply = self.expect_answer(answer, done, &expected).await?;
-            self.check_answer(number, reply, done)?;
+            let reply = self.expect_answer(answer, step, &expected).await?;
+            self.check_answer(number, reply, step)?;
         }
         Ok(())
     }
 
-    /// Asks the queries in one `QueryMany` call, as many as the program takes there; nothing if it does not offer that call. The answers
-    /// come on a stream in any order. Each query must get exactly one, and it must be the same as the first one that any process has
-    /// given at this applied index.
+    /// Tests the optional call `QueryMany` of a state machine: sends the test queries in one call, at most `max_queries` of them.
+    /// The answers come on a stream, in any order. Each query must get exactly one answer, and that answer must equal the first
+    /// one that was recorded for this query at this applied index.
     pub async fn ask_queries_at_once(&mut self) -> Result<(), End> {
-        let done = "asked all queries in one QueryMany";
+        let step = "asked all queries in one QueryMany";
         let queries = self.log.queries.iter();
-        let queries = queries.take(self.hello.max_queries as usize).cloned();
+        let queries = queries.take(self.handshake.max_queries as usize).cloned();
         let call = QueryManyRequest {
+            // The number of the current connection, which each call carries.
             epoch: self.epoch,
             min_index: self.applied,
             queries: queries.collect(),
         };
         let mut unanswered: BTreeSet<usize> = (0..call.queries.len()).collect();
+        // `max_queries` is 0 if the state machine does not offer `QueryMany`.
         if unanswered.is_empty() {
             return Ok(());
         }
         let answer = with_deadline(self.client.query_many(call)).await;
-        let mut messages = self.expect_answer(answer, done, "a stream").await?;
+        let mut messages = self.expect_answer(answer, step, "a stream").await?;
         while !unanswered.is_empty() {
             let expected =
                 format!("one answer to each query, by its number; {unanswered:?} are open");
-            let message = self.next_message(&mut messages, done, &expected).await?;
+            let message = self.next_message(&mut messages, step, &expected).await?;
             for reply in message.replies {
                 let number = reply.number as usize;
                 if !unanswered.remove(&number) {
-                    return fault(done, expected, format!("number {number}"));
+                    return fault(step, expected, format!("number {number}"));
                 }
-                self.check_answer(number, reply, done)?;
+                self.check_answer(number, reply, step)?;
             }
         }
         Ok(())
     }
 
     /// Checks the program's `reply` to the query with this `number`: it must be about the present state, come from the present process,
-    /// and say the same as the first answer to this query at this applied index. `done` says in the report of a fault what the check has
-    /// done.
-    fn check_answer(&self, number: usize, reply: QueryReply, done: &str) -> Result<(), End> {
+    /// and say the same as the first answer to this query at this applied index. `step` describes the test step, for the failure
+    /// report.
+    fn check_answer(&self, number: usize, reply: QueryReply, step: &str) -> Result<(), End> {
         if reply.applied_index != self.applied {
             let expected = format!("an answer as of applied_index {}", self.applied);
-            let came = format!("one as of {}", reply.applied_index);
-            return fault(done, expected, came);
+            let actual = format!("one as of {}", reply.applied_index);
+            return fault(step, expected, actual);
         }
-        self.check_source(reply.epoch, reply.nonce, done)?;
-        self.log.compare_answer(number, reply, done)
+        self.check_epoch_and_nonce(reply.epoch, reply.nonce, step)?;
+        self.log.compare_answer(number, reply, step)
     }
 
     /// Sends a snapshot.
@@ -488,8 +507,8 @@ impl Machine {
 }
 
 /// The lowest and the highest version of its commands that a program can run. One that does not say it has only version 1.
-pub(super) fn versions_of(hello: &HandshakeReply) -> (u32, u32) {
-    (hello.version_min.max(1), hello.version_max.max(1))
+pub(super) fn versions_of(handshake: &HandshakeReply) -> (u32, u32) {
+    (handshake.version_min.max(1), handshake.version_max.max(1))
 }
 
 /// Gives up a call that takes longer than the daemon would wait.
@@ -525,24 +544,29 @@ async fn connect(address: SocketAddr) -> Result<Client, String> {
     Ok(client.max_decoding_message_size(usize::MAX))
 }
 
-/// Starts a process of the state-machine program on this data directory, and connects to it as soon as it listens. It is a fault if
-/// the process ends before that, or takes longer than [`START_WAIT`].
+/// Starts a process of the state machine under test on this data directory, and tries to connect until the process listens. The
+/// check fails if the process exits before that, or needs longer than [`START_WAIT`]. `environment` selects the usual time zone
+/// and locale, or different ones.
 async fn start_program(
     trial: &Trial,
     data_directory: PathBuf,
-    surroundings: Surroundings,
+    environment: Environment,
 ) -> Result<(Process, Client), End> {
-    let Program::Start(words) = &trial.program else {
+    let Program::Start(command_line) = &trial.program else {
         unreachable!("only a program that can be started has a data directory");
     };
-    let shown: Vec<_> = words.iter().map(|word| word.to_string_lossy()).collect();
-    let done = format!("started `{}`", shown.join(" "));
+    // The texts for the failure report: what was done, and what should have happened.
+    let shown: Vec<_> = command_line
+        .iter()
+        .map(|word| word.to_string_lossy())
+        .collect();
+    let step = format!("started `{}`", shown.join(" "));
     let wait = START_WAIT.as_secs();
     let expected =
         format!("within {wait} s it listens at LEEKY_BIND_IP and LEEKY_STATE_MACHINE_PORT");
-    let (mut process, address) = match Process::start(words, data_directory, surroundings) {
+    let (mut process, address) = match Process::start(command_line, data_directory, environment) {
         Ok(started) => started,
-        Err(error) => return fault(&done, expected, error.to_string()),
+        Err(error) => return fault(&step, expected, error.to_string()),
     };
     let until = Instant::now() + START_WAIT;
     let reason = loop {
@@ -550,40 +574,43 @@ async fn start_program(
             Ok(client) => return Ok((process, client)),
             Err(reason) => reason,
         };
-        match process.ended_within(LOOK_INTERVAL).await {
+        // This is also the pause before the next attempt.
+        match process.ended_within(POLL_INTERVAL).await {
             Some(status) => break format!("it ended ({status})"),
             None if Instant::now() >= until => break reason,
             None => {}
         }
     };
-    fault(&done, expected, reason + &process.last_lines())
+    fault(&step, expected, reason + &process.last_lines())
 }
 
 impl Process {
-    /// Starts the program (`words` are its command line) with the variables that a node would give it. What it prints goes to a file beside
-    /// its data directory. Also returns the address at which it was told to listen.
+    /// Starts the state machine under test with the environment variables that a Raft node would set. Its output goes to a file
+    /// beside its data directory. Also returns the address at which it was told to listen.
     fn start(
-        words: &[std::ffi::OsString],
+        command_line: &[std::ffi::OsString],
         data_directory: PathBuf,
-        surroundings: Surroundings,
+        environment: Environment,
     ) -> io::Result<(Self, SocketAddr)> {
         fs::create_dir_all(&data_directory)?;
         let address = free_address()?;
         let log = log_of(&data_directory);
         let output = File::options().create(true).append(true).open(log)?;
         let errors = output.try_clone()?;
-        let group = ProcessGroup::start(words, |command| {
+        let group = ProcessGroup::start(command_line, |command| {
             command
                 .env("LEEKY_BIND_IP", address.ip().to_string())
                 .env("LEEKY_STATE_MACHINE_PORT", address.port().to_string())
                 .env("LEEKY_DATA_DIR", &data_directory)
+                // Inherited values would make it listen on a Unix socket, or start another program.
                 .env_remove("LEEKY_STATE_MACHINE_SOCKET")
                 .env_remove("LEEKY_STATE_MACHINE_COMMAND")
                 .stdin(Stdio::null())
                 .stdout(output)
                 .stderr(errors);
-            if surroundings == Surroundings::Other {
-                // Shows a program whose results depend on the local time, the language, or the order of Python's hash tables.
+            if environment == Environment::Other {
+                // Exposes a non-deterministic state machine: one whose results depend on the time zone, the locale, or Python's
+                // hash seed.
                 command.env("TZ", "CHECK-23:59").env("LC_ALL", "C");
                 command.env("PYTHONHASHSEED", "4711");
             }
@@ -591,17 +618,17 @@ impl Process {
         let process = Self {
             group,
             data_directory,
-            surroundings,
+            environment,
         };
         Ok((process, address))
     }
 
     /// Waits until the process has ended. `None`: it goes on.
-    async fn ended_within(&mut self, patience: Duration) -> Option<ExitStatus> {
-        let until = Instant::now() + patience;
+    async fn ended_within(&mut self, time_limit: Duration) -> Option<ExitStatus> {
+        let until = Instant::now() + time_limit;
         loop {
             match self.group.try_wait() {
-                Ok(None) if Instant::now() < until => sleep(LOOK_INTERVAL).await,
+                Ok(None) if Instant::now() < until => sleep(POLL_INTERVAL).await,
                 ended => return ended.ok().flatten(),
             }
         }

@@ -66,14 +66,14 @@ impl From<Fault> for End {
 
 /// The end of a check that has found a [`Fault`].
 pub(super) fn fault<T>(
-    done: &str,
+    step: &str,
     expected: impl Into<String>,
-    came: impl Into<String>,
+    actual: impl Into<String>,
 ) -> Result<T, End> {
     Err(End::Fault(Fault {
-        done: done.to_owned(),
+        done: step.to_owned(),
         expected: expected.into(),
-        came: came.into(),
+        came: actual.into(),
     }))
 }
 
@@ -132,8 +132,9 @@ impl Log {
         (commands + commands / (ENTRIES_PER_TERM - 1) + 2).max(ENTRIES_MIN)
     }
 
-    /// Makes the entry at `index` of the log that all checks send. It is the same each time. Each term has [`ENTRIES_PER_TERM`] entries,
-    /// of which the first is empty, as after an election. The others have the commands in turn, again and again.
+    /// Builds the entry at `index` of the test log, which the checks send to a state machine. The same index gives the same entry
+    /// each time. Each term has [`ENTRIES_PER_TERM`] entries. The first of them is empty, like the no-op of a new leader. The
+    /// others cycle through the test commands.
     pub fn entry(&self, index: u64) -> Entry {
         // Indices and terms count from 1.
         let (entries_before, term) = (index - 1, term_of(index));
@@ -144,10 +145,13 @@ impl Log {
             let commands_before = usize::try_from(entries_before - term).unwrap_or(usize::MAX);
             Payload::Command(self.commands[commands_before % self.commands.len()].clone())
         };
+        // The versions of its behaviour that the state machine supports; 1 until it has told us. The log switches from the lowest
+        // to the highest at `NEW_VERSION_FROM`, to test an upgrade.
         let (lowest, highest) = *self.versions.get().unwrap_or(&(1, 1));
         Entry {
             index,
             term,
+            // Both clocks are simulated, and advance by a fixed step for each entry.
             log_time_ms: index * LOG_TIME_STEP_MS,
             payload: Some(payload),
             version: match index < NEW_VERSION_FROM {
@@ -164,7 +168,7 @@ impl Log {
     }
 
     /// Compares an outcome with the first one of this entry, if there is one.
-    pub fn compare(&self, entry: &Entry, answer: Answer, done: &str) -> Result<(), End> {
+    pub fn compare(&self, entry: &Entry, answer: Answer, step: &str) -> Result<(), End> {
         if !matches!(entry.payload, Some(Payload::Command(_))) {
             return Ok(());
         }
@@ -172,18 +176,20 @@ impl Log {
         let first = outcomes
             .entry(entry.index)
             .or_insert_with(|| answer.clone());
-        expect_same(first, &answer, &described(entry), done)
+        expect_same(first, &answer, &described(entry), step)
     }
 
-    /// Compares the outcomes of a batch with the first ones of its entries, and its timer with the first one after the same entry.
+    /// Checks that the state machine under test is deterministic. The first result for each log index is recorded, and every
+    /// later result for that index, from any process, must be equal. The same holds for the timer in the `reply`: the time at
+    /// which the state machine wants to be called next. `step` describes the test step, for the failure report.
     pub fn compare_batch(
         &self,
         entries: &[Entry],
         reply: ExecuteReply,
-        done: &str,
+        step: &str,
     ) -> Result<(), End> {
         for (entry, outcome) in entries.iter().zip(reply.outcomes) {
-            self.compare(entry, Answer(outcome.kind(), outcome.data), done)?;
+            self.compare(entry, Answer(outcome.kind(), outcome.data), step)?;
         }
         let (applied, timer) = (reply.applied_index, reply.wake_at_log_time_ms);
         let first = *self.timers.borrow_mut().entry(applied).or_insert(timer);
@@ -192,17 +198,17 @@ impl Log {
         }
         let expected =
             format!("wake_at_log_time_ms {first} after entry {applied}, as the first time");
-        fault(done, expected, timer.to_string())
+        fault(step, expected, timer.to_string())
     }
 
     /// Compares a reply with the first one that the query with this `number` got at the same applied index.
-    pub fn compare_answer(&self, number: usize, reply: QueryReply, done: &str) -> Result<(), End> {
+    pub fn compare_answer(&self, number: usize, reply: QueryReply, step: &str) -> Result<(), End> {
         let (applied, answer) = (reply.applied_index, Answer(reply.kind(), reply.data));
         let mut answers = self.answers.borrow_mut();
         let first = answers.entry((applied, number)).or_insert(answer.clone());
         let query = shown(&self.queries[number]);
         let what = format!("the query {query} after entry {applied}");
-        expect_same(first, &answer, &what, done)
+        expect_same(first, &answer, &what, step)
     }
 }
 
@@ -212,12 +218,12 @@ pub(super) fn term_of(index: u64) -> u64 {
 }
 
 /// Each answer must be as the first one.
-pub(super) fn expect_same(first: &Answer, now: &Answer, what: &str, done: &str) -> Result<(), End> {
+pub(super) fn expect_same(first: &Answer, now: &Answer, what: &str, step: &str) -> Result<(), End> {
     if first == now {
         return Ok(());
     }
     let expected = format!("{what} is answered by {first}, as the first time");
-    fault(done, expected, now.to_string())
+    fault(step, expected, now.to_string())
 }
 
 impl std::fmt::Display for Answer {

@@ -22,11 +22,12 @@ pub(super) fn in_order(
     sorted(&root, &arguments).unwrap_or(arguments)
 }
 
-/// Rewrites a command line into the order that clap reads without doubt: the program, the verb, all flags, `--`, and the words
-/// (positional arguments). `root` describes all verbs. `None` if there is no verb, or none that exists, or if the verb is `help`.
+/// Reorders a command line so that clap parses it without ambiguity: the program, the subcommand (`verb`), all flags, `--`, and
+/// the positional arguments (`words`). For example, `PUT k v --timeout 3s` becomes `put --timeout 3s -- k v`. `root` is clap's
+/// description of all subcommands. `None` if the subcommand is missing, unknown, or `help`.
 ///
-/// Some verbs end with a free *text* of many words, such as the value of a PUT. There, a flag only counts as a flag if it stands before
-/// the first word of the text or after the last one.
+/// Some subcommands end with a free *text* of many words, such as the value of a PUT. Something that looks like a flag in the
+/// middle of that text belongs to the text. It is a flag only before the first word of the text, or after the last one.
 fn sorted(root: &Command, arguments: &[OsString]) -> Option<Vec<OsString>> {
     let (program, rest) = arguments.split_first()?;
     let mut rest = rest.iter();
@@ -37,6 +38,7 @@ fn sorted(root: &Command, arguments: &[OsString]) -> Option<Vec<OsString>> {
     while let Some(word) = rest.next() {
         let positional = positional_after(command, words.len());
         let within_text = is_within_text(command, words.len());
+        // No flags follow `--`. Within a text, the `--` itself is part of the text.
         if word == "--" {
             words.append(&mut trailing_flags);
             if within_text {
@@ -46,6 +48,7 @@ fn sorted(root: &Command, arguments: &[OsString]) -> Option<Vec<OsString>> {
             break;
         }
         let flag = flag_of(command, word);
+        // Once a text has begun, `--help` is part of the text.
         let flag = flag.filter(|(flag, _)| !(within_text && asks_for_help(flag)));
         if let Some((flag, has_value)) = flag {
             let flags = if within_text {
@@ -54,6 +57,7 @@ fn sorted(root: &Command, arguments: &[OsString]) -> Option<Vec<OsString>> {
                 &mut flags
             };
             flags.push(word.clone());
+            // For `--flag value`, unlike `--flag=value`, the next argument belongs to the flag.
             if flag.get_action().takes_values() && !has_value {
                 flags.extend(rest.next().cloned());
             }

@@ -43,8 +43,9 @@ impl Cas {
     }
 }
 
-/// Writes the old or the new value of a CAS command so that the key-value store can tell the two apart: unchanged if it is one word,
-/// and otherwise as a JSON string.
+/// Encodes the old or the new value of a compare-and-swap (CAS) command. The command is one text with spaces between its parts.
+/// So a value stays unchanged only if it is one word. If it is empty, has white space, or begins with a quote, it is written as a
+/// JSON string.
 fn operand(value: &OsStr) -> Vec<u8> {
     let bytes = value.as_bytes();
     let is_one_word = !bytes.is_empty()

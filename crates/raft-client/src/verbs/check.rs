@@ -84,8 +84,9 @@ pub struct Check {
 }
 
 impl Check {
-    /// Turns the flags of `raft-client check` into its plan: the program to test, and the commands and queries to test it with. The commands
-    /// are the lines of the file `--commands`. Without flags there are built-in commands and queries.
+    /// Turns the flags of `raft-client check`, which tests a user's state machine, into a plan: how to start or reach the state
+    /// machine, and the commands and queries to test it with. The commands are the lines of the file `--commands`. Without the
+    /// flags, built-in commands and queries are used.
     fn plan(&self) -> Result<Plan, ClientError> {
         let read = |path: &PathBuf| {
             fs::read(path).map_err(|error| {
@@ -107,16 +108,18 @@ impl Check {
             [] => QUERIES.map(Bytes::from).into(),
             queries => queries.iter().cloned().map(Bytes::from).collect(),
         };
-        // With `--run`, the program reads and writes lines, and our `state-machine run` speaks gRPC for it.
+        // Completes a command line. With `--run`, the user's program speaks lines on stdin and stdout, so it is wrapped in our
+        // `state-machine run`, which speaks gRPC. `state_machine()` is the path of that executable.
         let start = |mut words: Vec<OsString>| {
             if self.run {
                 words.splice(..0, [state_machine(), "run".into(), "--".into()]);
             } else if words.first().is_some_and(|word| word == "state-machine") {
-                // A node finds it by this name, too, although it is in no PATH.
+                // Our executable may not be in PATH. A node also finds it by this bare name.
                 words[0] = state_machine();
             }
             Program::Start(words)
         };
+        // `--before` is the command line of an older build, for the upgrade check.
         let before = self.before.as_ref();
         let before = before.map(|text| text.split_whitespace().map(OsString::from).collect());
         Ok(Plan {
@@ -130,26 +133,28 @@ impl Check {
         })
     }
 
-    /// Runs `raft-client check`: tests the state-machine program, prints the result of each check as soon as it is known, and ends with
-    /// their sum. The exit code says whether one has failed.
+    /// Runs `raft-client check`: tests a user's state machine against the protocol, prints the result of each check as soon as it
+    /// is known, and ends with the totals. The exit code says whether a check has failed.
     pub(super) async fn run(&self) -> Result<Output, ClientError> {
         let interrupted = interruption()?;
-        let (mut passed, mut failed, mut left_out) = (0, 0, 0);
-        let trial = check::run(self.plan()?, |found| {
+        let (mut passed, mut failed, mut skipped) = (0, 0, 0);
+        let checks = check::run(self.plan()?, |found| {
             match found.result {
                 Ok(()) => passed += 1,
                 Err(End::Fault(_)) => failed += 1,
-                Err(End::NotTried(_)) => left_out += 1,
+                Err(End::NotTried(_)) => skipped += 1,
             }
             // A reader that closes the output, such as `head`, is not an error.
             let _ = io::stdout().write_all(result_lines(found).as_bytes());
         });
-        // If it is interrupted, the program ends, too, and its folders are removed.
+        // On a signal such as Ctrl-C the checks are dropped, which kills the tested processes and removes their temporary
+        // folders.
         tokio::select! {
-            result = Box::pin(trial) => result?,
+            result = Box::pin(checks) => result?,
             () = interrupted => return Err(ClientError::Io("interrupted".to_owned())),
         }
-        let mut sum = format!("{passed} passed, {failed} failed, {left_out} not tried");
+        let mut sum = format!("{passed} passed, {failed} failed, {skipped} not tried");
+        // With `--port` the checks have used the user's own process, which now contains test data.
         if self.port.is_some() {
             sum += ". Start the program anew, on an empty folder, before a node uses it";
         }
@@ -163,8 +168,9 @@ impl Check {
     }
 }
 
-/// What is printed for the result of one check: a line with its name, and for a failure what was done, what the contract demands, what
-/// the program did, and where its author should look.
+/// Formats the result of one check of `raft-client check`, which tests a user's state machine. A passed or skipped check gets one
+/// line. A failed check gets four more: what the test did, what was expected, what happened (`came`), and a hint where to look
+/// for the bug.
 fn result_lines(found: &Found) -> String {
     let name = found.name;
     match &found.result {
@@ -178,6 +184,7 @@ fn result_lines(found: &Found) -> String {
                 ("look at", found.look),
             ];
             let lines = lines.map(|(title, text)| {
+                // Further lines of a text are indented to the column of its first line.
                 let text = text.replace('\n', "\n                      ");
                 format!("           {:<11}{text}\n", format!("{title}:"))
             });

@@ -10,7 +10,7 @@ use wire::tls::{Authority, LOCAL_CLIENT, TlsError};
 use super::output::Output;
 use crate::basics::duration_up_to;
 use crate::client::Client;
-use crate::credentials::{LIFE, unusable, write_new};
+use crate::credentials::{LIFE, tls_error, write_new};
 use crate::error::ClientError;
 
 /// The longest time for which a credential is good.
@@ -105,9 +105,10 @@ impl Credentials {
 }
 
 impl Create {
-    /// Runs `raft-client credentials create`: signs a new client credential with the cluster's key, which it reads from the `data` directory
-    /// of a node, and writes it to NAME.pem. Then it tries to add the credential to the cluster's list. That may fail: the file is valid
-    /// without it.
+    /// Runs `raft-client credentials create`: signs a new client certificate with the key of the cluster's certificate authority,
+    /// and writes it to NAME.pem. The key is read from the `data` directory of a node. `life` is how long the certificate is
+    /// valid. Then it tries to add the certificate to the cluster's list, which is used for warnings before expiry. If that
+    /// fails, the file is still valid.
     async fn run(&self, client: &mut Client, data: Option<&Path>) -> Result<Output, ClientError> {
         let Create { name, role, life } = self;
         let Some(data) = data.filter(|data| data.is_dir()) else {
@@ -117,13 +118,14 @@ impl Create {
                     .to_owned(),
             ));
         };
+        // This name is reserved.
         if name == LOCAL_CLIENT {
             let sentence = format!(
                 "{name:?} is whoever can read the data directory of a node: choose another name"
             );
             return Err(ClientError::Usage(sentence));
         }
-        let Some(authority) = Authority::read(data).map_err(unusable)? else {
+        let Some(authority) = Authority::read(data).map_err(tls_error)? else {
             return Err(ClientError::Usage(format!(
                 "the cluster of the node in {} is not secure, and asks for no credentials: see raft-client secure init \
                  --help",
@@ -134,7 +136,7 @@ impl Create {
         let text = authority.credential(name, *role, *life);
         let text = text.map_err(|error| match error {
             TlsError::Name(_) => ClientError::Usage(error.to_string()),
-            other => unusable(other),
+            other => tls_error(other),
         })?;
         let file = format!("{name}.pem");
         write_new(Path::new(&file), text.as_bytes())?;
@@ -172,6 +174,7 @@ impl Create {
 /// Runs `raft-client credentials revoke`: tells the cluster to refuse this client name for good. The name need not be on the cluster's
 /// list of credentials, but then it may be a typing error, so there is a warning.
 async fn revoke(client: &mut Client, name: &str) -> Result<Output, ClientError> {
+    // `None`: only reads the list.
     let listed = client.credentials(None).await?;
     let revoked = ListedCredential {
         name: name.to_owned(),

@@ -3,7 +3,7 @@
 use clap::Args;
 
 use super::output::Output;
-use crate::basics::quoted;
+use crate::basics::printable;
 use crate::client::Client;
 use crate::error::ClientError;
 
@@ -17,6 +17,6 @@ pub struct Leader {}
 impl Leader {
     pub(super) async fn run(&self, client: &mut Client) -> Result<Output, ClientError> {
         let leader = client.leader().await?;
-        Ok(Output::line(quoted(&leader.name).as_bytes()))
+        Ok(Output::line(printable(&leader.name).as_bytes()))
     }
 }

@@ -3,10 +3,10 @@
 use clap::Args;
 
 use super::output::Output;
-use crate::basics::{hex, quoted};
+use crate::basics::{hex, printable};
 use crate::client::Client;
 use crate::error::ClientError;
-use crate::names::{called, short_id};
+use crate::names::{display_name, short_id};
 
 /// Takes a node out of the cluster; exit code 1 when it is needed as a voter
 ///
@@ -21,22 +21,23 @@ pub struct Leave {
 }
 
 impl Leave {
-    /// Runs `raft-client leave`: asks the leader to remove a node from the cluster for good. It is the node that the user has named, or else
-    /// the one at the endpoint. The leader may refuse because it needs the node as a voter; then the exit code is 1.
+    /// Runs `raft-client leave`: asks the leader to remove a node from the cluster permanently. It is the node that the user has
+    /// named, or else the node at the only endpoint. The leader may refuse because it needs the node as a voter; then the exit
+    /// code is 1.
     pub(super) async fn run(&self, client: &mut Client) -> Result<Output, ClientError> {
         let node = match &self.node {
             Some(word) => client.node_called(word).await?,
             None => client.node_behind_endpoint().await?,
         };
-        // A node without a name is called by the beginning of its id, which is then not shown twice.
-        let name = match called(&node) {
+        // Shows "name (short id)". For a node without a name, the display name is the short id already.
+        let name = match display_name(&node) {
             name if name == short_id(&node) => name,
             name => format!("{name} ({})", short_id(&node)),
         };
         let id = hex(&node.node_id);
         let reply = client.leave(node.node_id).await?;
-        // The leader's explanation, if it gives one, calls the node by its id.
-        let sentence = match quoted(&reply.sentence).as_str() {
+        // The leader's explanation, if there is one, names the node by its full id. Replace that id by the readable name.
+        let sentence = match printable(&reply.sentence).as_str() {
             "" if reply.removed => format!("{name} has left"),
             "" => format!("{name} was kept as a voter"),
             sentence => sentence.replace(&id, &name),

@@ -59,12 +59,14 @@ impl List {
             if reply.kind() != ResultKind::Ok {
                 return output_of(reply.kind(), &reply.data, Output::line);
             }
+            // A stale read may be out of date, so the user is told which log index it reflects.
             if self.stale {
                 let index = reply.applied_index;
                 output.stderr = format!("[STALE] as of index {index}\n").into_bytes();
             }
             let (keys, next) = page(&reply.data);
-            // Each page is printed at once, because all keys together may not fit into memory. Without keys nothing is printed, not even an empty line.
+            // Each page is printed at once, because all keys together may not fit into memory. An empty page prints nothing.
+            // `print` returns false if the reader has closed the pipe.
             let is_still_read = keys.is_empty() || print(&[keys, b"\n"].concat())?;
             match next {
                 Some(next) if next == query => {

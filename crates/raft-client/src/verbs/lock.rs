@@ -36,7 +36,7 @@ const TOKEN_VARIABLE: &str = "RAFT_LOCK_TOKEN";
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// How often to check whether the last confirmed renewal is too old, and how soon to repeat one that failed.
-const LOOK_INTERVAL: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The shortest `--ttl`: a new leader is found, and the command has time to end.
 const TTL_MIN: Duration = Duration::from_secs(2);
@@ -110,6 +110,7 @@ impl Lock {
             let sentence = format!("--ttl is {:?}, and must be at least {TTL_MIN:?}", self.ttl);
             return Err(ClientError::Usage(sentence));
         }
+        // A lock is a key with a time to live (`ttl`), so the cluster must run a key-value store that supports expiry.
         client.wait_for_expiry_support().await?;
         Self::check_store_has_locks(client).await?;
         let held = match self.acquire(client).await {
@@ -126,8 +127,9 @@ impl Lock {
         let succeeded = ran.as_ref().is_ok_and(ExitStatus::success);
         match self.once_in {
             Some(time) if succeeded => self.keep_after_success(client, &held, time).await?,
+            // A lost lock cannot be given back.
             _ if matches!(ran, Err(ClientError::LockLost(_))) => {}
-            // If the lock cannot be given back, it ends by itself.
+            // An error is ignored, because the lock expires by itself.
             _ => drop(self.send(client, "UNLOCK", &[held.token.into()]).await),
         }
         let status = ran?;
@@ -166,17 +168,20 @@ impl Lock {
         Ok((reply.kind(), reply.data))
     }
 
-    /// Sends LOCK to the key-value store until it grants the lock, or until `--wait` is over: then the error is [`ClientError::Locked`].
-    /// A refusal while nobody holds the lock has another reason, and is [`ClientError::Rejected`] if the same one comes twice.
+    /// Acquires a lock in the key-value store: sends LOCK until it is granted. While somebody else holds the lock, retries until
+    /// `--wait` is over, and then fails with [`ClientError::Locked`]. If LOCK is refused although nobody holds the lock, retries
+    /// at once, and fails with [`ClientError::Rejected`] if the same refusal comes twice.
     async fn acquire(&self, client: &mut Client) -> Result<HeldLock, ClientError> {
         let deadline = Instant::now() + self.wait.unwrap_or_default();
         let host = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
         let holder = format!("{} process {}", host.trim(), std::process::id());
         let mut last_refusal = None;
         loop {
+            // The lifetime of the lock is counted from before the request, so we never think that it lasts longer than it does.
             let sent = Cell::new(now());
             let words = [milliseconds(self.ttl), holder.clone().into()];
             let (kind, data) = self.send(client, "LOCK", &words).await?;
+            // A granted LOCK returns the fencing token.
             let refusal = match token_in(kind, &data) {
                 Err(ClientError::Rejected(refusal)) => refusal,
                 token => return token.map(|token| HeldLock { token, sent }),
@@ -189,8 +194,8 @@ impl Lock {
             } else if last_refusal.as_ref() == Some(&refusal) {
                 return Err(ClientError::Rejected(refusal));
             }
-            // One such refusal says nothing: the lock may have expired just after it. A refusal names the token of the holder, so
-            // the same one cannot come again by chance.
+            // A single refusal without a holder is no error: the lock may have expired between LOCK and `is_held`. A refusal by a
+            // holder contains that holder's unique token, so this race cannot produce the same text twice.
             last_refusal = Some(refusal);
         }
     }
@@ -218,8 +223,9 @@ impl Lock {
         }
     }
 
-    /// Extends the lock to this `time` after the command has succeeded, so that nobody runs the command again within it. If the cluster does
-    /// not answer, tries again for as long as the lock is certainly still ours.
+    /// For `raft-client lock --once-in`: after the user's command has succeeded, extends the lock by `time` from now, so that no
+    /// machine runs the command again within that time. Retries after an error, unless the lock is lost or may have expired:
+    /// `held.age()` is the time since its last confirmed renewal, and `self.ttl` is its lifetime.
     async fn keep_after_success(
         &self,
         client: &mut Client,
@@ -231,15 +237,16 @@ impl Lock {
                 Err(error)
                     if held.age() < self.ttl && !matches!(error, ClientError::LockLost(_)) =>
                 {
-                    sleep(LOOK_INTERVAL).await;
+                    sleep(POLL_INTERVAL).await;
                 }
                 kept => return kept,
             }
         }
     }
 
-    /// Waits for the end of the user's command, and renews the lock meanwhile. If this process is `interrupted`, asks the command to end,
-    /// and goes on waiting. If the lock is lost, the command gets SIGTERM, and SIGKILL before another machine can get the lock.
+    /// Waits until the user's command exits, and renews the distributed lock meanwhile. If this process gets a signal
+    /// (`interrupted`), sends SIGTERM to the command, and goes on waiting. If the lock is lost, the command gets SIGTERM, and a
+    /// little later SIGKILL.
     async fn supervise(
         &self,
         client: &mut Client,
@@ -261,8 +268,10 @@ impl Lock {
             }
         };
         running.terminate();
+        // The command gets a quarter of the lock's lifetime to exit, but no time beyond the expiry of the lock.
         let lock_time_left = self.ttl.saturating_sub(held.age());
         let _ = timeout(lock_time_left.min(self.ttl / 4), running.ended()).await;
+        // SIGKILL for the whole process group.
         running.group.end();
         Err(lost)
     }
@@ -270,12 +279,15 @@ impl Lock {
     /// Renews the lock after each quarter of its lifetime (`ttl`). Only returns when the cluster says that the lock is lost, or when no
     /// renewal was confirmed for three quarters of the lifetime. The last quarter is left for ending the user's command.
     async fn renew_until_lost(&self, client: &mut Client, held: &HeldLock) -> ClientError {
-        let patience = self.ttl / 4 * 3;
-        let silence = async {
-            while held.age() < patience {
-                sleep(LOOK_INTERVAL).await;
+        let time_limit = self.ttl / 4 * 3;
+        // `held.age()` is the time since the last confirmed renewal was sent. It is polled, because each renewal resets it.
+        let watchdog = async {
+            while held.age() < time_limit {
+                sleep(POLL_INTERVAL).await;
             }
-            ClientError::LockLost(format!("no node has confirmed a renewal for {patience:?}"))
+            ClientError::LockLost(format!(
+                "no node has confirmed a renewal for {time_limit:?}"
+            ))
         };
         let renewals = async {
             // One renewal that hangs must leave time for another attempt.
@@ -290,12 +302,12 @@ impl Lock {
                         self.ttl / 4
                     }
                     Err(lost @ ClientError::LockLost(_)) => return lost,
-                    Err(_) => LOOK_INTERVAL, // There is time for another attempt, or `silence` ends.
+                    Err(_) => POLL_INTERVAL, // Retries soon, until the watchdog gives up.
                 };
             }
         };
         tokio::select! {
-            lost = silence => lost,
+            lost = watchdog => lost,
             lost = renewals => lost,
         }
     }
@@ -325,10 +337,12 @@ struct LockedCommand {
 impl LockedCommand {
     /// Starts the user's command (`words`) in a process group of its own, with the fencing `token` of the lock in its environment.
     fn start(words: &[OsString], token: &str) -> Result<Self, ClientError> {
-        // Ctrl-Z would stop this process, which renews the lock, and not the command. From here on the signal does nothing.
+        // Ctrl-Z would suspend this process, which renews the lock, while the command runs on. Registering a handler disables
+        // that: tokio keeps the handler even after the `drop`.
         drop(signal(SignalKind::from_raw(Signal::TSTP.as_raw())).map_err(io_error)?);
+        // Listens for SIGCHLD before the start, so that the exit of the command cannot be missed.
         let child_ended = signal(SignalKind::child()).map_err(io_error)?;
-        // To read from the terminal would stop the command for ever, as it is not in the group of the terminal.
+        // The command is in a background process group. If it read from the terminal, SIGTTIN would suspend it for ever.
         let stdin = if std::io::stdin().is_terminal() {
             Stdio::null()
         } else {

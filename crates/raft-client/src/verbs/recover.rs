@@ -51,15 +51,17 @@ pub struct Recover {
 }
 
 impl Recover {
-    /// Runs `raft-client recover`, for a cluster that has lost the majority of its voters for good. Shows what is left of it and what will be
-    /// lost, asks for a confirmation, makes all surviving nodes promise to take part, and begins a new cluster with the best log. With
-    /// `--withdraw` it only releases the nodes from the promises of an earlier attempt.
+    /// Runs `raft-client recover`, the disaster recovery for a cluster that has permanently lost the majority of its voters.
+    /// Shows the surviving nodes and what may be lost, asks for a confirmation, freezes the logs of the survivors (`promise`),
+    /// and starts a new cluster from the most up-to-date log. With `--withdraw` it only cancels an earlier attempt, and unfreezes
+    /// the nodes.
     pub(super) async fn run(&self, client: &mut Client) -> Result<Output, ClientError> {
         // `--data` names the directory of a node that does not run, whose log is to be used.
         let stopped = self.data.as_deref().map(Stopped::open).transpose();
         let stopped = stopped.map_err(|error| ClientError::NoRecovery(error.to_string()))?;
         let mut survivors = client.survivors(stopped).await?;
         if self.withdraw {
+            // Here `--yes` confirms that the missing nodes are switched off permanently.
             let names = survivors.withdraw(self.yes).await?;
             let sentence = match names.is_empty() {
                 true => "No node had promised itself to a recovery".to_owned(),
@@ -67,7 +69,7 @@ impl Recover {
             };
             return Ok(Output::line(sentence.as_bytes()));
         }
-        // The person needs this table now, to decide.
+        // The table comes before the safety check, so that the operator also sees it if the recovery is refused.
         print_to_stderr(&survivors.table());
         survivors.check()?;
         print_to_stderr(&survivors.loss());

@@ -15,7 +15,7 @@ use wire::tls::{AUTHORITY_FILE, Authority, NEW_AUTHORITY_FILE, TlsError};
 use super::output::Output;
 use crate::basics::duration_up_to;
 use crate::client::Client;
-use crate::credentials::{unusable, write_new};
+use crate::credentials::{tls_error, write_new};
 use crate::error::ClientError;
 
 /// How long a join token is good, and for how many nodes, if nobody says otherwise.
@@ -177,15 +177,16 @@ impl TokenOptions {
         }
     }
 
-    /// What is printed for a new join token: for how many nodes and for how long it is good, and the variable that new nodes need in their
-    /// environment.
+    /// The text that is printed for a new join token, the secret with which new nodes join a TLS cluster. It says for how many
+    /// nodes and for how long the token is valid, and shows the environment variable that the new nodes need.
     fn instructions(&self, token: &newcomers::JoinToken) -> String {
-        let made = self.token();
-        let nodes = match made.uses {
+        let limits = self.token();
+        let nodes = match limits.uses {
             0 => "any number of new nodes".to_owned(),
             1 => "one new node".to_owned(),
             uses => format!("{uses} new nodes"),
         };
+        // `--standing` makes a token that does not expire.
         let end = match self.standing {
             true => "until you revoke it",
             false => "for an hour",
@@ -199,23 +200,28 @@ impl TokenOptions {
 }
 
 impl Secure {
-    /// Runs one of the subcommands of `raft-client secure`. All but `init` send a request to the cluster.
+    /// Runs a subcommand of `raft-client secure`, which manages the TLS of a cluster and its join tokens (secrets with which new
+    /// nodes join). All subcommands but `init` send a request to the cluster.
     pub(super) async fn run(&self, client: &mut Client) -> Result<Output, ClientError> {
         let text = match &self.action {
+            // Creates the certificate authority.
             Action::Init(init) => return init.run(),
+            // Ends the move to TLS: the cluster stops accepting plain text from other machines.
             Action::Close(close) => return close.run(client).await,
             Action::NewGossipKey(NewGossipKey {}) => {
                 client.new_gossip_key().await?;
                 "The nodes take another key for gossip. Mostly after half a minute, the old one is good for nothing".to_owned()
             }
+            // Creates a join token.
             Action::Token(options) => {
                 let request = TokensRequest {
                     made: Some(options.token()),
                     ..TokensRequest::default()
                 };
                 let token = client.tokens(request).await?.token;
-                options.instructions(&token.parse().map_err(unusable)?)
+                options.instructions(&token.parse().map_err(tls_error)?)
             }
+            // An empty request changes nothing, and returns the list.
             Action::Tokens => token_list(client.tokens(TokensRequest::default()).await?),
             Action::RevokeToken(RevokeToken { name }) => {
                 let request = TokensRequest {
@@ -239,37 +245,40 @@ fn token_list(reply: TokensReply) -> String {
 }
 
 impl Init {
-    /// Runs `raft-client secure init`: makes the key of a certificate authority, and writes it into the data directory of a node. If the
-    /// node belongs to an open cluster already, that cluster finds the key and becomes secure while it runs. Otherwise the node will found
-    /// a secure cluster, and the first join token for the other nodes is made, too.
+    /// Runs `raft-client secure init`: creates the key of a certificate authority, and writes it into the data directory of a
+    /// node. If the node already belongs to a cluster without TLS, the running cluster finds the key and switches to TLS.
+    /// Otherwise the node will bootstrap a new TLS cluster, and a first join token for the other nodes is created, too.
     fn run(&self) -> Result<Output, ClientError> {
+        // The directory must belong to this user, or the node could not read the key.
         check_owner(&self.data)?;
-        // A node that has only waited to be taken into a cluster has a folder for its log, but no identity in it.
+        // The node is in a cluster if its log folder has an identity. If the folder cannot be read, assume that it is.
         let log = self.data.join("raft");
         let has_cluster =
             log.exists() && !Identity::is_empty_on(&RealDisk::read_only(log)).unwrap_or(false);
-        let text = match self.certificate_life {
+        let key_text = match self.certificate_life {
             None => Authority::make(),
             Some(life) => Authority::make_for(life),
         };
-        let text = text.map_err(unusable)?;
-        // With a second authority, this node would be cut off from those that have the first one.
+        let key_text = key_text.map_err(tls_error)?;
+        // `Authority::read` may fail on a node of a TLS cluster. A second authority would cut that node off from the others.
         let refuse = |why: TlsError| {
             ClientError::InTheWay(format!(
                 "The cluster of this node is secure already: nothing was changed. {why}"
             ))
         };
         if has_cluster && Authority::read(&self.data).map_err(refuse)?.is_none() {
-            write_new(&self.data.join(NEW_AUTHORITY_FILE), text.as_bytes())?;
+            write_new(&self.data.join(NEW_AUTHORITY_FILE), key_text.as_bytes())?;
             let sentence = "The cluster becomes secure while it runs. `raft-client status` says what it waits for. Then give \
                             credentials to the clients on other machines, and end plain text: raft-client secure close";
             return Ok(Output::line(sentence.as_bytes()));
         }
-        self.prepare_new_cluster(&text)
+        // If an authority key exists already, this fails and does not overwrite it.
+        self.prepare_new_cluster(&key_text)
     }
 
-    /// Writes the key of the authority for a node that will found a secure cluster. Also makes the first join token, and
-    /// leaves its hash in a file, from which the node tells the cluster of it.
+    /// Prepares the data directory of a node that will bootstrap a TLS cluster. Writes the key of the certificate authority, and
+    /// creates the first join token, the secret with which other nodes join. The token is printed. Only its hash and its limits
+    /// go into a file, from which the node registers the token in the new cluster.
     fn prepare_new_cluster(&self, key_text: &str) -> Result<Output, ClientError> {
         let file = self.data.join(AUTHORITY_FILE);
         if let Some(folder) = file.parent() {
@@ -280,13 +289,15 @@ impl Init {
             })?;
         }
         write_new(&file, key_text.as_bytes())?;
-        let authority = Authority::read(&self.data).map_err(unusable)?;
+        // Reads back the key that was just written, to create the token with it.
+        let authority = Authority::read(&self.data).map_err(tls_error)?;
         let token = authority.map(|authority| authority.token()).transpose();
-        let Some(token) = token.map_err(unusable)? else {
+        let Some(token) = token.map_err(tls_error)? else {
             return Err(ClientError::Io(format!("{} has vanished", file.display())));
         };
         let first = JoinToken {
             secret_hash: token.hash().into(),
+            // The limits from the command line: number of uses, and lifetime.
             ..self.token.token()
         };
         write_new(&self.data.join(FIRST_FILE), &first.encode_to_vec())?;

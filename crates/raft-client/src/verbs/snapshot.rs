@@ -221,6 +221,7 @@ impl SnapshotDescription {
             term: meta.position.term,
             cluster_id: meta.cluster_id.to_string(),
             log_time_ms: meta.log_time_ms,
+            // Log time is the cluster's own clock in the entries. The calendar converts it to a date.
             unix_time_ms: configuration.calendar.date_ms(meta.log_time_ms),
             format: info.format.clone(),
             file_bytes: info.file_bytes,
@@ -230,14 +231,16 @@ impl SnapshotDescription {
             sessions,
             configuration_index: meta.configuration_index,
             voters: ids(&configuration.voters),
+            // The old voters, during a joint-consensus change.
             outgoing: ids(&configuration.outgoing),
             learners: ids(&configuration.learners),
             removed: ids(&configuration.removed),
+            // Why the configuration was last changed.
             reason: configuration.reason.clone(),
         })
     }
 
-    /// The description of the snapshot as text: a line for each fact.
+    /// Formats what `raft-client snapshot inspect` prints about a snapshot: one line for each fact, with its name on the left.
     fn lines(&self) -> String {
         let mut text = String::new();
         let mut line = |name: &str, value: &dyn std::fmt::Display| {
@@ -248,6 +251,7 @@ impl SnapshotDescription {
         line("term", &self.term);
         line("cluster", &self.cluster_id);
         line("log time", &format_args!("{} ms", self.log_time_ms));
+        // 0: the date is not known.
         if self.unix_time_ms != 0 {
             line("date", &wire::date(self.unix_time_ms));
         }

@@ -54,8 +54,10 @@ const HEADINGS: [&str; 9] = [
 /// What `raft-client status` prints: a table of all nodes, remarks and alarms below it, and in the last line the health of the cluster.
 fn table(survey: &Survey) -> String {
     let rows = survey.nodes.iter().map(cells);
+    // `usize::MAX`: no limit for the width of a line.
     let lines = aligned(HEADINGS, rows, usize::MAX);
     let mut text = lines.join("\n") + "\n";
+    // The note of a disaster recovery, such as "recovered from cluster ...".
     if !survey.recovered.is_empty() {
         let _ = writeln!(text, "This cluster was {}", survey.recovered);
     }
@@ -67,6 +69,7 @@ fn table(survey: &Survey) -> String {
     for alarm in &survey.alarms {
         let _ = writeln!(text, "[ALARM] {alarm}");
     }
+    // Learners that do not answer. They are no alarm, because no majority needs them.
     for missing_learner in &survey.verdict.remains {
         let _ = writeln!(text, "{missing_learner}.");
     }
@@ -75,7 +78,10 @@ fn table(survey: &Survey) -> String {
 }
 
 /// The cells of one node in the table of `raft-client status`, in the order of [`HEADINGS`].
+/// `text_cell` and `number_cell` show a placeholder for a value that is not known. `standing` says whether the node is a voter or
+/// a learner.
 fn cells(row: &NodeRow) -> [String; 9] {
+    // A node that has answered without a leader knows none. For a node that has not answered, the leader is just not known.
     let leader = match row.leader.as_str() {
         "" if row.answered => "nobody",
         leader => leader,

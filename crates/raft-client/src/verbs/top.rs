@@ -64,13 +64,14 @@ impl Drop for Screen {
 }
 
 impl Top {
-    /// Shows the state of the cluster on the whole screen, and renews it until the person interrupts. If the
-    /// output is no terminal, prints it once.
+    /// Runs `raft-client top`: shows the state of the cluster on the whole screen, and refreshes it until the user presses
+    /// Ctrl-C. If the output is no terminal, or one without cursor control, prints the state once.
     pub(super) async fn run(&self, client: &mut Client) -> Result<Output, ClientError> {
         let is_dumb_terminal =
             std::env::var_os("TERM").is_none_or(|term| term.is_empty() || term == "dumb");
         if !io::stdout().is_terminal() || is_dumb_terminal {
             let survey = client.status().await?;
+            // `None`: one sample gives no commit rate. There is no limit for columns and rows.
             let lines = lines(&survey, None, (usize::MAX, usize::MAX));
             return Ok(Output::line(lines.join("\n").as_bytes()));
         }
@@ -82,6 +83,7 @@ impl Top {
             // If the terminal can no longer be written to, the command simply ends.
             _ = self.refresh_forever(client, &screen) => {}
         }
+        // Restores the terminal.
         drop(screen);
         Ok(Output::default())
     }
@@ -98,12 +100,13 @@ impl Top {
                     let commit = survey.nodes.iter().map(|row| row.commit).max().unwrap_or(0);
                     let rate = before.map(|(then, old)| {
                         let seconds = begun.duration_since(then).as_secs_f64();
+                        // The `max` prevents a division by zero.
                         commit.saturating_sub(old) as f64 / seconds.max(0.001)
                     });
                     before = Some((begun, commit));
                     lines(&survey, rate, size)
                 }
-                // Continue: the nodes may come back.
+                // Shows the error, wrapped to the width of the terminal, and continues: the nodes may come back.
                 Err(error) => wrapped(&error.to_string(), size.0),
             };
             screen.show(&shown)?;
@@ -161,6 +164,7 @@ const HEADINGS: [&str; 8] = [
 ];
 
 /// The cells of one node in the table of `raft-client top`, in the order of [`HEADINGS`]. A value that is not known is empty or 0 in `row`.
+/// `text_cell` and `number_cell` show a placeholder for such a value.
 fn cells(row: &NodeRow) -> [String; HEADINGS.len()] {
     let name = match row.node.as_str() {
         "" => &row.address,
@@ -177,7 +181,7 @@ fn cells(row: &NodeRow) -> [String; HEADINGS.len()] {
     };
     let size = match row.max_log_bytes {
         0 => String::new(),
-        most => format!("{} of {}", bytes(row.log_bytes), bytes(most)),
+        limit => format!("{} of {}", bytes(row.log_bytes), bytes(limit)),
     };
     [
         name.to_owned(),

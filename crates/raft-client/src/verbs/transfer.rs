@@ -3,7 +3,7 @@
 use clap::Args;
 
 use super::output::Output;
-use crate::basics::quoted;
+use crate::basics::printable;
 use crate::client::Client;
 use crate::error::ClientError;
 
@@ -24,7 +24,7 @@ impl Transfer {
             None => None,
         };
         let leader = client.transfer_leadership(to).await?;
-        let name = quoted(&leader.unwrap_or_default().name);
+        let name = printable(&leader.unwrap_or_default().name);
         Ok(Output::line(name.as_bytes()))
     }
 }

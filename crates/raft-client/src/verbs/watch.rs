@@ -91,11 +91,13 @@ impl Watch {
         tokio::pin!(interrupted);
         loop {
             let changes = tokio::select! {
+                // Ctrl-C is checked first, so that it works even if changes arrive without a pause.
                 biased;
                 _ = &mut interrupted => return Ok(Output::default()),
                 changes = watch.next() => changes?,
             };
             for event in &changes.events {
+                // `print` returns false if the reader has closed the pipe.
                 let is_still_read = print(&self.line(changes.index, event))?;
                 left -= 1;
                 if !is_still_read || left == 0 {
