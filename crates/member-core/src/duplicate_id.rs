@@ -35,26 +35,32 @@ impl Member {
         self.duplicate.as_ref().is_some_and(|it| it.superseded)
     }
 
-    /// Gossip has brought a record about this member itself. If it accuses this member, this member refutes it with a
-    /// higher incarnation. If it is of another start of this node, a second process may run under our id, so this
-    /// member first asks at that address. It also asks first if the refutation needs a new boot epoch, since that must
-    /// be written to the disk.
+    /// Handles a gossip record about this member itself. A record that calls it suspect or dead is refuted as in SWIM: this
+    /// member announces a higher incarnation (the version number of its record).
+    ///
+    /// An incarnation consists of a *boot epoch*, which counts restarts and is stored on disk, and a counter in memory. The
+    /// `boot_nonce` is a random number that identifies one process.
     pub(crate) fn on_record_of_me(&mut self, now: Duration, record: &Record) {
         let claimed = record.incarnation;
+        // A leaving member refutes nothing, and an older record is refuted already.
         if self.leaving.is_some() || claimed < self.me.incarnation {
             return;
         }
+        // The boot epoch is impossibly high, so the record is forged or damaged.
         if !self.is_credible(claimed) {
-            return self.refuse_leap(self.me.node_id, claimed);
+            return self.reject_incarnation(self.me.node_id, claimed);
         }
-        let is_accused = record.state != Liveness::Alive || *record > self.me;
-        let costs_an_epoch = self.above(claimed).epochs_above(self.me.incarnation) > 0;
-        let same_boot = record.metadata.boot_nonce == self.me.metadata.boot_nonce;
-        if !same_boot || (is_accused && costs_an_epoch) {
-            self.ask_duplicate(now, record.metadata.address, claimed);
-        } else if is_accused {
+        // A record that sorts above ours would replace ours on the other members, so it must be refuted too.
+        let must_refute = record.state != Liveness::Alive || *record > self.me;
+        let needs_new_boot_epoch = self.above(claimed).epochs_above(self.me.incarnation) > 0;
+        let same_process = record.metadata.boot_nonce == self.me.metadata.boot_nonce;
+        if !same_process || (must_refute && needs_new_boot_epoch) {
+            // A second process may run under our id, so ping the record's address first. A new boot epoch also waits for that
+            // check, so that forged records cannot cause one disk write after another.
+            self.check_for_duplicate(now, record.metadata.address, claimed);
+        } else if must_refute {
             self.counters.refutations += 1;
-            self.go_above(now, claimed);
+            self.raise_incarnation_above(now, claimed);
             self.event(Event::Refuted(self.me.incarnation));
         }
     }
@@ -79,7 +85,7 @@ impl Member {
         }
     }
 
-    fn go_above(&mut self, now: Duration, claimed: Incarnation) {
+    fn raise_incarnation_above(&mut self, now: Duration, claimed: Incarnation) {
         self.publish_myself(now, self.above(claimed));
         // Tell the others at once: the watchers wait for it.
         self.gossip_at = Some(now);
@@ -94,9 +100,10 @@ impl Member {
         }
     }
 
-    /// Another process may run under our node id at `address`, with the incarnation `claimed`. Begins to send PINGs
-    /// there, to find out whether it lives. If that is under way already, only notes the higher incarnation.
-    fn ask_duplicate(&mut self, now: Duration, address: SocketAddr, claimed: Incarnation) {
+    /// Checks whether a second process with our node id (a *duplicate*) runs at `address`, by sending it PINGs until a timeout.
+    /// `claimed` is the incarnation (record version) that gossip has shown for our id. If nobody answers, this member will
+    /// announce an incarnation above `claimed`. If a check is running already, only the higher `claimed` is kept.
+    fn check_for_duplicate(&mut self, now: Duration, address: SocketAddr, claimed: Incarnation) {
         if let Some(duplicate) = &mut self.duplicate {
             duplicate.claimed = duplicate.claimed.max(claimed);
             return;
@@ -107,15 +114,17 @@ impl Member {
             claimed,
             until,
             next_at: now,
+            // The timestamps of our PINGs. A real answer repeats one of them.
             asked: BTreeSet::new(),
+            // Becomes true if the duplicate answers and has started later than this process, which must then stop sending.
             superseded: false,
         });
+        // Sends the first PING.
         self.tick_duplicate(now);
     }
 
-    /// While another process may run under our node id: sends it a PING, if it is time for that, and remembers the
-    /// PING's stamp to recognise the answer. If it has not answered for long enough, it is gone. Then this member takes
-    /// a higher incarnation than that one had, and joins again if it was silent because of it (`superseded`).
+    /// The timer of the check whether a second process runs under our node id (a *duplicate*). Sends it a PING at intervals. If
+    /// it has not answered by the deadline `until`, it counts as gone, and the check ends.
     pub(crate) fn tick_duplicate(&mut self, now: Duration) {
         let Some(duplicate) = &mut self.duplicate else {
             return;
@@ -123,10 +132,14 @@ impl Member {
         if now >= duplicate.until {
             let (claimed, superseded) = (duplicate.claimed, duplicate.superseded);
             self.duplicate = None;
+            // A member that leaves the cluster must not announce itself again.
             if self.leaving.is_some() {
                 return;
             }
-            self.go_above(now, claimed);
+            // With a higher incarnation (record version), our record replaces the duplicate's on all members.
+            self.raise_incarnation_above(now, claimed);
+            // This member had stopped gossiping in favour of the duplicate. Now it joins again, with fresh timeouts for the
+            // others. `version` tells callers that the membership view has changed.
             if superseded {
                 self.version += 1;
                 self.restart_timeouts(now);
@@ -138,57 +151,64 @@ impl Member {
         if now >= duplicate.next_at {
             duplicate.next_at = now + self.options.duplicate_timeout() / DUPLICATE_PINGS;
             let address = duplicate.address;
+            // Remember the timestamps of the last few PINGs: only an answer that repeats one of them is believed.
             let stamp = Self::stamp(now);
             duplicate.asked.insert(stamp);
             if duplicate.asked.len() > MAX_OPEN_PINGS {
                 duplicate.asked.pop_first();
             }
-            self.write_to_duplicate(address, &Self::ping(now));
+            self.send_to_duplicate(address, &Self::ping(now));
         }
     }
 
     /// Sends nothing but this message and our cluster.
-    fn write_to_duplicate(&mut self, address: SocketAddr, body: &Body) {
+    fn send_to_duplicate(&mut self, address: SocketAddr, body: &Body) {
         let cluster = self.me.metadata.cluster_id;
         let writer = self.writer(Some(self.me.node_id), cluster, body);
         self.emit_packet(address, writer);
     }
 
-    /// A packet has arrived whose sender has our own node id: another process runs under it. Of two such processes, the
-    /// one that started earlier must be silent. A packet may be forged, so only an answer to our own PING decides that.
+    /// Handles a packet whose sender has our own node id: a second process (a *duplicate*) may run with a copy of our identity.
+    /// Of the two, the process that started earlier must stop gossiping. Packets can be forged, so this member gives way only
+    /// after the duplicate has answered a PING.
+    ///
+    /// The *boot epoch* counts the restarts of a node. The `boot_nonce` is a random number that identifies one process.
     pub(crate) fn on_packet_of_own_id(&mut self, now: Duration, from: SocketAddr, packet: &Packet) {
         let (header, me) = (&packet.header, &self.me);
-        // With our nonce, it is a packet that we have sent ourselves.
+        // Ignore our own packets. A member that is leaving has nothing to decide.
         if header.boot_nonce == me.metadata.boot_nonce || self.leaving.is_some() {
             return;
         }
+        // The boot epoch is impossibly high, so the packet is forged or damaged.
         if !self.is_credible(header.incarnation) {
-            return self.refuse_leap(header.sender, header.incarnation);
+            return self.reject_incarnation(header.sender, header.incarnation);
         }
-        // The random nonce decides between equal boot epochs.
+        // The random nonce breaks a tie between equal boot epochs.
         let ours = (me.incarnation.boot_epoch(), me.metadata.boot_nonce);
-        let started_later = (header.incarnation.boot_epoch(), header.boot_nonce) > ours;
+        let duplicate_is_newer = (header.incarnation.boot_epoch(), header.boot_nonce) > ours;
         match packet.body {
+            // The duplicate checks whether we are alive. Answer (`origin` is only for relayed PINGs), and warn the operator.
             Body::Ping { stamp, .. } => {
                 let (echo, origin) = (stamp, None);
-                self.write_to_duplicate(from, &Body::Ack { echo, origin });
-                self.raise_alarm(from, started_later);
+                self.send_to_duplicate(from, &Body::Ack { echo, origin });
+                self.report_duplicate(from, duplicate_is_newer);
             }
+            // The answer repeats the timestamp of one of our PINGs, so the duplicate really exists.
             Body::Ack { echo, .. } if self.has_asked_duplicate(echo) => {
-                self.raise_alarm(from, started_later);
-                return match started_later {
+                self.report_duplicate(from, duplicate_is_newer);
+                return match duplicate_is_newer {
                     true => self.yield_to_duplicate(now, from, header.incarnation),
                     false => self.outrank_duplicate(now, from, header.incarnation),
                 };
             }
             _ => {}
         }
-        if started_later {
-            // Send it a PING, at the address in its own record if the packet has that.
+        if duplicate_is_newer {
+            // This member may have to give way, so verify by a PING. Prefer the address that the duplicate announces.
             let mut records = packet.updates.iter().map(|update| &update.record);
             let theirs = records.find(|record| record.node_id == self.me.node_id);
             let address = theirs.map_or(from, |theirs| theirs.metadata.address);
-            self.ask_duplicate(now, address, header.incarnation);
+            self.check_for_duplicate(now, address, header.incarnation);
         }
     }
 
@@ -197,7 +217,7 @@ impl Member {
         duplicate.is_some_and(|duplicate| duplicate.asked.contains(&stamp))
     }
 
-    fn raise_alarm(&mut self, other: SocketAddr, superseded: bool) {
+    fn report_duplicate(&mut self, other: SocketAddr, superseded: bool) {
         self.counters.collisions += 1;
         let node_id = self.me.node_id;
         self.event(Event::Collision {
@@ -211,11 +231,11 @@ impl Member {
     fn outrank_duplicate(&mut self, now: Duration, from: SocketAddr, theirs: Incarnation) {
         if self.above(theirs).epochs_above(self.me.incarnation) > 0 {
             // This needs a new boot epoch, so wait until the question was not answered.
-            return self.ask_duplicate(now, from, theirs);
+            return self.check_for_duplicate(now, from, theirs);
         }
         self.duplicate = None;
         if theirs >= self.me.incarnation {
-            self.go_above(now, theirs);
+            self.raise_incarnation_above(now, theirs);
         }
     }
 

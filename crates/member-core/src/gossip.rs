@@ -25,13 +25,13 @@ const RANDOM_TARGETS: usize = 1;
 const SEEKERS: u64 = 3;
 
 impl Member {
-    /// If a round of gossip is due: sends the changed records that wait in the queue to a few members, and sets the
-    /// time of the next round. There is no next round if the queue is empty.
+    /// If a round of gossip is due, sends the queued membership updates to a few members, and schedules the next round. No
+    /// round is scheduled while the queue is empty.
     pub(crate) fn tick_gossip(&mut self, now: Duration) {
         if self.gossip_at.is_none_or(|at| now < at) {
             return;
         }
-        // Drop news that no present member needs. Members that join later get the whole view anyway.
+        // Drop updates that no current member needs. Members that join later get the whole member list anyway.
         let needless = self.queue.iter().filter(|id| !self.has_audience(*id));
         for node_id in needless.collect::<Vec<_>>() {
             self.queue.remove(node_id);
@@ -41,10 +41,11 @@ impl Member {
             return;
         }
         for node_id in self.gossip_targets() {
-            // Every packet takes news from the queue. A DELTA has nothing else.
+            // Sending fills every packet with updates from the queue. `Delta` is the packet type that carries nothing else.
             self.send_to_member(node_id, &Body::Delta);
         }
         self.gossiped_at = Some(now);
+        // An update leaves the queue when it has been sent often enough.
         let more = !self.queue.is_empty();
         self.gossip_at = more.then(|| now + self.options.gossip_pause());
     }
@@ -93,9 +94,9 @@ impl Member {
         self.answer(from, header, &Body::Digest { reply, buckets }, &[]);
     }
 
-    /// A digest has arrived: a hash of the sender's records for each of 64 parts (buckets) of the ring. Sends it our
-    /// records of the parts that differ. Also sends our own digest, so that the other side does the same, unless its
-    /// digest was already the `reply` to ours.
+    /// Anti-entropy: another member has sent a digest of its member list. The members are divided into 64 buckets by their id,
+    /// and `theirs` has one hash for each bucket. Sends back our records of the buckets that differ. Also sends our own digest,
+    /// so that the other member does the same, unless its digest was already the `reply` to ours.
     pub(crate) fn on_digest(
         &mut self,
         from: SocketAddr,
@@ -103,6 +104,7 @@ impl Member {
         reply: bool,
         theirs: &Buckets,
     ) {
+        // Several clusters may share a network. Compare only the records that both sides may know.
         let cluster = self.shared_cluster(header.cluster_id);
         let ours = self.map.buckets(cluster);
         if ours == *theirs {
@@ -111,12 +113,14 @@ impl Member {
         self.send_differing(from, header, &ours, theirs);
         if !reply {
             let (reply, buckets) = (true, Box::new(ours));
+            // `&[]`: no particular records need to go with the digest.
             self.answer(from, header, &Body::Digest { reply, buckets }, &[]);
         }
     }
 
-    /// Sends the sender of `header` all our records in those parts (buckets) of the ring whose hash differs between its
-    /// digest and ours, because a hash does not tell which record differs. The number of packets is limited.
+    /// Anti-entropy: two members have compared their member lists by one hash for each bucket of node ids (`ours`, `theirs`).
+    /// Sends the other member, from which `header` came, all our records in the buckets that differ, because a hash does not
+    /// tell which record differs. Sends at most `MAX_DELTA_PACKETS` packets.
     fn send_differing(
         &mut self,
         to: SocketAddr,
@@ -124,6 +128,7 @@ impl Member {
         ours: &Buckets,
         theirs: &Buckets,
     ) {
+        // Leave out members of other clusters, and members that have been dead or gone for long (`hidden`).
         let cluster = self.shared_cluster(header.cluster_id);
         let shown = self.map.iter().filter(|entry| !entry.hidden);
         let records = shown.map(|entry| &entry.record).filter(|record| {
@@ -131,7 +136,8 @@ impl Member {
             record.belongs_with(cluster) && ours[bucket] != theirs[bucket]
         });
         let mut ids: Vec<NodeId> = records.map(|record| record.node_id).collect();
-        // Perhaps not all fit. Begin with a random bucket, so that after some answers all records have been sent.
+        // The records may not all fit. Begin at a random bucket, so that repeated exchanges cover all of them. `pid` is the
+        // hash of a node id.
         let first = self.random.index(BUCKETS);
         ids.sort_by_key(|id| ((bucket_of(id.pid()) + BUCKETS - first) % BUCKETS, *id));
         let mut ids = ids.into_iter().peekable();
@@ -139,6 +145,7 @@ impl Member {
             if ids.peek().is_none() {
                 return;
             }
+            // Fill one packet. `add_record` returns false when the packet is full.
             let mut writer = self.delta_for(header);
             while let Some(record) = ids.peek().and_then(|id| self.map.record(*id))
                 && self.add_record(&mut writer, record)

@@ -43,19 +43,21 @@ impl Member {
         self.note_next_deadline(now);
     }
 
-    /// Leaves the ring: tells the others, so that they need not find out by themselves. Ends with
-    /// [`Event::LeaveDone`], at the latest after [`LEAVE_TIMEOUT`]. Then the member is silent.
+    /// Leaves the gossip group gracefully: tells some members, so that they need not detect a failure. Ends with
+    /// [`Event::LeaveDone`], at the latest after [`LEAVE_TIMEOUT`]. After that this member sends nothing.
     pub fn leave(&mut self, now: Duration) {
         if self.leaving.is_some() {
             return;
         }
+        // If this process was suspended since the last call, its timeouts restart.
         self.notice_pause(now);
+        // Tell the current neighbours on the hash ring (`watched`), which would miss our heartbeats, and a few random others.
         self.refresh_watched(now);
-        // Tell the neighbours on the ring, who would otherwise miss our heartbeats, and a few others.
         let mut targets: Vec<NodeId> = self.watched.keys().copied().collect();
         let others = self.others_alive().filter(|id| !targets.contains(id));
         let others: Vec<NodeId> = others.collect();
         targets.extend(self.random.pick(&others, LEAVE_OTHERS));
+        // The incarnation can stay: within one incarnation, `Left` overrides every other state.
         self.me.state = Liveness::Left;
         self.publish_myself(now, self.me.incarnation);
         self.leaving = Some(Leaving {
@@ -66,6 +68,7 @@ impl Member {
             until: now + LEAVE_TIMEOUT,
             done: false,
         });
+        // Sends the first LEAVE packets.
         self.tick_leave(now);
         self.note_next_deadline(now);
     }
@@ -88,9 +91,10 @@ impl Member {
         leaving.next_at = now + LEAVE_PAUSE;
         let mut missing = leaving.targets.clone();
         missing.retain(|id| !leaving.acknowledged.contains(id));
+        // An acknowledgement repeats this timestamp, which shows that it answers a LEAVE and no earlier packet.
         let stamp = Self::stamp(now);
         for node_id in missing {
-            // Our own record says that we have left.
+            // Attach our own record, whose state is `Left`.
             self.send_with_records(node_id, &Body::Leave { stamp }, &[self.me.node_id]);
         }
     }
@@ -122,14 +126,13 @@ impl Member {
         self.joining = Some(Joining::begin(now));
     }
 
-    /// While this member is joining: sends JOIN to some introducers and some members that it has known, if it is time
-    /// for that. Each pause is about twice as long as the one before, up to a limit.
+    /// While this member is joining the gossip group: if the next attempt is due, sends JOIN to some seed addresses and to some
+    /// members that it knew earlier. The pause between attempts grows by exponential backoff, up to a limit.
     pub(crate) fn tick_join(&mut self, now: Duration) {
         let Some(joining) = self.joining.as_mut().filter(|it| it.next_at <= now) else {
             return;
         };
-        // Between three and five quarters of the pause, so that members that start at the same time do not all ask at
-        // the same time.
+        // Wait 75% to 125% of the pause, so that members that start together do not all ask at the same time.
         let jitter = self.random.below(joining.pause.as_micros() as u64 / 2);
         joining.next_at = now + joining.pause * 3 / 4 + Duration::from_micros(jitter);
         joining.pause = (joining.pause * 2).min(JOIN_PAUSE_MAX);
@@ -167,9 +170,12 @@ impl Member {
         self.emit_packet(address, writer);
     }
 
-    /// Answers a JOIN, and reports it as an event. The answer has the records of the joiner, of this member, of the
-    /// joiner's neighbours on the ring and of a few others; the rest follows when the two compare their views. `echo`
-    /// is the time in the JOIN, which the answer repeats. `rejoin`: the joiner was known here from an earlier start.
+    /// Answers the JOIN packet of a new member, and reports it as an event. The answer has the records of the joiner, of this
+    /// member, of the joiner's neighbours on the hash ring, and of a few random others. The joiner gets the rest later by
+    /// anti-entropy.
+    ///
+    /// `echo` is the timestamp of the JOIN, which the answer repeats as proof of receipt. `rejoin`: the joiner was known here
+    /// before it restarted.
     pub(crate) fn on_join(&mut self, from: SocketAddr, header: &Header, echo: u64, rejoin: bool) {
         let joiner = header.sender;
         let ring = self.map.ring();
@@ -179,6 +185,7 @@ impl Member {
         let others: Vec<NodeId> = ring.iter().collect();
         members.extend(self.random.pick(&others, JOIN_REPLY_OTHERS));
         self.answer(from, header, &Body::JoinReply { echo, rejoin }, &members);
+        // The caller has merged the joiner's record into the map already, unless it was refused.
         if let Some(record) = self.map.record(joiner).cloned() {
             self.event(Event::Join {
                 record,

@@ -129,14 +129,14 @@ impl MemberMap {
         held.or_else(|| self.tombstone(node_id))
     }
 
-    /// Takes in what somebody says about a member, and returns what came of it. Of two records the greater one is kept:
-    /// by incarnation, and then by state. A member that was forgotten comes back only with a higher incarnation than
-    /// its tombstone has. If the map is full, the member that has been gone for longest is forgotten. `cleanup` is how
-    /// long a dead or departed member is still shown.
+    /// Merges a gossiped record of a member into the member map, and returns what happened. Of two records the greater one is
+    /// kept: first by incarnation (the record's version), then by state. `cleanup` is how long a dead or departed member stays
+    /// visible.
     pub(crate) fn merge(&mut self, record: &Record, now: Duration, cleanup: Duration) -> Merged {
         let node_id = record.node_id;
         let known = self.last_incarnation(node_id);
-        // No node restarts that often, so the record is forged or damaged.
+        // The upper half of an incarnation, the *epoch*, counts restarts. No node restarts that often, so the record is forged
+        // or damaged.
         if known.is_some_and(|known| record.incarnation.epochs_above(known) > MAX_EPOCH_LEAP) {
             return Merged::Leap;
         }
@@ -151,11 +151,13 @@ impl MemberMap {
                 }
             };
         }
+        // A deleted member leaves a tombstone with its last incarnation, so that old gossip cannot bring it back.
         if let Some(known) = self.tombstone(node_id)
             && record.incarnation <= known
         {
             return Merged::Forgotten(known);
         }
+        // The member is new. If the map is full, evict a dead or departed member; `instead_of` is its id.
         let mut instead_of = None;
         if self.entries.len() >= MAX_MEMBERS {
             instead_of = self.forget_the_longest_gone(now);
@@ -168,37 +170,43 @@ impl MemberMap {
         Merged::New { instead_of }
     }
 
-    /// Stores `record` instead of the one that is known of this member, if there is one. Keeps what this node has noted
-    /// about the member, such as when it was last heard. A live member goes onto the ring. One that is gone gets a time
-    /// at which it is hidden (after `cleanup`) or, if it is hidden already, forgotten.
+    /// Stores `record` in the member map, in place of the member's old record if there is one. Keeps this node's own
+    /// observations of the member where they are still valid.
+    ///
+    /// A live member is put on the hash ring. A dead or departed one is removed in two stages: after `cleanup` it is `hidden`
+    /// from the member list, and after `FORGET_TIMEOUT` it is deleted. `retires_at` is the time of its next stage.
     fn replace(&mut self, record: Record, now: Duration, cleanup: Duration) {
         let (node_id, is_live) = (record.node_id, record.state.is_live());
         let old = self.take(node_id);
-        // A member that was never seen alive here is remembered, and not shown.
+        // A member that this node has never seen alive is hidden from the beginning.
         let hidden = !is_live && old.as_ref().is_none_or(|old| old.hidden);
         let retires_at = (!is_live).then(|| now + if hidden { FORGET_TIMEOUT } else { cleanup });
         if let Some(at) = retires_at {
             self.retirements_mut(hidden).insert((at, node_id));
         } else {
             self.ring.insert(node_id);
+            // `true` adds the record to the hash by which members compare their lists.
             self.toggle_hash(&record, true);
         }
         let mut entry = Entry {
             record,
             heard_at: now,
+            // The last time at which the member is known to have received a packet from us.
             proved_at: now,
+            // The timestamp of its last heartbeat, which ours will echo. 0: none yet.
             its_stamp: 0,
+            // When we last told it that our record of it is wrong or accuses it. This limits the rate of such packets.
             corrected_at: None,
             hidden,
             retires_at,
         };
         if let Some(old) = old {
             entry.corrected_at = old.corrected_at;
-            // An accusation is no sign of life.
+            // Gossip that a member is suspect or gone is no sign of life.
             if entry.record.state != Liveness::Alive {
                 entry.heard_at = old.heard_at;
             }
-            // Times from an earlier start of that member do not count.
+            // An equal nonce means the same process. After a restart of the member the old values do not apply.
             if entry.record.metadata.boot_nonce == old.record.metadata.boot_nonce {
                 (entry.proved_at, entry.its_stamp) = (old.proved_at, old.its_stamp);
             }
@@ -245,9 +253,10 @@ impl MemberMap {
         firsts.map(|(at, _)| *at).min()
     }
 
-    /// A dead or departed member goes in three steps: it is hidden from the view; a day later it is forgotten, but for
-    /// a tombstone; and another day later the tombstone is removed. Takes the steps that are due, and returns the
-    /// members that were hidden or forgotten.
+    /// Cleans up dead and departed members, in three stages. First a member is *hidden* from the member list. A day later it is
+    /// *forgotten*: only a tombstone remains, so that old gossip cannot bring it back. After another day the tombstone is
+    /// removed. Each stage has a queue sorted by time. Carries out all that is due, and returns the members that were hidden or
+    /// forgotten.
     pub(crate) fn retire(&mut self, now: Duration) -> Vec<Retired> {
         let mut retired = Vec::new();
         while let Some(node_id) = pop_due(&mut self.forgettings, now) {
@@ -278,11 +287,12 @@ impl MemberMap {
         Some(node_id)
     }
 
-    /// Removes a member, and leaves a tombstone: for a while, old news must not bring the member back. Returns what was
-    /// known of it.
+    /// Deletes a member from the map, and returns its entry. Leaves a tombstone with its last incarnation for `FORGET_TIMEOUT`,
+    /// so that old gossip cannot bring the member back. `tombstone_ends` has the tombstones in order of expiry.
     fn forget(&mut self, node_id: NodeId, now: Duration) -> Option<Entry> {
         let entry = self.take(node_id)?;
         self.remove_tombstone(node_id);
+        // To bound memory, drop the tombstone that would expire first.
         if self.tombstones.len() >= MAX_TOMBSTONES
             && let Some(&(_, oldest)) = self.tombstone_ends.first()
         {

@@ -82,8 +82,9 @@ pub struct Member {
 }
 
 impl Member {
-    /// A member that knows no other yet. `seed` decides its random numbers. `last_known` are addresses of
-    /// members from an earlier run, which are tried as well as the introducers ([`Member::set_introducers`]).
+    /// Creates the gossip state of a node that has just started. It knows only itself, and begins by trying to join. `seed`
+    /// decides its random numbers. `last_known` are addresses of members from an earlier run, which are tried as well as the
+    /// configured seed addresses ([`Member::set_introducers`]).
     pub fn new(
         identity: Identity,
         options: Options,
@@ -94,11 +95,13 @@ impl Member {
         let mut random = Random::new(seed);
         let me = Record {
             node_id: identity.node_id,
+            // `boot_epoch` counts this node's starts, so this record overrides those of earlier starts.
             incarnation: Incarnation::first_of(identity.boot_epoch),
             state: Liveness::Alive,
             metadata: Metadata {
                 boot_nonce: identity.boot_nonce,
                 address: identity.address,
+                // The Raft daemon reports its port and its cluster later, through `announce`.
                 raft_port: 0,
                 raft_announced: false,
                 name: usable_name(&identity.name),
@@ -115,9 +118,11 @@ impl Member {
             random,
             me,
             map,
+            // The failure detector: the neighbours that exchange heartbeats with this member, and the checks of silent ones.
             watched: BTreeMap::new(),
             probes: BTreeMap::new(),
             suspicions: BTreeMap::new(),
+            // These two keep a process that was suspended from accusing others of silence.
             expected_call: now,
             may_accuse_from: now,
             queue: UpdateQueue::default(),
@@ -125,6 +130,7 @@ impl Member {
             beats: 0,
             gossip_at: None,
             gossiped_at: None,
+            // Limits the rate of anti-entropy.
             next_digest_at: now,
             joining: Some(Joining::begin(now)),
             leaving: None,
@@ -133,6 +139,7 @@ impl Member {
             heard_anyone_at: now,
             joined: false,
             rejoin: false,
+            // No second process with this node id is known.
             duplicate: None,
             version: 1,
             counters: Counters::default(),
@@ -212,9 +219,10 @@ impl Member {
         self.output.pop_front()
     }
 
-    /// Sets what gossip says about this node's `raft`: its port and its cluster. A change raises the incarnation. Members
-    /// of another cluster than `cluster_id` are dropped from this view. A member that leaves changes nothing.
+    /// The local Raft daemon reports its port and its cluster. If they have changed, this member gossips them under a higher
+    /// incarnation (record version), and drops the members of other clusters. A member that is leaving changes nothing.
     pub fn announce(&mut self, now: Duration, raft_port: u16, cluster_id: Option<ClusterId>) {
+        // If this process was suspended since the last call, its timeouts restart.
         self.notice_pause(now);
         let own = &mut self.me.metadata;
         let is_same =
@@ -229,6 +237,7 @@ impl Member {
                     self.probes.remove(&node_id);
                     self.queue.remove(node_id);
                 }
+                // The dropped members may have been our heartbeat neighbours.
                 self.refresh_watched(now);
             }
         }
@@ -278,9 +287,11 @@ impl Member {
         }
     }
 
-    /// Takes in what the member `via` says about some member (`update`). If `via` believes that a member lives, and
-    /// this member knows that it is dead or has left, returns that record, for the caller to send back. In this way a
-    /// member that counts as dead hears of it, and can refute it.
+    /// Merges one gossiped record (`update`), which the member `via` has sent, into the member map, and reacts to the result.
+    /// `accusers` are the members that suspect the record's node.
+    ///
+    /// Returns a correction for the caller to send back, if `via` believes that a member lives which is dead or gone here. In
+    /// this way a member that wrongly counts as dead hears of it, and can refute it.
     pub(crate) fn learn(&mut self, now: Duration, via: NodeId, update: Update) -> Option<Record> {
         let Update { record, accusers } = update;
         let node_id = record.node_id;
@@ -289,29 +300,33 @@ impl Member {
             self.on_record_of_me(now, &record);
             return None;
         }
+        // Members of other clusters are not stored.
         if !record.belongs_with(self.me.metadata.cluster_id) {
             self.counters.refused_foreign_records += 1;
             return None;
         }
         match self.map.merge(&record, now, self.options.cleanup_timeout) {
             Merged::New { instead_of } => {
+                // The map was full, and has evicted a dead or departed member.
                 if let Some(gone) = instead_of {
                     self.on_forgotten(gone);
                 }
+                // `None`: the member had no previous state here.
                 self.on_new_record(now, via, record, None, accusers);
             }
             Merged::Changed { before } => {
                 self.on_new_record(now, via, record, Some(before), accusers);
             }
+            // A known suspicion may come with further accusers, which confirm it.
             Merged::Same => self.add_accusers(now, node_id, &accusers),
             Merged::Older => {
-                // The sender believes that a member lives, and it has died or left since.
+                // Our record is newer. Correct the sender only if it has missed that the member died or left.
                 let held = self.map.record(node_id)?;
                 return (!held.state.is_live() && record.state.is_live()).then(|| held.clone());
             }
             Merged::Forgotten(known) => {
-                // The sender itself is the forgotten member. Only a higher incarnation can bring it back, so it must
-                // hear that it counts as dead.
+                // The member was deleted here at the incarnation `known`. If it is the sender itself, tell it that it counts as
+                // dead, so that it comes back with a higher incarnation.
                 let is_sender = node_id == via && record.state.is_live();
                 return is_sender.then_some(Record {
                     incarnation: known,
@@ -319,7 +334,8 @@ impl Member {
                     ..record
                 });
             }
-            Merged::Leap => self.refuse_leap(node_id, record.incarnation),
+            // The incarnation is impossibly high: forged or damaged.
+            Merged::Leap => self.reject_incarnation(node_id, record.incarnation),
             Merged::Full => {
                 self.counters.refused_full += 1;
                 self.event(Event::Full(node_id));
@@ -328,9 +344,9 @@ impl Member {
         None
     }
 
-    /// The map has a new record of a member, which the member `via` has told us. `before` is its state until now;
-    /// `None` if it was unknown. Ends or begins its suspicion, reports the change as an event, queues it for gossip,
-    /// and chooses anew which neighbours to watch.
+    /// Reacts to a new or changed record in the member map, which came from the member `via`. `before` is the previous state of
+    /// the record's member; `None` if it was unknown. `accusers` are the members that suspect it. Updates the failure detector,
+    /// reports an event, and gossips the record on.
     fn on_new_record(
         &mut self,
         now: Duration,
@@ -340,15 +356,18 @@ impl Member {
         mut accusers: BTreeSet<NodeId>,
     ) {
         let node_id = record.node_id;
+        // Our own probe goes on only for a suspect, because it may confirm the suspicion.
         if record.state != Liveness::Suspect {
             self.probes.remove(&node_id);
         }
+        // An earlier suspicion was about the old record.
         self.suspicions.remove(&node_id);
         match (record.state, before) {
             (Liveness::Alive, None) => self.event(Event::Learned(record)),
             (Liveness::Alive, Some(Liveness::Alive)) => self.event(Event::Changed(record)),
             (Liveness::Alive, Some(_)) => self.event(Event::Revived(record)),
             (Liveness::Suspect, _) => {
+                // A suspicion that names no accuser is attributed to its sender.
                 if accusers.is_empty() {
                     accusers.insert(via);
                 }
@@ -358,6 +377,7 @@ impl Member {
                 self.suspicions.insert(node_id, suspicion);
                 self.event(Event::Suspected { record, accuser });
             }
+            // Nothing to report: this node never knew the member.
             (Liveness::Dead | Liveness::Left, None) => {}
             (Liveness::Dead, Some(_)) => {
                 self.counters.failures += 1;
@@ -366,7 +386,9 @@ impl Member {
             (Liveness::Left, Some(_)) => self.event(Event::Leave(record)),
         }
         self.spread(now, node_id);
+        // Our heartbeat neighbours may have changed.
         self.refresh_watched(now);
+        // If the member is now suspect or dead, ping it, so that it can refute that.
         self.follow_accusation(now, via, node_id);
     }
 
@@ -396,7 +418,7 @@ impl Member {
         }
     }
 
-    pub(crate) fn refuse_leap(&mut self, node_id: NodeId, claimed: Incarnation) {
+    pub(crate) fn reject_incarnation(&mut self, node_id: NodeId, claimed: Incarnation) {
         self.counters.refused_leaps += 1;
         self.event(Event::EpochLeap { node_id, claimed });
     }

@@ -241,17 +241,20 @@ impl PacketWriter {
         let mut bytes = Vec::with_capacity(MAX_PACKET_BYTES);
         bytes.put_slice(&MAGIC);
         bytes.put_slice(&[VERSION, body.code(), 0, 0, 0, 0]);
+        // The flags say which of the two optional ids follow: the sender's cluster, and the receiver (`target`).
         let flags = u8::from(header.cluster_id.is_some()) * FLAG_CLUSTER
             + u8::from(header.target.is_some()) * FLAG_TARGET;
         bytes.push(flags);
         bytes.put_u128(header.sender.0);
         bytes.put_u64(header.incarnation.value());
+        // A random number that identifies the sending process.
         bytes.put_u64(header.boot_nonce);
         let cluster = header.cluster_id.map(|cluster| cluster.0);
         let target = header.target.map(|target| target.0);
         for id in cluster.into_iter().chain(target) {
             bytes.put_u128(id);
         }
+        // A hash of the sender's member list, by which the receiver notices differences.
         bytes.put_u64(header.view_hash);
         write_body(&mut bytes, body);
         let count_at = bytes.len();
@@ -259,8 +262,9 @@ impl PacketWriter {
         Self { bytes, count_at }
     }
 
-    /// Appends the news about one member to the packet, with its accusers if it is suspected, and counts it. Returns
-    /// `false`, and leaves the packet as it was, if there is no room for it.
+    /// Appends the record of one member to the packet, and raises the packet's count of records, which is the byte at
+    /// `count_at`. The record of a suspect is followed by the ids of the members that suspect it (`accusers`). Returns `false`,
+    /// and leaves the packet as it was, if the packet would be too long or the count would overflow.
     pub(crate) fn push(&mut self, record: &Record, accusers: &BTreeSet<NodeId>) -> bool {
         let length_before = self.bytes.len();
         write_record(&mut self.bytes, record);
@@ -299,6 +303,10 @@ fn checksum(bytes: &[u8]) -> u32 {
 }
 
 /// Appends the fields of a gossip packet that depend on its type. [`Reader::body`] reads them in the same order.
+///
+/// A `stamp` is a timestamp of the sender, and an `echo` repeats a received stamp as proof of receipt. `subject` and `origin`
+/// serve SWIM's indirect probes: the member to be pinged, and the member that asked for it. `buckets` are hashes of parts of
+/// the member list.
 fn write_body(bytes: &mut Vec<u8>, body: &Body) {
     match body {
         Body::Join { stamp } | Body::Leave { stamp } => bytes.put_u64(*stamp),
@@ -326,6 +334,7 @@ fn write_body(bytes: &mut Vec<u8>, body: &Body) {
                 bytes.put_u64(*bucket);
             }
         }
+        // This type has no fields. It only carries the membership updates that follow every body.
         Body::Delta => {}
     }
 }
@@ -340,8 +349,8 @@ fn write_ping(bytes: &mut Vec<u8>, stamp: u64, origin: Option<Origin>) {
     }
 }
 
-/// Appends what gossip says about one member: id, incarnation, state, flags for the optional fields, and what the
-/// member says of itself. The hash of a view is made of these bytes, too, so that equal hashes mean equal records.
+/// Serialises the gossip record of one member: id, incarnation, state, flags, and the member's addresses, cluster and name. The
+/// hash by which members compare their lists is calculated from the same bytes.
 pub(crate) fn write_record(bytes: &mut Vec<u8>, record: &Record) {
     let metadata = &record.metadata;
     bytes.put_u128(record.node_id.0);
@@ -351,6 +360,7 @@ pub(crate) fn write_record(bytes: &mut Vec<u8>, record: &Record) {
         + u8::from(metadata.cluster_id.is_some()) * RECORD_CLUSTER
         + u8::from(metadata.raft_announced) * RECORD_RAFT_ANNOUNCED;
     bytes.push(flags);
+    // A random number that identifies the member's present process.
     bytes.put_u64(metadata.boot_nonce);
     match metadata.address.ip() {
         IpAddr::V4(ip) => bytes.put_slice(&ip.octets()),
@@ -425,8 +435,11 @@ impl Reader<'_> {
         })
     }
 
-    /// Reads the body of a gossip packet whose type has this code ([`Body::code`]). A `stamp` is a time of the sender's
-    /// clock, and an `echo` repeats a stamp of the receiver.
+    /// Reads the body of a gossip packet whose type has this code ([`Body::code`]).
+    ///
+    /// A `stamp` is a timestamp of the sender, and an `echo` repeats a received stamp as proof of receipt. `subject` and
+    /// `origin` serve SWIM's indirect probes: the member to be pinged, and the member that asked for it. A `Digest` has hashes
+    /// of parts of the member list. A `Delta` has no fields: it only carries the membership updates that follow every body.
     fn body(&mut self, code: u8) -> Result<Body, DecodeError> {
         Ok(match code {
             0 => Body::Join {
@@ -484,6 +497,7 @@ impl Reader<'_> {
             _ => return Err(DecodeError::Impossible("state of a member")),
         };
         let flags = self.bytes.try_get_u8()?;
+        // A random number that identifies the member's present process.
         let boot_nonce = self.bytes.try_get_u64()?;
         let ip = match flags & RECORD_V6 {
             0 => IpAddr::V4(Ipv4Addr::from(self.bytes.try_get_u32()?)),

@@ -10,18 +10,18 @@ use crate::packet::{Body, Header, Packet};
 use crate::record::{Liveness, Update};
 
 impl Member {
-    /// Handles one gossip packet. First come the packets that get a special treatment: those for another node, with our
-    /// own id, from another cluster, or from an earlier start of their sender. Of all others, this member takes in the
-    /// news, corrects what is out of date, answers the question, and checks whether the two know the same members.
+    /// Handles one gossip packet. Special cases are dealt with first. From an ordinary packet this member merges the membership
+    /// updates, and then answers it.
     pub(crate) fn on_packet(&mut self, now: Duration, from: SocketAddr, mut packet: Packet) {
         let header = &packet.header;
-        // This comes first: whoever listens can send this member what it once sent to others.
+        // Drop packets for another node before anything else: an eavesdropper can replay our own packets to us.
         if let Some(target) = header.target
             && target != self.me.node_id
         {
             self.counters.refused_other_target += 1;
             return self.event(Event::OtherTarget { from, target });
         }
+        // A second process may run under our node id.
         if header.sender == self.me.node_id {
             return self.on_packet_of_own_id(now, from, &packet);
         }
@@ -32,19 +32,24 @@ impl Member {
             self.event(Event::OtherCluster { from, theirs, ours });
             return self.on_packet_of_other_cluster(now, from, &packet);
         }
+        // This member is leaving, or a newer process with its id has replaced it.
         if self.is_silent() {
             return self.on_packet_while_silent(now, header, &packet.body);
         }
+        // The packet is from an older process of the sender than the one that is known here.
         if self.is_of_stale_boot(header) {
             return self.on_packet_of_stale_boot(now, from, &packet);
         }
+        // Whether the sender has restarted. This must be checked before its new record is merged.
         let rejoin = self.is_known_from_before(header);
         self.note_heard(now, header, &packet.body);
+        // Merging returns our newer records of members that the sender wrongly believes alive. Send them back.
         let updates = packet.updates.drain(..);
         let corrections = updates.filter_map(|update| self.learn(now, header.sender, update));
         let corrections = corrections.collect();
         self.answer_old_news(now, from, header, corrections);
         self.on_body(now, from, &packet, rejoin);
+        // Begins anti-entropy if the header's hash of the member list differs from ours.
         self.compare_views(now, from, &packet);
     }
 
@@ -65,15 +70,15 @@ impl Member {
         }
     }
 
-    /// The sender belongs to another cluster. If it is still in our map, it has left for that cluster, and is
-    /// marked so, because it would count as dead later. If it sent a heartbeat or a question, we are still in
-    /// its map, and the header of our answer tells it our cluster.
+    /// Handles a gossip packet whose sender belongs to another cluster. If the sender is in our member map, it has moved to
+    /// that cluster. It is marked as `Left`, because otherwise it would soon be reported as dead.
     fn on_packet_of_other_cluster(&mut self, now: Duration, from: SocketAddr, packet: &Packet) {
+        // This member is leaving, or a newer process with its id has replaced it.
         if self.is_silent() {
             return;
         }
         let header = &packet.header;
-        // The packet is newer than our record, but not so much that it must be forged.
+        // The packet must be newer than our record. But an impossible number of restarts (`epochs`) in between means a forgery.
         let has_moved = self.map.record(header.sender).is_some_and(|held| {
             header.incarnation > held.incarnation
                 && header.incarnation.epochs_above(held.incarnation) <= MAX_EPOCH_LEAP
@@ -81,14 +86,18 @@ impl Member {
         if has_moved {
             self.declare(now, header.sender, Liveness::Left);
         }
+        // The sender still monitors us. Answer with an empty packet: its header names our cluster, so the sender stops.
         if matches!(packet.body, Body::Ping { .. } | Body::Heartbeat { .. }) {
             self.emit_packet(from, self.delta_for(header));
         }
     }
 
-    /// Does what a gossip packet asks for, by its type. A `stamp` is a time of the sender's clock, which the answer
-    /// repeats as its `echo`. So an echo proves that its sender has heard us. `origin` is set if a PING was sent for a
-    /// third member. `rejoin`: the sender was known here from an earlier start.
+    /// Acts on a gossip packet according to its type. A `stamp` is a timestamp of the sender, which the answer repeats as its
+    /// `echo`. So an echo proves that a member is alive and hears us; `on_echo` records that. `rejoin`: the sender was known
+    /// here before it restarted.
+    ///
+    /// SWIM's indirect probe has four packets: A sends `PingReq` to B; B sends the `subject` a `Ping` with A as its `origin`;
+    /// the subject sends B an `Ack`; B sends A `Relayed`.
     fn on_body(&mut self, now: Duration, from: SocketAddr, packet: &Packet, rejoin: bool) {
         let (header, sender) = (&packet.header, packet.header.sender);
         let acknowledge = |member: &mut Self, echo, origin| {
@@ -104,7 +113,7 @@ impl Member {
             Body::Heartbeat { stamp, echo } => {
                 self.event(Event::Heartbeat(sender));
                 self.on_echo(now, sender, echo);
-                // A member that we do not watch gets no heartbeats from us, so it needs an answer.
+                // Our neighbours (`watched`) get their echo with our next heartbeat. Any other sender needs an `Ack`.
                 if !self.watched.contains_key(&sender) {
                     acknowledge(self, stamp, None);
                 }
@@ -119,6 +128,7 @@ impl Member {
             Body::PingReq { stamp, subject } => self.probe_for(now, sender, stamp, subject),
             Body::Relayed { echo, subject } => self.on_echo(now, subject, echo),
             Body::Digest { reply, ref buckets } => self.on_digest(from, header, reply, buckets),
+            // It carries only membership updates, which the caller has merged.
             Body::Delta => {}
         }
     }

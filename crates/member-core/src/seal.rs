@@ -85,8 +85,8 @@ impl Seal {
         cipher.decrypt(&XNonce::from(*nonce), payload).ok()
     }
 
-    /// Returns the gossip packet in a received datagram, for [`Member::handle`](crate::Member::handle). It has one of
-    /// three forms: encrypted; plain with a seal behind it, which older programs can read too; or plain alone.
+    /// Authenticates a received datagram, and returns the gossip packet in it, for [`Member::handle`](crate::Member::handle). A
+    /// *seal* is an AEAD message under the cluster's key. `opened(seal, associated_data)` verifies and decrypts one.
     ///
     /// # Errors
     /// The datagram lacks the seal of this cluster, and this member refuses plain text.
@@ -94,17 +94,20 @@ impl Seal {
         if datagram.len() > MAX_PACKET_BYTES {
             return Err(DecodeError::TooLarge(datagram.len()));
         }
+        // Form 1: the whole packet is encrypted inside the seal.
         if let Some(packet) = self.opened(datagram, &[]) {
             return Ok(packet);
         }
+        // Form 2: a plain packet, which older releases can read too, followed by an empty seal that authenticates it.
         let seal_at = datagram.len().saturating_sub(SEAL_BYTES);
         let (packet, seal) = datagram.split_at(seal_at);
         let mut packet = packet.to_vec();
-        // The sender has sealed the packet with its own checksum, and then made that one cover the seal, too.
+        // After sealing, the sender changed the checksum to cover the seal too. Restore the checksum that was sealed.
         set_checksum(&mut packet);
         match self.opened(seal, &packet) {
             Some(_) => Ok(packet),
             None if self.refuses_plain => Err(DecodeError::Unsealed),
+            // Form 3: no valid seal. This is accepted while the cluster may have members of older releases.
             None => Ok(datagram.to_vec()),
         }
     }

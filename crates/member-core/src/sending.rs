@@ -35,9 +35,9 @@ impl Member {
         writer.push(record, suspicion.map_or(&nobody, |it| &it.accusers))
     }
 
-    /// Begins a packet from this member to `target`, which is `None` if only an address is known. The header has a hash
-    /// of the members that this one knows, by which the receiver notices a difference. It covers only members of
-    /// `cluster` and those without a cluster; all of them for `None`.
+    /// Begins a gossip packet from this member to `target`, which is `None` if only an address is known. The header has a hash
+    /// of our member list (`view_hash`), by which the receiver notices a difference. The hash covers the members of `cluster`
+    /// and those without a cluster, or all members if `cluster` is `None`.
     pub(crate) fn writer(
         &self,
         target: Option<NodeId>,
@@ -47,6 +47,7 @@ impl Member {
         let header = Header {
             sender: self.me.node_id,
             incarnation: self.me.incarnation,
+            // A random number that identifies this process.
             boot_nonce: self.me.metadata.boot_nonce,
             cluster_id: self.me.metadata.cluster_id,
             target,
@@ -62,9 +63,8 @@ impl Member {
         self.output.push_back(Output::Send { to, bytes });
     }
 
-    /// Sends a packet to the member `target`, and lets news ride on it: first the records of the members in `first`, and
-    /// then as many from the queue of news as fit. Records that the target may not know, because they are of another
-    /// cluster than `cluster`, are left out.
+    /// Sends a packet to the member `target` at the address `to`, and piggybacks membership records on it: first those of the
+    /// members in `first`, and then as many queued updates as fit. Records of other clusters than `cluster` are left out.
     fn send(
         &mut self,
         to: SocketAddr,
@@ -77,6 +77,7 @@ impl Member {
         let for_target = |id| self.map.record(id).filter(|it| it.belongs_with(cluster));
         let mut written = BTreeSet::new();
         for record in first.iter().copied().filter_map(for_target) {
+            // `add_record` returns false when the packet is full.
             if written.insert(record.node_id) && !self.add_record(&mut writer, record) {
                 return self.emit_packet(to, writer);
             }
@@ -93,7 +94,7 @@ impl Member {
             }
             sent.push(record.node_id);
         }
-        // News leaves the queue when it was sent often enough.
+        // An update leaves the queue after `budget` transmissions. Larger clusters need more of them.
         let budget = UpdateQueue::budget(self.map.ring().len());
         for node_id in sent {
             self.queue.note_sent(node_id, budget);
@@ -147,9 +148,9 @@ impl Member {
         is_due
     }
 
-    /// The sender of a packet believes that some members live, and this member knows better: sends it the newer records
-    /// (`corrections`). If the sender itself counts here as suspect, dead or departed, it also gets that record, so
-    /// that it can refute it with a higher incarnation.
+    /// Corrects the sender of a gossip packet. `corrections` are our records of dead or departed members that the sender still
+    /// believes alive. If our record of the sender itself is wrong (it says suspect, dead or departed), the sender gets that
+    /// record too, so that it can refute it with a higher incarnation.
     pub(crate) fn answer_old_news(
         &mut self,
         now: Duration,
@@ -158,13 +159,14 @@ impl Member {
         mut corrections: Vec<Record>,
     ) {
         let sender = header.sender;
-        // The record is also wrong if it names another cluster. Members of the sender's cluster do not have this
-        // record, so they cannot tell the sender.
+        // Our record is also wrong if it names another cluster than the sender's header does. A record with a lower incarnation
+        // than the header is refuted already.
         let accused = self.map.record(sender).filter(|held| {
             let is_wrong =
                 held.state != Liveness::Alive || held.metadata.cluster_id != header.cluster_id;
             is_wrong && held.incarnation >= header.incarnation
         });
+        // `may_correct` limits the rate. Otherwise two members that accuse each other would answer each other for ever.
         if let Some(accused) = accused.cloned()
             && !corrections.contains(&accused)
             && self.may_correct(now, sender)
@@ -177,6 +179,7 @@ impl Member {
         let cluster = self.shared_cluster(header.cluster_id);
         let mut writer = self.delta_for(header);
         for record in &corrections {
+            // Records of other clusters are not passed on. `add_record` returns false when the packet is full.
             let may_know = record.node_id == sender || record.belongs_with(cluster);
             if may_know && !self.add_record(&mut writer, record) {
                 break;

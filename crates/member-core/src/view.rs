@@ -58,8 +58,9 @@ impl View {
 }
 
 impl Member {
-    /// A copy of everything that this member knows at the time `now`, for people and for `raft`: the members in ring
-    /// order, without those that have been gone for long, and who is suspected.
+    /// A copy of the membership as this member knows it at the time `now`, for status displays and for the Raft daemon. It
+    /// lists the members in the order of the hash ring (`pid` is the position), without those that have been gone for long
+    /// (`hidden`).
     pub fn view(&self, now: Duration) -> View {
         let shown = self.map.iter().filter(|entry| !entry.hidden);
         let members = shown.map(|entry| ViewedMember {
@@ -80,10 +81,13 @@ impl Member {
             version: self.version,
             me: self.me.clone(),
             members,
+            // Chord's finger table.
             fingers: self.map.ring().finger_table(self.me.pid()),
             suspicions: suspicions.collect(),
             joined: self.joined,
+            // The other members knew this node before it restarted.
             rejoin: self.rejoin,
+            // A newer process runs under this node id.
             superseded: self.is_superseded(),
         }
     }

@@ -27,25 +27,29 @@ const MAX_WALK: usize = 16;
 const RANDOM_PROBE_BEATS: u64 = 5;
 
 impl Member {
-    /// Sends heartbeats to the watched members, if it is time for that. Now and then also probes a random
-    /// member, looks for lost ones, and notices if nobody answers this member any more.
+    /// The heartbeat timer. If it is due, sends a heartbeat to each neighbour on the hash ring (`watched`), and does the other
+    /// periodic checks.
     pub(crate) fn tick_beat(&mut self, now: Duration) {
         if now < self.beat_at {
             return;
         }
+        // Keep a steady rhythm, but never schedule a time in the past.
         self.beat_at = (self.beat_at + self.options.interval()).max(now);
         self.beats += 1;
         let watched: Vec<NodeId> = self.watched.keys().copied().collect();
         let stamp = Self::stamp(now);
         for node_id in watched {
-            // To repeat the neighbour's last stamp proves to it that we hear it.
+            // Echoing the neighbour's last timestamp proves to it that we hear it. 0: there is none.
             let echo = self.map.get(node_id).map_or(0, |entry| entry.its_stamp);
             self.send_to_member(node_id, &Body::Heartbeat { stamp, echo });
         }
+        // While member lists differ, some member may be nobody's neighbour. Random probes detect its failure too.
         if self.beats.is_multiple_of(RANDOM_PROBE_BEATS) {
             self.probe_somebody(now);
         }
+        // Sometimes contacts a dead member or a seed address, so that partitions heal.
         self.contact_lost_members(now);
+        // Joins again if no other member is alive, or none has been heard for long.
         self.notice_orphanhood(now);
     }
 
@@ -70,8 +74,9 @@ impl Member {
         entry.is_some_and(|entry| entry.record.state == Liveness::Alive)
     }
 
-    /// Chooses the members with which this one exchanges heartbeats: on each side of the ring the nearest two that are
-    /// alive, and the suspects before them. `watched` has the time since which each is watched.
+    /// Chooses the neighbours that this member monitors by heartbeats. In each direction of the hash ring these are the nearest
+    /// `WATCHERS_PER_SIDE` members that are alive, and all suspected members that are nearer. (Dead members are not on the
+    /// ring.) `watched` maps each neighbour to the time from which its silence is measured.
     pub(crate) fn refresh_watched(&mut self, now: Duration) {
         let mut neighbours = BTreeSet::new();
         let mut beyond_suspects = BTreeSet::new();
@@ -105,15 +110,17 @@ impl Member {
                 continue;
             }
             self.watched.insert(node_id, now);
-            // Neighbours may have died together, so a new one behind a suspect is probed at once.
+            // Adjacent members may have failed together. So a new neighbour beyond a suspect is probed without waiting for a
+            // timeout.
             if beyond_suspects.contains(&node_id) {
                 self.begin_probe(now, node_id);
             }
         }
     }
 
-    /// The member `node_id` has repeated a time stamp from one of our packets (`echo`). That proves that it lived and
-    /// heard us after that time. Notes the proof, and ends a probe of the member that began before.
+    /// The member `node_id` has echoed the timestamp of one of our packets. This proves that it was alive and could hear us at
+    /// that time or later. Records the time in `proved_at`, and ends a running probe (a check whether the member has failed) if
+    /// the packet was sent during the probe.
     pub(crate) fn on_echo(&mut self, now: Duration, node_id: NodeId, echo: u64) {
         // A stamp is our time in microseconds plus 1, because 0 means "none".
         let Some(micros) = echo.checked_sub(1) else {
@@ -123,6 +130,7 @@ impl Member {
         let Some(entry) = self.map.get_mut(node_id) else {
             return;
         };
+        // A time in the future cannot be ours, and an older one proves nothing new.
         if sent_at > now || sent_at <= entry.proved_at {
             return;
         }
@@ -130,6 +138,7 @@ impl Member {
         let probe = self.probes.get(&node_id);
         if probe.is_some_and(|probe| sent_at >= probe.started) {
             self.probes.remove(&node_id);
+            // If the member is a monitored neighbour, its timeout begins anew.
             if let Some(since) = self.watched.get_mut(&node_id) {
                 *since = now;
             }
@@ -150,7 +159,7 @@ impl Member {
     }
 
     /// When this member will probe a neighbour, if it hears nothing from it until then.
-    fn patience_ends(&self, node_id: NodeId, since: Duration) -> Option<Duration> {
+    fn probe_due_at(&self, node_id: NodeId, since: Duration) -> Option<Duration> {
         let entry = self.map.get(node_id)?;
         if entry.record.state != Liveness::Alive || self.probes.contains_key(&node_id) {
             return None;
@@ -175,20 +184,20 @@ impl Member {
 
     pub(crate) fn next_watch_deadline(&self) -> Option<Duration> {
         let watched = self.watched.iter();
-        let silences = watched.filter_map(|(id, since)| self.patience_ends(*id, *since));
+        let silences = watched.filter_map(|(id, since)| self.probe_due_at(*id, *since));
         let probes = self.probes.values().map(|probe| probe.next_at);
         let suspicions = self.suspicions.iter();
         let suspicions = suspicions.map(|(id, suspicion)| self.suspicion_ends(*id, suspicion));
         silences.chain(probes).chain(suspicions).min()
     }
 
-    /// The timers of the failure detector. Begins to probe each watched neighbour that has been silent for too long,
-    /// takes the next step of the probes under way, and ends the suspicions whose time is over, usually by declaring
-    /// the member dead.
+    /// The timers of the SWIM failure detector. A neighbour that has timed out is probed with PINGs. A probe without an answer
+    /// makes it a suspect. A suspect that does not refute the suspicion in time is declared dead.
     pub(crate) fn tick_watch(&mut self, now: Duration) {
         let is_due = |at: Option<Duration>| at.is_some_and(|at| at <= now);
+        // `watched` has the monitored neighbours, each with the time from which its silence is measured.
         for (node_id, since) in self.watched.clone() {
-            if is_due(self.patience_ends(node_id, since)) {
+            if is_due(self.probe_due_at(node_id, since)) {
                 self.begin_probe(now, node_id);
             }
         }
@@ -205,9 +214,9 @@ impl Member {
         }
     }
 
-    /// Does the next step in asking a silent member whether it lives. Step 0 is a PING. Later steps also ask a few
-    /// other members to PING it, in case only our link to it is bad. If all steps were done and no answer has ended the
-    /// probe, the member is accused.
+    /// Takes the next step of a SWIM probe, which checks whether a member is alive. Step 0 is a direct PING. Later steps also
+    /// ask a few other members to ping it, in case only our own link to it is bad. An answer removes the probe elsewhere. So if
+    /// all `PROBE_STEPS` have passed, there was no answer, and the member becomes a suspect (`accuse`).
     fn step_probe(&mut self, now: Duration, node_id: NodeId) {
         let Some(probe) = self.probes.get_mut(&node_id) else {
             return;
@@ -252,8 +261,8 @@ impl Member {
         }
     }
 
-    /// A suspected member has had enough time to refute the suspicion, and has not. It is declared dead, unless it has
-    /// answered this member since: then the time begins anew.
+    /// The timeout of a suspicion has expired, and the suspected member has not refuted it. The member is declared dead, unless
+    /// it has answered this member since the suspicion began (`proved_at`). In that case the timeout begins anew.
     fn end_suspicion(&mut self, now: Duration, node_id: NodeId) {
         let Some(suspicion) = self.suspicions.get_mut(&node_id) else {
             return;
@@ -265,27 +274,29 @@ impl Member {
         // The member has answered us, so it is not dead, whatever others say.
         if entry.proved_at > suspicion.since {
             suspicion.since = now;
+            // Tells callers that the membership view has changed: it shows `since`.
             self.version += 1;
             return;
         }
         self.declare(now, node_id, Liveness::Dead);
     }
 
-    /// The member `via` has told us news of `node_id`. Does nothing unless that one is now suspect or dead. A suspect
-    /// that is our neighbour is probed, to confirm the suspicion or not. Otherwise it only gets a PING, which carries
-    /// the accusation, so that it can refute it.
+    /// Called when the member `via` has sent a new record of `node_id`. If the record says suspect or dead, contacts the
+    /// accused member. Every packet to it carries the accusation, so that it can refute it if it is alive.
     pub(crate) fn follow_accusation(&mut self, now: Duration, via: NodeId, node_id: NodeId) {
         let Some(entry) = self.map.get(node_id) else {
             return;
         };
         let state = entry.record.state;
+        // If the record came from the accused member itself, that member knows it already.
         if state == Liveness::Alive || state == Liveness::Left || via == node_id {
             return;
         }
-        let was_watched = self.watched.contains_key(&node_id);
+        let is_our_neighbour = self.watched.contains_key(&node_id);
         let suspicion = self.suspicions.get(&node_id);
         let accused_by_me = suspicion.is_some_and(|it| it.accusers.contains(&self.me.node_id));
-        if state == Liveness::Suspect && was_watched && !accused_by_me {
+        if state == Liveness::Suspect && is_our_neighbour && !accused_by_me {
+            // A full probe: if it fails, this member confirms the suspicion as a further accuser.
             self.begin_probe(now, node_id);
         } else {
             self.send_to_member(node_id, &Self::ping(now));

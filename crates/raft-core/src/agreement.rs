@@ -35,9 +35,9 @@ impl Raft {
         self.change_for(request, next);
     }
 
-    /// The configuration that replaces the present agreement by `next`, or why this node refuses that. An agreement is a value that
-    /// is replicated as a part of the configuration, such as a list of revoked credentials. It is changed by compare-and-set: the
-    /// number of `next` must be that of the present one plus 1.
+    /// Builds the configuration in which `next` replaces the present *agreement*, or says why this node refuses. The agreement
+    /// is an opaque value that is replicated as a part of the Raft configuration, such as a list of revoked credentials. It is
+    /// changed by compare-and-set: the number of `next` must be the present number plus 1.
     fn next_agreement(&self, next: Agreement) -> Result<Configuration, Refusal> {
         if !self.is_leader() {
             return Err(self.not_leader());
@@ -51,6 +51,7 @@ impl Raft {
         if !follows && !test_injects_bug!(AgreementNotCompared) {
             return Err(Refusal::Overtaken);
         }
+        // One configuration change at a time, and only while a majority is in contact.
         if !self.may_reconfigure() || !self.hears_quorum() || present.is_joint() {
             return Err(Refusal::NotNow);
         }
@@ -59,8 +60,8 @@ impl Raft {
             reason: "the nodes agreed on something new".to_owned(),
             ..(*present).clone()
         };
-        // If the entry needs a newer format, all members must have reported that they can read it. One that has been silent
-        // for longer than an election timeout is not waited for.
+        // During a rolling upgrade, members with an older release may be unable to read the entry's format. All must have
+        // reported that they can, except those that have been unreachable for an election timeout.
         let (format, max_silence) = (changed.format(), self.options.elect_timeout_max);
         if format > present.format() && !self.may_use_format(format, max_silence) {
             return Err(Refusal::NotRead);

@@ -115,19 +115,22 @@ enum Decision {
 }
 
 impl ApplyState {
-    /// The state of a node that goes on after a snapshot, as if it had applied all entries that the snapshot covers. `table`,
-    /// `log_time_ms` and `configuration` are the sessions, the log time and the configuration as of the snapshot's last entry.
+    /// Creates the bookkeeping for applying entries on a node that continues from a snapshot, as if it had applied all entries
+    /// that the snapshot covers. The arguments are as of the snapshot's last entry: the client sessions, the entry's timestamp,
+    /// and the configuration.
     pub fn behind(
         table: SessionTable,
         log_time_ms: u64,
         configuration: Arc<Configuration>,
     ) -> ApplyState {
         let index = table.applied_index();
+        // The configuration says under which version of the state machine the following entries run.
         let mut in_force = Configurations::default();
         if !test_injects_bug!(SnapshotWithoutVersion) {
             in_force.append(index, configuration);
         }
         ApplyState {
+            // Nothing is remembered of single entries up to `base`. The outcomes up to `recorded` are in the session table.
             base: index,
             recorded: index,
             log_time_ms,
@@ -215,26 +218,26 @@ impl ApplyState {
         applied.min(self.recorded) + 1
     }
 
-    /// Turns committed entries into the next batch for the state machine. Each entry is sent, but with its command only if that
-    /// is to be run: not for a retry, for example. Entries that were sent before, to a state machine that has lost them, get the
-    /// same decision as then.
+    /// Turns committed entries into the next batch for the state machine. Returns the batch, and the entries that are left for
+    /// the next batch.
     ///
-    /// Returns the batch, and the entries that are left for the next one. The batch ends early
-    /// * before a retry of a command whose outcome is still open,
-    /// * after a configuration that puts another version of the state machine into force,
-    /// * after the last milestone, an entry at which all nodes compare their states ([`is_milestone`]).
+    /// Every entry is sent, but it carries its command only if that must be run: a client's retry does not. Entries that are
+    /// sent again, to a state machine that has restarted, get the same decision as the first time.
     pub fn admit(&mut self, mut entries: Vec<Entry>) -> (Vec<Sent>, Vec<Entry>) {
+        // About once a second an entry is a *milestone*, at which all nodes compare their states. A batch ends at its last one.
         let max_count = self.count_to_last_milestone(&entries);
         let mut batch = Vec::with_capacity(max_count);
         let first_index = entries.first().map_or(0, |first| first.index);
-        let mut current = self.configuration_at(first_index);
-        let version = current.version();
+        let mut configuration = self.configuration_at(first_index);
+        let version = configuration.version();
         for entry in &entries[..max_count] {
             let is_new = entry.index > self.table.applied_index();
             if is_new {
+                // A retry needs the outcome of its first attempt, which has not been returned yet.
                 if self.table.must_wait(entry) {
                     break;
                 }
+                // Decides, by the client sessions, whether the command is run.
                 self.admit_new(entry);
             }
             let is_run = self.is_command(entry.index) || test_injects_bug!(RetryIsSent);
@@ -245,16 +248,19 @@ impl ApplyState {
             batch.push(Sent {
                 position: entry.position(),
                 log_time_ms: entry.log_time_ms,
-                unix_time_ms: current.calendar.date_ms(entry.log_time_ms),
+                // Log time is a monotonic clock. The configuration's calendar converts it to wall-clock time.
+                unix_time_ms: configuration.calendar.date_ms(entry.log_time_ms),
                 version,
                 command,
             });
-            // Another version or calendar holds from the next entry on.
+            // A new calendar, or a new version of the state machine's behaviour, applies from the next entry on. All entries of
+            // a batch must have the same version.
             if let Payload::Configuration(next) = &entry.payload
-                && (next.version(), next.calendar) != (current.version(), current.calendar)
+                && (next.version(), next.calendar)
+                    != (configuration.version(), configuration.calendar)
             {
                 self.in_force.append(entry.index, next.clone());
-                current = next.clone();
+                configuration = next.clone();
                 if next.version() != version && !test_injects_bug!(VersionOfBatch) {
                     break;
                 }
@@ -278,16 +284,18 @@ impl ApplyState {
         last
     }
 
-    /// Asks the session table about a committed entry that was not seen before: is it a command to run, or is the answer for its
-    /// client known already, as for a retry or the opening of a session? Remembers that decision until the state machine has
-    /// answered the entry ([`ApplyState::record`]).
+    /// Decides about a committed entry that is seen for the first time. The session table says whether it is a command to run,
+    /// or whether the client's answer is known without the state machine (`Settled`), as for a retry or the opening of a
+    /// session. The decision is kept until the state machine has answered the entry ([`ApplyState::record`]).
     fn admit_new(&mut self, entry: &Entry) {
         let position = entry.position();
-        // The fingerprint serves to compare this node's outcomes with those of others.
+        // Nodes compare fingerprints to detect diverging state machines. At a *milestone*, about once a second, they also
+        // compare their states.
         let is_milestone = is_milestone(self.log_time_ms, entry.log_time_ms);
         let mut fingerprint = Noted::new(entry, is_milestone);
         self.log_time_ms = self.log_time_ms.max(entry.log_time_ms);
-        // An operator's order to skip an entry comes too late if this node has run that entry.
+        // An operator can tell all nodes to skip an entry that crashes the state machine. If this node has sent that entry as a
+        // command already, note the conflict.
         if let Payload::Skip { index } = entry.payload
             && self.is_command(index)
         {
@@ -295,6 +303,7 @@ impl ApplyState {
         }
         let (session, sequence) = match &entry.payload {
             Payload::Command(command) => (command.session, command.sequence),
+            // No command, so these values are not used.
             _ => (0, 0),
         };
         let admission = self.table.admit(entry);
@@ -302,8 +311,8 @@ impl ApplyState {
         self.commands.push_back(fingerprint.has_run);
         let decision = match admission {
             Admission::Execute(_) => Decision::Command { session, sequence },
-            // This entry itself was skipped. (A retry of a skipped entry has the index of the first one in its
-            // outcome.)
+            // An operator has skipped this very entry. (For a retry of a skipped entry, the outcome names the first attempt's
+            // index.)
             Admission::Known(outcome) if outcome == Outcome::skipped(entry.index) => {
                 Decision::Skipped { session, sequence }
             }
@@ -313,6 +322,7 @@ impl ApplyState {
                 SessionRefusal::Stale => Answer::Stale,
                 SessionRefusal::Taken => Answer::Refused(Refusal::NumberTaken),
             }),
+            // Entries that have nothing for the state machine.
             Admission::Nothing(kind) => Decision::Settled(match kind {
                 AppliedKind::Registered { .. } => Answer::Registered(position),
                 AppliedKind::KeptAlive => Answer::KeptAlive(position),
@@ -338,15 +348,17 @@ impl ApplyState {
             return None;
         }
         self.recorded = index;
+        // The decision whether to run the entry was made when it was sent. The fingerprint is for comparing with other nodes.
         let (decision, fingerprint) = self.admitted.remove(&index)?;
         self.latest = fingerprint;
         let (session, sequence) = match decision {
-            // The entry was no command to run, so the outcome says nothing.
+            // The answer was known without the state machine, as for a retry, so `outcome` means nothing.
             Decision::Settled(answer) => return Some(answer),
             Decision::Command { session, sequence } => (session, sequence),
             Decision::Skipped { session, sequence } => {
-                // An operator has ordered to skip this entry, so it was sent without its command. If there is a result all
-                // the same, the state machine has run the command before the order came, and that result counts.
+                // An operator has asked to skip this entry, so it was sent without its command, and the outcome should be
+                // empty. A real result means that the state machine had run the command earlier. Then that result counts, and
+                // the entry is noted in `contradicted` as a skip that came too late.
                 let is_empty = outcome.kind == OutcomeKind::Ok && outcome.data.is_empty();
                 self.latest.has_run = !is_empty && outcome.kind != OutcomeKind::AlreadyApplied;
                 if !self.latest.has_run {

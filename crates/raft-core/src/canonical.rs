@@ -16,18 +16,17 @@ pub struct Renamed {
 }
 
 impl Raft {
-    /// For the simulator's exhaustive search, which must recognise a state that it has seen before: changes this node so that
-    /// all nodes which differ only in times, random numbers and numbers of writes become equal. Its clock shows `now` afterwards.
+    /// For the simulator's model checker, which must recognise states that it has visited: normalises this node, so that nodes
+    /// which differ only in times, random numbers and sequence numbers of disk writes become equal. Its clock shows `now`
+    /// afterwards. Returns how the writes were renumbered.
     ///
-    /// A past time becomes either `now` or, if it was [`elect_timeout_max`] ago or more, 0. A future time
-    /// becomes either one heartbeat's interval from now or, if it was later, a moment less than
-    /// [`elect_timeout_max`], so that a disk that has not answered is not sick by then. Log time begins anew,
-    /// and no attempts of a cold start are left.
+    /// Each stored time is rounded to one of four classes: soon, late, recent, or at least [`elect_timeout_max`] ago (0).
     ///
     /// [`elect_timeout_max`]: crate::Options::elect_timeout_max
     pub fn canonicalise(&mut self, now: Time) -> Renamed {
         let (old_now, timeout) = (self.now, self.options.elect_timeout_max);
         let soon = self.options.heartbeat_interval;
+        // Just below the timeout, so that a pending disk write has not timed out by then.
         let late = timeout.saturating_sub(std::time::Duration::from_micros(1));
         self.for_each_time(&mut |time| {
             *time = match *time {
@@ -39,11 +38,14 @@ impl Raft {
             }
         });
         self.now = now;
-        // Each node has its own seed: two leaders must not give out the same transfer token.
+        // Reset the random generator. The seed differs by node, so that two leaders do not draw the same token for a leadership
+        // transfer.
         #[allow(clippy::cast_possible_truncation)]
         let seed = self.id.0 as u64;
         self.dice = Dice(seed);
+        // Drop the quick election attempts that a node has after its start.
         self.succession.forget_cold_start();
+        // A leader's clock for stamping entries goes back to the time of its last entry.
         self.restart_log_time();
         self.renumber_writes()
     }

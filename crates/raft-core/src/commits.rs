@@ -23,7 +23,7 @@ impl Raft {
             if voter == self.id {
                 own_durable
             } else if self.is_suspect(voter) {
-                // Its disk may have lost what it has acknowledged.
+                // This voter's disk may have lost entries that it has acknowledged, so it counts as having none.
                 0
             } else {
                 leading.match_index(voter)
@@ -35,6 +35,7 @@ impl Raft {
         }
         self.set_commit_index(index);
         if let Some(leading) = self.leading_mut() {
+            // These entries no longer count for the limit of uncommitted bytes.
             leading.committed_up_to(index);
         }
         self.start_read_round();
@@ -42,10 +43,9 @@ impl Raft {
         self.on_configuration_committed();
     }
 
-    /// Tells the new commit index to peers that have acknowledged everything. Otherwise they would hear of it
-    /// only with the next heartbeat, and their readers and state machines would wait for that. Peers that still
-    /// lack entries are told nothing now: each AppendEntries has the commit index, and their next
-    /// acknowledgement calls this function again.
+    /// The leader sends the new commit index to peers that have acknowledged the whole log. Otherwise they would learn it only
+    /// from the next heartbeat, and their reads and state machines would wait. Other peers need no notice now: each
+    /// AppendEntries has the commit index, and their next acknowledgement calls this function again.
     pub(crate) fn tell_commit_index(&mut self) {
         let (term, commit_index) = (self.term(), self.commit_index);
         let last = self.log.last().index;
@@ -55,9 +55,10 @@ impl Raft {
         };
         let mut notices = Vec::new();
         for (id, peer) in &mut leading.progress {
+            // Never more than the peer has acknowledged: its later entries may differ from the leader's.
             let committed = commit_index.min(peer.match_index);
-            // A peer that this commit removes gets no more entries, so nothing else would tell it (rule: one
-            // change at a time).
+            // A peer that was removed from the configuration gets no more entries, so it needs the notice to learn that its
+            // removal is committed (rule: one change at a time).
             let is_removed = peer.next_index > last && !configuration.contains(*id);
             if peer.commit_told < committed && (peer.match_index == last || is_removed) {
                 peer.commit_told = committed;

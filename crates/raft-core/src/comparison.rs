@@ -56,16 +56,16 @@ pub enum StateComparison {
 }
 
 impl StateComparison {
-    /// Decides whether the state machine of the node `own` agrees with those of the voters. `marks` has the answer of each
-    /// node, that of `own` included, as of the same entry. A mark has four parts, which are compared separately: two hashes of the
-    /// outcomes, a hash of the state, and the time of the next timer.
+    /// Detects whether the state machine of the node `own` has diverged from those of the voters. `marks` has each node's
+    /// checksums as of the same entry, those of `own` included. A mark has four parts, which are compared separately: two
+    /// hashes of the command results, a hash of the state, and the time of the next timer.
     ///
-    /// The result is `Alike` (it agrees with a majority), `Astray` (it differs from one), `Torn` (nodes differ, and no majority
-    /// says who is right), or `Open` (too few have answered).
+    /// Returns `Alike` (`own` agrees with a majority), `Astray` (`own` has diverged), `Torn` (nodes differ, and no majority
+    /// says who is right; `is_final` if more answers cannot help), or `Open` (too few have answered). `Astray` and `Torn` name
+    /// a node to compare with.
     ///
-    /// A node is wrong if it differs from a majority in any part. But one majority may decide about the outcomes, and another
-    /// one about the states. So a node is declared wrong only if the nodes that are wrong in no part are a majority: a cluster
-    /// in which most nodes answer no clients would be worse.
+    /// A diverged node stops serving clients. So `own` is declared `Astray` only if the nodes that are wrong in no part are a
+    /// majority, which can go on serving.
     pub fn of(
         configuration: &Configuration,
         own: NodeId,
@@ -78,13 +78,15 @@ impl StateComparison {
         let mut result = Self::Open;
         // The nodes that differ from a majority, each with a node of that majority.
         let mut wrong = BTreeMap::new();
+        // Step 1: find the majority for each part. States and timers are compared only among nodes with the same state machine
+        // software (`program`).
         for values in values_by_part(marks, &own_mark.program) {
             let own_value = values.get(&own);
             let majority = Majority::of(configuration, &values);
             if let Majority::Agreed(agreed) = majority {
-                let right = values.iter().find(|(_, value)| **value == agreed);
+                let majority_node = values.iter().find(|(_, value)| **value == agreed);
                 let differ = values.iter().filter(|(_, value)| **value != agreed);
-                wrong.extend(differ.filter_map(|(node, _)| Some((*node, *right?.0))));
+                wrong.extend(differ.filter_map(|(node, _)| Some((*node, *majority_node?.0))));
                 if own_value.is_some() && result == Self::Open {
                     result = Self::Alike;
                 }
@@ -95,6 +97,7 @@ impl StateComparison {
                 result = Self::Torn { other, is_final };
             }
         }
+        // Step 2: different parts may have different majorities, so check that enough nodes are right in all parts.
         let may_be_right =
             |node: NodeId| !wrong.contains_key(&node) || test_injects_bug!(MostAreAstray);
         if let Some((first, _)) = wrong.first_key_value()
@@ -145,11 +148,12 @@ pub enum Majority {
 }
 
 impl Majority {
-    /// Finds out whether a majority of the voters has the same hash. `hashes` has the hash of each node that
-    /// has answered. While the configuration is joint, the old voters need a majority of their own.
+    /// Finds out whether a majority of the voters has the same hash. `hashes` has the hash of each node that has answered.
+    /// Returns `Agreed` with that hash; `Torn` if hashes differ and none of them can still get a majority; and otherwise
+    /// `Open`. In a joint configuration the old voters (`outgoing`) need a majority of their own.
     pub fn of(configuration: &Configuration, hashes: &BTreeMap<NodeId, u64>) -> Majority {
         // Whether the answers of a majority pass `test`. It gets `None` for a voter that has not answered.
-        let most_answers = |test: &dyn Fn(Option<&u64>) -> bool| {
+        let majority_passes = |test: &dyn Fn(Option<&u64>) -> bool| {
             let groups = [&configuration.voters, &configuration.outgoing];
             groups.iter().all(|voters| {
                 let passed = voters.iter().filter(|voter| test(hashes.get(voter)));
@@ -157,13 +161,15 @@ impl Majority {
             })
         };
         let distinct: BTreeSet<u64> = hashes.values().copied().collect();
+        // Without two different hashes there is no disagreement yet.
         let mut may_be_agreed = distinct.len() < 2;
         for hash in &distinct {
-            if most_answers(&|answer| answer == Some(hash)) || test_injects_bug!(MinorityDecides) {
+            if majority_passes(&|answer| answer == Some(hash)) || test_injects_bug!(MinorityDecides)
+            {
                 return Majority::Agreed(*hash);
             }
             // The voters that have not answered yet may still give this hash a majority.
-            may_be_agreed |= most_answers(&|answer| answer.is_none_or(|answer| answer == hash));
+            may_be_agreed |= majority_passes(&|answer| answer.is_none_or(|answer| answer == hash));
         }
         match may_be_agreed {
             true => Majority::Open,

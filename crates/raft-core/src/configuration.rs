@@ -149,11 +149,12 @@ impl Configuration {
         majority(&self.voters) && (old_half() || majority(&self.outgoing))
     }
 
-    /// The highest index that a majority of the voters has reached, or both majorities while the change is
-    /// joint. `reached` gives the index of each voter. The indices are sorted, and the middle one is the answer
-    /// (§5.3). The same is asked of the times that the voters' clocks show (rule: dates).
+    /// The highest log index that a majority of the voters has reached (§5.3). In a joint configuration both the new voters and
+    /// the old ones (`outgoing`) need a majority. `reached` gives the index of each voter. Also used for the median of the
+    /// voters' clocks (rule: dates).
     pub fn quorum_index(&self, reached: impl Fn(NodeId) -> Index) -> Index {
         let median = |voters: &BTreeSet<NodeId>| {
+            // `counted_learners` is empty, unless a test injects the bug that learners count.
             let counted = voters.iter().chain(self.counted_learners());
             let mut indices: Vec<Index> = counted.map(|voter| reached(*voter)).collect();
             indices.sort_unstable_by(|a, b| b.cmp(a));
@@ -204,29 +205,33 @@ impl Configuration {
         4 * 5 + 16 * nodes + 1 + self.reason.len() + newer.sum::<usize>()
     }
 
-    /// Appends the configuration's bytes, as in an entry and in a snapshot. The fields of the oldest format come first. Each later
-    /// format has added fields at the end. These are written only up to the lowest format that can express this configuration, so
-    /// that older programs can read it as long as no newer field is in use.
+    /// Serialises the configuration, for a log entry or a snapshot. The fields of format 1 come first, and each later format
+    /// has added fields at the end. Only the formats that this configuration needs are written, so that older releases can read
+    /// it as long as no newer field is in use.
     pub fn encode(&self, out: &mut impl BufMut) {
         for set in [&self.voters, &self.outgoing, &self.learners, &self.removed] {
             put_ids(out, set.iter().map(|node| node.0));
         }
         let format = self.format();
-        // One byte of flags: the lowest bit is `grown`, and each added format whose fields follow has a bit.
+        // One byte of flags. The lowest bit is `grown` (the cluster accepts client entries). Each added format has one bit.
         let added_formats = FORMATS_WITH_FIELDS.filter(|added| *added <= format);
         out.put_u8(u8::from(self.grown) + added_formats.map(flag_of).sum::<u8>());
         put_bytes(out, self.reason.as_bytes());
+        // Clusters that this one replaced in a disaster recovery, and nodes that an operator removed.
         if format >= 2 {
             put_ids(out, self.predecessors.iter().map(|cluster| cluster.0));
             put_ids(out, self.expelled.iter().map(|node| node.0));
         }
+        // The active version of the state machine.
         if format >= 3 {
             out.put_u32(self.newer_version);
         }
+        // How the timestamps of entries convert to dates.
         if format >= 4 {
             out.put_u64(self.calendar.begins_ms);
             out.put_u64(self.calendar.earliest_ms);
         }
+        // An opaque replicated value, such as a list of revoked credentials.
         if format >= 5 {
             out.put_u64(self.agreement.number);
             put_bytes(out, &self.agreement.content);
@@ -234,6 +239,7 @@ impl Configuration {
         if format >= 6 {
             out.put_u32(self.agreement.format);
         }
+        // The format that all members can read.
         if format >= 7 {
             out.put_u32(self.read_by_all);
         }
@@ -258,24 +264,29 @@ impl Configuration {
             outgoing,
             learners,
             removed,
-            // The bits that are no flag of a format.
+            // Whether the cluster accepts client entries. Bits 1 to 6 stand for the formats 2 to 7; either other bit means
+            // `grown`.
             grown: flags & 0b1000_0001 != 0,
             reason,
             ..Configuration::default()
         };
+        // Clusters that this one replaced in a disaster recovery, and nodes that an operator removed.
         if has_format(2) {
             configuration.predecessors = take_ids(bytes)?.into_iter().map(ClusterId).collect();
             configuration.expelled = take_nodes(bytes)?;
         }
+        // The active version of the state machine.
         if has_format(3) {
             configuration.newer_version = bytes.try_get_u32()?;
         }
+        // How the timestamps of entries convert to dates.
         if has_format(4) {
             configuration.calendar = Calendar {
                 begins_ms: bytes.try_get_u64()?,
                 earliest_ms: bytes.try_get_u64()?,
             };
         }
+        // An opaque replicated value, such as a list of revoked credentials.
         if has_format(5) {
             configuration.agreement = Agreement {
                 number: bytes.try_get_u64()?,
@@ -286,13 +297,15 @@ impl Configuration {
         }
         if has_format(6) {
             let format = bytes.try_get_u32()?;
-            // The format that the agreement needs. Format 7 always writes this field, and 0 if the agreement needs none.
+            // The format that the agreement's content needs: 6 or more, and at most `FORMAT`, the newest that this release
+            // knows. Format 7 always writes the field, with 0 for "none".
             let is_unset = format == 0 && has_format(7);
             if !(6..=FORMAT).contains(&format) && !is_unset {
                 return Err(BadPayload::Format(format));
             }
             configuration.agreement.format = format;
         }
+        // The format that all members must be able to read.
         if has_format(7) {
             configuration.read_by_all = bytes.try_get_u32()?;
             if configuration.read_by_all > FORMAT {

@@ -99,39 +99,42 @@ impl Raft {
         }
     }
 
-    /// `configuration` with a corrected calendar, if the leader should append that now (rule: dates). The calendar turns the log
-    /// time of an entry into a date. It is corrected when the wall clocks of a majority of the voters are ahead of it, or those of
-    /// a majority are behind it, by more than [`DATE_TOLERANCE_MS`].
+    /// Returns `configuration` with a corrected calendar, if the leader should append that now (rule: dates). Entries carry
+    /// *log time*, a monotonic clock, and the *calendar* is the offset that converts it to a date. It is corrected when the
+    /// wall clocks of a majority of the voters are all ahead of it, or all behind it, by more than [`DATE_TOLERANCE_MS`].
     pub(crate) fn with_corrected_date(
         &self,
         configuration: &Configuration,
     ) -> Option<Configuration> {
-        // Corrections are limited in rate, and a new cluster that takes no entries yet needs no dates.
+        // Corrections are rate-limited. A new cluster that does not accept client entries yet (not `grown`) needs no dates.
         if self.now < self.leading()?.next_calendar || !configuration.grown {
             return None;
         }
+        // The present time according to the calendar.
         let calendar_ms = configuration.calendar.by_clocks_ms(self.log_time_ms()?);
         let latest_ms = calendar_ms.saturating_add(DATE_TOLERANCE_MS);
         let earliest_ms = calendar_ms.saturating_sub(DATE_TOLERANCE_MS);
         let is_ahead = |voter| self.clock_ms(voter) > latest_ms;
-        // A clock of 0 is not known, and so is not behind.
+        // The range begins at 1, because 0 means that the voter's clock is unknown.
         let is_behind = |voter| (1..earliest_ms).contains(&self.clock_ms(voter));
         let is_wrong = configuration.is_quorum(is_ahead) || configuration.is_quorum(is_behind);
         if !is_wrong || !self.hears_quorum() {
             return None;
         }
         let next = self.dated_by_clocks(configuration)?;
-        // The first calendar needs a newer format of the log, which all members must be able to read.
+        // The first calendar needs a newer log format. All members must be able to read it, except those that have been
+        // unreachable for `FORMAT_PATIENCE`.
         let all_can_read = next.format() == configuration.format()
             || self.may_use_format(next.format(), FORMAT_PATIENCE);
         all_can_read.then_some(next)
     }
 
-    /// `configuration` with a new calendar, which turns the log time of an entry into a date. By the new one, the present date is
-    /// the median of the voters' wall clocks, as they were reported to this leader. None if the clocks of no majority are known, or
-    /// if this node does not lead.
+    /// Returns `configuration` with a new *calendar*: the offset that converts log time, the monotonic clock in entries, to a
+    /// date. The offset is chosen so that the present date is the median of the voters' wall clocks. `None` if this node does
+    /// not lead, or does not know the clocks of a majority.
     fn dated_by_clocks(&self, configuration: &Configuration) -> Option<Configuration> {
         let log_time_ms = self.log_time_ms()?;
+        // `quorum_index` takes the median of any numbers. An unknown clock is 0.
         let median_clock_ms = configuration.quorum_index(|voter| self.clock_ms(voter));
         // The date at log time 0. The value 0 would mean "no dates".
         let begins_ms = median_clock_ms.checked_sub(log_time_ms);
@@ -151,7 +154,7 @@ impl Raft {
     }
 
     /// A new calendar was appended: the next one has time.
-    pub(crate) fn note_calendar(&mut self) {
+    pub(crate) fn delay_next_calendar(&mut self) {
         let next = self.now + CALENDAR_PAUSE;
         if let Some(leading) = self.leading_mut() {
             leading.next_calendar = next;
@@ -162,7 +165,7 @@ impl Raft {
     pub(crate) fn set_date(&mut self, request: RequestId) {
         let next = self.dated_by_person();
         if next.is_ok() {
-            self.note_calendar();
+            self.delay_next_calendar();
         }
         self.change_for(request, next);
     }

@@ -106,23 +106,29 @@ impl Raft {
         self.replicate_to_all();
     }
 
-    /// This node was away, and former members of its cluster report that the cluster was dissolved meanwhile, each with the
-    /// position of the Dissolve entry. This node retires if a majority of the voters names the same position, and its own log
-    /// has no entry of a client before it, which would be lost (rule: when a cluster may dissolve).
+    /// A cluster without client data can be dissolved by a Dissolve entry, so that its nodes join another cluster. This node
+    /// may have missed that while it was down. `reports` come from former members, and each names the position (`at`) of the
+    /// Dissolve entry.
+    ///
+    /// This node gives up its membership (`retire`) if a majority of the voters names the same position, and its own log has no
+    /// client entry before that position, which would be lost (rule: when a cluster may dissolve).
     pub(crate) fn on_ended(&mut self, reports: &[Ended]) {
         let cluster = self.cluster_id();
-        let ours = || reports.iter().filter(|it| Some(it.cluster) == cluster);
-        let is_confirmed = |end: &Position| {
-            let has_reported = |node| ours().any(|it| it.node == node && it.at == *end);
+        let reports_of_our_cluster = || reports.iter().filter(|it| Some(it.cluster) == cluster);
+        let is_confirmed = |dissolve: &Position| {
+            let has_reported =
+                |node| reports_of_our_cluster().any(|it| it.node == node && it.at == *dissolve);
             // This node counts, too, if it has that Dissolve entry on its disk.
-            let is_stored = self.log.dissolved_at == Some(end.index)
-                && self.log.matches(*end)
-                && self.disk.durable_index >= end.index;
+            let is_stored = self.log.dissolved_at == Some(dissolve.index)
+                && self.log.matches(*dissolve)
+                && self.disk.durable_index >= dissolve.index;
             let confirms = |node| has_reported(node) || (node == self.id && is_stored);
             let is_majority = self.majority_of(confirms) || test_injects_bug!(EndedByOneWord);
-            is_majority && self.log.may_end_at(end.index)
+            is_majority && self.log.may_end_at(dissolve.index)
         };
-        let confirmed = ours().map(|report| report.at).find(is_confirmed);
+        let confirmed = reports_of_our_cluster()
+            .map(|report| report.at)
+            .find(is_confirmed);
         if confirmed.is_some() {
             self.retire(confirmed);
         }

@@ -219,13 +219,14 @@ impl Raft {
 
     /// Runs the three timers of a node that does not lead, as far as they are due.
     pub(crate) fn run_election_timers(&mut self) {
-        // 1. The leader was asked whether it still leads, and has not answered in time. That counts as "no".
+        // 1. The connection to the leader broke, and a probe asked whether it still leads. A timeout counts as "no" (`false`).
         if let Some((leader, boot, term, deadline)) = self.succession.probe
             && self.now >= deadline
         {
             self.on_probed(leader, boot, term, false);
         }
-        // 2. The leader's process is known to be gone, and it is this node's turn to campaign early.
+        // 2. The leader's process is known to be gone. Then followers take turns to campaign before the election timeout (a
+        // *hinted* election), and it is this node's turn.
         if self.now >= self.succession.hinted_at() {
             self.run_hinted_election();
         }
@@ -241,16 +242,19 @@ impl Raft {
             // A client that asks this node should hear that nobody leads, not be sent to a silent leader.
             self.following.set_leader(None, self.now);
         } else {
-            // A node that has just started uses a shorter timeout for its first attempts.
+            // A node that has just started has a few attempts with a shorter timeout. This uses one up.
             let attempts = &mut self.succession.cold_attempts_left;
             *attempts = attempts.saturating_sub(1);
+            // Begins the pre-vote. `false`: this is no hinted election.
             self.pre_campaign(false);
         }
     }
 
-    /// A message from the leader of the current term has arrived. This node follows it, restarts its election timer, and cancels
-    /// every early election that it has planned. `boot` is the number of the leader's start. Only heartbeats have it, so the last
-    /// known one is kept for other messages; 0 means unknown.
+    /// Called for a message from the leader of the current term. This node follows that leader, restarts its election timer,
+    /// and cancels any plan for an early election.
+    ///
+    /// `boot` is the leader's restart counter, which identifies its process. Only heartbeats carry it, so for other messages
+    /// the last known value is kept; 0 means unknown.
     pub(crate) fn hear_leader(&mut self, leader: NodeId, boot: Option<Boot>) {
         let term = self.term();
         let previous = self.following.heard.as_ref();
@@ -264,9 +268,11 @@ impl Raft {
             lost: false,
         });
         if !test_injects_bug!(LossNotCleared) {
+            // The leader is alive: cancel the early election, and the check whether its process has died.
             self.succession.hinted = None;
             self.succession.probe = None;
         }
+        // The short election timeouts of a node that has just started are no longer needed.
         self.succession.cold_attempts_left = 0;
         if !matches!(self.role, Role::Follower) || self.following.leader != Some(leader) {
             self.become_follower(term, Some(leader));
@@ -282,8 +288,11 @@ impl Raft {
 
     // ---- a lost leader (rule: lost leader) ----
 
-    /// The stream from a peer has ended. If that is this node's leader, its process may have died. So this node asks it on a new
-    /// connection whether it still leads (a *probe*), and need not wait for the election timeout if it does not.
+    /// The stream from a peer has ended. If the peer is this node's leader, its process may have died. So this node asks it on
+    /// a new connection whether it still leads (a *probe*). If it does not, an election can begin before the election timeout.
+    ///
+    /// `heard` describes the last message from a leader. Its `boot` is the leader's restart counter, and `lost` says that a
+    /// probe has failed already.
     pub(crate) fn on_stream_ended(&mut self, peer: NodeId) {
         let Some(heard) = &self.following.heard else {
             return;
@@ -292,7 +301,8 @@ impl Raft {
             && heard.leader == peer
             && heard.term == self.term()
             && matches!(self.role, Role::Follower);
-        // A bad network must not cause one election after another: no probe soon after a new leader, or a lost one.
+        // A bad network must not cause one election after another. So there is no probe soon after this node began to follow
+        // the leader, or soon after a failed probe.
         let is_recent = |time| self.now.since(time) < self.options.elect_timeout_max;
         let lost_one_lately = self.succession.last_loss.is_some_and(is_recent);
         let too_soon = (is_recent(self.following.since) || lost_one_lately)
@@ -301,6 +311,7 @@ impl Raft {
             return;
         }
         let (boot, term) = (heard.boot, heard.term);
+        // The last field is the deadline for the answer.
         self.succession.probe = Some((peer, boot, term, self.now + PROBE_PATIENCE));
         if test_injects_bug!(LeaderLostUnasked) {
             return self.on_probed(peer, boot, term, false);
@@ -308,9 +319,10 @@ impl Raft {
         self.effect(Effect::Probe { peer, boot, term });
     }
 
-    /// This node has lost the stream from its leader, and has asked whether that process still leads (a *probe*). `leads` is the
-    /// answer; false also if none came in time. `peer`, `boot` (the number of its start) and `term` identify the process that was
-    /// asked. If it does not lead, and no other leader was heard meanwhile, the leader counts as lost.
+    /// Handles the result of a *probe*: after its stream from the leader broke, this node asked whether that process still
+    /// leads. `leads` is the answer, and is false after a timeout. `peer`, `boot` (its restart counter) and `term` identify the
+    /// process that was asked. If it does not lead, and is still the last leader that this node has heard, an early election is
+    /// planned.
     pub(crate) fn on_probed(&mut self, peer: NodeId, boot: Boot, term: Term, leads: bool) {
         let Some((leader, leader_boot, leader_term, _deadline)) = self.succession.probe else {
             return;
@@ -330,11 +342,12 @@ impl Raft {
         }
     }
 
-    /// The leader's process is gone. Plans an early election, which does not wait for the election timeout. The followers take
-    /// turns in the order that the leader's heartbeats have named, so that they do not split the vote (rule: order of succession).
+    /// Called when the leader's process is known to be gone. Schedules an early (`hinted`) election, which does not wait for
+    /// the election timeout. To avoid a split vote, the followers campaign `TURN_DELAY` apart, in an order that the leader has
+    /// sent with its heartbeats (rule: order of succession).
     fn on_leader_lost(&mut self, leader: NodeId) {
         self.succession.last_loss = Some(self.now);
-        // How many nodes have their turn before this one. If the order does not name it, all of them.
+        // `place` is the number of nodes that campaign before this one. A node that is not in the list comes last.
         let successors = self.succession.order.iter().filter(|node| **node != leader);
         let place = successors.take_while(|node| **node != self.id).count();
         self.event(Event::LeaderLost { leader, place });
@@ -351,9 +364,8 @@ impl Raft {
         }
     }
 
-    /// Begins or repeats a *hinted* election: one that does not wait for the election timeout, because the leader's process is known
-    /// to be gone. Gives up when the attempts are used up. If this node has just granted a vote to another candidate, it waits until
-    /// `quiet_until`, so that the other one can win.
+    /// Begins or repeats a *hinted* election: one that does not wait for the election timeout, because the leader's process is
+    /// known to be gone. Gives up when the attempts are used up, or if this node may not campaign.
     fn run_hinted_election(&mut self) {
         let (quiet_until, may_campaign) = (self.succession.quiet_until, self.may_campaign());
         let Some(hinted) = &mut self.succession.hinted else {
@@ -363,12 +375,15 @@ impl Raft {
             self.succession.hinted = None;
             return;
         }
+        // This node has just granted a vote. Give that candidate time to win.
         if quiet_until > self.now {
             hinted.next_at = quiet_until;
             return;
         }
         hinted.attempts_left -= 1;
+        // Try again if this attempt has no result by then.
         hinted.next_at = self.now + HINTED_PATIENCE;
+        // Begins the pre-vote. `true` marks the election as hinted.
         self.pre_campaign(true);
     }
 
@@ -411,9 +426,12 @@ impl Raft {
         self.request_votes(false, hinted, transfer_token);
     }
 
-    /// Becomes a candidate, and asks all other voters for their votes (§5.2). With `pre_vote` it only asks whether they would grant
-    /// them in the next term (§9.6). `hinted`: the election is early, because the leader's process is known to be gone.
-    /// `transfer_token`: what the leader gave this node when it handed over to it; 0 in every other election.
+    /// Becomes a candidate, and asks all other voters for their votes (§5.2). With `pre_vote` it only asks whether they would
+    /// grant them in the next term (§9.6). For a real vote, the caller has raised the term already.
+    ///
+    /// `hinted`: the election began before the timeout, because the leader's process is known to be gone. `transfer_token`: in
+    /// a leadership transfer, the old leader's token, which makes voters grant their votes although they have a leader;
+    /// otherwise 0.
     fn request_votes(&mut self, pre_vote: bool, hinted: bool, transfer_token: u64) {
         // A pre-vote is about the next term, which this node has not entered yet.
         let term = self.term() + Term::from(pre_vote);
@@ -474,11 +492,12 @@ impl Raft {
         self.decide_campaign();
     }
 
-    /// Ends the campaign if the votes that have arrived decide it. After a won pre-vote the real election begins, and after a won
-    /// election this node leads. If it cannot win any more, it becomes a follower. The vote of a *suspect*, a node whose disk may
-    /// have lost data, does not count (rule: rolled-back disk).
+    /// Ends the campaign if the votes received so far decide it. After a won pre-vote the real election begins, and after a won
+    /// election this node leads. If it cannot win any more, it becomes a follower. The vote of a *suspect*, a node whose disk
+    /// may have lost data, does not count (rule: rolled-back disk).
     ///
-    /// A *hinted* campaign is an early one, after the leader's process was lost. It is repeated on a short timer of its own.
+    /// A *hinted* campaign began before the election timeout, because the leader's process died. It has a short retry timer of
+    /// its own. The `transfer_token` marks an election that the old leader has asked for.
     pub(crate) fn decide_campaign(&mut self) {
         let configuration = self.configuration().1;
         let (campaign, pre_vote) = match &self.role {
@@ -498,7 +517,7 @@ impl Raft {
         let lost = !configuration.is_quorum(|voter| votes.get(&voter) != Some(&false));
         let term = self.term() + Term::from(pre_vote);
         if won && pre_vote {
-            // The real election gets its full time before the next attempt.
+            // Postpone a hinted retry, so that it does not interrupt the real election.
             self.repeat_hinted_election_in(HINTED_PATIENCE);
             self.campaign(hinted, token);
         } else if won {
@@ -510,7 +529,7 @@ impl Raft {
             };
             self.event(Event::ElectionLost { term, reason });
             self.role = Role::Follower;
-            // An election that the ordinary timer began changes nothing about the hinted one.
+            // A hinted campaign is retried soon. An ordinary one waits for the next election timeout.
             if hinted {
                 let wait = self.dice.between(RETRY_MIN, RETRY_MAX);
                 self.repeat_hinted_election_in(wait);
@@ -547,20 +566,22 @@ impl Raft {
         })
     }
 
-    /// Answers a request for a vote or a pre-vote (§5.2, §5.4.1). A real request makes this node enter the candidate's term,
-    /// unless it still hears a leader, or suspects that the candidate has lost data. It grants at most one vote in a term.
+    /// Answers a request for a vote or a pre-vote (§5.2, §5.4.1). This node grants at most one real vote in a term.
     pub(crate) fn on_request_vote(&mut self, from: NodeId, request: &RequestVote) {
+        // The reason to refuse, if any: an old term, an outdated log, a live leader, or a candidate whose disk may have lost
+        // data.
         let mut refusal = self.objection_to_candidate(from, request);
         if test_injects_bug!(TermBeforeRefusal) && request.term > self.term() {
             self.become_follower(request.term, None);
         }
-        // A pre-vote changes nothing here, not even the term. Nor does a request that is refused because a leader is heard, or
-        // because the candidate's disk may have lost data: it must not depose a healthy leader (rule: leader still heard).
+        // A pre-vote does not change this node's term. Nor does a request that is refused because of a live leader or the
+        // candidate's disk (`SUSPECT`): its higher term must not depose a healthy leader (rule: leader still heard).
         if request.pre_vote || matches!(refusal, Some(HEARS_LEADER | SUSPECT)) {
             return self.answer_vote(from, request, refusal);
         }
         if request.term > self.term() {
-            // A leader gets here only if it has asked the candidate to take over.
+            // The text is logged only if this node leads. A leader gets here only in a leadership transfer that it began
+            // itself.
             self.enter_term(request.term, "leadership handed over");
         }
         if refusal.is_none() {
@@ -573,10 +594,11 @@ impl Raft {
         self.answer_vote(from, request, refusal);
     }
 
-    /// Why this node refuses the candidate `from`, even if it has not voted yet. None if nothing speaks against it.
+    /// The reason why this node refuses to vote for the candidate `from`, or `None`. The caller checks whether it has voted
+    /// already.
     ///
-    /// While this node hears a leader it refuses all candidates, except one that the leader has asked to take over (§3.10). That
-    /// one shows a token of the leader, and asks for no pre-vote.
+    /// While this node is in contact with a leader, it refuses all candidates. The exception is a leadership transfer (§3.10):
+    /// the leader gives its successor a token, which the successor shows in a real vote request.
     fn objection_to_candidate(&self, from: NodeId, request: &RequestVote) -> Option<&'static str> {
         let current = self.term();
         let has_token = match self.leading() {
@@ -585,14 +607,16 @@ impl Raft {
                 let given = leading.transfer.and_then(|transfer| transfer.token());
                 given == Some(request.transfer_token) || test_injects_bug!(AnyTransferToken)
             }
-            // Others cannot check it, and accept any for the very next term. 0 is no token.
+            // A follower cannot verify the token, and accepts any for the very next term. 0 means "no token".
             None => request.transfer_token != 0 && request.term == current + 1,
         };
+        // A pre-vote names the term that the candidate would begin, so that must be higher than ours.
         if request.term < current || (request.pre_vote && request.term == current) {
             Some("its term is behind")
         } else if self.hears_leader() && (request.pre_vote || !has_token) {
             Some(HEARS_LEADER)
         } else if self.is_suspect(from) {
+            // The candidate's disk may have lost votes or entries.
             Some(SUSPECT)
         } else if !request.last.is_up_to_date(self.log.last())
             && !test_injects_bug!(UpToDateIgnored)
@@ -607,12 +631,13 @@ impl Raft {
         }
     }
 
-    /// Sends the answer to a request for a vote or a pre-vote: granted, unless there is a reason for a `refusal`. After a grant this
-    /// node starts no early election for a moment, so that the candidate can win (rule: order of succession). A real vote also
-    /// restarts its election timer (§5.2).
+    /// Sends the answer to a request for a vote or a pre-vote. It is granted unless `refusal` gives a reason. Granting a real
+    /// vote restarts the election timer (§5.2).
     fn answer_vote(&mut self, from: NodeId, request: &RequestVote, refusal: Option<&'static str>) {
         let granted = refusal.is_none();
         if granted && !test_injects_bug!(VoterNotQuiet) {
+            // After a leader's crash, followers campaign in turn without waiting for the timeout. Hold back our own turn for a
+            // moment, so that this candidate can win (rule: order of succession).
             self.succession.quiet_until = self.now + QUIET_AFTER_GRANT;
             if !request.pre_vote {
                 self.arm_election_timer();
@@ -629,6 +654,7 @@ impl Raft {
             term: self.term(),
             pre_vote: request.pre_vote,
             granted,
+            // Lets the candidate recognise a late answer to an earlier campaign.
             request_term: request.term,
             hears_leader: refusal == Some(HEARS_LEADER),
         };
@@ -639,7 +665,7 @@ impl Raft {
     /// campaign. A higher term ends the campaign.
     pub(crate) fn on_request_vote_reply(&mut self, from: NodeId, reply: &RequestVoteReply) {
         if reply.term > self.term() {
-            // Only a member of its configuration can depose a leader by a higher term, as in `on_message`.
+            // A leader ignores the higher term of a node outside its configuration, so that a removed node cannot depose it.
             if !self.is_leader() || self.others().contains(&from) {
                 self.note_other_term(from, reply.term);
                 self.become_follower(reply.term, None);
@@ -647,6 +673,7 @@ impl Raft {
             return;
         }
         let is_for_this_campaign = match &self.role {
+            // A pre-vote asks about the next term.
             Role::PreCandidate(_) => reply.pre_vote && reply.request_term == self.term() + 1,
             Role::Candidate(_) => {
                 (!reply.pre_vote || test_injects_bug!(PreVoteCounts))

@@ -177,7 +177,7 @@ impl Payload {
         }
     }
 
-    /// Appends the payload's bytes: a byte for the kind, then its fields, numbers big-endian.
+    /// Serialises the payload of a log entry: one byte for the kind, then the fields, with numbers in big-endian order.
     pub fn encode(&self, out: &mut impl BufMut) {
         match self {
             Payload::Noop => out.put_u8(NOOP),
@@ -192,7 +192,8 @@ impl Payload {
                 out.put_u8(u8::from(*alone));
             }
             Payload::Configuration(configuration) => {
-                // Each newer format has a kind of its own, so that an older program refuses the entry and does not misread it.
+                // Each newer format of configurations has its own kind byte, the format plus `KIND_OFFSET`. So an older release
+                // rejects the entry as unknown, and does not misread it.
                 out.put_u8(match configuration.format() {
                     OLDEST_FORMAT => CONFIGURATION,
                     format => u8::try_from(format.saturating_add(KIND_OFFSET)).unwrap_or(u8::MAX),
@@ -204,6 +205,7 @@ impl Payload {
                 out.put_u64(command.session);
                 out.put_u64(command.sequence);
                 out.put_u64(command.acked_below);
+                // No length is needed: the command is the rest of the payload.
                 out.put_slice(&command.bytes);
             }
             Payload::RegisterSession => out.put_u8(REGISTER_SESSION),
@@ -238,7 +240,8 @@ impl Payload {
         out.freeze()
     }
 
-    /// Reads a payload back. A command's bytes are a slice of `bytes`, not a copy.
+    /// Parses the payload of a log entry: one byte for the kind, then the fields. A command's bytes are a slice of `bytes`, not
+    /// a copy.
     ///
     /// # Errors
     /// [`BadPayload`] for anything that [`Payload::encode`] would not have written.
@@ -251,6 +254,7 @@ impl Payload {
                 founder: NodeId(bytes.try_get_u128()?),
                 alone: bytes.try_get_u8()? != 0,
             },
+            // Each format of configurations has its own kind byte, so that older releases reject newer formats.
             CONFIGURATION | CONFIGURATION_FORMAT_2..=CONFIGURATION_NEWEST_FORMAT => {
                 Payload::Configuration(Arc::new(Configuration::decode(&mut bytes)?))
             }
@@ -258,6 +262,7 @@ impl Payload {
                 session: bytes.try_get_u64()?,
                 sequence: bytes.try_get_u64()?,
                 acked_below: bytes.try_get_u64()?,
+                // The command is the rest of the payload.
                 bytes: std::mem::take(&mut bytes),
             }),
             REGISTER_SESSION => Payload::RegisterSession,

@@ -26,13 +26,14 @@ pub struct Facts {
 }
 
 impl Facts {
-    /// Takes note of what an appended entry says about the log as a whole, so that nobody has to read the entry again: the first
-    /// entry with data of a client, the cluster's id, a configuration and the format that it needs, or an order to skip an entry.
+    /// Updates this summary of the log for a newly appended entry, so that nobody has to read the entry again.
     pub fn note(&mut self, entry: &Entry) {
+        // Remember the first entry with user data. A cluster that has one must never be dissolved.
         if entry.payload.is_content() {
             self.client_entry.get_or_insert(entry.index);
         }
         match &entry.payload {
+            // The first entry of a cluster implies a configuration with the founder as the only voter.
             Payload::Founding {
                 cluster_id,
                 founder,
@@ -43,9 +44,11 @@ impl Facts {
                 self.configurations.append(entry.index, Arc::new(first));
             }
             Payload::Configuration(next) => {
+                // The newest format in the log decides which releases can still open it.
                 self.format = self.format.max(next.format());
                 self.configurations.append(entry.index, next.clone());
             }
+            // An operator's instruction not to run the entry at `index`.
             Payload::Skip { index } => {
                 self.skips.insert(entry.index, *index);
             }

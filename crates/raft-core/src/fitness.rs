@@ -176,9 +176,11 @@ impl Raft {
         (one.min(other), one.max(other))
     }
 
-    /// The driver reports how well this node can serve clients: the last entry that its state machine has `applied` (none if that
-    /// does not answer), the log time at which it wants to be called next, the versions that it can run, and whether the log is
-    /// full. A leader that cannot serve begins to hand over, if another voter is in a better condition (rule: fit successor).
+    /// Takes the daemon's periodic health report about this node. A leader that cannot serve clients well transfers leadership,
+    /// if another voter is healthier (rule: fit successor).
+    ///
+    /// Three values describe the state machine (`self.program`): the last entry that it has `applied` (`None` if it does not
+    /// respond), the time of its next timer, and the `versions` of its behaviour that it supports.
     pub(crate) fn on_condition(
         &mut self,
         applied: Option<Index>,
@@ -186,16 +188,17 @@ impl Raft {
         log_full: bool,
     ) {
         let committed = self.reported_commit_index;
+        // Tracks for how long the state machine has lagged behind the commit index.
         self.program.update(applied, committed, self.now);
         self.program.timer_ms = timer_ms;
         let previous = std::mem::replace(&mut self.program.versions, versions);
         if previous != versions {
-            // Perhaps the cluster can go on to a newer version now.
-            self.look_again();
+            // The cluster may be able to upgrade to a newer version now.
+            self.request_replanning();
         }
         self.log_full = log_full;
         if let Some((trouble, successor)) = self.due_hand_over() {
-            // If this attempt fails, the next one must not follow at once: clients wait during each.
+            // Clients must wait during a transfer, so a failed attempt must not be repeated at once.
             let until = self.now + self.options.elect_timeout_max * ATTEMPTS_PAUSE;
             if let Some(leading) = self.leading_mut() {
                 leading.no_hand_over_before = until;
@@ -241,22 +244,27 @@ impl Raft {
             && (is_silent || !paused)
     }
 
-    /// The voter to which this leader should hand over because of its `trouble`: the first in the order of succession that has
-    /// neither this trouble nor a worse one, by the report in its last answer to a heartbeat. From worst to mildest, the troubles
-    /// are: the state machine is behind or silent, the log has no room, the disk is slow.
+    /// The voter to which this leader should transfer leadership because of its own `trouble`: the best-ranked reachable voter
+    /// that has neither the same trouble nor a worse one, according to its last heartbeat reply.
+    ///
+    /// From worst to mildest, the troubles are: `Program` (the state machine lags or does not respond), `Room` (the log is
+    /// full), and `Disk` (fsync is slow).
     fn healthier_successor(&self, leading: &Leading, trouble: Trouble) -> Option<NodeId> {
+        // The shorter of this node's last two fsync times.
         let (own_sync, _) = self.syncs();
         let is_healthier = |peer: &Progress| {
             let report = peer.health;
             if report.applied_index == 0 {
-                // No report. An older program never sends one, and is better only than a state machine that is silent.
+                // The peer's progress is unknown: older releases do not report it. Such a peer is preferred only if our own
+                // state machine does not respond at all.
                 let own_is_silent = trouble == Trouble::Program && self.program.silent;
                 return own_is_silent && peer.format == OLDEST_FORMAT && !report.state_machine_sick;
             }
             let keeps_up = !report.state_machine_sick && !self.is_behind(&report);
+            // A time of zero means "not measured".
             let syncs_faster = !report.sync.is_zero() && report.sync * MUCH_FASTER <= own_sync;
             match trouble {
-                // It has applied the entry for which the leader's own state machine is late.
+                // `owed` is the committed entry that our own state machine is late in applying.
                 Trouble::Program => keeps_up && report.applied_index >= self.program.owed,
                 Trouble::Room => keeps_up && !report.log_full,
                 Trouble::Disk => keeps_up && !report.log_full && syncs_faster,
@@ -282,9 +290,9 @@ impl Raft {
         !peer.answered || silent >= self.options.elect_timeout_min
     }
 
-    /// The voters in the order in which they should succeed this leader (rule: order of succession). First
-    /// those that can serve, then those with a fast disk, then those whose state machine keeps up, and among
-    /// equals the one with the newest log.
+    /// Ranks the other voters as successors of this leader, best first (rule: order of succession). Empty if this node does not
+    /// lead. The criteria, most important first: reachable and healthy; fast fsync; a state machine that keeps up; the longest
+    /// matching log.
     pub(crate) fn order_of_succession(&self) -> Vec<NodeId> {
         let Some(leading) = self.leading() else {
             return Vec::new();
@@ -300,7 +308,7 @@ impl Raft {
             {
                 let report = &peer.health;
                 let is_sick = report.disk_sick || report.state_machine_sick || report.log_full;
-                // Older programs report 0 as their applied index, and are not put last for it.
+                // Older releases do not report their applied index. It is 0 then, which must not count as lagging.
                 let is_behind = report.applied_index > 0 && self.is_behind(report);
                 let cannot_serve = self.is_away(peer) || is_sick;
                 // The sort key: `false` comes before `true`.

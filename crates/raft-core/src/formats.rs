@@ -91,14 +91,18 @@ impl Raft {
         )
     }
 
-    /// The version of the state machine's behaviour to which this leader can upgrade the cluster now: the highest one that it and
-    /// all its peers can run, if that is higher than the version in `configuration` (rule: version in force).
+    /// For rolling upgrades: the version of the state machine's behaviour that this leader can activate now (rule: version in
+    /// force). It is the highest version that the leader and all its peers support. `None` unless that is higher than the
+    /// active version in `configuration`.
     ///
-    /// A peer that fell silent only a short while ago still counts, because it could apply nothing if it came back with its old
-    /// program. A peer that has not reported its versions yet prevents the upgrade, too.
+    /// A peer that has been unreachable for less than `max_silence` still counts: it may come back with its old software, and
+    /// could then apply nothing. A peer that has not reported its versions yet has 0 as its highest, and so prevents the
+    /// upgrade.
     pub(crate) fn newer_version(&self, configuration: &Configuration) -> Option<Version> {
         let leading = self.leading()?;
+        // The range of versions that this node's state machine supports.
         let own = self.program.versions;
+        // Wait no longer than for a dead server or `VERSION_PATIENCE`, but at least for one election timeout.
         let max_silence = self.options.dead_server_timeout.min(VERSION_PATIENCE);
         let max_silence = max_silence.max(self.options.elect_timeout_max);
         let counts = |peer: &Progress| self.now.since(peer.last_contact) < max_silence;
@@ -112,6 +116,7 @@ impl Raft {
             peer.health.versions.include(version) || test_injects_bug!(VersionsNotAsked)
         };
         let is_newer = version > configuration.version() && own.include(version);
+        // Every peer that counts, and a majority of the voters, must support the version.
         (is_newer && self.all_members_can(counts, can_run)).then_some(version)
     }
 

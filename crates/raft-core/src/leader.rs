@@ -133,7 +133,9 @@ impl Raft {
     /// entries to all others. Reads that waited for a leader are answered here from now on.
     pub(crate) fn start_leading(&mut self) {
         let last = self.log.last();
-        // Nodes that an uncommitted configuration removes still need the log (rule: one change at a time).
+        // Replicate also to nodes that an uncommitted configuration removes (rule: one change at a time). They are in the
+        // committed configuration, or in the last but one (`configuration_in_doubt`): after a restart the commit index may be
+        // too low.
         let mut peers = self.others();
         peers.extend(self.committed_configuration().1.members());
         let previous = self.configuration_in_doubt().unwrap_or_default();
@@ -142,7 +144,7 @@ impl Raft {
         let progress = peers
             .into_iter()
             .map(|peer| (peer, Progress::new(last.index + 1, self.now)));
-        // The bytes of uncommitted entries are limited. Those of earlier terms count, too, as one item.
+        // For backpressure the leader tracks (index, bytes) of uncommitted entries. Those of earlier terms count as one item.
         let mut uncommitted = VecDeque::new();
         let uncommitted_bytes = self.log.cost_from(self.commit_index + 1);
         if uncommitted_bytes > 0 {
@@ -159,6 +161,7 @@ impl Raft {
             next_heartbeat: self.now,
             reads: LeaderReads::default(),
             transfer: None,
+            // `now` here and in `next_calendar`: the rate limits on leadership transfers and date corrections do not apply yet.
             no_hand_over_before: self.now,
             reconfiguring: Reconfiguring::default(),
             next_calendar: self.now,
@@ -186,6 +189,7 @@ impl Raft {
             payload,
         };
         if let Some(leading) = self.leading_mut() {
+            // The leader's clock, but never less than the time of the previous entry.
             entry.log_time_ms = match test_injects_bug!(LogTimeBeginsAnew) {
                 true => leading.log_time_ms(),
                 false => leading.log_time_ms().max(entry.log_time_ms),
@@ -198,15 +202,16 @@ impl Raft {
         index
     }
 
-    /// Appends the requests of clients to the log as one batch (`digest_entries`), and sends them to every peer while the leader's
-    /// own disk writes them. Each request is answered with a refusal, or with the position of its entry. A retry whose first
-    /// attempt is still uncommitted may get the position of that one, and is not appended again.
+    /// Appends a batch of client requests to the log, and replicates it while the leader's own disk is still writing
+    /// (`digest_entries` in the Go original). Each request is answered with a refusal, or with the position of its entry.
     pub(crate) fn put_entries(&mut self, proposals: Vec<Proposal>) {
         let mut appended = false;
         for Proposal { request, payload } in proposals {
             match self.refusal_of(&payload) {
                 Some(reason) => self.refuse(request, reason),
                 None => {
+                    // A retry of a large command whose first attempt is still uncommitted gets that position, and is not
+                    // appended again.
                     let position = self.find_uncommitted(&payload).unwrap_or_else(|| {
                         appended = true;
                         self.append_as_leader(payload);
@@ -217,7 +222,8 @@ impl Raft {
             }
         }
         if appended && self.is_recovery_source {
-            // A new cluster begins with this log, and there are no peers: what is appended counts as committed.
+            // Disaster recovery: a new cluster will begin with this node's log. There are no peers, so appended means
+            // committed.
             self.commit_whole_log();
         } else if appended {
             self.replicate_to_all();
@@ -239,14 +245,15 @@ impl Raft {
 
     /// Why this node does not append a client's entry with this payload. `None` if it does.
     fn refusal_of(&self, payload: &Payload) -> Option<Refusal> {
-        // In a recovery a new cluster begins with this node's log, and nobody leads. An operator must still be able to skip an
-        // entry at which the state machine fails (rule: skipped entry).
+        // A Skip is an operator's instruction not to run an entry that crashes the state machine (rule: skipped entry). It is
+        // accepted even during a disaster recovery from this node's log, when nobody leads.
         if self.is_recovery_source && matches!(payload, Payload::Skip { .. }) {
             return None;
         }
         let Some(leading) = self.leading() else {
             return Some(self.not_leader());
         };
+        // The cluster is being dissolved, so that its nodes can join another one.
         if self.log.dissolved_at.is_some() && !test_injects_bug!(AcceptsAfterDissolve) {
             return Some(Refusal::Dissolved);
         }
@@ -256,7 +263,7 @@ impl Raft {
         if leading.transfer.is_some() && !test_injects_bug!(TransferTakesEntries) {
             return Some(Refusal::Transferring);
         }
-        // A new cluster waits for its second node.
+        // A newly founded cluster accepts no client entries until its second node has joined.
         if !self.configuration().1.grown && !test_injects_bug!(AloneTakesEntries) {
             return Some(Refusal::Founding);
         }
@@ -268,8 +275,8 @@ impl Raft {
             return Some(Refusal::TooLarge { bytes, limit });
         }
         if matches!(payload, Payload::Skip { .. }) {
-            // When the state machine fails on an entry, only a Skip helps (rule: skipped entry). So the limits
-            // on waiting entries do not apply to it.
+            // A stuck state machine causes a backlog, and only a Skip can end it (rule: skipped entry). So the limits below do
+            // not apply to it.
             return None;
         }
         let uncommitted = self.log.last().index - self.commit_index;
@@ -293,28 +300,31 @@ impl Raft {
             .min(self.timer_entry_due(leading))
     }
 
-    /// When this leader must append an empty entry, so that a timer of the state machine fires (rule: timers). State machines
-    /// know the time only from the *log time* of the entries that they apply, so without entries no timer would ever fire. The
-    /// leader's own state machine says when the next timer is due; all others have the same state.
+    /// The time at which this leader must append an empty entry, so that a timer of the state machine fires (rule: timers). A
+    /// state machine knows the time only from the timestamps (*log time*) of the entries that it applies, so in an idle cluster
+    /// no timer would ever fire. `self.program` is the leader's own state machine, which reports when its next timer is due.
     fn timer_entry_due(&self, leading: &Leading) -> Time {
         let Some(timer_ms) = self.program.timer_ms else {
             return Time::NEVER;
         };
         let (last_index, last_entry_ms) = (self.log.last().index, self.log.last_log_time_ms);
-        // The log has an entry that will fire the timer as soon as it is applied.
+        // The log already has an entry that will fire the timer when it is applied.
         let is_under_way = timer_ms <= last_entry_ms && self.program.applied < last_index;
         let may_append = leading.transfer.is_none() && !self.is_dissolving() && !self.log_full;
         if is_under_way || !may_append || test_injects_bug!(NobodyTicks) {
             return Time::NEVER;
         }
+        // Keep a minimum distance from the last entry, so that timers cannot flood the log.
         let Some(earliest_ms) = last_entry_ms.checked_add(TIMER_PAUSE_MS) else {
             return Time::NEVER; // Log time cannot grow further.
         };
         let mut due_ms = timer_ms.max(earliest_ms);
         if !test_injects_bug!(IdleTimeForgotten) {
-            // The next leader counts from the last entry on, so the time that has passed is written down now and then.
+            // A new leader continues log time from the last entry, so the time since then would be lost. An entry at least
+            // every `IDLE_MAX_MS` limits that loss.
             due_ms = due_ms.min(last_entry_ms.saturating_add(IDLE_MAX_MS));
         }
+        // Convert from log time to this node's clock.
         self.now + Duration::from_millis(due_ms).saturating_sub(leading.log_time)
     }
 
@@ -367,7 +377,7 @@ impl Raft {
         let now = self.now;
         if let Some(leading) = self.leading_mut() {
             leading.next_heartbeat = now + interval;
-            leading.reconfiguring.look_again();
+            leading.reconfiguring.request_replanning();
         }
         let succession = self.order_of_succession();
         for peer in self.receivers() {
@@ -375,21 +385,23 @@ impl Raft {
         }
     }
 
-    /// Sends a heartbeat to one peer, if this node leads. Besides the commit index it has the number of the round that waiting reads
-    /// need an answer to (§6.4), the order in which the voters should succeed this leader, and the recent transfers of leadership,
-    /// so that the next leader does not hand back at once.
+    /// Sends a heartbeat to one peer, if this node leads. `succession` is the order in which the voters should campaign if this
+    /// leader fails. `boot`, the leader's restart counter, identifies its process.
     pub(crate) fn send_heartbeat(&mut self, peer: NodeId, succession: Vec<NodeId>) {
+        // Recent leadership transfers. A future leader must know them, so that it does not transfer back at once.
         let hand_overs = self.recent_hand_overs();
         let (term, boot, commit_index) = (self.term(), self.boot, self.commit_index);
         let Some(leading) = self.leading_mut() else {
             return;
         };
+        // The peer echoes this number, which confirms our leadership for the waiting reads (§6.4).
         let round = leading.reads.round_in_flight();
         let Some(progress) = leading.progress.get_mut(&peer) else {
             return;
         };
         // Never more than the peer has acknowledged: its later entries may not be those of this leader.
         let commit_index = commit_index.min(progress.match_index);
+        // Remember what the peer was told, to avoid a separate notice of the same commit index.
         progress.commit_told = progress.commit_told.max(commit_index);
         let heartbeat = Heartbeat {
             term,

@@ -32,18 +32,21 @@ pub(crate) struct Log {
 }
 
 impl Log {
-    /// Builds the log in memory from what the disk held when the node started.
+    /// Builds the in-memory log from what the disk held when the node started. `base` is the last compacted entry, `tail` has
+    /// the newest entries, which are cached, and `facts` is a summary of all entries.
     pub(crate) fn new(recovered: &Recovered) -> Log {
-        // The first entry with data of a client. If the beginning of the log was compacted, that part may have had one.
+        // The first entry with client data. If the log was compacted, assume that the compacted part had such an entry.
         let client_entry = match recovered.base.index {
             0 => recovered.client_entry,
             base => Some(base),
         };
-        // An entry that dissolves the cluster is valid only if no data of a client come before it.
+        // A Dissolve entry ends the cluster so that its nodes can join another one. It is valid only if no client data come
+        // before it, because those would be lost.
         let is_valid = |dissolve: &Index| may_end_at(client_entry, *dissolve);
         Log {
             terms: Terms {
                 base: recovered.base,
+                // The first index and the term of each run of entries with the same term.
                 runs: recovered.terms.clone(),
                 last: recovered.last.index,
             },
@@ -57,6 +60,7 @@ impl Log {
                 },
                 format: recovered.format,
                 client_entry,
+                // Entries that an operator has told the nodes not to run.
                 skips: recovered.skips.iter().copied().collect(),
             },
             dissolved_at: recovered.dissolved_at.filter(is_valid),
@@ -165,13 +169,15 @@ impl Log {
         facts.client_entry = Some(facts.client_entry.map_or(index, |at| at.min(index)));
     }
 
-    /// A snapshot replaces the whole log, which goes on after it (§7; rule: installed snapshot). All entries are dropped, and what
-    /// was known of them is replaced by what the snapshot says.
+    /// Replaces the whole log by a snapshot from the leader (§7; rule: installed snapshot). All entries are dropped, and the
+    /// summary of the log (`facts`) is rebuilt from the snapshot.
     pub(crate) fn install(&mut self, snapshot: Arc<SnapshotMeta>) {
         let configuration = (snapshot.configuration_index, snapshot.configuration.clone());
         let old_facts = std::mem::take(&mut self.facts);
         self.facts = Facts {
             cluster_id: Some(snapshot.cluster_id),
+            // The format that a release must understand to open this log. The files may still hold old entries, so it is not
+            // lowered.
             format: old_facts.format.max(snapshot.configuration.format()),
             configurations: match test_injects_bug!(ConfigurationSurvivesInstall) {
                 true => old_facts.configurations,
@@ -179,7 +185,7 @@ impl Log {
                     by_index: BTreeMap::from([configuration]),
                 },
             },
-            // Nobody knows whether the covered entries had data of a client, so the last one counts as such.
+            // The snapshot may contain client data, so assume that it does. A cluster with client data is never dissolved.
             client_entry: Some(snapshot.position.index),
             skips: BTreeMap::new(),
         };
@@ -187,6 +193,7 @@ impl Log {
         self.entries.clear();
         self.bytes = 0;
         self.dissolved_at = None;
+        // The timestamps of entries must never go back.
         self.last_log_time_ms = self.last_log_time_ms.max(snapshot.log_time_ms);
         self.snapshot = Some(snapshot);
     }

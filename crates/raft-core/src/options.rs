@@ -60,11 +60,13 @@ pub struct Options {
 }
 
 impl Default for Options {
+    /// The settings that apply unless the operator changes them. Each is explained at its field.
     fn default() -> Options {
         Options {
             elect_timeout_min: Duration::from_millis(750),
             elect_timeout_max: Duration::from_millis(1500),
             heartbeat_interval: Duration::from_millis(375),
+            // Limits for replication, backpressure and memory.
             max_batch_bytes: 1 << 20,
             max_batch_entries: 1024,
             max_inflight_batches: 64,
@@ -75,14 +77,18 @@ impl Default for Options {
             log_cache_bytes: 64 << 20,
             snapshot_trailing_entries: 10_000,
             max_unapplied_entries: 100_000,
+            // Automatic membership changes.
             voters: 5,
             min_voters: 3,
             dead_server_timeout: Duration::from_secs(10),
             remove_server_timeout: Duration::from_secs(72 * 3600),
             server_stabilization_time: Duration::from_millis(500),
             automatic_changes_per_hour: 60,
+            // Requests to leave that arrive within this time become one change.
             leave_gathering_time: Duration::from_millis(300),
+            // Do not give up the node id just because the leader alone rejects it.
             trusts_one: false,
+            // The newest log format that this release knows.
             format: FORMAT,
         }
     }

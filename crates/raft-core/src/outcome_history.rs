@@ -42,9 +42,11 @@ pub struct Noted {
 }
 
 impl Noted {
-    /// The fingerprint of an entry: a hash by which nodes check that they have applied the same one. All programs must calculate it
-    /// alike. Of an entry that is no command only index, term and log time are hashed, because programs of different versions may
-    /// encode it differently. `is_milestone` is only stored: nodes compare their states at such entries.
+    /// Calculates the fingerprint of an entry: a hash by which nodes check that they have applied the same entry. All releases
+    /// must calculate it alike. So for an entry that is no command only index, term and timestamp are hashed, because releases
+    /// may encode its payload differently.
+    ///
+    /// `is_milestone` is only stored: it marks an entry at which nodes also compare their states.
     pub fn new(entry: &Entry, is_milestone: bool) -> Noted {
         let header = [entry.index, entry.term, entry.log_time_ms];
         let (session_and_sequence, bytes): (_, &[u8]) = match &entry.payload {
@@ -59,6 +61,7 @@ impl Noted {
         Noted {
             hash: xxh3_64_with_seed(bytes, seed),
             is_milestone,
+            // The caller sets this when it has decided that the command is run.
             has_run: false,
         }
     }
@@ -162,42 +165,45 @@ impl OutcomeHistory {
         self.beginnings
     }
 
-    /// Adds the entry at `index` and its outcome to the history, by which nodes check that their state machines give the same
-    /// results. Each step of the history keeps a running sum of hashes, so that two nodes can compare any range of entries with one
-    /// number, and the first bytes of the answer, to show a difference to a person. The oldest step is dropped when there are too many.
-    ///
-    /// `noted` has the hash of the entry itself, and `chain` the hash of all outcomes up to this one. After a gap, or if the state
-    /// machine no longer knows the outcome, nothing can be compared across this entry, and the history begins anew.
+    /// Adds the applied entry at `index` and its outcome to a bounded history, by which nodes detect diverging state machines.
+    /// `noted` has the hash of the entry itself, and `chain` the hash of all outcomes since the cluster began.
     pub fn note(&mut self, index: Index, noted: Noted, outcome: Option<&Outcome>, chain: Chain) {
+        // The outcome counts only if the command was run, and not for a retry, for example.
         let outcome = outcome.filter(|_| noted.has_run);
         let kind = outcome.map(|outcome| outcome.kind);
         let data = outcome.map_or(&[][..], |outcome| &outcome.data);
         let previous_sum = self.steps.back().map_or(0, |step| step.sum);
         let is_next = self.newest().is_some_and(|newest| newest + 1 == index);
+        // After a gap, or if the outcome was forgotten (`AlreadyApplied`), no range across this entry can be compared. Start
+        // anew.
         if !is_next || kind == Some(OutcomeKind::AlreadyApplied) {
             return self.begin(index, chain);
         }
-        // Only results are hashed. The text of an error may differ between programs.
+        // Error texts are not hashed, because they may differ between releases.
         let is_result = kind == Some(OutcomeKind::Ok);
         let result = if is_result { data } else { &[] };
         let kind = kind.map_or(0, OutcomeKind::code);
         let hash = xxh3_64_with_seed(result, noted.hash ^ u64::from(kind));
         let mut step = Step {
+            // A prefix sum: the difference of two sums is a checksum of all entries between them.
             sum: previous_sum.wrapping_add(hash),
+            // 0 means unknown.
             outcomes: if chain.is_broken { 0 } else { chain.hash },
             entry: noted.hash,
             kind,
             length: u32::try_from(data.len()).unwrap_or(u32::MAX),
             ..Step::default()
         };
+        // Keep the first bytes of the outcome, to show a difference to an operator.
         let kept = data.len().min(TEXT_BYTES);
         step.text[..kept].copy_from_slice(&data[..kept]);
         self.steps.push_back(step);
+        // `most` is the capacity, and `first` the index of the oldest step.
         if self.steps.len() > self.most {
             self.steps.pop_front();
             self.first += 1;
         }
-        // At a milestone, about one in a second, all nodes end a batch, so that their states can be compared there.
+        // A milestone is an entry, about one in a second, at which nodes also compare their states.
         if noted.is_milestone {
             self.milestones.push_back(index);
             if self.milestones.len() > MILESTONES {

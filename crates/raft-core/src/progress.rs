@@ -105,7 +105,7 @@ impl Progress {
     }
 
     /// The peer has answered something.
-    pub(crate) fn answers(&mut self, now: Time) {
+    pub(crate) fn note_contact(&mut self, now: Time) {
         self.last_contact = now;
         self.answered = true;
     }
@@ -166,8 +166,9 @@ impl Progress {
             }
     }
 
-    /// Notes that an AppendEntries with so many `bytes` was sent to the peer, and that its last entry has the index `last`. A probe
-    /// now waits for its answer. In the pipelined mode the message counts as in flight, and the next one goes on after it.
+    /// Records that an AppendEntries of size `bytes`, whose last entry has the index `last`, was sent to the peer. In `Probe`
+    /// mode the leader is searching where the logs match, and now waits for the answer. In `Replicate` mode messages are
+    /// pipelined, so the next one continues after this one.
     pub(crate) fn sent(&mut self, last: Index, bytes: usize, now: Time) {
         match &mut self.mode {
             Mode::Probe { awaiting, entries } => {
@@ -179,7 +180,8 @@ impl Progress {
                 inflight,
                 bytes: total,
             } => {
-                // The peer owed no answer until now, so the wait for one begins here.
+                // Nothing was in flight, so the timeout for an acknowledgement begins now. `questions` counts its expiries, for
+                // backoff.
                 if inflight.is_empty() {
                     self.last_progress = now;
                     self.questions = 0;
@@ -191,19 +193,20 @@ impl Progress {
         }
     }
 
-    /// The peer has all entries up to `index` on its disk. If the leader was still searching where the two logs agree (a probe), or
-    /// had offered a snapshot, it now begins to send entries without waiting for answers. Otherwise the acknowledged messages no
-    /// longer count as in flight.
+    /// The peer has acknowledged all entries up to `index`. If the leader was searching where the logs match (`Probe`), or had
+    /// offered a snapshot, it switches to pipelining (`Replicate`). Otherwise the acknowledged messages no longer count as in
+    /// flight.
     pub(crate) fn acknowledged(&mut self, index: Index, now: Time) {
         self.match_index = self.match_index.max(index);
         self.next_index = self.next_index.max(self.match_index + 1);
         self.last_progress = now;
+        // Reset the backoff for a silent peer, and the note that it is downloading a snapshot.
         self.questions = 0;
         self.pulling = None;
         match &mut self.mode {
             Mode::Probe { .. } | Mode::Snapshot => {
-                // The logs agree, so the peer has accepted the entries that came with the probe. Those that it is still writing
-                // are not sent again: they count as the first message in flight.
+                // The probe may have carried entries, noted as (last index, bytes). If the peer has not acknowledged all of
+                // them, it is still writing them. They are not sent again, and count as the first message in flight.
                 let probed = match self.mode {
                     Mode::Probe { entries, .. } => entries,
                     _ => None,

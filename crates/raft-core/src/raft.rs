@@ -167,8 +167,9 @@ impl DiskState {
 }
 
 impl Raft {
-    /// A node that starts as a follower, with what its disk held (`recovered`). `boot` counts the starts of this node, and `seed`
-    /// decides its random numbers. The `test_injects_bug!` branches are faults for tests, and are never taken in what is shipped.
+    /// Creates a Raft node as a follower, from what its disk held (`recovered`). `boot` counts the starts of this node, and
+    /// `seed` decides its random numbers. The `test_injects_bug!` branches are faults for tests, and are never taken in a
+    /// release.
     pub fn new(
         id: NodeId,
         boot: Boot,
@@ -178,8 +179,8 @@ impl Raft {
         seed: u64,
     ) -> Raft {
         let log = Log::new(&recovered);
-        // The disk may hold a complete snapshot of a later term, which the log has not taken over yet. Terms
-        // never fall.
+        // A crash during the installation of a snapshot can leave the log with a later term than the stored current term. The
+        // current term must never be lower than the log's.
         let mut hard = recovered.hard_state;
         if log.last().term > hard.current_term {
             hard.current_term = log.last().term;
@@ -205,6 +206,7 @@ impl Raft {
             now,
             hard,
             disk: DiskState {
+                // Disk writes are numbered, and the generation rises when the log is truncated or replaced.
                 next_sequence: 1,
                 generation: 1,
                 durable_index: log.last().index,
@@ -216,7 +218,9 @@ impl Raft {
             commit_index: snapshot_index,
             reported_commit_index: 0,
             applied_index: snapshot_index,
+            // Messages that wait until term and vote are durable.
             held: VecDeque::new(),
+            // Peers whose disk may have lost data, the restart counters of peers, and the number of inquiries about such disks.
             suspects: BTreeMap::new(),
             boots: BTreeMap::new(),
             challenges: 0,
@@ -224,24 +228,29 @@ impl Raft {
             following: Following::default(),
             succession: Succession::default(),
             follower_reads: FollowerReads::new(boot),
+            // The health of the state machine.
             program: Program::default(),
             log_full: false,
             hand_overs: HandOvers::default(),
+            // The offset of the wall clock. 0: not known yet.
             clock_at_zero_ms: 0,
             stopping: false,
             members: Vec::new(),
+            // The node was not removed, its cluster was not dissolved, and no disaster recovery is under way.
             retired: false,
             ended_at: None,
             aside: false,
             is_recovery_source: false,
             effects: Vec::new(),
         };
+        // The first election timeouts are short, so that a restarted cluster gets a leader quickly.
         raft.arm_cold_start();
         raft
     }
 
-    /// Takes one input at time `now`, passes it to its handler, runs the timers that are due, and returns what the caller must do.
-    /// Never panics on what a peer, a client or a disk says; a panic here is a broken invariant of this node itself.
+    /// The only entry point of the Raft core, which does no I/O itself. Passes one input to its handler, runs the timers that
+    /// are due at `now`, and returns the effects that the caller must carry out. Never panics on input from a peer, a client or
+    /// a disk.
     pub fn step(&mut self, now: Time, input: Input) -> Vec<Effect> {
         self.advance_clocks(now);
         let is_from_peer = matches!(
@@ -252,14 +261,17 @@ impl Raft {
                 | Input::SnapshotReceived { .. }
         );
         match input {
-            // During a recovery this node takes no part in its cluster.
+            // During a disaster recovery this node *stands aside*: it ignores its peers, so that its log does not change.
             _ if is_from_peer && self.is_aside() => {}
+            // Only the timers below need to run.
             Input::Tick => {}
+            // Creates a new cluster.
             Input::Found { cluster_id, alone } => self.found(cluster_id, alone),
             Input::Message { from, message } => self.on_message(from, message),
             Input::Persisted(report) => self.on_persisted(report),
             Input::PutEntries(proposals) => self.put_entries(proposals),
             Input::ReadIndex { request, deadline } => self.read_index(request, deadline),
+            // The disk has read entries that a peer needs.
             Input::Fetched {
                 peer,
                 from,
@@ -275,6 +287,7 @@ impl Raft {
             } => self.on_hello(peer, (boot, term), durable_index, challenged),
             Input::Refused { by, verdict } => self.on_refused(by, verdict),
             Input::StreamEnded { peer } => self.on_stream_ended(peer),
+            // The answer to "do you still lead?", asked after the stream from the leader ended.
             Input::Probed {
                 peer,
                 boot,
@@ -287,6 +300,7 @@ impl Raft {
             } => self.on_snapshot_taken(snapshot, keep_from),
             Input::SnapshotReceived { snapshot } => self.on_snapshot_received(snapshot),
             Input::Applied { index } => self.applied_index = self.applied_index.max(index),
+            // The health of the local state machine and disk.
             Input::Condition {
                 applied,
                 timer_ms,
@@ -295,6 +309,7 @@ impl Raft {
             } => self.on_condition(applied, (timer_ms, versions), log_full),
             Input::Clock { unix_ms } => self.on_clock(unix_ms),
             Input::SetDate { request } => self.set_date(request),
+            // Compare-and-set of an opaque value in the configuration.
             Input::Agree {
                 request,
                 after,
@@ -310,11 +325,14 @@ impl Raft {
             }
             Input::Stopping => self.stopping = true,
             Input::StandAside(aside) => self.stand_aside(aside),
+            // Disaster recovery: a new cluster begins with this node's log.
             Input::TakeWhole => self.commit_whole_log(),
+            // The nodes that gossip has discovered.
             Input::Members(members) => {
                 self.members = members;
-                self.look_again();
+                self.request_replanning();
             }
+            // `Leave` is permanent, `Stop` is a temporary shutdown, and `Expel` is a removal by an operator.
             Input::Leave { request, node } => self.leave(request, node),
             Input::Stop {
                 request,
@@ -323,7 +341,9 @@ impl Raft {
                 grace,
             } => self.stop(request, node, boot, grace),
             Input::Expel { request, node } => self.expel(request, node),
+            // `None`: the transfer was requested, and is not due to a health problem.
             Input::Transfer { to } => self.transfer(to, None),
+            // Dissolve this cluster in favour of another one; or former members report that it was dissolved.
             Input::GiveWay => self.give_way(),
             Input::Ended(reports) => self.on_ended(&reports),
         }
@@ -464,11 +484,10 @@ impl Raft {
         self.log.snapshot()
     }
 
-    /// The description of a snapshot that ends with the entry at `index`, which has this log time. None unless
-    /// that entry is committed, and still in the log or at its base. Also none if this cluster has ended.
+    /// The metadata for a snapshot that ends with the entry at `index`, whose timestamp is `log_time_ms`. `None` unless that
+    /// entry is committed and its term is still known. Also `None` if the log has a Dissolve entry, which ends this cluster.
     pub fn snapshot_meta(&self, index: Index, log_time_ms: u64) -> Option<SnapshotMeta> {
-        // A snapshot would cover the entry that ended this cluster, and the node would forget that it ended
-        // (rule: giving way).
+        // A snapshot does not record a Dissolve entry, so after compaction the node would forget it (rule: giving way).
         if index > self.commit_index || self.log.dissolved_at.is_some() {
             return None;
         }
@@ -737,9 +756,9 @@ impl Raft {
                 self.effect(Effect::SnapshotInstalled { snapshot });
             }
         }
-        // Messages that were held for the term or the vote also wait until an installed snapshot is durable. Otherwise this node
-        // could later report an older term than one that it has sent, and its peers would take that for lost data (rule:
-        // rolled-back disk).
+        // `durable_claim` is `Some` when term, vote and any installed snapshot are on disk. Only then may the held messages go
+        // out. Otherwise this node could later report an older term than one that it has sent, and its peers would conclude
+        // that its disk has lost data (rule: rolled-back disk).
         if self.durable_claim().is_some() {
             for (to, message) in self.held.drain(..) {
                 self.effects.push(Effect::Send { to, message });
@@ -752,14 +771,16 @@ impl Raft {
         }
     }
 
-    /// The writes up to `sequence` are done. Remembers how long the disk took, which decides whether this node is fit to lead. A
-    /// disk that was found to be too slow (`sick`) is healthy again after one quick write (rule: sick disk).
+    /// Called when the disk writes up to `sequence` are durable. Records the last two fsync times, which decide whether this
+    /// node is fit to lead. A disk that was marked as stalled (`sick`) is healthy again after one quick write (rule: sick
+    /// disk).
     fn note_disk_speed(&mut self, sequence: u64) {
         let max_usual_bytes = self.options.max_batch_bytes;
+        // `None` if the oldest write was unusually large: such a write may be slow on a healthy disk too.
         let mut sync_time = self.disk.syncing_for(self.now, max_usual_bytes);
         let is_done = |write: &mut Outstanding| write.sequence <= sequence;
         while let Some(write) = self.disk.outstanding.pop_front_if(is_done) {
-            // All writes of one report have shared a sync, so it counts once.
+            // The writes of one report have shared an fsync, so `take` records the time only once.
             if let Some(newest) = sync_time.take() {
                 self.disk.syncs = [newest, self.disk.syncs[0]];
             }
@@ -769,6 +790,7 @@ impl Raft {
                 self.event(Event::DiskHealth { sick: false });
             }
         }
+        // The disk begins with the next write now.
         self.disk.waiting_since = self.now;
     }
 
@@ -812,7 +834,7 @@ impl Raft {
     /// now, and returns all effects.
     fn finish(&mut self) -> Vec<Effect> {
         self.flush_write();
-        // Rule: durable before applied.
+        // An entry is applied only when it is committed and also on this node's own disk (rule: durable before applied).
         let may_apply = if test_injects_bug!(AppliedBeforeDurable) {
             self.commit_index
         } else {
@@ -824,19 +846,21 @@ impl Raft {
             // These entries may remove this node, or end its cluster.
             self.check_retirement(may_apply);
         }
+        // Shrink the cache of entries. Only durable ones can be dropped.
         self.log
             .evict(self.options.log_cache_bytes, self.disk.durable_index);
         std::mem::take(&mut self.effects)
     }
 
-    /// Founds a cluster with this node as its only voter, unless it has a log already (rule: founding). `alone`: the cluster takes
-    /// entries of clients at once, and does not wait for a second node. The founding entry gets a term of its own, before the first
-    /// election. So it is committed like every other entry of an earlier term: by a leader's no-op.
+    /// Bootstraps a new cluster with this node as its only voter, unless the node has a log already (rule: founding). `alone`:
+    /// the cluster accepts client entries at once, and does not wait for a second node.
     fn found(&mut self, cluster_id: ClusterId, alone: bool) {
         if self.log.last() != Position::ZERO {
             return;
         }
         let id = self.id;
+        // The founding entry gets a term of its own. This node then wins the election for the next term, and its no-op commits
+        // the founding entry like any entry of an earlier term.
         let term = self.hard.current_term + 1;
         self.change_hard_state(|hard| {
             hard.current_term = term;
@@ -864,6 +888,7 @@ impl Raft {
                 hard.current_term = term;
                 hard.voted_for = None;
             });
+            // Forget the old leader, and how far this log was known to match that leader's.
             self.following.new_term();
         } else if test_injects_bug!(VoteForgottenByStepDown) {
             self.change_hard_state(|hard| hard.voted_for = None);
@@ -872,6 +897,7 @@ impl Raft {
         if let Role::Leader(leading) = old_role {
             self.effects.push(Effect::SteppedDown);
             self.fail_leader_requests(*leading);
+            // A leader has no running election timer.
             self.arm_election_timer();
         }
         if self.following.leader() != leader {
@@ -892,8 +918,8 @@ impl Raft {
 
     // ---- making equal what behaves alike (see `canonical`) ----
 
-    /// Calls `change` for every point in time that this node remembers. The simulator's exhaustive search rounds them all, so that
-    /// nodes which differ only in times become equal ([`Raft::canonicalise`]).
+    /// Calls `change` on every timestamp and deadline that is stored in this node and its parts. The simulator's model checker
+    /// uses it to round them, so that states which differ only in times become equal ([`Raft::canonicalise`]).
     pub(crate) fn for_each_time(&mut self, change: &mut dyn FnMut(&mut Time)) {
         let writes = self.disk.outstanding.iter_mut();
         writes.for_each(|write| change(&mut write.since));
@@ -911,9 +937,10 @@ impl Raft {
         }
     }
 
-    /// For the simulator's exhaustive search ([`Raft::canonicalise`]): makes two nodes equal that differ only in how much their disks
-    /// have written so far. Writes are numbered, and the *generation* counts truncations of the log. Afterwards the last durable write
-    /// has the number 0, the generation is 1, and measured times of syncs are forgotten. Returns the old values.
+    /// For the simulator's model checker ([`Raft::canonicalise`]): renumbers the disk writes, so that states which differ only
+    /// in the number of past writes become equal. Afterwards the last durable write has the sequence number 0, the *generation*
+    /// (a count of log truncations) is 1, and the measured fsync times are zero. Returns the old numbers, so that the simulated
+    /// disk can do the same.
     pub(crate) fn renumber_writes(&mut self) -> Renamed {
         let disk = &mut self.disk;
         disk.syncs = [Duration::ZERO; 2];
@@ -924,6 +951,7 @@ impl Raft {
         disk.persisted_sequence = 0;
         disk.generation = 1;
         disk.next_sequence -= renamed.sequences;
+        // The write with the latest term and vote. It may be older than the last durable write.
         disk.hard_sequence = disk.hard_sequence.saturating_sub(renamed.sequences);
         for write in &mut disk.outstanding {
             write.sequence -= renamed.sequences;
@@ -963,15 +991,16 @@ impl Raft {
 
     // ---- messages of peers ----
 
-    /// Handles a message of another node. A message of an older term is answered with the present term. A
-    /// message of a newer term makes this node a follower (§5.1), unless the sender is not in the leader's
-    /// configuration.
+    /// Checks the term of a message from another node, and passes the message to its handler. A request of an older term is
+    /// answered with the present term. A newer term makes this node a follower (§5.1), with the exceptions below.
     fn on_message(&mut self, from: NodeId, message: Message) {
-        // If the sender still owes an answer to the question whether its disk has lost data, ask again: it is alive.
+        // If we have asked the sender whether its disk has lost data, and it has not answered, ask again now that it is
+        // reachable.
         self.repeat_challenge(from, self.options.elect_timeout_min);
         if from == self.id {
             return self.nonsense(from, "a message from itself");
         }
+        // A huge term must not be adopted: no higher one might be left for the next election.
         if message.term() > self.hard.current_term.saturating_add(MAX_LEAP) {
             return self.nonsense(from, "a term that nobody can reach");
         }
@@ -1005,6 +1034,7 @@ impl Raft {
             Message::Heartbeat(heartbeat) => self.on_heartbeat(from, &heartbeat),
             Message::HeartbeatReply(reply) => self.on_heartbeat_reply(from, &reply),
             Message::CommitNotice { commit_index, .. } => self.on_commit_notice(from, commit_index),
+            // Leadership transfer. `hand_overs` lists recent transfers, so that this node does not transfer back at once.
             Message::TimeoutNow {
                 token, hand_overs, ..
             } => {
@@ -1032,10 +1062,12 @@ impl Raft {
         }
     }
 
-    /// A peer opens a stream and reports what its disk has: how often it has started (`boot`), its term, and the end of its log.
-    /// If that is less than it reported before, its disk may have lost votes or acknowledgements; or this report is just old, and
-    /// was overtaken. So the peer becomes a *suspect*, whose votes and acknowledgements do not count, and gets a numbered question.
-    /// A Hello with that number (`challenged`) is certainly new, and decides (rule: rolled-back disk).
+    /// Detects peers whose disk has lost data, for example by a restore from a backup (rule: rolled-back disk). A peer that
+    /// opens a stream sends a Hello with its restart counter (`boot`), its term, and the end of its durable log.
+    ///
+    /// If it reports less than it did before, either it has lost data, or this Hello was merely delayed. So the peer becomes a
+    /// *suspect*, whose votes and acknowledgements do not count, and is sent a numbered *challenge*. It answers with a fresh
+    /// Hello, which has the number in `challenged`. That Hello decides.
     fn on_hello(
         &mut self,
         peer: NodeId,
@@ -1050,6 +1082,7 @@ impl Raft {
         }
         self.note_boot(peer, boot);
         let suspect = self.suspects.get(&peer).copied();
+        // `Some` if the peer is a suspect and this Hello answers a challenge of the present suspicion.
         let answered =
             suspect.filter(|it| challenged.is_some_and(|number| number >= it.first_challenge));
         // Compare an answer with what was known when the question was asked: acknowledgements that the peer
@@ -1062,11 +1095,12 @@ impl Raft {
         } else if answered.is_some() {
             self.trust_again(peer);
         } else if suspect.is_some() {
+            // Still a suspect, and this Hello is no answer: ask again.
             self.challenge(peer);
         } else if has_less {
             return self.suspect(peer, known);
         }
-        // Remember the highest numbers of each voter, on the disk.
+        // Persist the highest numbers of each voter, for later comparisons.
         let is_news = boot > known.boot || term > known.term;
         if is_news && !has_less && self.configuration().1.is_voter(peer) {
             let highest = (boot.max(known.boot), term.max(known.term));

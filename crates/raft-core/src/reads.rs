@@ -186,6 +186,7 @@ impl Raft {
             let reads = &mut self.follower_reads.reads;
             reads.under_way.append(&mut reads.waiting);
         }
+        // Sends a ReadIndex request to the leader, unless one is in flight.
         self.ask_for_reads();
     }
 
@@ -203,9 +204,11 @@ impl Raft {
         }
     }
 
-    /// Begins a round of heartbeats for the reads that wait (§6.4). When a majority has answered it, this node has still led after
-    /// the reads arrived, so they may be served at the present commit index. Does nothing while another round is under way, or
-    /// before this leader has committed the no-op of its term (rule: reads of a new leader).
+    /// ReadIndex (§6.4): begins a numbered round of heartbeats for the waiting reads. Answers from a majority prove that this
+    /// node was still the leader after the reads arrived, so they may be served at the present commit index.
+    ///
+    /// Does nothing while another round is in flight. Also waits until this leader has committed the no-op of its term, because
+    /// its commit index may be too low before that (rule: reads of a new leader).
     pub(crate) fn start_read_round(&mut self) {
         let index = self.commit_index;
         let Some(leading) = self.leading_mut() else {
@@ -223,6 +226,7 @@ impl Raft {
         let number = pending.rounds;
         pending.round = Some(Round { number, index });
         pending.reads.under_way = std::mem::take(&mut pending.reads.waiting);
+        // Every heartbeat carries the ranking of this leader's successors.
         let succession = self.order_of_succession();
         for voter in self.other_voters() {
             self.send_heartbeat(voter, succession.clone());
@@ -231,9 +235,9 @@ impl Raft {
         self.confirm_reads();
     }
 
-    /// Ends the present round of heartbeats if a majority of the voters has answered it (both majorities while the configuration is
-    /// joint). Then this node still leads, so each read of the round gets the index at which it may be served, and the next round
-    /// begins. Learners never count (rule: confirmed reads), nor do voters whose disk may have lost data.
+    /// ReadIndex (§6.4): ends the present round of heartbeats if a majority of the voters has answered it. This proves that
+    /// this node still leads. Each read of the round is then given the index at which it may be served, and the next round
+    /// begins. Learners do not count (rule: confirmed reads), nor do *suspects*: voters whose disk may have lost data.
     pub(crate) fn confirm_reads(&mut self) {
         let Some(leading) = self.leading() else {
             return;
@@ -254,6 +258,7 @@ impl Raft {
         for read in reads.into_iter().flatten() {
             match read.reader {
                 Reader::Local(request) => self.effect(Effect::ReadReady { request, index }),
+                // A read that a follower has forwarded. `ask` is the id of its request.
                 Reader::Follower(node, ask) => {
                     self.send(node, Message::ReadIndexReply { term, ask, index });
                 }
@@ -304,6 +309,7 @@ impl Raft {
             && pending.asked.is_none()
             && !pending.reads.waiting.is_empty()
         {
+            // Each request has a new id, so that a late answer is not taken for the answer to a later request.
             let number = pending.next_ask;
             pending.next_ask += u64::from(!test_injects_bug!(ReadAsksReused));
             pending.asked = Some(Ask {

@@ -83,17 +83,18 @@ impl Secret {
         }
     }
 
-    /// The receipt that this node sends along with `message`: a term and an index that its disk has for certain, signed with this
-    /// secret. A peer that shows it later can prove to this node that its disk has lost data. Only two kinds of messages have one:
-    /// a follower's acknowledgement, and a leader's AppendEntries, CommitNotice and Heartbeat, since its own log counts for a
-    /// majority. `durable` is this node's term and last index on the disk.
+    /// Makes the *receipt* that this node attaches to `message`: a (term, index) that is on its disk, with a MAC under this
+    /// secret key. Peers keep receipts and show them later, so that this node can detect that its disk has lost data. `durable`
+    /// is this node's term and last index on disk. Messages that vouch for no entry get an empty receipt.
     pub fn of_message(self, message: &Message, durable: (Term, Index)) -> Receipts {
         let (durable_term, _) = durable;
         let says = match message {
+            // A follower vouches for the index that it acknowledges.
             Message::AppendEntriesReply(reply) => match reply.outcome {
                 AppendOutcome::Durable { index } => (reply.term, index),
                 AppendOutcome::Conflict { .. } => return Receipts::default(),
             },
+            // A leader vouches for its own durable log, because that copy counts for a majority too.
             Message::AppendEntries(AppendEntries { term, .. })
             | Message::CommitNotice { term, .. }
             | Message::Heartbeat(Heartbeat { term, .. })
@@ -109,10 +110,12 @@ impl Secret {
         }
     }
 
-    /// Checks whether this node's disk has lost data. A peer has `shown` receipts: numbers that this node once sent to it, signed
-    /// (*sealed*) with this secret. One has the number of a start and a term, the other a term and an acknowledged index. Returns
-    /// those whose seal is valid and that say more than the disk has now; none if nothing is missing. `boot` is the number of this
-    /// start, and `durable` the term and the last index on the disk.
+    /// Checks whether this node's disk has lost data. A *receipt* is a pair of numbers (`says`) that this node once sent to a
+    /// peer, with a MAC (`seal`) under this secret key. The peer has now `shown` two of them: `start` says (restart counter,
+    /// term), and `entry` says (term, acknowledged index).
+    ///
+    /// Returns those that are authentic and claim more than the disk has now, or `None` if nothing is missing. `boot` is the
+    /// present restart counter, and `durable` the term and the last index on disk.
     pub fn lost(self, shown: &Receipts, boot: Boot, durable: (Term, Index)) -> Option<Receipts> {
         let is_genuine = |kind, receipt: Receipt| {
             receipt.seal == self.seal(kind, receipt.says)
@@ -140,19 +143,19 @@ pub struct Book {
 }
 
 impl Book {
-    /// Stores the receipts that `node` has just sent, as far as they are newer than the stored ones. A receipt is a pair of numbers
-    /// that the node has signed: how often it has started and its term (`start`), or a term and an acknowledged index (`entry`).
-    /// They are shown to it later, so that it notices if its disk has lost data. The caller must be sure that the node itself has
-    /// sent them (rule: asked back). `own_term` is the term of the node that keeps this book.
+    /// Stores the receipts that the peer `node` has just sent, unless the stored ones are newer. A *receipt* is a pair of
+    /// numbers (`says`) that the peer has signed: `start` says (restart counter, term), and `entry` says (term, acknowledged
+    /// index). They are shown to the peer later, so that it notices if its disk has lost data. The caller must have verified
+    /// the sender (rule: asked back). `own_term` is the local node's term.
     ///
-    /// Returns true if the caller has to act: write the book to the disk, because a receipt of a start has changed, or make room
-    /// ([`Book::keep_only`]), because it is full and the receipts were not stored.
+    /// Returns true if the caller must act: write this book to disk, because a `start` receipt has changed; or make room
+    /// ([`Book::keep_only`]), because the book is full and nothing was stored. `entry` receipts are kept in memory only.
     pub fn keep(&mut self, node: NodeId, new: Receipts, own_term: Term) -> bool {
         let is_full = self.by_node.len() >= MAX_NODES && !self.by_node.contains_key(&node);
         let (known_boot, _) = self.of(node).start.says;
         let (boot, start_term) = new.start.says;
         let (entry_term, _) = new.entry.says;
-        // Numbers that nobody can reach are not stored, because all true ones would look older afterwards.
+        // Impossibly high numbers are not stored, because all real receipts would look older afterwards.
         let is_absurd = boot > known_boot.saturating_add(MAX_LEAP)
             || start_term.max(entry_term) > own_term.saturating_add(MAX_LEAP);
         if is_full || is_absurd || new == Receipts::default() {
@@ -198,8 +201,9 @@ impl Book {
         text
     }
 
-    /// Reads what [`Book::to_text`] has written: a line for each node, with its id and one or two receipts. A receipt is three
-    /// words: two numbers and a seal. Lines that cannot be read are left out.
+    /// Parses the file that [`Book::to_text`] writes. It has a line for each peer, with its id and one or two *receipts*:
+    /// signed statements of what the peer had on disk. A receipt is three words: two numbers (`says`) and a MAC in hexadecimal
+    /// (`seal`). Malformed lines are skipped.
     pub fn parse(text: &str) -> Book {
         let by_node = text.lines().take(MAX_NODES).filter_map(|line| {
             let mut words = line.split(' ');
@@ -209,6 +213,8 @@ impl Book {
                 let seal = u128::from_str_radix(words.next()?, 16).ok()?;
                 Some(Receipt { says, seal })
             };
+            // The first receipt is about the peer's restart counter and term. The second, about an acknowledged entry, is
+            // optional.
             let start = next_receipt()?;
             let entry = next_receipt().unwrap_or_default();
             Some((node, Receipts { start, entry }))

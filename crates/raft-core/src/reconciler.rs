@@ -124,9 +124,10 @@ pub fn reconcile(view: &View<'_>) -> Option<Plan> {
         plan_joins,
     ];
     let plans = plans.into_iter().filter_map(|plan| plan(view));
+    // `view.automation` is false when the hourly limit of automatic changes is reached.
     let mut allowed = plans.filter(|plan| view.automation || !plan.automatic);
     let mut plan = allowed.find(|plan| is_safe(view, plan))?;
-    // Who votes no more, and was not removed, goes on as a learner.
+    // An old voter that is neither a new voter nor removed becomes a learner.
     plan.learners.extend(&view.configuration.voters);
     plan.learners = &(&plan.learners - &plan.voters) - &plan.removed;
     Some(plan)
@@ -174,9 +175,9 @@ fn ready_learners(view: &View<'_>) -> Vec<NodeId> {
     learners.filter(fit).collect()
 }
 
-/// One change of the membership for all nodes that have asked to leave (rule: graceful leave). Learners that have caught up
-/// replace the leaving voters. If there are too few of them, the voters become fewer, but stay an odd number and at least
-/// `min_voters`: for that, some nodes may have to stay although they asked to leave (`kept`). `None` if no member leaves.
+/// Plans one membership change for all nodes that have asked to leave (rule: graceful leave). Learners that have caught up
+/// replace the leaving voters. If there are too few such learners, the voter set shrinks, but its size stays odd and does not
+/// fall below `min_voters`. For that, some leaving voters may have to stay (`kept`). `None` if no member leaves.
 fn plan_leaves(view: &View<'_>) -> Option<Plan> {
     let is_member = |node: &&NodeId| view.configuration.contains(**node);
     let leavers: BTreeSet<NodeId> = view.leaving.iter().filter(is_member).copied().collect();
@@ -189,6 +190,7 @@ fn plan_leaves(view: &View<'_>) -> Option<Plan> {
         false => view.options.min_voters.min(voters_before),
     };
     let mut plan = unchanged_plan(view, format!("{} node(s) asked to leave", leavers.len()));
+    // A requested change does not count for the hourly limit of automatic changes.
     plan.automatic = false;
     plan.voters.retain(|voter| !leavers.contains(voter));
     for learner in ready_learners(view) {
@@ -196,7 +198,7 @@ fn plan_leaves(view: &View<'_>) -> Option<Plan> {
             plan.voters.insert(learner);
         }
     }
-    // If some that asked to leave must stay, the leader is the last of them.
+    // The candidates for staying, with the leader last.
     let voters = &view.configuration.voters;
     let mut may_be_kept: Vec<NodeId> = leavers.intersection(voters).copied().collect();
     may_be_kept.sort_unstable_by_key(|node| (*node == view.leader, *node));
@@ -204,7 +206,7 @@ fn plan_leaves(view: &View<'_>) -> Option<Plan> {
     while plan.voters.len() < fewest_voters {
         plan.voters.insert(may_be_kept.next()?);
     }
-    // An even number of voters survives no more losses than one voter less.
+    // An even number of voters tolerates no more failures than one voter less. So demote one, or at the minimum keep one more.
     if plan.voters.len().is_multiple_of(2) && !test_injects_bug!(EvenVoters) {
         if plan.voters.len() > fewest_voters {
             let quietest = longest_silent_voter(view, &plan.voters)?;
@@ -238,6 +240,7 @@ pub fn plan_stops(view: &View<'_>) -> Option<Plan> {
     let tolerance = |running: usize, all: usize| running.checked_sub(all / 2 + 1);
     let old_tolerance = tolerance(voters.len(), old_voters.len());
     let mut promoted = ready_learners(view);
+    // At most one learner for each voter that is missing.
     promoted.truncate(old_voters.len() - voters.len());
     // Make the number odd: promote one learner less, or else drop a voter.
     let is_even = (voters.len() + promoted.len()).is_multiple_of(2);
@@ -254,6 +257,7 @@ pub fn plan_stops(view: &View<'_>) -> Option<Plan> {
     }
     let reason = format!("{stopping} voter(s) stop: {count} vote until they are back");
     let mut plan = unchanged_plan(view, reason);
+    // A requested change does not count for the hourly limit of automatic changes.
     plan.automatic = false;
     plan.voters = voters;
     if test_injects_bug!(StopRemoves) {
@@ -262,12 +266,14 @@ pub fn plan_stops(view: &View<'_>) -> Option<Plan> {
     Some(plan)
 }
 
-/// How long the leader lets nodes wait that have asked to shut down (`waiting`), in the hope that another node comes up which
-/// can keep the cluster going without them (rule: stops that shrink the voters). Zero: there is no reason to wait.
+/// The nodes in `waiting` have asked the leader for permission to shut down. Returns how long the leader delays its answer, in
+/// the hope that another node comes up and keeps the cluster running (rule: stops that shrink the voters). Zero: no delay.
+///
+/// `STARTING_TIME` is the few seconds that a node needs to start, and `MAX_STOP_GRACE` the longest delay allowed.
 pub fn patience_of_stops(view: &View<'_>, waiting: &BTreeSet<NodeId>) -> Duration {
     if let Some(plan) = plan_stops(view) {
-        // The voters will become fewer. If only one would remain, wait for a voter that was heard a moment ago. It may be
-        // restarting, and then the data would be on two disks.
+        // Case 1: the voter set will shrink. If only one voter would remain, wait for a dropped voter that was in contact a
+        // moment ago. It may be restarting, and with it the data would stay on two disks.
         let was_just_heard = |node: &NodeView| node.silent_for < STARTING_TIME;
         let may_restart = |node| view.nodes.get(node).is_some_and(was_just_heard);
         let mut dropped = view.configuration.voters.difference(&plan.voters);
@@ -277,13 +283,14 @@ pub fn patience_of_stops(view: &View<'_>, waiting: &BTreeSet<NodeId>) -> Duratio
             && !test_injects_bug!(AloneWhileAnotherRestarts);
         return if waits { STARTING_TIME } else { Duration::ZERO };
     }
+    // Case 2: a reachable voter remains, so there is no need to wait.
     let stays = |node: &NodeId| !view.is_leaving_or_stopping(*node);
     let mut voters = view.configuration.voters.iter();
     if voters.any(|voter| stays(voter) && view.hears(*voter)) {
         return Duration::ZERO;
     }
-    // No voter remains. Perhaps one command starts a new node and stops all others. So wait as long as possible for a node
-    // that is about to join or is still catching up. For any other member, wait as long as a node takes to start.
+    // Case 3: no voter remains. Perhaps an operator is replacing all nodes at once. Wait as long as allowed for a node that is
+    // about to join, or for a reachable learner. For any other member, wait as long as a node needs to start.
     let may_join = |node: &NodeId| stays(node) && !view.configuration.removed.contains(node);
     if view.joinable.iter().any(may_join) {
         return MAX_STOP_GRACE;
@@ -335,8 +342,9 @@ fn plan_replacement(view: &View<'_>) -> Option<Plan> {
     Some(plan)
 }
 
-/// Removes nodes for good that have been silent for `remove_server_timeout`, which is days: all such learners, and voters only
-/// in pairs, so that their number stays odd, and never below `min_voters`. `None` if no node is removed.
+/// Plans to remove the nodes that have been unreachable for `remove_server_timeout` (days, by default). All such learners are
+/// removed. The voter set shrinks by exactly two or not at all, so that its size stays odd, and never below `min_voters`.
+/// `None` if no node is removed.
 fn plan_removal(view: &View<'_>) -> Option<Plan> {
     let limit = view.options.remove_server_timeout;
     let hours = limit.as_secs() / 3600;
@@ -362,15 +370,17 @@ fn plan_removal(view: &View<'_>) -> Option<Plan> {
     (!plan.removed.is_empty()).then_some(plan)
 }
 
-/// Learners that have caught up become voters, until there are as many as the option `voters` says. They are promoted in pairs,
-/// so that the number stays odd (rule: odd number of voters). Below `min_voters` a learner that is away may complete a pair:
-/// then two nodes that are left of three still store each write on two disks (rule: a stop removes nobody).
+/// Plans to promote learners that have caught up, until there are as many voters as the option `voters` says. The number of
+/// voters must stay odd (rule: odd number of voters). `None` if nobody can be promoted.
 fn plan_promotion(view: &View<'_>) -> Option<Plan> {
     let mut promoted = ready_learners(view);
     let before = view.configuration.voters.len();
     promoted.truncate(view.options.voters.saturating_sub(before));
     let target = before + promoted.len();
     if target.is_multiple_of(2) && !test_injects_bug!(EvenVoters) {
+        // The number would be even. Normally, promote one learner less. But below `min_voters`, add an unreachable learner
+        // instead: with three voters of which two run, each write is on two disks, and with a single voter only on one (rule: a
+        // stop removes nobody).
         let absent = absent_learner(view).filter(|_| target < view.options.min_voters);
         match absent {
             Some(absent) if !test_injects_bug!(TwoGoOnWithOneVote) => promoted.push(absent),
@@ -382,7 +392,7 @@ fn plan_promotion(view: &View<'_>) -> Option<Plan> {
     }
     let target = before + promoted.len();
     let mut plan = unchanged_plan(view, format!("voters grow from {before} to {target}"));
-    // Automatic changes are limited per hour. Growing back to `min_voters` after nodes were stopped must not wait for that.
+    // Automatic changes have an hourly limit. Growing back to `min_voters` is exempt from it.
     plan.automatic = before >= view.options.min_voters;
     plan.voters.extend(promoted);
     Some(plan)
@@ -397,8 +407,8 @@ fn absent_learner(view: &View<'_>) -> Option<NodeId> {
     absent.min().map(|(_, node)| node)
 }
 
-/// Nodes that gossip shows as ready to join become learners. A removed id is never added again (rule: removed for good). If the
-/// learners become too many, silent ones are removed first, and then fewer nodes join. `None` if no node joins.
+/// Plans to add the nodes that gossip has discovered (`joinable`) as learners. A removed id is never added again (rule: removed
+/// for good). `None` if no node joins.
 fn plan_joins(view: &View<'_>) -> Option<Plan> {
     let is_new = |node: &&NodeId| {
         !view.configuration.contains(**node)
@@ -411,9 +421,12 @@ fn plan_joins(view: &View<'_>) -> Option<Plan> {
         .filter(is_new)
         .take(MAX_JOINS_PER_CHANGE);
     let mut joining: Vec<NodeId> = joining.copied().collect();
+    // The reason is filled in below, when the number is known.
     let mut plan = unchanged_plan(view, String::new());
     plan.learners.extend(&joining);
+    // If there are many learners, this removes those that have been unreachable for long.
     make_room(view, &mut plan);
+    // If there are still too many, fewer nodes join.
     while plan.learners.len() > MAX_LEARNERS
         && !test_injects_bug!(LearnersWithoutLimit)
         && let Some(node) = joining.pop()

@@ -109,20 +109,22 @@ impl Reconfiguring {
     }
 
     /// The reconciler is to be asked again: something has changed, or time has passed.
-    pub(crate) fn look_again(&mut self) {
+    pub(crate) fn request_replanning(&mut self) {
         self.needs_plan = true;
     }
 }
 
 impl Raft {
-    /// A node asks to leave the cluster for good. The leader only notes the request, with the number of the node's present start.
-    /// It answers later, when a change of the configuration has removed the node, or has found that it must stay. A node that is no
-    /// member gets its answer at once; a node that does not lead refuses.
+    /// Handles a request that `node` leave the cluster permanently. The leader only records it here. It answers later, when a
+    /// configuration change has removed the node, or when it turns out that the node must stay. A node that does not lead
+    /// refuses.
     pub(crate) fn leave(&mut self, request: RequestId, node: NodeId) {
         if self.is_leader() && !self.configuration().1.contains(node) {
             let sentence = format!("{node} is not in the configuration");
-            return self.decide_leaves(vec![request], true, &sentence);
+            // Not a member: answer at once with "removed" (`true`).
+            return self.send_leave_answers(vec![request], true, &sentence);
         }
+        // Record the node's restart counter (`boot`), so that the request can be dropped if the node restarts.
         let (since, boot) = (self.now, self.boots.get(&node).copied());
         let Some(changes) = self.changes_or_refuse(request) else {
             return;
@@ -134,9 +136,10 @@ impl Raft {
             ..Leaving::default()
         });
         leaving.requests.push(request);
-        changes.look_again();
+        changes.request_replanning();
         if is_first_leave {
-            self.heartbeat(); // The change may count only on nodes that answer from now on.
+            // The change relies only on nodes that have answered since this request, so ask them all now.
+            self.heartbeat();
         }
     }
 
@@ -162,7 +165,7 @@ impl Raft {
     }
 
     /// Answers requests to leave.
-    fn decide_leaves(&mut self, requests: Vec<RequestId>, removed: bool, sentence: &str) {
+    fn send_leave_answers(&mut self, requests: Vec<RequestId>, removed: bool, sentence: &str) {
         for request in requests {
             self.effect(Effect::LeaveDecided {
                 request,
@@ -173,7 +176,7 @@ impl Raft {
     }
 
     /// Answers nodes that stop: they may end.
-    fn decide_stops(&mut self, requests: Vec<RequestId>, sentence: &str) {
+    fn permit_stops(&mut self, requests: Vec<RequestId>, sentence: &str) {
         for request in requests {
             let sentence = sentence.to_owned();
             self.effect(Effect::StopDecided { request, sentence });
@@ -193,18 +196,19 @@ impl Raft {
         }
     }
 
-    /// A node tells the leader that it is about to shut down, and will come back (rule: a stop removes nobody). The leader notes
-    /// that, and answers later, when it has taken the node's vote away or has found that this is not needed. `boot` is the number of
-    /// the node's start that ends, and `grace` how long it can wait for the answer.
+    /// Handles a node's request for permission to shut down temporarily (rule: a stop removes nobody). The leader only records
+    /// it here. It answers later, when it has demoted the node to a learner or has found that unnecessary. `boot` is the
+    /// restart counter of the process that shuts down, and `grace` is how long it can wait for the answer.
     pub(crate) fn stop(&mut self, request: RequestId, node: NodeId, boot: Boot, grace: Duration) {
         let now = self.now;
         // The request is out of date if the node has restarted since, or is no member.
-        let is_void =
-            has_begun_again(&self.boots, node, boot) || !self.configuration().1.contains(node);
-        if is_void && self.is_leader() {
+        let is_obsolete =
+            has_restarted_since(&self.boots, node, boot) || !self.configuration().1.contains(node);
+        if is_obsolete && self.is_leader() {
             let sentence = format!("nothing waits for start {boot} of {node}");
-            return self.decide_stops(vec![request], &sentence);
+            return self.permit_stops(vec![request], &sentence);
         }
+        // Refuses the request if this node does not lead, or if too many requests wait.
         let Some(changes) = self.changes_or_refuse(request) else {
             return;
         };
@@ -216,14 +220,16 @@ impl Raft {
         };
         let stop = changes.stops.entry(node).or_insert_with(|| fresh.clone());
         if stop.boot < boot {
-            *stop = fresh; // What was noted is about an earlier start.
+            *stop = fresh; // The existing record is about an earlier process of the node.
         } else if stop.requests.is_empty() {
-            // The node was answered, and asks again because the answer was lost. Others may have begun to stop since.
+            // The node was answered before, and asks again. Restart the short wait for other nodes that shut down at the same
+            // time.
             stop.since = now;
         }
+        // The record expires at `until`.
         stop.until = stop.until.max(now + grace.min(MAX_STOP_GRACE));
         stop.requests.push(request);
-        changes.look_again();
+        changes.request_replanning();
     }
 
     /// Remembers the number of starts that a peer has reported.
@@ -236,9 +242,10 @@ impl Raft {
         }
     }
 
-    /// Drops the waiting requests to shut down (`stops`) or to leave the cluster (`leaves`) that are out of date, and answers them:
-    /// the node has restarted since it asked, or the time for the request is over (rule: late news of a stop).
-    fn forget_void_requests(&mut self) {
+    /// The leader drops obsolete requests to shut down (`stops`) or to leave the cluster (`leaves`), and answers them. A
+    /// request is obsolete if it has timed out, or if its node has restarted since it asked (rule: late news of a stop).
+    /// `boots` has the latest restart counter of each node.
+    fn drop_obsolete_requests(&mut self) {
         let (now, boots) = (self.now, &self.boots);
         let Role::Leader(leading) = &mut self.role else {
             return;
@@ -246,38 +253,40 @@ impl Raft {
         let changes = &mut leading.reconfiguring;
         let is_void = |node: &NodeId, stop: &mut Stop| {
             let over = now >= stop.until && !test_injects_bug!(GraceOfStopIgnored);
-            over || has_begun_again(boots, *node, stop.boot)
+            over || has_restarted_since(boots, *node, stop.boot)
         };
         let stops: Vec<_> = changes.stops.extract_if(.., is_void).collect();
         let is_void = |node: &NodeId, leaving: &mut Leaving| {
-            // The order of a person still counts after a restart.
+            // A removal that an operator has requested (`by_person`) stays valid after a restart.
             let boot = leaving.boot.filter(|_| !leaving.by_person);
-            let runs_again = boot.is_some_and(|boot| has_begun_again(boots, *node, boot));
+            let runs_again = boot.is_some_and(|boot| has_restarted_since(boots, *node, boot));
             runs_again
                 || now.since(leaving.since) >= LEAVE_PATIENCE
                     && !test_injects_bug!(GraceOfStopIgnored)
         };
         let leaves: Vec<_> = changes.leaves.extract_if(.., is_void).collect();
         for (_, stop) in stops {
-            self.decide_stops(stop.requests, "the node runs again, or its time is over");
+            self.permit_stops(stop.requests, "the node runs again, or its time is over");
         }
         for (node, leaving) in leaves {
             let sentence = format!(
                 "{node} stays: too few of the other voters answer, or it runs again. Nothing was changed; ask again"
             );
-            self.decide_leaves(leaving.requests, false, &sentence);
+            // `false`: the node was not removed.
+            self.send_leave_answers(leaving.requests, false, &sentence);
         }
     }
 
-    /// Answers nodes that have asked to shut down and wait for permission: those for which `is_settled` holds may end now. The
-    /// answer says whether the node is still a voter. The leader keeps remembering that these nodes stop.
-    fn answer_stops(&mut self, is_settled: impl Fn(NodeId) -> bool) {
+    /// The leader gives permission to shut down to those waiting nodes for which `may_stop` is true. The answer says whether
+    /// the node is still a voter. Only the requests are taken out of `stops`: the record stays, because later plans must know
+    /// that the node is down.
+    fn answer_stops(&mut self, may_stop: impl Fn(NodeId) -> bool) {
         let configuration = self.configuration().1;
         let Some(leading) = self.leading_mut() else {
             return;
         };
         let stops = leading.reconfiguring.stops.iter_mut();
-        let settled = stops.filter(|(node, _)| is_settled(**node));
+        let settled = stops.filter(|(node, _)| may_stop(**node));
         let settled: Vec<_> = settled
             .map(|(node, stop)| (*node, std::mem::take(&mut stop.requests)))
             .collect();
@@ -286,7 +295,7 @@ impl Raft {
                 true => format!("{node} stops, and stays a voter"),
                 false => format!("{node} stops, and does not vote until it is back"),
             };
-            self.decide_stops(requests, &sentence);
+            self.permit_stops(requests, &sentence);
         }
     }
 
@@ -345,13 +354,13 @@ impl Raft {
             let since = progress.caught_up_since.unwrap_or(now);
             progress.caught_up_since = keeps_up.then_some(since);
         }
-        self.look_again();
+        self.request_replanning();
     }
 
     /// The reconciler is to be asked again, if this node leads: something has changed, or time has passed.
-    pub(crate) fn look_again(&mut self) {
+    pub(crate) fn request_replanning(&mut self) {
         if let Some(changes) = self.changes() {
-            changes.look_again();
+            changes.request_replanning();
         }
     }
 
@@ -369,16 +378,12 @@ impl Raft {
         settled && leading.transfer.is_none() && self.log.dissolved_at.is_none()
     }
 
-    /// The leader appends the next configuration, if one is due and the last one is committed. It makes one change at a time, the
-    /// first of these that applies:
-    ///
-    /// 1. the end of a joint configuration, C_new (§6);
-    /// 2. a corrected date, or the announcement that all programs read a newer format;
-    /// 3. a newer version of the state machine;
-    /// 4. a change of the membership.
+    /// The leader appends the next configuration entry, if one is needed and the previous one is committed. It makes one change
+    /// at a time, in the order of priority below. Besides the members, a configuration holds a few cluster-wide settings.
     pub(crate) fn reconfigure(&mut self) {
         let now = self.now;
-        // Clear the timer for gathering requests to shut down when it has run out.
+        // The leader waits briefly to batch shutdown requests. Clear that timer when it has expired, or it would fire again and
+        // again.
         if let Some(changes) = self.changes() {
             changes.gathers_until.take_if(|until| now >= *until);
         }
@@ -389,29 +394,35 @@ impl Raft {
         if configuration.is_joint() && test_injects_bug!(JointNotEnded) {
             return;
         }
+        // `Some` if the offset that converts entry timestamps to dates (the *calendar*) has drifted from the voters' clocks.
         let dated = self.with_corrected_date(&configuration);
         if dated.is_some() {
-            self.note_calendar();
+            // Starts the pause before the next correction.
+            self.delay_next_calendar();
         }
+        // 1. End a joint configuration with C_new (§6).
         if configuration.is_joint() {
             // A corrected date need not wait for an entry of its own.
             let configuration = dated.as_ref().unwrap_or(&configuration);
             self.append_configuration(configuration.leave_joint());
             return;
         }
+        // 2. Correct the date, or record that all members can read a newer log format.
         if let Some(next) = dated.or_else(|| self.announcement(&configuration)) {
             self.append_configuration(next);
             return;
         }
-        // The rest is costly, and is looked at only after a change or a commit, or once per heartbeat.
+        // The rest is costly, so it runs only when a change, a commit or a heartbeat has set `needs_plan`.
         let needs_plan = self.changes().map(|it| std::mem::take(&mut it.needs_plan));
         if needs_plan != Some(true) {
             return;
         }
+        // 3. Activate a newer version of the state machine.
         if let Some(next) = self.with_newer_version(&configuration) {
             self.append_configuration(next);
             return;
         }
+        // 4. Change the membership.
         if let Some(plan) = self.next_plan(&configuration) {
             if plan.automatic
                 && let Some(changes) = self.changes()
@@ -434,13 +445,15 @@ impl Raft {
         (configuration.grown && self.everyone_reads(next.format())).then_some(next)
     }
 
-    /// Collects what the leader knows of all nodes in a [`View`], and asks [`reconcile`] for the next change of the membership.
-    /// `None` if there is none, or if the leader still waits for more nodes that leave or shut down, to make one change for all.
+    /// Collects what the leader knows of all nodes in a [`View`], and asks [`reconcile`] for the next membership change. `None`
+    /// if no change is needed, or if the leader must wait first. A *leave* is a request to be removed permanently, and a *stop*
+    /// is a request to shut down temporarily.
     fn next_plan(&mut self, configuration: &Configuration) -> Option<Plan> {
         let (now, options, leader) = (self.now, self.options.clone(), self.id);
+        // The nodes that gossip has discovered.
         let joinable = self.members.iter().filter(|hint| hint.joinable);
         let joinable: BTreeSet<NodeId> = joinable.map(|hint| hint.node).collect();
-        self.forget_void_requests();
+        self.drop_obsolete_requests();
         let caught_up_index = self.kept_up_index();
         let leading = self.leading_mut()?;
         let nodes = leading.progress.iter();
@@ -450,10 +463,11 @@ impl Raft {
         // Automatic changes are limited per hour, so only those of the last hour count.
         let is_old = |at: &mut Time| now.since(*at) >= BUDGET_PERIOD;
         while changes.automatic.pop_front_if(is_old).is_some() {}
+        // `kept`: it is decided already that the node must stay.
         let undecided = changes.leaves.values().filter(|leaving| !leaving.kept);
         let first_leave = undecided.map(|leaving| leaving.since).min();
         let since_first_leave = first_leave.map_or(Duration::MAX, |since| now.since(since));
-        // Rule: graceful leave. No other change is made while leaves are gathered.
+        // Wait briefly for more leaves, so that one change covers them all (rule: graceful leave). Plan again in the next step.
         if since_first_leave < options.leave_gathering_time && !test_injects_bug!(LeavesNotGathered)
         {
             changes.needs_plan = true;
@@ -466,28 +480,32 @@ impl Raft {
             joinable: &joinable,
             leaving: &changes.leaves.keys().copied().collect(),
             stopping: &changes.stops.keys().copied().collect(),
-            // A node that was last heard before somebody began to leave may be dead. No plan may count on it.
+            // The longest silence after which a node still counts as reachable: it must have answered since the first leave.
             contact: since_first_leave,
             options: &options,
             automation: changes.automatic.len() < options.automatic_changes_per_hour as usize
                 || test_injects_bug!(ChangesWithoutBudget),
         };
+        // Stops can delay the change for three reasons: more of them may arrive; the leader itself stops, and transfers
+        // leadership first; or a replacement node may still come up.
         if self.gathers_stops(&view) || self.hands_over_before_stop() || self.holds_stops(&view) {
             return None;
         }
         reconcile(&view)
     }
 
-    /// Whether the leader must wait before it decides about nodes that have asked to shut down (rule: stops that shrink the
-    /// voters). It waits a moment for further requests, so that one change covers all of them, and until each of the future
-    /// voters has been heard since the first request: a node that was last heard before may have stopped, too.
+    /// Whether the leader must wait before it decides about *stops*: requests of nodes to shut down (rule: stops that shrink
+    /// the voters). It waits for two things. First, a moment for further stops, so that one change covers them all. Second,
+    /// until each remaining voter has answered since the first stop, because a voter that has not may be down too.
     fn gathers_stops(&mut self, view: &View<'_>) -> bool {
         let (now, options) = (self.now, view.options);
         let Some(changes) = self.changes() else {
             return true;
         };
         let first_stop = changes.unanswered_stops().map(|(_, since)| since).min();
+        // The smaller voter set without the stopping nodes, if shrinking helps.
         let plan = plan_stops(view);
+        // If no stop waits for an answer, a voter only needs to have answered within the election timeout.
         let max_silence = first_stop.map_or(options.elect_timeout_min, |since| now.since(since));
         let a_voter_is_unheard = plan.iter().flat_map(|plan| &plan.voters).any(|voter| {
             let silence = view.nodes.get(voter).map(|node| node.silent_for);
@@ -496,13 +514,16 @@ impl Raft {
         });
         // Further requests matter only if the voters will change, or if the leader itself stops and must choose a successor.
         let own_stop = changes.stops.get(&view.leader);
-        let is_useful = plan.is_some() || own_stop.is_some_and(|stop| !stop.handed_over);
+        let more_stops_matter = plan.is_some() || own_stop.is_some_and(|stop| !stop.handed_over);
+        // The end of the wait for further stops; `None` if it is over or pointless. It is stored as a timer.
         let until = first_stop.map(|since| since + options.leave_gathering_time);
-        let until =
-            until.filter(|until| now < *until && is_useful && !test_injects_bug!(StopsNotGathered));
+        let until = until.filter(|until| {
+            now < *until && more_stops_matter && !test_injects_bug!(StopsNotGathered)
+        });
         let begins_now = until.is_some() && changes.gathers_until.is_none();
         changes.gathers_until = until;
         let waits = until.is_some() || a_voter_is_unheard;
+        // Makes the leader check again in its next step.
         changes.needs_plan |= waits;
         if begins_now {
             self.heartbeat(); // The answers show which nodes are still there.
@@ -510,8 +531,11 @@ impl Raft {
         waits
     }
 
-    /// Lets the nodes that stop end now, unless the voters must change first, or another node may still come up in time
-    /// ([`patience_of_stops`]). Returns whether a change of the voters must wait for such a node.
+    /// Decides about the nodes that wait for permission to shut down (*stops*). They all get it now, unless the voter set must
+    /// shrink first, or the leader still waits for another node to come up and take over. [`patience_of_stops`] says how long
+    /// it waits for such a node, counted from the first request.
+    ///
+    /// Returns true if the voter set should shrink, but the caller must postpone that because of this wait.
     fn holds_stops(&mut self, view: &View<'_>) -> bool {
         let changes = self.leading().map(|leading| &leading.reconfiguring);
         let stops = || {
@@ -519,21 +543,21 @@ impl Raft {
                 .into_iter()
                 .flat_map(Reconfiguring::unanswered_stops)
         };
-        let patience = patience_of_stops(view, &stops().map(|(node, _)| node).collect());
+        let max_wait = patience_of_stops(view, &stops().map(|(node, _)| node).collect());
         let first_stop = stops().map(|(_, since)| since).min();
-        let awaits_another = first_stop.is_some_and(|since| self.now < since + patience);
+        let waits_for_another_node = first_stop.is_some_and(|since| self.now < since + max_wait);
         let voters_change = plan_stops(view).is_some();
-        if !voters_change && !awaits_another {
+        if !voters_change && !waits_for_another_node {
             self.answer_stops(|_| true);
         }
-        voters_change && awaits_another
+        voters_change && waits_for_another_node
     }
 
     /// Makes the plan the next configuration of the log. If voters change, this is a joint configuration
     /// (§6). If the plan changes nothing, only answers the nodes that asked to leave. If it names more nodes than a
     /// configuration may have, nothing is changed.
     fn carry_out(&mut self, current: &Configuration, plan: Plan) {
-        // Some nodes that asked to leave may have to stay, so that enough voters remain.
+        // Mark the nodes that asked to leave but must stay (`kept`), so that enough voters remain.
         if let Some(changes) = self.changes() {
             for (node, leaving) in &mut changes.leaves {
                 leaving.kept |= plan.kept.contains(node);
@@ -551,7 +575,9 @@ impl Raft {
         if nodes.max(tombstones) > MAX_CONFIGURATION_NODES as usize {
             return self.event(Event::ConfigurationFull { nodes, tombstones });
         }
+        // `mark_expelled` records which nodes an operator has removed, so that they do not join again by themselves.
         let next = self.mark_expelled(Configuration {
+            // The old voters, C_old. Empty unless the configuration is joint.
             outgoing: match voters_change && !test_injects_bug!(JointLeftOut) {
                 true => current.voters.clone(),
                 false => BTreeSet::new(),
@@ -562,7 +588,7 @@ impl Raft {
                 true => plan.removed,
                 false => &current.removed | &plan.removed,
             },
-            // A new cluster takes entries of clients once it has had a second node.
+            // A new cluster accepts client entries (`grown`) once it has had a second node.
             grown: current.grown || nodes > 1,
             reason,
             agreement: match test_injects_bug!(AgreementForgotten) {
@@ -574,8 +600,8 @@ impl Raft {
         self.append_configuration(next);
     }
 
-    /// Appends a configuration, which decides from this moment (§6), and sends it to all members, also to new ones. Returns
-    /// its index.
+    /// The leader appends a configuration entry, which takes effect at once (§6), and replicates it to all members. Returns its
+    /// index.
     pub(crate) fn append_configuration(&mut self, next: Configuration) -> Index {
         let next = Arc::new(next);
         let index = self.append_as_leader(Payload::Configuration(next.clone()));
@@ -586,6 +612,7 @@ impl Raft {
             voters: next.voters.len(),
             learners: next.learners.len(),
         });
+        // Begin to track the replication to new members.
         let (now, peers) = (self.now, self.others());
         if let Some(leading) = self.leading_mut() {
             for peer in peers {
@@ -604,10 +631,12 @@ impl Raft {
     /// is complete: nodes that asked to leave or to shut down get their answers, and the leader steps down if it is no voter any more.
     pub(crate) fn on_configuration_committed(&mut self) {
         let (index, configuration) = self.configuration();
+        // Index 0 means that the log has no configuration.
         if index > self.commit_index || configuration.is_joint() || index == 0 {
             return;
         }
         self.answer_leaves();
+        // A node that waits to shut down may do so now if it is no voter.
         self.answer_stops(|node| !configuration.is_voter(node));
         // Removed nodes still get the log for a while, so that they hear of their removal.
         let until = self.now + self.options.elect_timeout_max;
@@ -618,7 +647,8 @@ impl Raft {
                     departing.entry(*peer).or_insert(until);
                 }
             }
-            leading.reconfiguring.look_again();
+            // The next change may begin now.
+            leading.reconfiguring.request_replanning();
         }
         // Rule: one change at a time. A leader that is no voter any more steps down.
         let is_no_voter = !configuration.is_voter(self.id) && !test_injects_bug!(OutsiderLeads);
@@ -666,14 +696,14 @@ impl Raft {
                      seconds after it was taken in"
                 )
             };
-            self.decide_leaves(leaving.requests, removed, &sentence);
+            self.send_leave_answers(leaving.requests, removed, &sentence);
         }
     }
 }
 
 /// Whether the node has started again since start number `boot`. Then nothing that it said about its end before counts
 /// (rule: late news of a stop).
-fn has_begun_again(boots: &BTreeMap<NodeId, Boot>, node: NodeId, boot: Boot) -> bool {
+fn has_restarted_since(boots: &BTreeMap<NodeId, Boot>, node: NodeId, boot: Boot) -> bool {
     boots.get(&node).is_some_and(|heard| *heard > boot) && !test_injects_bug!(LateStopCounts)
 }
 

@@ -85,34 +85,35 @@ impl Raft {
         }
     }
 
-    /// The node `by` says that this node may not go on under its id: it was removed for good, or its disk has lost data. One node
-    /// may be wrong, so the refusals are collected. When enough nodes agree, this node is told to give up its id (rule: word of one
-    /// peer).
+    /// The peer `by` has rejected this node's id: it says that this node was removed permanently, or that its disk has lost
+    /// data. A single peer may be wrong, so rejections are collected. When they are convincing, `Effect::Disowned` tells the
+    /// daemon to give up the id (rule: word of one peer).
     pub(crate) fn on_refused(&mut self, by: NodeId, mut refusal: IdRefusal) {
         let (now, leader) = (self.now, self.leader());
-        // An older program names no voters.
-        let is_older_program = refusal.voters.is_none() && !test_injects_bug!(OlderNotBelieved);
+        // A rejection lists the voters that the peer knows, except from older releases. Only the other voters matter here.
+        let is_older_release = refusal.voters.is_none() && !test_injects_bug!(OlderNotBelieved);
         if let Some(voters) = &mut refusal.voters {
             voters.remove(&self.id);
         }
         self.refusals.forget_old(now);
+        // `alone_since`: since when this node has been rejected without having a leader.
         if self.refusals.is_empty() || leader.is_some() {
             self.refusals.alone_since = now;
         }
         self.refusals.by.insert(by, (now, refusal));
-        // Usually a leader can prove to this node that its disk has lost data (rule: receipts). If one of the two has not kept
-        // such proofs until now, the leader's word is enough.
+        // Normally a leader proves a loss of data with receipts that this node has signed (rule: receipts). It is believed
+        // without proof only if there may be no receipts: it runs an older release, or this node's key is new (`trusts_one`).
         let leader_is_believed =
-            leader == Some(by) && (is_older_program || self.options.trusts_one);
+            leader == Some(by) && (is_older_release || self.options.trusts_one);
         let convincing = if leader_is_believed || test_injects_bug!(OneRefusalIsEnough) {
             Some(vec![by])
         } else if leader.is_some() {
-            None // While this node hears a leader, it has not left the cluster, whoever says so.
+            None // A node that has a leader is still a member, whatever other peers say.
         } else {
             self.refusing_majority()
         };
         if let Some(by) = convincing {
-            // Whether most of them say that an operator has taken this node out. Then it does not join again with a new id.
+            // If most of them say that an operator removed this node, it must not join again under a new id.
             let says_stay_out = |node: &NodeId| {
                 self.refusals
                     .by
@@ -124,27 +125,28 @@ impl Raft {
         }
     }
 
-    /// The voters that refuse this node's id, if they are most of the other voters of its last committed configuration.
-    ///
-    /// Some of these may have been replaced while this node was away. Each refusal names the present voters. So when this node
-    /// has heard no leader for [`crate::Options::dead_server_timeout`], it is enough if most of the voters that a member names
-    /// refuse it. What others name does not count: a stranger can have any number of ids.
+    /// Peers reject this node's id if they believe that it was removed or has lost data. Returns the rejecting voters if they
+    /// are a majority, and otherwise `None`.
     fn refusing_majority(&self) -> Option<Vec<NodeId>> {
         let refusals = &self.refusals;
+        // First try the other voters of the last configuration that is certainly committed.
         let committed = self.settled_configuration();
         let mut other_voters = committed.voters.clone();
         other_voters.remove(&self.id);
         let majority = refusals.majority_among(&other_voters);
+        // For how long this node has been rejected without having a leader.
         let alone_for = self.now.since(refusals.alone_since);
         if majority.is_some() || alone_for < self.options.dead_server_timeout {
             return majority;
         }
-        // After a restart, this node does not know yet that its latest configuration is committed.
+        // After so long, the voters may have been replaced without this node's knowledge. Each rejection lists the current
+        // voters, so a majority of such a list is accepted too. Only lists from known members count, because a stranger can
+        // invent ids. `latest` is included because after a restart this node does not know that it is committed.
         let (_, latest) = self.configuration();
         let is_member = |node| committed.contains(node) || latest.contains(node);
         let of_members = refusals.by.iter().filter(|(node, _)| is_member(**node));
         let mut named = of_members.filter_map(|(_, (_, refusal))| refusal.voters.as_ref());
-        // At least two, because a member that went wrong could name itself alone.
+        // Require at least two, because a faulty member could list only itself.
         named.find_map(|voters| refusals.majority_among(voters).filter(|by| by.len() > 1))
     }
 

@@ -68,10 +68,11 @@ pub struct Answer {
 }
 
 impl Raft {
-    /// Answers a peer whose log is damaged in its middle, and that asks for the entries after `question.previous` (rule: damaged
-    /// log). The *anchor* is the last missing entry or a later one, whose index and term the peer knows. If this log has it too,
-    /// the entries before it are the same in both logs (Log Matching, §5.3). `entries` were read from this node's disk
-    /// for the answer.
+    /// Answers a peer that repairs a damaged section of its log, and asks for the entries after `question.previous` (rule:
+    /// damaged log). `entries` were read from this node's disk for the answer.
+    ///
+    /// The *anchor* is an entry at or after the end of the damage whose index and term the peer knows. If this log has the
+    /// anchor too, the entries before it are the same in both logs (Log Matching, §5.3).
     pub fn answer(&self, question: &Question, entries: Vec<Entry>) -> Answer {
         let Question { previous, anchor } = *question;
         let holds_previous = self.log.matches(previous);
@@ -84,11 +85,13 @@ impl Raft {
         Answer {
             holds_anchor: self.log.matches(anchor),
             holds_previous,
+            // If this log lacks `previous`: the last entry at which the two logs may match.
             hint: self.log.last_possible_match(previous),
             entries: match holds_previous {
                 true => still_in_log.map(|(_, entry)| entry).collect(),
                 false => Vec::new(),
             },
+            // Without the anchor, the peer can use only committed entries. Entries up to `base` are compacted here.
             commit_index: self.commit_index(),
             base: self.log.base(),
         }
@@ -154,17 +157,21 @@ impl Repair {
         }
     }
 
-    /// This node's log is damaged in its middle, and it has asked a peer for the missing entries ([`Repair::question`]). Takes the
-    /// answer, and says what to do next.
+    /// Repair of a damaged section of this node's log: takes a peer's answer to [`Repair::question`], which asked for the
+    /// entries after `previous`, and returns the next step. `Useless` means that this peer cannot help. `self.lost.last` is the
+    /// last missing index.
     ///
-    /// The *anchor* is an entry at or after the damage whose index and term are known. If the peer has it, its entries are
-    /// the missing ones (Log Matching, §5.3), and are collected until the gap is filled. Otherwise only its committed entries are
-    /// collected, until one of them proves that the missing entries were never committed, and may be replaced.
+    /// The *anchor* is an entry at or after the end of the damage whose index and term are known. If the peer has it, the
+    /// peer's entries are exactly the missing ones (Log Matching, §5.3). They are collected until `mend` can fill the gap.
+    /// Otherwise only the peer's committed entries are collected. If one of them conflicts with the anchor, this log's tail was
+    /// never committed, and is replaced.
     pub fn take(&mut self, answer: Answer) -> Step {
         let previous = self.question().previous;
+        // The peer has compacted those entries. Try to continue from the start of its log.
         if previous.index < answer.base.index {
             return self.join_at_base(answer.base);
         }
+        // The logs differ at `previous`, so ask again from an earlier entry.
         if !answer.holds_previous {
             return self.look_further_back(previous, answer.hint);
         }
@@ -195,10 +202,12 @@ impl Repair {
                 return self.mend(); // That was the last missing entry.
             }
             if !holds_anchor && self.contradicts(last) {
+                // `intact` is the last entry of this log that stays.
                 let (intact, entries) = (self.intact, std::mem::take(&mut self.entries));
                 return Step::Truncate { intact, entries };
             }
         }
+        // Ask for more only if this answer has brought progress.
         match self.entries.len() > collected_before {
             true => Step::Ask,
             false if holds_anchor => Step::Useless("it cannot read what is missing"),
@@ -237,17 +246,20 @@ impl Repair {
         Step::Useless("it has what is missing in a snapshot only")
     }
 
-    /// This node repairs its damaged log, and has asked a peer for the entries after `previous`, which the peer does not have. As
-    /// in §5.3, the next question begins at an earlier entry: the last intact one of this log that the peer may have, too. `hint` is
-    /// the last entry of the peer's log that can match.
+    /// Repair of a damaged log: a peer was asked for the entries after `previous`, but does not have `previous`. As in §5.3,
+    /// the next request begins further back, at the last undamaged entry of this log that the peer may have too. `hint` is the
+    /// last entry of the peer's log that can match. `Useless` means that this peer cannot help.
     fn look_further_back(&mut self, previous: Position, hint: Position) -> Step {
+        // In this case `previous` is an entry that the peer itself has sent, and it no longer has it.
         if !self.entries.is_empty() {
             return Step::Useless("its log has changed meanwhile");
         }
+        // Go back by at least one entry, so that the search ends.
         let limit = Position {
             index: hint.index.min(previous.index.saturating_sub(1)),
             term: hint.term,
         };
+        // `lost.known` has the terms of the undamaged part of this log.
         match self.lost.known.last_possible_match(limit) {
             Some(intact) if intact.index < previous.index => {
                 self.intact = intact;

@@ -35,7 +35,8 @@ impl Raft {
                 return;
             };
             let probing = matches!(progress.mode, Mode::Probe { .. });
-            // A probe may have no entries: its answer shows where the logs agree.
+            // Stop at the flow control limit, or when all is sent. A probe, which searches where the logs match, is sent even
+            // without entries.
             if !progress.may_send(&self.options) || (progress.next_index > last && !probing) {
                 return;
             }
@@ -47,6 +48,7 @@ impl Raft {
             match self.log.slice(from, last, max_bytes, max_entries) {
                 Some(entries) => self.send_entries(peer, from, entries),
                 None => {
+                    // This makes `may_send` false, and so ends the loop until the disk has answered.
                     progress.fetching = Some(from);
                     self.effect(Effect::Fetch {
                         peer,
@@ -59,8 +61,8 @@ impl Raft {
         }
     }
 
-    /// Tells a peer which snapshot to pull (§7), because it needs entries that this log no longer has: those up to
-    /// the log's base were removed, and are only in the snapshot. Repeated while the peer makes no progress.
+    /// The leader tells a peer to download its snapshot (§7), because the peer needs entries that were compacted. The message
+    /// has only the snapshot's position; the peer fetches the bytes itself. Repeated while the peer makes no progress.
     fn offer_snapshot(&mut self, peer: NodeId) {
         let (term, now) = (self.term(), self.now);
         let Some(position) = self.log.snapshot().map(|snapshot| snapshot.position) else {
@@ -69,7 +71,8 @@ impl Raft {
         let Some(progress) = self.progress_of(peer) else {
             return;
         };
-        // The peer may still be pulling an earlier snapshot, and needs the entries after that one.
+        // Compaction tries to keep the entries after `pulling`. An earlier value stays: the peer may still be downloading that
+        // snapshot.
         progress.pulling.get_or_insert(position.index);
         progress.mode = Mode::Snapshot;
         progress.last_progress = now;
@@ -111,12 +114,13 @@ impl Raft {
     pub(crate) fn on_fetched(&mut self, peer: NodeId, from: Index, entries: Vec<Entry>) {
         let now = self.now;
         let progress = self.progress_of(peer);
+        // Ignore the result if this node no longer waits for it.
         let Some(progress) = progress.filter(|peer| peer.fetching == Some(from)) else {
             return;
         };
         progress.fetching = None;
         if progress.next_index != from {
-            // The peer has acknowledged these entries meanwhile: go on with the next ones.
+            // The peer needs other entries by now.
             return self.append_entries_until_caught_up(peer);
         }
         let is_in_log = |(entry, index): (&Entry, Index)| {
@@ -147,11 +151,12 @@ impl Raft {
         let offers_snapshot = matches!(progress.mode, Mode::Snapshot);
         match self.log.position_at(progress.next_index - 1) {
             Some(last_sent) if !offers_snapshot && !test_injects_bug!(SlowIsLost) => {
+                // Doubles the time until the next question, up to a limit.
                 progress.asked(now);
                 self.send_append(peer, last_sent, Vec::new());
             }
-            // The peer needs a snapshot, or the last entry that was sent is compacted by now. Begin again with a probe: then
-            // the offer of the snapshot, which is small, is repeated.
+            // The peer needs a snapshot, or the last entry sent is compacted by now. Go back to searching where the logs match
+            // (`probe`), which leads to a new offer of the snapshot.
             _ => progress.probe(now),
         }
     }
@@ -174,7 +179,7 @@ impl Raft {
         let Some(progress) = self.progress_of(from) else {
             return;
         };
-        progress.answers(now);
+        progress.note_contact(now);
         match reply.outcome {
             AppendOutcome::Durable { index } if index > last => {
                 return self.nonsense(from, "an acknowledgement beyond the end of the log");
@@ -182,6 +187,7 @@ impl Raft {
             AppendOutcome::Durable { index } => {
                 progress.acknowledged(index, now);
                 self.advance_commit_index();
+                // Even if the commit index has not grown, this follower may only now be able to use it.
                 self.tell_commit_index();
             }
             AppendOutcome::Conflict { refused, .. } if test_injects_bug!(ConflictAcknowledges) => {
@@ -197,28 +203,29 @@ impl Raft {
         self.run_transfer();
     }
 
-    /// The peer's log does not have the entry `refused` with our term. Sends again from an earlier entry on, the last
-    /// one that both logs may have. `hint` limits the search: no later entry can be the same.
+    /// The leader handles a rejected AppendEntries (§5.3): the peer lacks the entry at the index `refused`, or has it with
+    /// another term. Moves `next_index` back to just after the last entry that both logs may share. `hint` is the peer's upper
+    /// bound for that entry. In `Probe` mode the leader sends one message at a time until the logs match.
     fn look_further_back(&mut self, peer: NodeId, refused: Index, hint: Position) {
         let common = self.log.last_possible_match(hint);
         let now = self.now;
         let Some(progress) = self.progress_of(peer) else {
             return;
         };
-        let is_late = match &progress.mode {
+        let is_outdated = match &progress.mode {
             // A probe asks about one entry, and this answer is about another one.
             Mode::Probe { .. } => refused != progress.next_index - 1,
             Mode::Replicate { .. } => false,
             // The peer gets a snapshot, so where the logs differ does not matter any more.
             Mode::Snapshot => true,
         };
-        if refused < progress.match_index || is_late {
+        if refused < progress.match_index || is_outdated {
             return;
         }
         if refused == progress.match_index && refused > 0 {
-            // The peer refuses an entry that it has acknowledged. Usually the acknowledgement was sent later and
-            // arrived first. If the peer's disk has lost data, its next Hello shows that (rule: rolled-back disk).
-            // The probe counts as sent now, so that the next one comes after a pause.
+            // The peer rejects an entry that it has acknowledged. Usually the two answers were just reordered, so do not go
+            // back. A real loss of data is detected when the peer reconnects (rule: rolled-back disk). `Mode::asked` marks a
+            // probe as in flight, so that the next one is sent only after a timeout.
             if matches!(progress.mode, Mode::Probe { .. }) {
                 progress.mode = Mode::asked(now);
             }
@@ -233,8 +240,8 @@ impl Raft {
         self.event(Event::RetryAppendEntries { peer, next_index });
     }
 
-    /// The leader takes a follower's answer to a heartbeat. It notes the follower's health, clock and readable format, asks again if
-    /// entries have not been acknowledged for long, and counts the answer for the reads that wait for a round of heartbeats (§6.4).
+    /// The leader handles a follower's heartbeat reply. It records the follower's health, wall clock and newest readable log
+    /// format, and counts the reply for the linearizable reads that wait for a round of heartbeats (§6.4).
     pub(crate) fn on_heartbeat_reply(&mut self, from: NodeId, reply: &HeartbeatReply) {
         let now = self.now;
         let Role::Leader(leading) = &mut self.role else {
@@ -243,17 +250,20 @@ impl Raft {
         let Some(progress) = leading.progress.get_mut(&from) else {
             return;
         };
-        progress.answers(now);
+        progress.note_contact(now);
         progress.health = reply.health;
         progress.format = reply.format;
+        // Stored as an offset from this node's monotonic clock.
         progress.clock_at_zero_ms = at_zero_ms(reply.health.clock_ms, now);
         // A round that this leader has not begun yet cannot be confirmed.
         if reply.round <= leading.reads.rounds() {
             progress.round = progress.round.max(reply.round);
         }
+        // The follower is alive, but has not acknowledged entries for long. They may have been lost.
         if progress.is_stuck(&self.options, now) && !test_injects_bug!(LostAppendNotRepeated) {
             self.ask_what_arrived(from);
         }
+        // A learner is promoted only after it has kept up for a while.
         self.note_catching_up(from);
         self.confirm_reads();
         self.append_entries_until_caught_up(from);
@@ -261,21 +271,24 @@ impl Raft {
 
     // ---- follower ----
 
-    /// A follower takes a heartbeat of the leader: restarts its election timer, and notes the commit index, the order in which the
-    /// voters should succeed the leader, and recent transfers of leadership. It answers with its own health. A second leader in the
-    /// same term is ignored.
+    /// A follower handles a heartbeat: it restarts its election timer, takes over the commit index, and replies with its own
+    /// health. A heartbeat from a second leader in the same term is ignored.
     pub(crate) fn on_heartbeat(&mut self, from: NodeId, heartbeat: &Heartbeat) {
-        if self.is_rival(from) {
+        if self.is_second_leader(from) {
             return;
         }
+        // `boot` is the leader's restart counter, which identifies its process.
         self.hear_leader(from, Some(heartbeat.boot));
+        // Needed if the leader fails: the order in which the voters should campaign, and the recent leadership transfers.
         self.set_succession(&heartbeat.succession);
         self.hear_of_hand_overs(&heartbeat.hand_overs);
         self.follow_commit_index(heartbeat.commit_index);
         let reply = HeartbeatReply {
             term: self.term(),
+            // Echoed, so that the leader can confirm its leadership for reads (§6.4).
             round: heartbeat.round,
             health: self.health(),
+            // The newest log format that this node can read.
             format: self.options.format,
         };
         self.send(from, Message::HeartbeatReply(reply));
@@ -286,7 +299,7 @@ impl Raft {
     /// Takes over the leader's commit index, as by an AppendEntries without entries (rule 5 of figure 2). The
     /// leader needs no answer to this.
     pub(crate) fn on_commit_notice(&mut self, from: NodeId, commit_index: Index) {
-        if self.is_rival(from) {
+        if self.is_second_leader(from) {
             return;
         }
         self.hear_leader(from, None);
@@ -296,7 +309,7 @@ impl Raft {
 
     /// Whether `from` speaks as the leader of a term in which another node leads. That cannot be (§5.2), so the
     /// message is ignored.
-    pub(crate) fn is_rival(&mut self, from: NodeId) -> bool {
+    pub(crate) fn is_second_leader(&mut self, from: NodeId) -> bool {
         let rival = match self.role {
             Role::Leader(_) => true,
             _ => self.leader().is_some_and(|leader| leader != from),
@@ -307,15 +320,14 @@ impl Raft {
         rival
     }
 
-    /// A follower takes entries of the leader, by the five rules of figure 2 ("AppendEntries RPC, receiver implementation"). Rule 1,
-    /// the term, was checked before. What no correct leader sends is reported as nonsense, and dropped. The acknowledgement
-    /// is sent when the entries are durable.
+    /// A follower handles AppendEntries, by the five receiver rules of figure 2 in the Raft paper. The caller has checked rule
+    /// 1, the term. A message that no correct leader sends is logged (`nonsense`) and dropped. The acknowledgement is sent when
+    /// the entries are durable.
     pub(crate) fn on_append_entries(&mut self, from: NodeId, append: AppendEntries) {
-        if self.is_rival(from) {
+        if self.is_second_leader(from) {
             return;
         }
-        // Rule: heartbeats beside bulk. Every message of the leader resets the election timer, even one that is
-        // refused.
+        // Even a message that is rejected below resets the election timer (rule: heartbeats beside bulk).
         if !test_injects_bug!(RefusedAppendIsNoWord) || self.log.matches(append.previous) {
             self.hear_leader(from, None);
         }
@@ -323,6 +335,7 @@ impl Raft {
             return self.nonsense(from, "an AppendEntries with gaps or impossible terms");
         }
         let contradiction = "an AppendEntries that contradicts what is settled";
+        // Skip the entries that this node's snapshot covers. `None` if they conflict with the snapshot.
         let Some((previous, entries)) = self.without_compacted(append.previous, append.entries)
         else {
             return self.nonsense(from, contradiction);
@@ -337,6 +350,7 @@ impl Raft {
             };
             return self.answer_append(from, outcome);
         }
+        // An entry that dissolves the cluster is invalid after client entries, which would be lost.
         if !self.log.may_hold(previous.index, &entries) {
             return self.nonsense(from, "the end of a cluster that holds entries of clients");
         }
@@ -350,6 +364,7 @@ impl Raft {
             }
             // Rule 3: an entry of another term at the same index is dropped, with all that follow it.
             if index_is_taken {
+                // Entries that are committed, or known to match this leader's log, are never replaced.
                 if entry.index <= self.last_settled_index()
                     && !test_injects_bug!(TruncateWithoutConflict)
                 {
@@ -362,11 +377,13 @@ impl Raft {
             // Rule 4: append what is new.
             self.append_to_log(entry);
         }
+        // The log now matches the leader's up to `last_sent`.
         self.following.verified_index = self.following.verified_index.max(last_sent);
         self.following.owes_acknowledgement = true;
         // Rule 5: commit what the leader has committed, as far as this log is known to match the leader's.
         self.follow_commit_index(append.commit_index);
         self.acknowledge_durable();
+        // Reads may have waited until a leader is known.
         self.ask_for_reads();
     }
 
@@ -396,9 +413,11 @@ impl Raft {
         (!last_covered.is_some_and(contradicts)).then_some((base, entries))
     }
 
-    /// A follower tells the leader up to which index its log is on the disk and is known to match the leader's (`verified_index`).
-    /// It does so whenever that index grows. An AppendEntries that brought nothing new is owed one answer, too, as soon as all that
-    /// it covers is durable.
+    /// A follower acknowledges to the leader the highest index that is both on its disk and known to match the leader's log
+    /// (`verified_index`). It does so whenever that index grows.
+    ///
+    /// An AppendEntries without new entries needs a reply too. So each one sets `owes_acknowledgement`, which stays set until a
+    /// reply has covered all verified entries.
     pub(crate) fn acknowledge_durable(&mut self) {
         let following = &mut self.following;
         let Some(leader) = following.leader() else {

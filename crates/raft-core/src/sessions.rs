@@ -414,6 +414,7 @@ impl SessionTable {
         self.applied_index = entry.index;
         match &entry.payload {
             Payload::Command(command) => {
+                // An operator can tell the nodes to skip a command that crashes the state machine.
                 let skipped = self.skipped.remove(&entry.index) && !test_injects_bug!(SkippedRuns);
                 self.admit_command(command, entry, skipped)
             }
@@ -433,7 +434,8 @@ impl SessionTable {
                 session,
                 seen_activity,
             } => {
-                // Rule: idle sessions. Nothing happens if the session was used after the leader looked.
+                // The leader proposed this when the session's last use was at the index `seen_activity`. A session that was
+                // used since then stays (rule: idle sessions).
                 let idle = self.sessions.get(session);
                 if idle.is_some_and(|session| session.last_activity <= *seen_activity)
                     || test_injects_bug!(ExpiresTheActive)
@@ -443,11 +445,12 @@ impl SessionTable {
                 Admission::Nothing(AppliedKind::Other)
             }
             Payload::Configuration(configuration) => {
-                // From here on all programs can read hashes of commands, so snapshots of this table have them.
+                // Once all members can read the format `COMMAND_HASHES`, snapshots of this table include a hash of each
+                // command.
                 self.with_hashes |= configuration.read_by_all >= COMMAND_HASHES;
                 Admission::Nothing(AppliedKind::Other)
             }
-            // The entry that a Skip names comes before the Skip, and was passed already.
+            // A Skip has no effect here: it names an earlier entry, and the caller has looked ahead for it.
             Payload::Skip { .. } | Payload::Noop | Payload::Founding { .. } | Payload::Dissolve => {
                 Admission::Nothing(AppliedKind::Other)
             }
@@ -464,9 +467,9 @@ impl SessionTable {
         }
     }
 
-    /// Decides about a command of a client, so that it runs exactly once (§6.3). A command is identified by its session and its
-    /// sequence number. The first attempt is run, and a retry gets the outcome of the first attempt. `skipped`: an operator has
-    /// ordered not to run this entry, so its outcome is a fixed error.
+    /// Decides whether a client's command is run, so that it runs exactly once (§6.3). A command is identified by its session
+    /// and its sequence number. The first attempt is run, and a retry gets the outcome of the first attempt. `skipped`: an
+    /// operator has told the nodes not to run this entry, so its outcome is a fixed error.
     fn admit_command(&mut self, command: &Command, entry: &Entry, skipped: bool) -> Admission {
         let outcome = skipped.then(|| Outcome::skipped(entry.index));
         // The decision, unless the session shows that this is not the first attempt.
@@ -494,6 +497,8 @@ impl SessionTable {
         {
             return Admission::Known(Outcome::forgotten());
         }
+        // The record for later retries. Unless the entry is skipped, its outcome is `None` until the state machine has
+        // answered. The hash goes into snapshots only if all members can read it there.
         let kept = Kept {
             outcome,
             command: CommandHash {
@@ -551,9 +556,9 @@ impl SessionTable {
         }
     }
 
-    /// Frees memory: forgets the outcomes that are kept for retries, those of the least recently used sessions first, until no more
-    /// than `max_bytes` are left. A retry then hears only that its command was applied. No command is run twice for it, so replicas
-    /// may do this at different moments.
+    /// Frees memory: drops the data of the outcomes that are cached for retries, until at most `max_bytes` are left. It begins
+    /// with the least recently used sessions. A marker stays for each command, so a retry is told "already applied" and is
+    /// never run again. Therefore replicas need not do this at the same moment.
     fn forget_outcomes(&mut self, max_bytes: u64) {
         for (_, id) in &self.by_activity {
             let Some(session) = self.sessions.get_mut(id) else {
@@ -588,22 +593,22 @@ impl SessionTable {
         idlest.map(|(activity, id)| (*id, *activity)).collect()
     }
 
-    /// The sessions that a leader should propose to end because more than [`SESSIONS_EASY`] are open: at most `max_count`, each as
-    /// its id and the index of its last use. `now_ms` is the log time.
-    ///
-    /// First come sessions that were never used, except the [`SESSIONS_NEW`] newest. So a client that opens
-    /// many and uses none loses its own. Then come sessions that were not used for [`SESSION_IN_USE_MS`], those
-    /// with the fewest entries first. Of equals the newer one ends, so that older clients keep theirs.
+    /// Chooses client sessions that the leader should propose to expire, because more than the soft limit [`SESSIONS_EASY`] are
+    /// open. Returns at most `max_count`, each as (id, index of its last use). `now_ms` is the present time on the clock that
+    /// stamps entries.
     pub fn surplus(&self, now_ms: u64, max_count: usize) -> Vec<(Index, Index)> {
         let wanted = max_count.min(self.sessions.len().saturating_sub(SESSIONS_EASY));
         if wanted == 0 {
             return Vec::new();
         }
-        // The id of a session is the index of the entry that opened it. If that is its last activity, it was never used.
+        // First take sessions that were never used: their last activity is the entry that opened them, whose index is their id.
+        // Spare the `SESSIONS_NEW` newest, whose clients are probably about to use them.
         let newest_first = self.sessions.iter().rev();
         let never_used = newest_first.filter(|(id, session)| session.last_activity == **id);
         let never_used = never_used.skip(SESSIONS_NEW).take(wanted);
         let mut surplus: Vec<_> = never_used.map(|(id, _)| (*id, *id)).collect();
+        // Then take idle sessions: those with the fewest commands first, and among equals the newest, so that old clients keep
+        // theirs.
         if surplus.len() < wanted {
             let chosen: BTreeSet<Index> = surplus.iter().map(|(id, _)| *id).collect();
             let mut idle = Vec::new();
@@ -620,17 +625,19 @@ impl SessionTable {
         surplus
     }
 
-    /// The table as bytes, for a snapshot (rule: one index per snapshot): the layout's version, the applied index, the hash of all
-    /// outcomes so far, and then each session with the outcomes that it keeps for retries. Equal tables give equal bytes. The
-    /// caller should first record the outcomes of all admitted entries: that of a command that still runs is written as forgotten.
+    /// Serialises the client sessions for a snapshot (rule: one index per snapshot): the layout's version, the applied index,
+    /// the hash of all outcomes so far (`chain`), and then each session with the outcomes that it caches for retries. Equal
+    /// tables give equal bytes.
     pub fn encode(&self) -> Bytes {
         let mut out = BytesMut::new();
+        // The newer layout adds a hash of each command, which tells a retry from another command with the same sequence number.
         out.put_u8(match self.with_hashes {
             true => WITH_HASHES,
             false => TABLE_VERSION,
         });
         out.put_u64(self.applied_index);
         out.put_u64(self.chain.hash);
+        // Set if an outcome was missing from the hash, so that it cannot be compared with other nodes.
         out.put_u8(u8::from(self.chain.is_broken));
         let leave_out = test_injects_bug!(SnapshotWithoutSessions);
         let count = if leave_out { 0 } else { self.sessions.len() };
@@ -644,6 +651,7 @@ impl SessionTable {
             for (sequence, kept) in &session.outcomes {
                 let (kind, data) = match &kept.outcome {
                     Some(outcome) => (outcome.kind, &*outcome.data),
+                    // The command is still running. Callers should avoid this by recording all outcomes first.
                     None => (OutcomeKind::AlreadyApplied, &[][..]),
                 };
                 out.put_u64(*sequence);
@@ -673,12 +681,14 @@ impl SessionTable {
             applied_index: bytes.try_get_u64()?,
             chain: Chain {
                 hash: bytes.try_get_u64()?,
+                // Set if an outcome was missing from the hash, so that it cannot be compared with other nodes.
                 is_broken: match bytes.try_get_u8()? {
                     0 => false,
                     1 => true,
                     _ => return Err(BadTable::Contradiction),
                 },
             },
+            // The newer layout also has a hash of each command.
             with_hashes: version == WITH_HASHES,
             ..SessionTable::default()
         };
@@ -689,6 +699,7 @@ impl SessionTable {
         for _ in 0..count {
             let id = bytes.try_get_u64()?;
             let session = table.decode_session(id, bytes)?;
+            // The byte count and the index by last use are not stored, so they are rebuilt.
             table.outcome_bytes += session.outcomes.values().map(Kept::bytes).sum::<u64>();
             // Sessions are written in order, so another order is an error.
             let last = table.sessions.last_key_value();
@@ -735,6 +746,7 @@ impl SessionTable {
                 command.hash = NonZeroU64::new(bytes.try_get_u64()?);
                 command.in_snapshots = true;
             }
+            // The sequence numbers must ascend.
             let last = session.outcomes.last_key_value();
             if last.is_some_and(|(last, _)| *last >= sequence) {
                 return Err(BadTable::Contradiction);

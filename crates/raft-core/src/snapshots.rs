@@ -27,20 +27,23 @@ impl Raft {
         self.compact(keep_from);
     }
 
-    /// Drops entries from the beginning of the log that the newest snapshot covers (§7). Some of them are kept, so that a peer that
-    /// is a little behind needs no snapshot. But the log has no room for entries before `keep_from`: those are dropped anyway.
+    /// Compacts the log: drops entries from its beginning that the newest snapshot covers (§7). Some covered entries are kept,
+    /// so that a lagging peer needs no snapshot. But covered entries before `keep_from` are dropped in any case, because the
+    /// log has no room for them.
     fn compact(&mut self, keep_from: Index) {
         let Some(snapshot) = self.log.snapshot() else {
             return;
         };
         let covered = snapshot.position.index;
         let trailing = self.options.snapshot_trailing_entries;
+        // Keep the last `trailing` covered entries, and all after `least_needed`, the index of the slowest reachable peer.
         let unneeded_up_to = covered.saturating_sub(trailing).min(self.least_needed());
         let no_room_up_to = match test_injects_bug!(CutBeyondSnapshot) {
             true => self.commit_index,
             false => keep_from.saturating_sub(1).min(covered),
         };
         let index = unneeded_up_to.max(no_room_up_to);
+        // The disk can drop only entries that it has written.
         let index = index.min(self.disk.durable_index);
         if index > self.log.base().index {
             self.log.compact(index);
@@ -65,12 +68,14 @@ impl Raft {
             .unwrap_or(Index::MAX)
     }
 
-    /// The leader offers the snapshot that ends at `position`, because this node needs entries that are no longer in the leader's
-    /// log (§7). If this node has all that the snapshot covers, it just acknowledges that. Otherwise it orders to fetch the bytes.
+    /// A follower handles the leader's offer of a snapshot that ends at `position` (§7). If this node has all entries that the
+    /// snapshot covers, it just acknowledges them. Otherwise it tells the daemon to download the snapshot.
     pub(crate) fn on_install_snapshot(&mut self, from: NodeId, position: Position) {
-        if self.is_rival(from) {
+        // Ignore a second leader in the same term.
+        if self.is_second_leader(from) {
             return;
         }
+        // Restarts the election timer. `None`: this message does not carry the leader's restart counter.
         self.hear_leader(from, None);
         let impossible = position.index == 0 || position.index > MAX_INDEX;
         if impossible || position.term > self.term() {
@@ -80,7 +85,7 @@ impl Raft {
         if position.index <= self.commit_index || self.log.matches(position) {
             return self.confirm_covered(position.index);
         }
-        // While the disk is installing a snapshot it needs that file, so the next one must wait.
+        // While the disk is installing an earlier snapshot, it needs that file. The leader will repeat its offer.
         if !self.is_installing() {
             self.effect(Effect::PullSnapshot { from, position });
         }
@@ -93,8 +98,8 @@ impl Raft {
         self.acknowledge_durable();
     }
 
-    /// A snapshot was pulled, and is durable here. It is ignored if it is older than what is committed here
-    /// (rule: installed snapshot). If the log has the snapshot's last entry, the log stays (§7); otherwise the
+    /// A snapshot was downloaded from the leader, and is on this node's disk. It is ignored if it covers nothing beyond the
+    /// commit index (rule: installed snapshot). If the log has the snapshot's last entry, the log stays (§7); otherwise the
     /// snapshot replaces the log.
     pub(crate) fn on_snapshot_received(&mut self, snapshot: Arc<SnapshotMeta>) {
         let our_cluster = self.cluster_id();
@@ -120,6 +125,7 @@ impl Raft {
         }
         self.set_commit_index(position.index);
         if self.leader().is_some() {
+            // Acknowledge to the leader, so that it goes on with the entries after the snapshot.
             self.confirm_covered(position.index);
         }
     }

@@ -30,9 +30,8 @@ impl Transfer {
 }
 
 impl Raft {
-    /// Begins a transfer of leadership (§3.10) to `to`, or to the first node in the order of succession. `trouble` is the leader's
-    /// own reason, if nobody has ordered it. A transfer to the same node that is under way goes on. One to another node is replaced,
-    /// and its deadline is kept: the leader takes no entries meanwhile, and they must not wait longer than `elect_timeout_max`.
+    /// Begins a leadership transfer (§3.10) to `to`, or to the best-ranked voter if `to` is `None`. `trouble` is the leader's
+    /// health problem, if that is the cause of the transfer.
     pub(crate) fn transfer(&mut self, to: Option<NodeId>, trouble: Option<Trouble>) {
         if !self.is_leader() {
             return;
@@ -41,12 +40,14 @@ impl Raft {
             return self.report_transfer(to.unwrap_or(self.id), "no such voter");
         };
         let deadline = match self.transfer_under_way() {
-            // To begin anew would make the token invalid that the successor shows to voters. `named`: no other node may
-            // take its place, which holds only if both requests have named it.
+            // A transfer to the same node is running. Keep it, because a new one would invalidate the token that the successor
+            // shows to voters. `named` forbids falling back to another node, and stays set only if both requests named this
+            // one.
             Some(begun) if begun.to == successor => {
                 let named = begun.named && to.is_some();
                 return self.set_transfer(Some(Transfer { named, ..begun }));
             }
+            // A transfer to another node is replaced. Its deadline stays, because client writes are refused during a transfer.
             Some(begun) => begun.deadline,
             None => self.now + self.options.elect_timeout_max,
         };
@@ -60,9 +61,9 @@ impl Raft {
         successors.find(|successor| named.is_none_or(|named| named == *successor))
     }
 
-    /// Begins a transfer of leadership to the node `to` (§3.10): draws the token by which voters will know that the leader has asked
-    /// for its election, and sends it the entries that it lacks. `named`: the node was asked for by name, so no other may take its
-    /// place. `trouble`: the leader's own reason, if nobody has ordered the transfer. It is given up at the `deadline`.
+    /// Begins a leadership transfer to the node `to` (§3.10), and sends it the entries that it lacks. The transfer is given up
+    /// at the `deadline`. `named`: this node was requested explicitly, so the leader should not fall back to another one.
+    /// `trouble`: the leader's health problem, if that is the cause of the transfer.
     fn begin_transfer(
         &mut self,
         to: NodeId,
@@ -70,13 +71,15 @@ impl Raft {
         trouble: Option<Trouble>,
         deadline: Time,
     ) {
-        // 0 would mean "no token".
+        // The successor shows this random token to voters, so that they vote although they have a leader. `| 1` avoids 0, which
+        // means "no token".
         let token = self.dice.roll() | 1;
         self.set_transfer(Some(Transfer {
             to,
             named,
             trouble,
             token,
+            // TimeoutNow is sent later, when the successor has caught up.
             is_told: false,
             deadline,
         }));
@@ -84,47 +87,49 @@ impl Raft {
         self.append_entries_until_caught_up(to);
     }
 
-    /// Takes the next step of a transfer of leadership, if one is under way (§3.10). When the successor has all entries, it is told
-    /// to campaign at once. The transfer is given up at its deadline, or if the successor leaves or shuts down before it was told
-    /// and no other node may take its place (rule: graceful leave).
+    /// Takes the next step of a leadership transfer, if one is running (§3.10). When the successor has all entries, it gets a
+    /// TimeoutNow (`is_told`). If it is about to leave or shut down before that, the leader tries the next best voter or gives
+    /// up (rule: graceful leave). The leader also gives up at the deadline.
     pub(crate) fn run_transfer(&mut self) {
         let Some(transfer) = self.transfer_under_way() else {
             return;
         };
         let to = transfer.to;
-        let is_late = self.now >= transfer.deadline;
+        let timed_out = self.now >= transfer.deadline;
         let successor_goes = !transfer.is_told && self.is_leaving_or_stopping(to);
-        // A successor that was asked for by name is replaced only if the leader cannot go on itself.
-        let may_replace = !is_late && (!transfer.named || self.disk.sick);
+        // A successor that was requested explicitly (`named`) is replaced only if the leader's own disk has stalled (`sick`).
+        let may_replace = !timed_out && (!transfer.named || self.disk.sick);
         if successor_goes
             && may_replace
             && let Some(next) = self.successor(None)
         {
             self.report_transfer(to, "the heir is about to go: the next one is tried");
+            // `false`: the new successor was not requested explicitly.
             self.begin_transfer(next, false, transfer.trouble, transfer.deadline);
             return self.run_transfer();
         }
-        if is_late || successor_goes {
+        if timed_out || successor_goes {
             return self.give_up_transfer(transfer, successor_goes);
         }
         let match_index = self.progress_of(to).map(|peer| peer.match_index);
         let has_all =
             match_index == Some(self.log.last().index) || test_injects_bug!(TransferBeforeCaughtUp);
-        // A suspect's disk may have lost entries that it has acknowledged.
+        // `is_suspect`: the successor's disk may have lost entries that it has acknowledged.
         if has_all && !transfer.is_told && !self.is_suspect(to) {
             self.send_timeout_now(transfer);
         }
     }
 
-    /// Ends a transfer that has failed: because the successor leaves or stops, or else because the time is over.
+    /// Ends a failed leadership transfer. `successor_goes`: the successor (the "heir") is leaving or shutting down; otherwise
+    /// the transfer has timed out. A leader whose disk has stalled (`sick`) steps down anyway.
     fn give_up_transfer(&mut self, transfer: Transfer, successor_goes: bool) {
         self.set_transfer(None);
         if successor_goes {
             self.report_transfer(transfer.to, "given up: the heir is about to go");
         } else {
             self.report_transfer(transfer.to, "given up: the heir did not take over");
-            // Clients have waited as long as for a hand-over, so the same pause follows (rule: pause between
-            // hand-overs). If the successor was told, that is noted already.
+            // Transfers because of a health problem (`trouble`) are rate-limited (rule: pause between hand-overs). A failed one
+            // counts too, because it has blocked clients. If TimeoutNow was sent (`is_told`), it was counted then.
             if let Some(trouble) = transfer.trouble.filter(|_| !transfer.is_told) {
                 self.note_hand_over(trouble);
             }

@@ -66,8 +66,9 @@ impl<Reply> Waiters<Reply> {
         self.by_position.insert(key, waiter);
     }
 
-    /// The entry at `position` was applied. Answers all requests that wait for an entry up to its index, through `tell`. Those that
-    /// wait for this very entry get its `answer`. Any other one waits for an entry that was replaced, and hears that.
+    /// Called when the entry at `position` has been applied. Answers, through `tell`, all client requests that wait for an
+    /// entry up to that index. Requests for exactly this index and term get the result of `answer`. Any other request gets
+    /// `Replaced`: another leader's entry was committed in place of its own.
     pub fn wake(
         &mut self,
         position: Position,
@@ -80,12 +81,15 @@ impl<Reply> Waiters<Reply> {
         while let Some(first) = self.by_position.first_entry()
             && first.key().0 <= position.index
         {
+            // The third part of the key only separates requests that wait for the same entry.
             let ((index, term, _), waiter) = first.remove_entry();
             let same_term = term == position.term || test_injects_bug!(WokenByIndex);
             if index != position.index || !same_term {
                 tell(waiter.reply, Answer::Replaced);
                 continue;
             }
+            // The first request makes the answer, and each later one takes the copy that was left for it. So the fallback is
+            // not reached.
             let made = make_answer.take().map(|make| make());
             let answer = made.or(copy_for_next.take()).unwrap_or(Answer::Replaced);
             let next = self.by_position.first_key_value();
