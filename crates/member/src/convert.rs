@@ -7,9 +7,9 @@ use wire::member::{Finger, MemberNode, MemberState, SelfReply, Stranger, Suspici
 
 use crate::handle::Published;
 
-/// Converts all that this daemon knows into the answer to the gRPC calls `Self` and `Watch`: the members, the finger
-/// table of the ring, the suspicions, and members of other clusters (`strangers`). Times become ages at `now`.
-/// `introducers` are the configured names.
+/// Builds the gossip daemon's answer to the gRPC calls `Self` and `Watch` from the state that the gossip loop has `published`.
+/// The members form a Chord ring, and a `pid` is a member's position on that ring. Points in time become ages at `now`.
+/// `introducers` are the configured seed nodes, which this node asks when it joins.
 pub(crate) fn self_reply(
     published: &Published,
     introducers: &[String],
@@ -19,6 +19,7 @@ pub(crate) fn self_reply(
     let millis_since = |at: Duration| now.saturating_sub(at).as_millis() as u64;
     let member_map = view.members.iter().map(|member| {
         let is_me = member.record.node_id == view.me.node_id;
+        // This node gets no heartbeats from itself, so its own age is 0.
         let heard_at = if is_me { now } else { member.heard_at };
         member_node(&member.record, millis_since(heard_at))
     });
@@ -38,27 +39,33 @@ pub(crate) fn self_reply(
         cluster_id: wire::id_bytes(cluster.0),
     });
     SelfReply {
-        // `m` is Chord's name for the bits of a position on the ring, and a `pid` is such a position.
+        // Chord's name for the number of bits of a ring position.
         m: RING_BITS,
         pid: view.me.pid().0,
         member_map: member_map.collect(),
         finger_table: fingers.collect(),
         suspicion_map: suspicions.collect(),
+        // Whether the member that let this node join knew it from an earlier start.
         rejoin: view.rejoin,
         node_id: wire::id_bytes(view.me.node_id.0),
+        // The count of this node's starts. It is the upper half of the SWIM incarnation number.
         boot_epoch: view.me.incarnation.boot_epoch().into(),
         incarnation: view.me.incarnation.value(),
         view_version: published.version,
         joined: view.joined,
         introducers: introducers.to_vec(),
+        // Whether this node is the first seed node in the list. Only that node may found a cluster.
         first_introducer: published.first_introducer,
+        // Two messages for operators, usually empty: which nodes do not answer a join, and which setting is wrong.
         waits_for: published.waits_for.clone(),
         trouble: published.trouble.clone(),
+        // Members of other clusters that have sent packets to this node.
         strangers: strangers.collect(),
     }
 }
 
-/// Converts what gossip says about one member into its gRPC message.
+/// Converts the gossip `record` of one member into its gRPC message. `heard_ms_ago` is the time since the last news of that
+/// member.
 fn member_node(record: &Record, heard_ms_ago: u64) -> MemberNode {
     let metadata = &record.metadata;
     let cluster_id = metadata.cluster_id.map(|id| wire::id_bytes(id.0));
@@ -69,6 +76,7 @@ fn member_node(record: &Record, heard_ms_ago: u64) -> MemberNode {
         Liveness::Left => MemberState::Left,
     };
     MemberNode {
+        // The member's position on the Chord ring.
         pid: record.pid().0,
         node_id: wire::id_bytes(record.node_id.0),
         ip: metadata.address.ip().to_string(),
@@ -77,8 +85,10 @@ fn member_node(record: &Record, heard_ms_ago: u64) -> MemberNode {
         name: metadata.name.clone(),
         state: state.into(),
         incarnation: record.incarnation.value(),
+        // Empty if the member has named no cluster.
         cluster_id: cluster_id.unwrap_or_default(),
         heard_ms_ago,
+        // Whether the member's Raft daemon has reported its port and cluster yet.
         raft_announced: metadata.raft_announced,
     }
 }

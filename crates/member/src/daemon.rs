@@ -31,7 +31,7 @@ const MAX_CALLS_PER_CONNECTION: u32 = 64;
 /// Connections to each of the two ports, if the limit of open files allows as many.
 const MAX_CONNECTIONS: usize = 256;
 /// How long open answers may take when the daemon ends.
-const GOODBYE_TIMEOUT: Duration = Duration::from_secs(1);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 /// How many lost members are remembered: the latest ones that did not leave.
 const MAX_GONE_REMEMBERED: usize = 32;
 /// The shortest time between two writes of the last known members.
@@ -45,16 +45,18 @@ pub struct Daemon {
 }
 
 impl Daemon {
-    /// Starts the membership daemon: locks its folder, finds its own address, opens its three ports, counts this start
-    /// on the disk, and starts its tasks. When this returns, its identity is durable and its ports are open.
+    /// Starts the membership (gossip) daemon: locks its folder, finds its own address, opens its three ports, counts this start
+    /// on the disk, and spawns its tasks. *Introducers* are the configured seed nodes, which this node asks when it joins.
     ///
     /// # Errors
-    /// When the data directory is in use or cannot be written, a port is taken, the cluster is secure and the file of its
-    /// authority cannot be read, or the node may not be open ([`config::may_be_open`]) and finds no open cluster.
+    /// The data directory is in use or cannot be written, a port is taken, or the cluster's keys cannot be read. Also if this
+    /// node has no keys, is not allowed to run without them ([`config::may_be_open`]), and finds no unencrypted cluster to
+    /// join.
     pub async fn start(config: &Config, log_level: output::Level) -> anyhow::Result<Self> {
         // Allow this process as many open files as the system does.
         descriptors::raise();
         let secrets = read_secrets(config).await?;
+        // `Home` is this daemon's folder in the data directory.
         let home = Arc::new(Home::open(&config.data_dir)?);
         // After a boot, the machine may not have the configured address yet.
         let warn = |sentence| tracing::warn!("[MEMBER] {sentence}");
@@ -73,6 +75,7 @@ impl Daemon {
         let http_listener = listen(bind(config.member_http_port), "MemberHTTPPort").await?;
 
         let gossip_address = SocketAddr::new(own_ip, config.member_gossip_port);
+        // The node id and the increased start counter (boot epoch) must be durable before the first packet is sent.
         let stored = home.begin_boot()?;
         let member = new_member(config, stored, gossip_address, &home);
         tracing::info!(
@@ -82,7 +85,9 @@ impl Daemon {
             stored.node_id,
             stored.boot_epoch
         );
+        // `keep_resolving` repeats the DNS lookups, and sends new addresses to the gossip loop on this channel.
         let (resolved, introducers) = watch::channel(introducers);
+        // `gossip` is the event loop of the protocol. `driver` is the handle by which the other tasks reach that loop.
         let (gossip, driver) =
             Driver::new(config, member, secrets, socket, home.clone(), introducers);
         let mut tasks = JoinSet::new();
@@ -94,7 +99,8 @@ impl Daemon {
         Ok(daemon)
     }
 
-    /// Starts the two tasks that answer gRPC calls and HTTP requests, each with limits on its connections.
+    /// Spawns the gossip daemon's two servers: gRPC on the listener `rpc`, and HTTP (metrics, liveness, log level) on `web`.
+    /// Both run until shutdown, and answer by asking the gossip loop through the handle `self.driver`.
     fn serve(
         &mut self,
         config: &Config,
@@ -103,6 +109,7 @@ impl Daemon {
         web: TcpListener,
     ) {
         let limits = Limits {
+            // The two ports share the file descriptors that are available for connections.
             connections: MAX_CONNECTIONS.min(descriptors::for_connections() / 2),
             streams: MAX_CALLS_PER_CONNECTION,
             ..Limits::default()
@@ -116,7 +123,9 @@ impl Daemon {
         let http = Http {
             driver: self.driver.clone(),
             log_level,
+            // This node's host names, which protect `/log-level` against DNS rebinding.
             names: CalledNames::new(config.called_names()),
+            // `/metrics` shows the connection counters of both ports.
             ports: [rpc_port.clone(), http_port.clone()],
         };
         let calls = Routes::new(MembershipServer::new(service)).prepare();
@@ -124,9 +133,9 @@ impl Daemon {
             (rpc_port, rpc, calls.into_axum_router()),
             (http_port, web, http.router()),
         ] {
-            let end = self.driver.shutdown.clone().cancelled_owned();
+            let shutdown = self.driver.shutdown.clone().cancelled_owned();
             self.tasks.spawn(async move {
-                port.serve(listener, router, end).await;
+                port.serve(listener, router, shutdown).await;
                 Ok(())
             });
         }
@@ -137,11 +146,11 @@ impl Daemon {
         self.driver.ask(Request::Leave).await.unwrap_or(0)
     }
 
-    /// Waits until one of the daemon's tasks ends: after a `Leave` by gRPC, or after a failure. Then ends the others,
-    /// and gives them a moment for their last answers.
+    /// Waits until one of the daemon's tasks ends: after a shutdown request, such as the gRPC call `Leave`, or after a failure.
+    /// Then tells the other tasks to end, and waits a short time so that they can finish the requests in progress.
     ///
     /// # Errors
-    /// The failure.
+    /// The error or panic of the task that ended first, or else that of another task.
     pub async fn finished(&mut self) -> anyhow::Result<()> {
         let first = self.tasks.join_next().await;
         self.driver.shutdown.cancel();
@@ -151,11 +160,11 @@ impl Daemon {
             }
             anyhow::Ok(())
         };
-        let rest = tokio::time::timeout(GOODBYE_TIMEOUT, rest).await;
+        let rest = tokio::time::timeout(SHUTDOWN_TIMEOUT, rest).await;
         if let Some(first) = first {
             first.context("a part of the daemon failed")??;
         }
-        // Answers that take longer are cut off.
+        // A timeout is no error: the daemon ends without waiting for slow requests.
         rest.unwrap_or(Ok(()))
     }
 
@@ -183,12 +192,14 @@ async fn read_secrets(config: &Config) -> anyhow::Result<Option<Secrets>> {
     Ok(secrets)
 }
 
-/// The gossip protocol of this node, which others reach at `address`, before it has sent or received anything. It will
-/// also ask the members that `home` remembers from the last run.
+/// Creates the initial state of the gossip protocol for this node, which other nodes reach at `address`. To join, the protocol
+/// will also contact the members of the previous run, whose addresses are stored in `home`, the daemon's folder.
 fn new_member(config: &Config, stored: StoredIdentity, address: SocketAddr, home: &Home) -> Member {
     let identity = Identity {
         node_id: stored.node_id,
+        // The count of this node's starts.
         boot_epoch: stored.boot_epoch,
+        // Tells two processes apart that run under the same node id, for example after a disk was copied.
         boot_nonce: rand::random(),
         address,
         name: config.name.clone(),
@@ -199,6 +210,7 @@ fn new_member(config: &Config, stored: StoredIdentity, address: SocketAddr, home
         cleanup_timeout: config.cleanup_timeout,
     };
     let last_known = home.last_known().iter().map(|it| it.address).collect();
+    // The protocol's clock counts from the start of the daemon.
     let (now, seed) = (Duration::ZERO, rand::random());
     Member::new(identity, options, last_known, now, seed)
 }
@@ -209,8 +221,8 @@ async fn listen(address: SocketAddr, port_key: &str) -> anyhow::Result<TcpListen
         .map_err(|error| anyhow!(cannot_listen(address, port_key, &error)))
 }
 
-/// Writes the addresses of the known members to the disk when they change, so that the next start can ask
-/// them if no introducer answers.
+/// A task that writes the addresses of the known members to `home`, the daemon's folder, when they change. The next start can
+/// then join through them if no seed node answers. `driver` is the handle to the gossip loop, which publishes each change.
 async fn remember_members(home: Arc<Home>, mut driver: DriverHandle) -> anyhow::Result<()> {
     let mut stored = home.last_known();
     loop {
@@ -220,8 +232,8 @@ async fn remember_members(home: Arc<Home>, mut driver: DriverHandle) -> anyhow::
         }
         let published = driver.published.borrow_and_update().clone();
         let mut members = to_remember(&stored, &published.view);
-        // Also the members of other clusters that have written to us. Two clusters may have been founded by mistake. If
-        // this one ends, its nodes must find the other one.
+        // Also keep the members of other clusters that have sent us packets. Two clusters may have been founded by mistake. If
+        // our cluster is then dissolved, its nodes must find the other cluster.
         for (address, _) in published.strangers {
             if !members.iter().any(|member| member.address == address) {
                 members.push(KnownMember {
@@ -240,6 +252,7 @@ async fn remember_members(home: Arc<Home>, mut driver: DriverHandle) -> anyhow::
         if let Err(error) = written {
             tracing::warn!("[MEMBER] the known members were not written down: {error:#}");
         }
+        // Pause, so that frequent changes cause few disk writes.
         tokio::select! {
             () = driver.shutdown.cancelled() => return Ok(()),
             () = tokio::time::sleep(LAST_KNOWN_PAUSE) => {}
@@ -247,9 +260,9 @@ async fn remember_members(home: Arc<Home>, mut driver: DriverHandle) -> anyhow::
     }
 }
 
-/// The members to remember for the next start: first the present ones in `view`, and then some that were remembered
-/// `before` and have disappeared without leaving. Those may only be cut off from us, and later be the only ones who
-/// know the other members.
+/// The members whose addresses are stored for joining at the next start. First come the members in the gossip `view`, except
+/// those that have left on purpose. Then comes a limited number of members from the previous list (`before`) that are no longer
+/// in `view`. These may be behind a network partition, and may later be the only way to find the cluster.
 fn to_remember(before: &[KnownMember], view: &View) -> Vec<KnownMember> {
     let present = view
         .others()
@@ -259,6 +272,7 @@ fn to_remember(before: &[KnownMember], view: &View) -> Vec<KnownMember> {
         name: record.metadata.name.clone(),
         node_id: Some(record.node_id),
     });
+    // An old record is outdated if `view` has its address or its node id, or if this node has that address now.
     let is_in_view = |old: &KnownMember| {
         let is_same =
             |it: &Record| it.metadata.address == old.address || Some(it.node_id) == old.node_id;

@@ -30,7 +30,7 @@ const RECEIVE_BUFFER_BYTES: usize = member_core::MAX_PACKET_BYTES + 1;
 /// How often the loop checks this node's address, and whether other members answer.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How long no member may answer before that is reported. When all nodes start together, this is normal.
-const ANSWER_PATIENCE: Duration = Duration::from_secs(4);
+const JOIN_REPORT_DELAY: Duration = Duration::from_secs(4);
 /// How many nodes a message names; it counts the others.
 const MAX_NAMED: usize = 8;
 /// A problem that continues is logged again after this time.
@@ -52,7 +52,7 @@ pub(crate) struct Driver {
     /// None: the cluster is not secure, or `raft` has not got the key of gossip yet.
     seal: Option<Seal>,
     /// This node has a join token. Until it has the key of gossip, it says and hears nothing.
-    awaits_seal: bool,
+    awaits_keys: bool,
     /// The data directory, where that key will be.
     data_dir: PathBuf,
     /// The zero of the core's time.
@@ -76,8 +76,9 @@ pub(crate) struct Driver {
 }
 
 impl Driver {
-    /// Makes the driver of `member`, and the handle by which the other tasks reach it. `secrets` are the keys of a secure
-    /// cluster, if this node has them already. Nothing is sent before [`Driver::run`].
+    /// Creates the gossip loop (`Driver`), which does the I/O for the protocol state `member`, and the handle by which other
+    /// tasks reach the loop. `secrets` are the keys of a secure cluster, if this node has them already. `home` is the daemon's
+    /// folder, and `introducers` delivers the addresses of the seed nodes. Nothing is sent before [`Driver::run`].
     pub(crate) fn new(
         config: &Config,
         member: Member,
@@ -86,17 +87,22 @@ impl Driver {
         home: Arc<Home>,
         introducers: watch::Receiver<Introducers>,
     ) -> (Self, DriverHandle) {
+        // Time zero of the protocol's clock.
         let origin = Instant::now();
+        // A `Seal` encrypts and decrypts packets. It refuses plain text if all members are known to encrypt (`all_seal`).
         let seal = secrets.map(|secrets| Seal::new(secrets.gossip_keys(), home.all_seal()));
         // A node with a join token gets its keys later, and is silent until then.
-        let awaits_seal = seal.is_none() && !config.join_token.is_empty();
+        let awaits_keys = seal.is_none() && !config.join_token.is_empty();
         let (request_sender, requests) = mpsc::channel(MAX_WAITING_REQUESTS);
         let (publisher, published) = watch::channel(Published {
             view: Arc::new(member.view(Duration::ZERO)),
+            // Only the first seed node in the list may found a cluster.
             first_introducer: introducers.borrow().first_is(member.me().metadata.address),
+            // Messages for operators about a slow join and a wrong setting; none so far.
             waits_for: String::new(),
             trouble: String::new(),
-            is_secure: seal.is_some() || awaits_seal,
+            is_secure: seal.is_some() || awaits_keys,
+            // Members of other clusters that have sent packets to this node.
             strangers: Vec::new(),
             version: 1,
         });
@@ -109,7 +115,7 @@ impl Driver {
         let driver = Self {
             member,
             seal,
-            awaits_seal,
+            awaits_keys,
             data_dir: config.data_dir.clone(),
             origin,
             socket,
@@ -120,8 +126,10 @@ impl Driver {
             publisher,
             shutdown: handle.shutdown.clone(),
             log: EventLog::new(),
+            // Callers that wait until this node has left the cluster.
             leavers: Vec::new(),
             check_at: origin,
+            // Set while this node tries to join and gets no answer.
             alone: None,
             logged_at: origin,
         };
@@ -136,14 +144,15 @@ impl Driver {
         });
     }
 
-    /// The one loop that owns the gossip protocol (`member`), until the daemon ends. It carries out what the protocol
-    /// has put out, and sleeps until the next input: a datagram, a request of another task, new addresses of the
-    /// introducers, or a deadline.
+    /// The event loop that owns the state of the gossip protocol (`member`), until shutdown. Each round sends the protocol's
+    /// packets and handles its events. Then it sleeps until the next input: a datagram, a request of another task, new
+    /// addresses of the introducers (seed nodes), a timer of the protocol, or the periodic check of keys and own IP address.
     pub(crate) async fn run(mut self) -> anyhow::Result<()> {
         let mut buffer = [0; RECEIVE_BUFFER_BYTES];
         self.use_introducers();
-        // Send JOIN before reading any packet. Other members look for lost nodes, so a packet may already be waiting.
-        // If we read it first, we would not ask to join, and not learn that the others knew us before (rejoin).
+        // This first tick sends JOIN. It must come before any packet is read: members keep contacting nodes that they have
+        // lost, so a packet may be waiting. After reading that packet, this node would send no JOIN, and would not learn from
+        // the reply that the cluster knows it from an earlier start.
         self.member.tick(self.now());
         loop {
             self.handle_outputs();
@@ -153,8 +162,8 @@ impl Driver {
                 received = self.socket.recv_from(&mut buffer) => match received {
                     Ok((length, from)) => self.receive(&mut buffer, length, from),
                     Err(error) => {
-                        // The error concerns an earlier datagram, for example one that was refused. Nothing else is
-                        // lost.
+                        // Such an error concerns an earlier datagram, for example one that was refused. The socket still works.
+                        // The pause prevents a busy loop.
                         tracing::debug!("[MEMBER] UDP socket: {error}");
                         tokio::time::sleep(SOCKET_ERROR_PAUSE).await;
                     }
@@ -165,8 +174,8 @@ impl Driver {
                 () = tokio::time::sleep_until(self.check_at.into()) => {}
             }
             // Check the own address before a JOIN is sent, so that the other members learn the right one.
-            let joins = self.member.is_joining() && self.member.next_deadline() <= self.now();
-            if joins || self.check_at <= Instant::now() {
+            let join_is_due = self.member.is_joining() && self.member.next_deadline() <= self.now();
+            if join_is_due || self.check_at <= Instant::now() {
                 self.check_periodically();
             }
             let now = self.now();
@@ -191,7 +200,7 @@ impl Driver {
     }
 
     fn handle(&mut self, from: SocketAddr, datagram: &[u8]) {
-        if self.awaits_seal {
+        if self.awaits_keys {
             return;
         }
         // A socket for IPv6 and IPv4 shows IPv4 addresses as IPv6 ones.
@@ -228,18 +237,19 @@ impl Driver {
             Some(seal) if !is_newer(&numbers(keys), &seal.numbers()) => return,
             Some(seal) => seal.refuses_plain,
             // If the cluster was open until now, the others may not have the key yet.
-            None => self.awaits_seal && self.home.all_seal(),
+            None => self.awaits_keys && self.home.all_seal(),
         };
         self.seal = Some(Seal::new(keys, refuses_plain));
-        self.awaits_seal = false;
+        self.awaits_keys = false;
     }
 
-    /// Runs once a second, for the changes of which nothing tells this daemon: `raft` has written new gossip keys to
-    /// the disk, or this machine has another IP address. Then reports what keeps this node apart from the others, if
-    /// anything does.
+    /// The gossip loop calls this once a second, and before it sends a JOIN. It polls for two changes that cause no
+    /// notification: the Raft daemon has written new gossip keys to the disk, or this machine has another IP address. Then it
+    /// tells operators if a setting makes members unreachable, or if nobody answers this node's JOIN.
     fn check_periodically(&mut self) {
         self.check_at = Instant::now() + CHECK_INTERVAL;
-        // Reading such a small file takes no time, so the loop may block here. No join token is needed for that.
+        // The file is small, so the loop may block here. The empty string is the join token, which is not needed for reading
+        // the keys.
         if let Ok(Some(secrets)) = Secrets::read(&self.data_dir, "") {
             self.use_keys(secrets.gossip_keys());
         }
@@ -249,6 +259,7 @@ impl Driver {
         let members = live.map(|record| (record.metadata.name.as_str(), record.metadata.address));
         let others = members.clone().map(|(_, address)| address);
         let introducers = self.introducers.borrow().all();
+        // Unless configured, the own IP is the source address of the routes to members and introducers (seed nodes).
         let ip = self.own_address.current(me.ip(), others.chain(introducers));
         if ip != me.ip() {
             let address = SocketAddr::new(ip, me.port());
@@ -261,18 +272,21 @@ impl Driver {
         self.report(waits_for, trouble);
     }
 
-    /// A sentence for people, if this node tries to join and nobody has answered for [`ANSWER_PATIENCE`]: it names the
-    /// introducers and former members that are being asked. Otherwise an empty text.
+    /// A status message for operators, if this node has tried to join for [`JOIN_REPORT_DELAY`] and nobody has answered. It lists
+    /// whom the node asks: the introducers (configured seed nodes), and the members that it knew earlier. Otherwise returns an
+    /// empty string.
     fn waits_for(&mut self) -> String {
+        // This node has joined, or is no longer an active member. Forget when the waiting began.
         if !self.member.is_joining() || self.member.me().state != Liveness::Alive {
             self.alone = None;
             return String::new();
         }
+        // The first call of a waiting period notes the time, and reads the earlier members from the disk.
         let alone = self.alone.get_or_insert_with(|| Alone {
             since: Instant::now(),
             once_known: self.home.last_known(),
         });
-        if alone.since.elapsed() < ANSWER_PATIENCE {
+        if alone.since.elapsed() < JOIN_REPORT_DELAY {
             return String::new();
         }
         let own = self.member.me().metadata.address;
@@ -289,12 +303,13 @@ impl Driver {
         format!("no other node answers; asked: {}", asked.join(", "))
     }
 
-    /// Publishes two sentences for people, each empty if all is well: whom this node asks in vain to let it in
-    /// (`waits_for`), and which setting keeps it from reaching others (`trouble`). Logs them when they change, and
-    /// again after [`REMINDER`].
+    /// Publishes two status messages for operators to the other tasks; each is empty if all is well. `waits_for` lists the
+    /// nodes that do not answer this node's request to join. `trouble` names a setting that makes other nodes unreachable. Both
+    /// are logged when one of them changes, and again at the interval [`REMINDER`].
     fn report(&mut self, waits_for: String, trouble: String) {
         let published = self.publisher.borrow();
         let is_new = published.waits_for != waits_for || published.trouble != trouble;
+        // Release the read lock, because `publish` below needs the write lock.
         drop(published);
         if is_new || self.logged_at.elapsed() >= REMINDER {
             self.logged_at = Instant::now();
@@ -310,12 +325,15 @@ impl Driver {
         }
     }
 
-    /// Answers a request from another task of this process.
+    /// The gossip loop handles a request from another task of this process. `Inspect` returns the present members and counters.
+    /// `Announce` comes from this node's Raft daemon, and adds its port and cluster id to the gossip. `Leave` begins to leave
+    /// the cluster.
     fn serve(&mut self, request: Request) {
         let now = self.now();
         match request {
             Request::Inspect(reply) => {
                 let mut inspected = self.publisher.borrow().clone();
+                // The published view is renewed only after a change of the members, so its times may be old.
                 inspected.view = Arc::new(self.member.view(now));
                 // The caller may have gone.
                 let _ = reply.send((inspected, self.member.counters().clone()));
@@ -327,14 +345,14 @@ impl Driver {
                 done,
             } => {
                 self.member.announce(now, raft_port, cluster_id);
-                // `raft` knows from its log that all nodes encrypt their gossip.
+                // The Raft daemon knows from its log that all nodes encrypt their gossip, so plain text can be refused.
                 if all_seal {
                     self.refuse_plain();
                 }
                 let _ = done.send(());
             }
             Request::Leave(done) => {
-                // It is answered when the protocol reports that the leave is over.
+                // The caller gets its answer later, when the protocol reports that this node has left.
                 self.leavers.push(done);
                 self.member.leave(now);
             }
@@ -358,13 +376,15 @@ impl Driver {
         while let Some(output) = self.member.poll_output() {
             match output {
                 // This node has no key yet, and must not send plain text.
-                Output::Send { .. } if self.awaits_seal => {}
+                Output::Send { .. } if self.awaits_keys => {}
                 // If the socket is full, the datagram is lost, as any datagram may be.
                 Output::Send { to, bytes } => {
                     let bytes = match &self.seal {
+                        // The random number is the nonce of the encryption.
                         Some(seal) => seal.write(bytes, rand::random()),
                         None => bytes,
                     };
+                    // `on_socket` maps an IPv4 address to IPv6 if the socket needs that.
                     if let Err(error) = self
                         .socket
                         .try_send_to(&bytes, self.own_address.on_socket(to))
@@ -399,22 +419,25 @@ impl Driver {
         });
     }
 
-    /// Does what the daemon must do after an event, besides logging it: remembers where another cluster is, stores a
-    /// higher boot epoch, and answers those who wait until this node has left.
+    /// Reacts to the three events of the gossip protocol that need more than a log line.
     fn on_event(&mut self, event: &Event) {
         match event {
+            // A packet came from a member of another cluster. Remember its address, so that the Raft daemon can contact it.
             Event::OtherCluster { from, theirs, .. } => self.notice_stranger((*from, *theirs)),
+            // The boot epoch counts this node's starts. Other members remember a higher count than the disk has, so the
+            // protocol has raised it. Store the new count for the next start.
             Event::BootEpochRaised(boot_epoch) => {
                 let identity = StoredIdentity {
                     node_id: self.member.me().node_id,
                     boot_epoch: *boot_epoch,
                 };
-                // This happens only when a disk was restored from an image, so the loop may block here. If writing
-                // fails, the next start learns the epoch again.
+                // This is rare (a disk was restored from an image), so the loop may block here. If writing fails, the next
+                // start learns the count from the other members again.
                 if let Err(error) = self.home.store_identity(identity) {
                     tracing::warn!("[MEMBER] the raised boot epoch is not durable: {error:#}");
                 }
             }
+            // This node has left the cluster. Tell each waiting caller how many members have acknowledged that.
             Event::LeaveDone { acknowledged } => {
                 for leaver in self.leavers.drain(..) {
                     let _ = leaver.send(*acknowledged);

@@ -47,8 +47,8 @@ impl EventLog {
         self.refusals <= MAX_REFUSAL_LINES
     }
 
-    /// Writes an event of the gossip protocol to the log, at the level that fits it. All events that are not named here
-    /// are refused packets. They get only a limited number of lines, because anybody can send such packets.
+    /// Writes one event of the SWIM-style gossip protocol to the log. A *boot epoch* is the count of a node's starts, and `who`
+    /// formats a member's name and address.
     pub(crate) fn write(&mut self, event: &Event) {
         match event {
             Event::JoinSent { addresses } => {
@@ -102,6 +102,7 @@ impl EventLog {
             Event::LeaveDone { acknowledged } => {
                 info!("[MEMBER] [LEAVE] this node left; {acknowledged} members acknowledged it");
             }
+            // This node was suspected, and has denied that with a higher incarnation number.
             Event::Refuted(incarnation) => {
                 info!("[MEMBER] [REFUTED] this node was accused; it is now at {incarnation}");
             }
@@ -109,12 +110,15 @@ impl EventLog {
                 "[MEMBER] [REJOIN] the others remember a later boot of this node, as after a \
                  restored disk image; going on with boot epoch {epoch}"
             ),
+            // A second process at `other` uses this node's id. `superseded`: that process started later, so this one stops
+            // sending.
             Event::Collision {
                 node_id,
                 other,
                 superseded,
             } => self.write_collision(*node_id, *other, *superseded),
             Event::CollisionOver => {
+                // Reset the rate limit of `write_collision`, so that a new collision is logged at once.
                 self.collided_at = None;
                 warn!("[MEMBER] [COLLISION] over: this node speaks again");
             }
@@ -122,6 +126,7 @@ impl EventLog {
                 "[MEMBER] [PAUSED] this process stood still for {late_ms} ms; it accuses nobody \
                  for what it missed"
             ),
+            // All other events are about refused packets. Anybody can send such packets, so these lines are rate-limited.
             refusal => {
                 if self.may_write_refusal() {
                     Self::write_refusal(refusal);
@@ -148,7 +153,8 @@ impl EventLog {
         );
     }
 
-    /// Writes why a packet, or the news in it, was refused.
+    /// Logs why the gossip protocol has refused a packet, or a member's record in a packet. The caller limits the rate of these
+    /// lines. `[NOACTION]` and `[COLLISION]` are tags that operators search for.
     fn write_refusal(event: &Event) {
         match event {
             Event::Malformed { from, error } => match error {
@@ -162,10 +168,12 @@ impl EventLog {
             Event::OtherTarget { from, target } => {
                 debug!("[MEMBER] refused a packet from {from}: it is meant for node {target}");
             }
+            // The sender's count of starts (boot epoch) is lower than the one known for its node id.
             Event::StaleBoot { node_id, from } => info!(
                 "[MEMBER] [COLLISION] refused a packet from {from}: of an earlier boot of node \
                  {node_id}, late or of a second process under its id"
             ),
+            // The claimed count of starts is so far above the known one that it is probably forged.
             Event::EpochLeap { node_id, claimed } => warn!(
                 "[MEMBER] refused a claim that node {node_id} is at incarnation {claimed}: that is \
                  too far above what is known of it to be true"

@@ -84,11 +84,15 @@ impl Home {
         if home.read_identity()?.map(|identity| identity.node_id) != Some(retired) {
             return Ok(home);
         }
+        // The first 8 hex digits of the id make the new name of the old folder.
         let name = format!("{FOLDER}.retired-{}", &retired.to_string()[..8]);
+        // If the folder is a mount point, its files are moved one by one. The file `IDENTITY` moves last, so that a start after
+        // a crash finishes the move.
         let aside = config::move_aside(data_dir, FOLDER, &name, IDENTITY)
             .with_context(|| format!("cannot move {} aside", folder.display()))?;
         // Release the lock of the old folder.
         drop(home);
+        // Keep only the newest retired folder, so that they do not fill the disk.
         if let Err(error) = config::remove_older_aside(FOLDER, &aside) {
             tracing::warn!("[MEMBER] an older folder of this node cannot be removed: {error}");
         }
@@ -97,7 +101,7 @@ impl Home {
             aside.display()
         );
         let home = Self::open_folder(&folder)?;
-        // Copy the addresses of the known members, because perhaps no introducer answers any more.
+        // Copy the addresses of the known members, so that the node can join even if no seed node answers any more.
         if let Some(known) = read_text(&aside, LAST_KNOWN).ok().flatten() {
             home.replace(LAST_KNOWN, known.as_bytes())?;
         }
@@ -122,8 +126,8 @@ impl Home {
         self.disk.directory()
     }
 
-    /// Reads the identity file. `None`: there is none. A damaged file is an error, because a new identity
-    /// would make this another node.
+    /// Reads the JSON file with this node's id and the count of its starts (`boot_epoch`). `None` if there is no such file. A
+    /// damaged file is an error: with a new id, the cluster would take this node for a different one.
     fn read_identity(&self) -> anyhow::Result<Option<StoredIdentity>> {
         let Some(text) = read_text(self.folder(), IDENTITY)? else {
             return Ok(None);
@@ -147,14 +151,14 @@ impl Home {
         })
     }
 
-    /// Recovers this node's id when the identity file here is lost. The `raft` daemon has copies in two files, with
-    /// lines such as `node <id>` and `boot <number>`. An id that the node has given up (retired) does not count. The
-    /// boot epoch is guessed from the starts that `raft` has counted; if that is too low, the other members say so
-    /// later.
+    /// Recovers this node's id when the gossip daemon's own identity file is lost. The Raft daemon writes the id into two text
+    /// files: its own identity file, and the *witness* file in the gossip daemon's folder. Both have lines such as `node <id>`
+    /// and `boot <count of starts>`. `None` if neither has a usable id.
     fn remembered_by_raft(&self) -> anyhow::Result<Option<StoredIdentity>> {
         let Some(data_dir) = self.folder().parent() else {
             return Ok(None);
         };
+        // A node that was removed from its cluster has given up (retired) its id, and must not use it again.
         let retired = read_retired(data_dir)?;
         let of_raft = data_dir.join(RAFT_FOLDER);
         for (folder, name) in [(&*of_raft, IDENTITY_FILE), (self.folder(), WITNESS)] {
@@ -172,6 +176,8 @@ impl Home {
                 );
                 return Ok(Some(StoredIdentity {
                     node_id,
+                    // This start is one more than Raft has counted. If that is too low, other members correct it later. The
+                    // upper limit leaves enough numbers for future starts.
                     boot_epoch: boots.saturating_add(1).min(MAX_REMEMBERED_BOOT),
                 }));
             }
@@ -199,12 +205,11 @@ impl Home {
         Ok(identity)
     }
 
-    /// Writes the node's id and the number of its start (the *boot epoch*) to the disk, so that a crash leaves the old
-    /// or the new file.
+    /// Writes the node's id and the count of its starts (`boot_epoch`) to the identity file. The file is replaced atomically.
     ///
     /// # Errors
-    /// When the epoch is one that the next start would refuse, or the folder cannot be written; the
-    /// old identity is still in force then.
+    /// The count is outside the range that the gossip protocol allows, so the next start would refuse the file. Or the folder
+    /// cannot be written.
     pub fn store_identity(&self, identity: StoredIdentity) -> anyhow::Result<()> {
         if !identity.is_in_range() {
             bail!(

@@ -61,18 +61,20 @@ async fn livez(State(http): State<Http>) -> impl IntoResponse {
     }
 }
 
-/// Changes the log filter while the daemon runs. Only callers on this node may do that, and no web page in a
-/// browser on it.
+/// Handles `PUT /log-level`: replaces the log filter by the request's body while the daemon runs. Only callers on this machine
+/// may do that.
 async fn log_level(
     State(http): State<Http>,
     ConnectInfo(caller): ConnectInfo<SocketAddr>,
     request: Parts,
     filter: String,
 ) -> (StatusCode, String) {
+    // This node's own address, as the gossip loop has published it.
     let own = http.driver.published.borrow().view.me.metadata.address;
     if !is_local(caller.ip(), own.ip()) {
         return (StatusCode::FORBIDDEN, "only from this node\n".to_owned());
     }
+    // A web page in a local browser is a local caller, too. Refuse it by its `Origin` and `Host` headers.
     if let Some(sentence) = http.names.refusal(&request) {
         return (StatusCode::FORBIDDEN, format!("{sentence}\n"));
     }
@@ -90,7 +92,7 @@ async fn metrics(State(http): State<Http>) -> Response {
     let Some((published, counters)) = http.inspect().await else {
         return StatusCode::SERVICE_UNAVAILABLE.into_response();
     };
-    // The two ports count their connections themselves.
+    // The text has three parts: the build version, the connection counters of the gRPC and HTTP ports, and the gossip metrics.
     let [rpc, web] = &http.ports;
     let mut text = config::build_info("leeky_member");
     text += &wire::listen::exposition("leeky_member", &[&**rpc, &**web]);
@@ -147,8 +149,9 @@ fn register_refused(registry: &mut Registry, counters: &Counters) {
     registry.register("packets_refused", "Datagrams refused, by reason", refused);
 }
 
-/// Adds the gossip protocol's counters for Prometheus, each under its own name. Refused packets are not among them: see
-/// [`register_refused`].
+/// Registers the gossip protocol's counters for Prometheus. In the help texts, *news* is a record about a member in a received
+/// packet, a *boot epoch* is the count of a node's starts, and a *digest* is a summary of the member list that nodes compare.
+/// The counters of wholly refused packets are added by [`register_refused`].
 fn register_counters(registry: &mut Registry, all: &Counters) {
     let mut count = |name: &str, value: u64, help: &str| {
         registry.register(name, help, ConstCounter::new(value));

@@ -49,12 +49,14 @@ impl Introducers {
         }
     }
 
-    /// Looks up all names at the same time. A name that does not resolve now keeps its old addresses.
+    /// Resolves the host names of all seed nodes concurrently, and stores the addresses of each. If a lookup fails or times
+    /// out, that name keeps its old addresses.
     pub(crate) async fn resolve(&mut self) {
         let lookups = self.names.iter().cloned().map(|(host, port)| {
             tokio::spawn(async move {
                 let found = timeout(RESOLVE_TIMEOUT, tokio::net::lookup_host((host, port))).await;
                 let mut found: Vec<SocketAddr> = found.ok()?.ok()?.take(MAX_ADDRESSES).collect();
+                // DNS may change the order of its answers. That must not look like a change of the addresses.
                 found.sort();
                 found.dedup();
                 Some(found)
@@ -84,23 +86,28 @@ impl Introducers {
         first.is_some_and(|addresses| addresses.iter().any(is_own))
     }
 
-    /// For a message to people: the configured introducers as `host:port`, without this node itself (`own`). If the
-    /// configuration shows why one cannot answer, the reason follows in brackets.
+    /// Lists the introducers (configured seed nodes) as `host:port`, for the message that says which nodes do not answer a
+    /// join. `own` is this node's gossip address, which is left out. If a mistake in the configuration is likely, a hint
+    /// follows in brackets.
     pub(crate) fn asked(&self, own: SocketAddr, own_address: &OwnAddress) -> Vec<String> {
         let introducers = self.names.iter().zip(&self.addresses);
         let others = introducers.filter(|(_, addresses)| **addresses != [own]);
         let asked = others.map(|((host, port), addresses)| {
             let host = match host.parse::<IpAddr>() {
+                // `SocketAddr` puts an IPv6 address in square brackets.
                 Ok(ip) => SocketAddr::new(ip, *port).to_string(),
                 Err(_) => format!("{host}:{port}"),
             };
             if addresses.is_empty() {
                 return format!("{host} (the name does not resolve)");
             }
+            // For example, the socket is bound to IPv4, and the introducer has only IPv6 addresses.
             if !addresses.iter().any(|it| own_address.can_send_to(it.ip())) {
                 return format!("{host} (BindIp does not allow it: set BindIp to ::, for IPv6 and IPv4)");
             }
-            match self.ports.iter().find(|(_, its)| its == port) {
+            // `self.ports` has this node's ports with the names of their settings. Other nodes probably use the same ports. So
+            // if this port serves something other than gossip here, the operator has probably named the wrong one.
+            match self.ports.iter().find(|(_, own_port)| own_port == port) {
                 Some((key, _)) if *key != GOSSIP_PORT => format!(
                     "{host} (here {port} is {key}, and Introducers take the port of gossip, {GOSSIP_PORT}, or none)"
                 ),
@@ -111,8 +118,9 @@ impl Introducers {
     }
 }
 
-/// Looks up the names of the introducers again and again, until the daemon ends, and sends changes to the driver. It
-/// does so often while this node is alone, less often when that lasts, and seldom when it knows other members.
+/// A task that repeats the DNS lookups of the introducers (configured seed nodes) until shutdown, and sends changed addresses
+/// to the gossip loop through `sender`. `driver` is the handle to that loop. While this node knows no live member, the pause
+/// between lookups is short at first and longer later. When it knows one, the pause is longest.
 pub(crate) async fn keep_resolving(
     sender: watch::Sender<Introducers>,
     driver: DriverHandle,
@@ -133,6 +141,7 @@ pub(crate) async fn keep_resolving(
         rounds_alone = if is_alone { rounds_alone + 1 } else { 0 };
         tokio::select! {
             () = driver.shutdown.cancelled() => return Ok(()),
+            // Without host names this branch is disabled, and the task only waits for the shutdown.
             () = tokio::time::sleep(pause), if has_names => {}
         }
         introducers.resolve().await;

@@ -34,12 +34,14 @@ fn main() -> ExitCode {
 #[tokio::main(worker_threads = 2)]
 async fn run(config: &config::Config) -> anyhow::Result<()> {
     let log_level = logging::start(config)?;
+    // Take the permissions for the data directory away from other users.
     if let Err(error) = config::keep_private(&config.data_dir) {
         let data = config.data_dir.display();
         tracing::warn!("[MEMBER] others may read {data}: {error}");
     }
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
+    // The start may wait for the network, so a signal must be able to end it.
     let mut daemon = tokio::select! {
         daemon = Daemon::start(config, log_level) => daemon?,
         _ = terminate.recv() => return Ok(()),
@@ -50,7 +52,8 @@ async fn run(config: &config::Config) -> anyhow::Result<()> {
         _ = terminate.recv() => {}
         _ = interrupt.recv() => {}
     }
-    // Usually the node restarts soon, so it does not leave; the other members notice its absence by themselves.
+    // A signal has arrived. Usually it means a restart, so the node announces that it leaves the cluster only if that is
+    // configured.
     if config.leave_on_terminate {
         daemon.leave().await;
     }

@@ -12,7 +12,7 @@ use wire::has_address;
 /// How long the lookup of this machine's own name may take. After that the daemon goes on without the answer.
 const OWN_NAME_TIMEOUT: Duration = Duration::from_secs(5);
 /// For how many other nodes each check asks from which address this machine would send.
-const MAX_DIRECTIONS: usize = 8;
+const MAX_ROUTE_LOOKUPS: usize = 8;
 /// Addresses outside of this network, from the ranges for documentation. Nothing is sent there: the daemon only asks
 /// the kernel from which address it would send.
 const OUTSIDE: [IpAddr; 2] = [
@@ -35,16 +35,19 @@ impl OwnAddress {
         }
     }
 
-    /// The address at which other nodes can reach this one, when the daemon starts. `others` are the introducers. If
-    /// neither the configuration nor the routes give one, tries the address of this machine's host name. If that fails
-    /// too, warns and returns a loopback address.
+    /// Chooses, at the daemon's start, the IP address that this node advertises. The choices, in order: the configured address;
+    /// the source address of the route to the seed nodes (`others`), or of the default route; the address of this machine's
+    /// host name; and, with a warning, the loopback address.
     pub(crate) async fn at_start(&self, others: impl IntoIterator<Item = SocketAddr>) -> IpAddr {
+        // `current` tries the configuration and the routes. It returns its first argument if it finds nothing.
         let ip = self.current(Ipv4Addr::LOCALHOST.into(), others);
+        // A configured address is used even if it is a loopback address.
         if self.advertise_ip.is_some() || !ip.is_loopback() || !self.bind_ip.is_unspecified() {
             return ip;
         }
         let uname = rustix::system::uname();
         let own_name = uname.nodename().to_string_lossy().into_owned();
+        // The lookup needs a port; any will do.
         let resolved = timeout(OWN_NAME_TIMEOUT, tokio::net::lookup_host((own_name, 0))).await;
         if let Ok(Ok(mut addresses)) = resolved
             && let Some(address) = addresses.find(|address| self.is_reachable(address.ip()))
@@ -58,9 +61,9 @@ impl OwnAddress {
         ip
     }
 
-    /// The address that this node should tell the others from now on: the configured one, or else the one from which
-    /// this machine would send to `others`. Those are members and introducers, the more important ones first. `present`
-    /// is the address until now; it stays if nothing better is found.
+    /// The IP address that this node should advertise from now on: the configured one, or else the source address from which
+    /// this machine would send to `others`. Those are members and seed nodes, the more important ones first. `present` is the
+    /// address advertised so far; it stays if nothing better is found.
     pub(crate) fn current(
         &self,
         present: IpAddr,
@@ -73,12 +76,18 @@ impl OwnAddress {
             return self.bind_ip;
         }
         let others = others.into_iter().map(|other| other.ip());
-        let elsewhere = others.filter(|ip| !ip.is_loopback()).take(MAX_DIRECTIONS);
-        let mut sources: Vec<IpAddr> = elsewhere.filter_map(|ip| self.source_for(ip)).collect();
-        // No other node shows the way, and the present address is of no use: ask for the default route.
+        // A route to a loopback address does not show how other machines reach this one.
+        let remote_ips = others
+            .filter(|ip| !ip.is_loopback())
+            .take(MAX_ROUTE_LOOKUPS);
+        let mut sources: Vec<IpAddr> = remote_ips.filter_map(|ip| self.source_for(ip)).collect();
+        // There is no route to another node, and `present` is a loopback address or no longer belongs to this machine. Use the
+        // source address of the default route, which is the route to the internet addresses in `OUTSIDE`.
         if sources.is_empty() && (present.is_loopback() || !has_address(present)) {
             sources.extend(OUTSIDE.into_iter().find_map(|ip| self.source_for(ip)));
         }
+        // Keeps `present` if it is among `sources`, and otherwise prefers the most frequent source. A coin toss decides whether
+        // the node may switch between IPv4 and IPv6, so that two nodes do not keep switching in opposite directions.
         choose(present, &sources, rand::random())
     }
 
@@ -119,8 +128,8 @@ impl OwnAddress {
         }
     }
 
-    /// A sentence if the setting `BindIp` separates this node from others, and otherwise `None`. `members`: the names
-    /// and addresses of the present members.
+    /// A warning for operators if the setting `BindIp` cuts this node off: this machine has lost that address, or one of the
+    /// live `members` (name and address) uses an IP version that the socket cannot send to. `None` if all is well.
     pub(crate) fn trouble<'a>(
         &self,
         members: impl IntoIterator<Item = (&'a str, SocketAddr)>,

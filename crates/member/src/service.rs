@@ -68,16 +68,18 @@ impl Membership for MembershipService {
 
     type WatchStream = ReceiverStream<Result<SelfReply, Status>>;
 
-    /// Sends the caller all that this daemon knows of the members, and again after each change. Changes that follow
-    /// each other quickly are sent as one.
+    /// The streaming gRPC call `Watch`: sends the caller the whole membership state, and sends it again after each change. The
+    /// stream ends when the caller disconnects or the daemon shuts down. `self.driver` is the handle to the gossip loop, which
+    /// publishes the state.
     async fn watch(&self, call: Call<WatchRequest>) -> Result<Response<Self::WatchStream>, Status> {
+        // In a secure cluster, only local callers are allowed.
         self.check_may_read("Watch", &call)?;
         tracing::debug!("[MEMBER] [RPC] Watch");
         if self.check_is_local("Watch", &call).is_ok()
             && let Some(caller) = call.extensions().get::<Arc<Caller>>()
         {
-            // The caller is probably this node's `raft`. Its connection is idle while no member changes. It must
-            // not be closed to make room for another.
+            // A local caller is probably this node's Raft daemon. Its connection is idle while no member changes. Exempt it
+            // from being closed when the port has too many connections.
             caller.connection().keep();
         }
         let (sender, receiver) = mpsc::channel(1);
@@ -87,12 +89,14 @@ impl Membership for MembershipService {
         tokio::spawn(async move {
             let follow = async {
                 while driver.published.changed().await.is_ok() {
+                    // The gossip loop's clock, by which the reply turns times into ages.
                     let now = driver.origin.elapsed();
                     let reply =
                         self_reply(&driver.published.borrow_and_update(), &introducers, now);
                     if sender.send(Ok(reply)).await.is_err() {
                         return;
                     }
+                    // All changes during this pause go into one reply.
                     tokio::time::sleep(COALESCE).await;
                 }
             };
@@ -105,7 +109,8 @@ impl Membership for MembershipService {
         Ok(Response::new(ReceiverStream::new(receiver)))
     }
 
-    /// `raft` announces its port and its cluster here, and gossip takes them to the other nodes.
+    /// The gRPC call `Announce`: this node's Raft daemon reports its port and its cluster id, if it has one. This validates
+    /// them and hands them to the gossip loop, which spreads them to the other nodes. Only callers on this machine are allowed.
     async fn announce(
         &self,
         call: Call<AnnounceRequest>,
@@ -123,6 +128,7 @@ impl Membership for MembershipService {
         self.ask(|done| Request::Announce {
             raft_port,
             cluster_id,
+            // True if all nodes encrypt their gossip. The loop then refuses plain text.
             all_seal: request.all_seal,
             done,
         })

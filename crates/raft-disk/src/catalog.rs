@@ -45,10 +45,11 @@ pub(crate) struct Catalog {
 }
 
 impl Catalog {
-    /// Notes where the entry `index` lies: in the file `segment`, from the byte `start` to `end`. To save memory, the catalog only
-    /// knows *runs* of entries that follow each other in one file. The entry extends the last run, unless that is closed (after a
-    /// truncation, for example), is in another file, or would become too long. Then it begins a new one.
+    /// Adds the log entry `index` to the catalog, the in-memory index of where entries lie on the disk. The entry lies in the
+    /// segment file with the number `segment`, from byte `start` to `end`. To save memory, the catalog stores only *runs*:
+    /// ranges of consecutive entries in one file. The entry extends the last run if it can, and otherwise begins a new run.
     pub(crate) fn append(&mut self, index: Index, segment: u64, start: u64, end: u64) {
+        // `growing` is false after a truncation or damaged bytes: a run must not span bytes that are no longer part of the log.
         if self.growing
             && let Some(run) = self.runs.back_mut()
             && run.segment == segment
@@ -58,7 +59,7 @@ impl Catalog {
             run.end = end;
             return;
         }
-        // Bytes of all earlier runs.
+        // The total bytes of all earlier runs. With this prefix sum, the size of a part of the log is one subtraction.
         let before = self.runs.back().map_or(0, Run::bytes_through);
         self.runs.push_back(Run {
             first: index,

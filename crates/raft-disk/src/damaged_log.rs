@@ -44,18 +44,21 @@ pub enum RepairError {
 }
 
 impl DamagedLog {
-    /// Describes a range of entries that was `lost` in the middle of the log, so that peers can be asked for them. `terms` are
-    /// those of the whole log, as far as it could be read. `None` if such a repair is not possible: it is not known which bytes are
-    /// damaged, or there is no *anchor*, an entry at or after the last lost one whose term is known. A peer that has the anchor has
-    /// the same entries before it (§5.3).
+    /// Builds the description with which peers are asked for entries that were `lost` to damaged bytes in the middle of the
+    /// log. `terms` has the term of each readable entry of the whole log, and `snapshot` is the newest snapshot. `None` if no
+    /// repair is possible, because the place of the damage or an anchor is unknown.
     pub(crate) fn new(
         lost: &replay::Lost,
         terms: &Terms,
         snapshot: Option<&SnapshotMeta>,
     ) -> Option<DamagedLog> {
+        // Where the damaged bytes are, and the terms of the entries before them.
         let (damage, terms_before) = lost.damage.as_ref()?;
+        // The anchor is an entry at or after the last lost one whose term is known. By Log Matching (§5.3), a peer that has the
+        // anchor also has the lost entries.
         let anchor = terms.known_from(lost.last)?;
-        // The part of the log after which the peer's entries will follow. If the snapshot reaches into the damage, that is its end.
+        // `known` is the intact part of the log that the peer's entries will follow. Usually that is all entries before the
+        // damage. But if the snapshot covers the first damaged entries, it is an empty log that begins at the snapshot's end.
         let ends_in_damage = |end: &Position| {
             *end == terms.base && lost.first == end.index + 1 && end.index > terms_before.last
         };
@@ -77,12 +80,12 @@ impl DamagedLog {
         &self.lost
     }
 
-    /// Writes the missing entries over the damaged bytes, durably. `intact` is the entry just before them, and
-    /// `entries` must reach up to the last missing one. Afterwards open the log again. It may have damage at another
-    /// place, too.
+    /// Repairs a log that has damaged bytes in its middle: overwrites them, durably, with the missing `entries` that a peer has
+    /// sent. `intact` is the entry just before the first of them, and they must reach up to the last missing one. Afterwards
+    /// open the log again; it may have damage at another place, too.
     ///
     /// # Errors
-    /// See [`RepairError`].
+    /// [`RepairError::Invalid`] if these are not the missing entries. Otherwise an I/O error.
     pub fn mend(
         &self,
         disk: &dyn Disk,
@@ -93,9 +96,11 @@ impl DamagedLog {
         if last_index != self.lost.last || !follow_each_other(intact, entries) {
             return Err(RepairError::Invalid("some are missing or too many"));
         }
+        // Encode the entries as one batch of exactly the length of the damaged bytes.
         let buffer = self.batch(intact, entries)?;
         let file = NamedFile::open(disk, &self.damage.name)?;
-        self.keep_what_follows(disk, &file)?;
+        // If the damaged bytes changed the term or the vote, only the batch after them still has the new values.
+        self.make_next_batch_durable(disk, &file)?;
         file.write(self.damage.start, &buffer)?;
         Ok(file.sync()?)
     }
@@ -104,7 +109,7 @@ impl DamagedLog {
     /// the term or the vote, only that batch has the new values. It may be in the system's memory only, if it is a
     /// mark or if the process that wrote it died before its sync. It is written again, because the system may believe
     /// that it is on the disk, and then a sync stores nothing (rule: failed sync).
-    fn keep_what_follows(&self, disk: &dyn Disk, file: &NamedFile) -> Result<(), DiskError> {
+    fn make_next_batch_durable(&self, disk: &dyn Disk, file: &NamedFile) -> Result<(), DiskError> {
         let end = self.damage.end;
         // Without a batch there, the next segment follows. Only its name may not be durable yet.
         if let Some((header, _)) = BatchHeader::decode(&file.read(end, BATCH_HEADER_BYTES)?) {
@@ -115,22 +120,26 @@ impl DamagedLog {
         sync_name(disk, &file.name)
     }
 
-    /// Builds the batch of records that a repair writes over the damaged bytes. It has exactly their length, and leads the log from
-    /// where it stood before them to where it stood after them. `entries` are the missing ones, from a peer, and follow the entry
-    /// `intact`. Entries that were in the damaged bytes and are not needed any more are only recorded as lost.
+    /// Encodes the batch of log records that a repair writes over damaged bytes. It has exactly their length. Replaying it must
+    /// end at the same last entry (`self.end`) as the original bytes did, so that the batches after it stay valid. `entries`
+    /// are the missing entries, from a peer; they follow the entry `intact`, and end at `self.lost.last`.
+    ///
+    /// Damaged entries that are no longer needed are not fetched. A *lost record* stands in for them: it says "drop all entries
+    /// from this index on, and continue after that position".
     fn batch(&self, intact: Position, entries: &[Entry]) -> Result<Vec<u8>, RepairError> {
         // The state of the log just before the damaged bytes.
         let before = self.damage.before;
         let mut buffer = vec![0; BATCH_HEADER_BYTES];
         let mut count = 0;
-        // The damaged bytes had further entries after the missing ones, which a later batch truncates.
+        // The damaged bytes held further entries after the missing ones. A later batch truncates these, so they are not needed.
         let has_truncated = self.lost.last < self.end.index;
         if intact.index > before.last.index {
             // A snapshot covers the first lost entries, up to `intact`.
             format::put_lost_record(&mut buffer, before.last.index + 1, intact);
             count += 1;
         } else if intact.index < before.last.index && !(entries.is_empty() && has_truncated) {
-            // The damaged bytes truncated the log after `intact`. (A record of lost entries truncates it, too.)
+            // The damaged bytes truncated the log after `intact`, so repeat that. Without `entries`, the lost record below does
+            // it instead.
             format::put_truncate_record(&mut buffer, intact.index + 1);
             count += 1;
         }
@@ -151,8 +160,10 @@ impl DamagedLog {
         }
         buffer.resize(room, 0);
         let header = BatchHeader {
+            // The random id of the segment file.
             generation: self.damage.generation,
             offset: self.damage.start,
+            // All bytes before this offset are durable.
             synced: self.damage.start,
             // The checksums that link this batch to the intact ones before and after it.
             previous: self.damage.previous,
@@ -161,6 +172,7 @@ impl DamagedLog {
             log_state: before,
             ..BatchHeader::default()
         };
+        // Fills in the length and the checksums, and writes the header to the start of `buffer`.
         header.seal(&mut buffer);
         Ok(buffer)
     }

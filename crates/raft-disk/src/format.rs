@@ -65,7 +65,7 @@ const PEER_BYTES: usize = 16 + 8 + 8;
 const RESET_BYTES: usize = 24;
 const LOST_BYTES: usize = 24;
 const HAS_VOTED: u32 = 1;
-const MENDS: u32 = 2;
+const IS_REPAIR: u32 = 2;
 
 /// What is wrong with some bytes, for people.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -78,9 +78,9 @@ pub(crate) enum Flaw {
     Unknown(String),
 }
 
-/// Segments of the log and snapshots both begin with 16 bytes: a magic number, a version, and the length of their header. Checks
-/// the first two, and returns the length. `cut_off` and `foreign` are the errors if `start` is too short, or is the beginning of
-/// another kind of file.
+/// Log segments and snapshot files both begin with 16 bytes: a magic number, a format version, and the length of their header.
+/// `start` holds the first bytes of such a file. Checks the magic number and the version, and returns the length. `cut_off` is
+/// the error text if `start` is too short, and `foreign` if the magic number is wrong.
 pub(crate) fn head_length(
     start: &[u8],
     (our_magic, our_version): (u64, u32),
@@ -92,7 +92,7 @@ pub(crate) fn head_length(
     if magic != our_magic {
         return Err(Flaw::Damaged(foreign));
     }
-    // Checked before the checksum, because another version may have that in another place.
+    // The caller verifies the header's checksum only afterwards, because another version may store it in another place.
     if version != our_version {
         return Err(Flaw::Unknown(format!(
             "format {version} is not the one that this version reads, {our_version}"
@@ -142,8 +142,10 @@ impl SegmentHeader {
         out.put_u64(SEGMENT_MAGIC);
         out.put_u32(VERSION);
         out.put_u32(u32::try_from(length).unwrap_or(u32::MAX));
+        // A random id of this segment, and its sequence number in the log.
         out.put_u64(self.generation);
         out.put_u64(self.number);
+        // The last entry before this segment; then the end offset and the last checksum of the previous segment.
         put_position(out, self.last);
         out.put_u64(self.previous_end);
         out.put_u32(self.previous_checksum);
@@ -186,8 +188,10 @@ impl SegmentHeader {
         // `SegmentHeader::length` has read the magic number, the version and the length.
         fixed.advance(16);
         let header = SegmentHeader {
+            // A random id of this segment, and its sequence number in the log.
             generation: fixed.get_u64(),
             number: fixed.get_u64(),
+            // The last entry before this segment; then the end offset and the last checksum of the previous segment.
             last: get_position(&mut fixed),
             previous_end: fixed.get_u64(),
             previous_checksum: fixed.get_u32(),
@@ -263,18 +267,25 @@ impl BatchHeader {
         let mut fields = &mut header[..];
         fields.put_u32(BATCH_MAGIC);
         fields.put_u32(self.body_bytes);
+        // The random id of the segment file, the batch's offset in it, and the offset up to which the file was durable before.
         fields.put_u64(self.generation);
         fields.put_u64(self.offset);
         fields.put_u64(self.synced);
         fields.put_u32(self.previous);
         fields.put_u32(self.count);
         fields.put_u32(self.body_crc);
-        // Flags say which of the two optional fields have a value. Otherwise they are written as 0.
+        // Flags say which of two optional fields have a value; an absent one is written as 0. One is the vote. The other is
+        // `following`, set only in a batch that a repair writes over damaged bytes: the `previous` that the next batch expects.
         let voted_for = self.log_state.voted_for;
         let has_voted = if voted_for.is_some() { HAS_VOTED } else { 0 };
-        let mends = if self.following.is_some() { MENDS } else { 0 };
-        fields.put_u32(has_voted | mends);
+        let is_repair = if self.following.is_some() {
+            IS_REPAIR
+        } else {
+            0
+        };
+        fields.put_u32(has_voted | is_repair);
         fields.put_u32(self.following.unwrap_or(0));
+        // The last entry, the term and the vote before this batch. Recovery needs them if earlier bytes are damaged.
         put_position(&mut fields, self.log_state.last);
         fields.put_u64(self.log_state.current_term);
         fields.put_u128(voted_for.map_or(0, |node| node.0));
@@ -307,18 +318,23 @@ impl BatchHeader {
         }
         let mut header = BatchHeader {
             body_bytes: fields.get_u32(),
+            // The random id of the segment file, the batch's offset in it, and the offset up to which the file was durable
+            // before.
             generation: fields.get_u64(),
             offset: fields.get_u64(),
             synced: fields.get_u64(),
+            // The checksum of the previous header, which chains the batches.
             previous: fields.get_u32(),
             count: fields.get_u32(),
             body_crc: fields.get_u32(),
             ..BatchHeader::default()
         };
-        // Flags say which of the two optional fields have a value: `following`, which only a repair sets, and the vote.
+        // Flags say which of two optional fields have a value. One is the vote. The other is `following`, set only in a batch
+        // that a repair has written over damaged bytes: the `previous` that the next batch expects.
         let flags = fields.get_u32();
         let following = fields.get_u32();
-        header.following = (flags & MENDS != 0).then_some(following);
+        header.following = (flags & IS_REPAIR != 0).then_some(following);
+        // The state of the log before this batch.
         header.log_state = LogState {
             last: get_position(&mut fields),
             current_term: fields.get_u64(),
@@ -464,10 +480,12 @@ pub(crate) fn item(bytes: &Bytes, offset: usize) -> Result<Item, Flaw> {
     let record = match kind {
         HARD_STATE => Record::HardState(take_hard_state(content)?),
         TRUNCATE if length == 8 => Record::Truncate(fields.get_u64()),
+        // A snapshot that ends at `base` has replaced all earlier entries.
         RESET if length == RESET_BYTES => Record::Reset {
             base: get_position(&mut fields),
             log_time_ms: fields.get_u64(),
         },
+        // A repair has left out these damaged entries, because they were no longer needed.
         LOST if length == LOST_BYTES => Record::Lost {
             first: fields.get_u64(),
             last: get_position(&mut fields),
@@ -482,6 +500,7 @@ pub(crate) fn item(bytes: &Bytes, offset: usize) -> Result<Item, Flaw> {
                     .map_err(|bad| Flaw::Unknown(format!("an entry cannot be read: {bad}")))?,
             })
         }
+        // The checksum is right, so this is no damage: another version of the program has written the record.
         other => return Err(Flaw::Unknown(format!("a record of unknown kind {other}"))),
     };
     Ok(Item::Record(record, RECORD_HEADER_BYTES + length))
@@ -499,8 +518,8 @@ fn put_hard_state(out: &mut Vec<u8>, hard_state: &HardState) {
     }
 }
 
-/// Reads a hard state from the bytes of its record: the term, the vote, and for each peer its id, and the highest number of
-/// starts and the highest term that it has reported.
+/// Decodes Raft's hard state: the current term, the vote, and a table of peers. For each peer, the table has the highest count
+/// of starts and the highest term that the peer has reported. Lower numbers later on show that the peer's disk was rolled back.
 fn take_hard_state(mut bytes: &[u8]) -> Result<HardState, Flaw> {
     const BAD: Flaw = Flaw::Damaged("a hard state has the wrong length");
     if bytes.remaining() < HARD_STATE_FIXED_BYTES {
@@ -508,6 +527,7 @@ fn take_hard_state(mut bytes: &[u8]) -> Result<HardState, Flaw> {
     }
     let current_term = bytes.get_u64();
     let voted = bytes.get_u8() != 0;
+    // This field is present even without a vote.
     let candidate = NodeId(bytes.get_u128());
     let count = bytes.get_u32() as usize;
     if bytes.remaining() != count.saturating_mul(PEER_BYTES) {

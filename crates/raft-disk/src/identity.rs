@@ -110,12 +110,11 @@ pub enum IdentityError {
 }
 
 impl Identity {
-    /// Reads the file with the node's id, its cluster and the number of its starts, and checks that it fits the log beside it:
-    /// a log needs this file, and a file that names a cluster needs a log.
-    /// On an empty disk, writes a new file. `member` is the id that the node's gossip daemon
-    /// reports, and must be the same; `None` if that daemon does not answer, which is an error only at the first start.
+    /// Opens the identity file, which has the node's id, its cluster id and the count of its starts. On an empty disk, creates
+    /// the file. Call this before the Raft log is created in the same folder, so that there never is a log without an identity.
     ///
-    /// Call this before the log is created, so that there never is a log without an identity.
+    /// `member` is the node id that this node's gossip daemon reports, or `None` if that daemon does not answer. A new file
+    /// takes its id from `member`. An existing file must agree with it.
     ///
     /// # Errors
     /// [`IdentityError`]; nothing was changed.
@@ -126,7 +125,9 @@ impl Identity {
         let path = disk.path(IDENTITY_FILE);
         let names = names(&*disk, IDENTITY_FILE)?;
         let Some(content) = read(&*disk)? else {
-            if has_log(&names) || newest_named(&names) > 0 {
+            // There is a log or a snapshot, but nothing says which node has written it.
+            let has_snapshot = newest_named(&names) > 0;
+            if has_log(&names) || has_snapshot {
                 return Err(IdentityError::LogWithoutIdentity { path });
             }
             let Some(node_id) = member else {
@@ -149,6 +150,7 @@ impl Identity {
                 member,
             });
         }
+        // A cluster member without its log has forgotten its votes and entries, and must not start under its old id.
         if let Some(cluster_id) = content.cluster_id
             && !has_log(&names)
             && !test_injects_bug!(StartsWithoutLog)
@@ -210,15 +212,16 @@ impl Identity {
         }
     }
 
-    /// Binds the node to a cluster, durably; to be called once the founding entry is durable in the
-    /// node's own log (rule: bound to a cluster). Binding it again to the same one changes nothing.
+    /// Writes into the node's identity file, durably, which cluster the node belongs to. Call this once the cluster's first log
+    /// entry is durable on this node (rule: bound to a cluster). Repeating the call with the same cluster changes nothing.
     ///
     /// # Errors
-    /// It is bound to another, or the disk refused: then the node must stop, for nobody knows which
-    /// of the two states is on disk.
+    /// The file names another cluster. Or an I/O error: then the node must stop, because it is unknown whether the file has
+    /// changed.
     pub fn bind(&mut self, cluster_id: ClusterId) -> Result<(), IdentityError> {
         match self.content.cluster_id {
             Some(ours) if ours == cluster_id => Ok(()),
+            // `test_injects_bug!` is false except in tests that switch this check off on purpose.
             Some(ours) if !test_injects_bug!(IdentityBoundAnew) => {
                 let path = self.disk.path(IDENTITY_FILE);
                 Err(IdentityError::OtherCluster {

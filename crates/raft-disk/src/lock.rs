@@ -58,12 +58,13 @@ impl DirectoryLock {
         let failure = |action| DiskError::at(action, &path);
         let mut file = open_to_lock(&path).map_err(failure("open"))?;
         match file.try_lock() {
-            // Whoever had the lock until now has moved the directory aside, and the locked file with it. Begin again.
+            // Between our open and our lock, the previous holder has renamed the directory. So the locked file is no longer at
+            // `path`. Try again.
             Ok(()) if !is_at(&file, &path) => return DirectoryLock::acquire(directory),
             Ok(()) => {}
             Err(TryLockError::WouldBlock) => {
                 let mut text = String::new();
-                // The pid only helps to find the holder: without it the sentence is still true.
+                // Read the holder's process id. It only improves the error message, so a failure is ignored.
                 let _ = file.take(32).read_to_string(&mut text);
                 let (directory, pid) = (directory.display().to_string(), text.trim().parse().ok());
                 return Err(LockError::Held { directory, pid });
@@ -73,6 +74,7 @@ impl DirectoryLock {
         file.set_len(0).map_err(failure("write"))?;
         file.seek(SeekFrom::Start(0)).map_err(failure("write"))?;
         writeln!(file, "{}", std::process::id()).map_err(failure("write"))?;
+        // The lock lasts as long as the file is open.
         Ok(DirectoryLock { _file: file })
     }
 }

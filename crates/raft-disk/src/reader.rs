@@ -165,21 +165,25 @@ impl LogReader {
         locked(&self.shared.surplus).clone()
     }
 
-    /// The newest entries of the log, without a gap, that together cost no more than `max_bytes`. The log is read backwards, one
-    /// *run* at a time: a piece of some 64 KiB, of which the index in memory knows where it lies.
+    /// Returns the newest entries of the log, oldest first, whose sizes add up to at most `max_bytes`. They fill the cache at
+    /// startup. The log is read backwards, one *run* at a time: a range of consecutive entries of about 64 KiB, which `find`
+    /// looks up in the in-memory index.
     pub(crate) fn tail(&self, max_bytes: usize) -> Result<Vec<Entry>, ReadError> {
         let mut tail = Vec::new();
-        let mut cost = 0;
+        let mut total_bytes = 0;
         let (first, mut last) = (self.first(), self.last());
-        while cost <= max_bytes
+        while total_bytes <= max_bytes
             && let Some(run) = self.find(last)
         {
             let mut entries = Vec::new();
+            // Read the whole run, without a limit of bytes: its newest entries are at its end.
             self.read_run(&run, run.first..=last, usize::MAX, &mut entries)?;
             // The run may begin with entries that are compacted.
             for entry in entries.into_iter().rev().filter(|it| it.index >= first) {
-                cost += entry.cost_bytes();
-                tail.extend((cost <= max_bytes).then_some(entry));
+                total_bytes += entry.cost_bytes();
+                if total_bytes <= max_bytes {
+                    tail.push(entry);
+                }
             }
             last = run.first - 1;
         }
@@ -187,8 +191,10 @@ impl LogReader {
         Ok(tail)
     }
 
-    /// Appends the entries from `from` to `to` to `entries`, until they cost `max_bytes`. It reads one *run* at a time: a piece of
-    /// some 64 KiB, of which the index in memory knows where it lies. The log may change meanwhile; [`LogReader::read`] checks that.
+    /// One attempt to read the log entries `from..=to` into `entries`. It stops early at the end of the log, or when their
+    /// sizes would exceed `max_bytes`. It reads one *run* at a time: a range of consecutive entries of about 64 KiB, which
+    /// `find` looks up in the in-memory index. The caller, [`LogReader::read`], tries again if the log was truncated or
+    /// compacted meanwhile.
     fn read_once(
         &self,
         from: Index,
@@ -202,10 +208,11 @@ impl LogReader {
             && let Some(run) = self.find(next)
         {
             let last = run.last.min(to);
-            let Some(rest) = self.read_run(&run, next..=last, budget, entries)? else {
+            let Some(budget_left) = self.read_run(&run, next..=last, budget, entries)? else {
+                // The next entry does not fit into the budget.
                 return Ok(());
             };
-            budget = rest;
+            budget = budget_left;
             next = last + 1;
         }
         Ok(())
@@ -215,9 +222,9 @@ impl LogReader {
         self.shared.catalog().find(index)
     }
 
-    /// Reads one *run*, a piece of a segment file with consecutive entries, and appends the `wanted` ones to `entries`. Between them
-    /// lie padding, headers of batches and other records, which are skipped. Returns what is left of the `budget` of bytes; `None` if
-    /// the next entry would exceed it. The very first entry is taken in any case.
+    /// Reads one *run*, a byte range of a segment file with consecutive log entries, and appends the `wanted` ones to
+    /// `entries`. Padding, batch headers and other records between the entries are skipped. Returns what is left of the
+    /// `budget` of bytes, or `None` if it stopped because the next entry would exceed the budget.
     fn read_run(
         &self,
         run: &Run,
@@ -233,21 +240,22 @@ impl LogReader {
         };
         let bytes = file.read(run.start, (run.end - run.start) as usize)?;
         let bytes = Bytes::from(bytes);
-        let (mut in_run, mut next_index) = (0, run.first);
+        let (mut offset_in_run, mut next_index) = (0, run.first);
         while next_index <= *wanted.end() {
-            let offset = run.start + in_run as u64;
-            match format::item(&bytes, in_run).map_err(|flaw| damaged(offset, flaw))? {
-                // Zeros up to the next aligned offset.
-                Item::Padding => in_run += (format::align(offset + 1) - offset) as usize,
-                Item::Batch => in_run += BATCH_HEADER_BYTES,
+            let offset = run.start + offset_in_run as u64;
+            match format::item(&bytes, offset_in_run).map_err(|flaw| damaged(offset, flaw))? {
+                // Skip the zeros up to the next aligned offset. The `+ 1` makes this advance by at least one byte.
+                Item::Padding => offset_in_run += (format::align(offset + 1) - offset) as usize,
+                Item::Batch => offset_in_run += BATCH_HEADER_BYTES,
                 Item::Record(Record::Entry(entry), length) => {
                     if entry.index != next_index {
                         return Err(damaged(offset, Flaw::Damaged("another entry is here")));
                     }
-                    in_run += length;
+                    offset_in_run += length;
                     next_index += 1;
                     if wanted.contains(&entry.index) {
                         let cost = entry.cost_bytes();
+                        // The first entry is taken even if it is too large, so that the caller always makes progress.
                         if cost > budget && !entries.is_empty() {
                             return Ok(None);
                         }
@@ -255,7 +263,7 @@ impl LogReader {
                         entries.push(entry);
                     }
                 }
-                Item::Record(_, length) => in_run += length,
+                Item::Record(_, length) => offset_in_run += length,
             }
         }
         Ok(Some(budget))

@@ -15,7 +15,7 @@ use crate::damaged_log::DamagedLog;
 use crate::disk::{Disk, DiskError, Doing, NamedFile, names, sync_name};
 use crate::format::{self, BATCH_HEADER_BYTES, BatchHeader, Flaw, Item, LogState, SegmentHeader};
 use crate::replay::{Damage, Replay};
-use crate::segment::{OpenSegment, is_half_made, segment_name, segment_number};
+use crate::segment::{OpenSegment, is_temporary_segment, segment_name, segment_number};
 use crate::snapshot::{self, Survey};
 use crate::witness::{MemoryLost, Witness, end_is_missing};
 use survey::{Window, survey};
@@ -112,9 +112,12 @@ pub(crate) enum WithLost {
     Accept,
 }
 
-/// Reads the log when it is opened: replays all its segment files, checks it against the snapshots beside it and against the
-/// `witness`, a file elsewhere that says how far the log once reached. If all is well, removes temporary files and makes the
-/// end of the log durable. Nothing is changed if anything is wrong. Also returns the newest snapshot.
+/// Reads the Raft log at startup, by replaying its segment files in order. Checks it against the snapshots in the same folder,
+/// and against the `witness`, a file in another folder that records how far the log once reached. If a check fails, no file is
+/// changed. Otherwise removes temporary files, and makes the end of the log durable.
+///
+/// Returns the replayed state and the newest snapshot. `with_lost` says whether damaged entries in the middle of the log are an
+/// error; only a repair accepts them.
 pub(crate) fn recover(
     disk: &dyn Disk,
     with_lost: WithLost,
@@ -125,7 +128,8 @@ pub(crate) fn recover(
     numbers.sort_unstable();
     let snapshots = snapshot::survey(disk, &names)?;
     let mut replay = Replay::default();
-    let mut unread: Option<(SegmentHeader, OpenSegment)> = None;
+    // The segment that is open and not yet replayed.
+    let mut pending: Option<(SegmentHeader, OpenSegment)> = None;
     // The first segment may have any number. Whether a snapshot covers the ones before it is checked below.
     let first = numbers.first().copied().unwrap_or(1);
     for (expected, number) in (first..).zip(numbers) {
@@ -135,28 +139,30 @@ pub(crate) fn recover(
         }
         // Open the next segment first, because its header says where this one ends.
         let (next_header, next) = open_segment(disk, number, replay.terms.end())?;
-        if let Some((header, segment)) = &mut unread {
+        if let Some((header, segment)) = &mut pending {
             replay_segment(header, segment, Some(&next_header), &mut replay)?;
         }
-        unread = Some((next_header, next));
+        pending = Some((next_header, next));
     }
-    // Up to here a power cut may have left half-written batches in the last segment.
+    // The offset in the last segment up to which a power cut may have left a torn write.
     let mut dirty_end = 0;
-    if let Some((header, mut last)) = unread {
+    if let Some((header, mut last)) = pending {
         dirty_end = replay_segment(&header, &mut last, None, &mut replay)?;
         replay.current = Some(last);
     }
+    // If the term of the entry before the log's first one is unknown, let the log begin one entry later.
     replay.settle_base();
     let snapshot = check_snapshots(disk, &mut replay, &snapshots, first)?;
     if let Some(snapshot) = &snapshot {
-        // Damaged entries that the snapshot covers are not needed. Nor is any, if it will replace the whole log.
+        // Damaged entries that the snapshot covers are not needed.
         replay.cover(snapshot.position);
         if !replay.holds(snapshot.position) {
+            // The log lacks the snapshot's last entry, so the snapshot will replace the whole log. No damage matters then.
             replay.lost.clear();
         }
     }
-    // Before damage is reported: a repair makes the witness forget the end of the log, and then nothing would show
-    // that the log is an older copy.
+    // Check the witness before reporting damage. The report leads to a repair, which may reset the witness. After that, nothing
+    // would show that the log is an older copy.
     let (term, last) = (replay.hard_state.current_term, replay.terms.end());
     if let Some(lost) = witness.and_then(|witness| end_is_missing(disk, witness, term, last)) {
         return Err(OpenError::MemoryLost(Box::new(lost)));
@@ -166,19 +172,21 @@ pub(crate) fn recover(
     {
         return Err(error);
     }
-    for name in names.iter().filter(|name| is_half_made(name)) {
+    for name in names.iter().filter(|name| is_temporary_segment(name)) {
         disk.remove(name).doing("remove", disk, name)?;
     }
     if let Some(current) = &mut replay.current {
         make_end_durable(disk, current, dirty_end)?;
         current.synced = current.end;
+        // Only tests read this range of bytes, which are written from now on and confirmed as durable.
         current.vouched = current.end..current.end;
     }
     Ok((replay, snapshot))
 }
 
-/// The error with which a log is refused that lacks entries in its middle, because bytes are damaged. It names the first damage
-/// and the last intact entry before it, and has what is needed to fetch the entries from peers. `None` if no entry is lost.
+/// Builds the error that refuses to open a log in which damaged bytes have destroyed entries. `replay` is the result of reading
+/// the log. The error names the first damaged place and the last intact entry before it. Its `damaged_log` describes what to
+/// fetch from peers. `None` if no entry is lost.
 fn error_for_lost_entries(
     disk: &dyn Disk,
     replay: &Replay,
@@ -188,9 +196,11 @@ fn error_for_lost_entries(
     let left_out = "entries are needed that an earlier repair has left out";
     let (path, offset, what) = match &lost.damage {
         Some((damage, _)) => (disk.path(&damage.name), damage.start, damage.what),
-        // An earlier repair has recorded these entries as lost, at a time when they were not needed.
+        // An earlier repair has left these entries out, because they were not needed then. No bytes are damaged now, so the
+        // error names the log as a whole.
         None => (disk.path("log"), 0, left_out),
     };
+    // The last intact entry. Its term is given as 0 if it is unknown.
     let index = lost.first - 1;
     let term = replay.terms.term_at(index).unwrap_or(0);
     Some(OpenError::Damaged {
@@ -202,8 +212,10 @@ fn error_for_lost_entries(
     })
 }
 
-/// Checks that the log and all snapshots beside it belong to one cluster, and notes its id in `replay`. Also checks that the
-/// newest snapshot covers all entries before the beginning of the log (rule: one index per snapshot). Returns that snapshot.
+/// Part of opening the log. `replay` is the result of reading the log, and `survey` lists the snapshot files in its folder,
+/// oldest first. Checks that the log and all snapshots belong to one cluster, and stores that cluster's id in `replay`. Also
+/// checks that the newest snapshot covers all entries that were compacted away (rule: one index per snapshot). Returns that
+/// snapshot. `first_segment`, the number of the log's first file, is only used in an error.
 fn check_snapshots(
     disk: &dyn Disk,
     replay: &mut Replay,
@@ -212,6 +224,7 @@ fn check_snapshots(
 ) -> Result<Option<Arc<SnapshotMeta>>, OpenError> {
     let newest = survey.complete.last().map(|newest| newest.meta.clone());
     let of_newest = newest.as_ref().map(|newest| newest.cluster_id);
+    // A compacted log no longer has the first entry, which names the cluster. Then the newest snapshot decides.
     let ours = replay.facts.cluster_id.or(of_newest);
     for other in &survey.complete {
         if let Some(ours) = ours
@@ -225,6 +238,7 @@ fn check_snapshots(
         }
     }
     replay.facts.cluster_id = ours;
+    // The index just before the log's first entry; 0 if nothing was compacted.
     let base = replay.terms.base.index;
     let covered = newest.as_ref().map_or(0, |newest| newest.position.index);
     if covered < base {
@@ -253,6 +267,7 @@ fn open_segment(
     let error = |flaw| open_error(disk.path(&name), 0, intact, flaw);
     let file = NamedFile::open(disk, &name)?;
     let file_bytes = file.length()?;
+    // The header's length varies, and is stored in its first bytes.
     let start = file.read(0, HEADER_START_BYTES)?;
     let header_bytes = SegmentHeader::length(&start).map_err(error)?;
     let bytes = file.read(0, header_bytes as usize)?;
@@ -292,15 +307,18 @@ fn replay_segment(
     next: Option<&SegmentHeader>,
     replay: &mut Replay,
 ) -> Result<u64, OpenError> {
-    let (first_batch, path) = (segment.end, segment.file.path.clone());
+    // Only the header was read so far, so `segment.end` is where the first batch begins.
+    let (first_batch_offset, path) = (segment.end, segment.file.path.clone());
     let error = |replay: &Replay, offset, flaw| {
         open_error(path.to_string(), offset, replay.terms.end(), flaw)
     };
     let begun = replay.begin_segment(header, segment.bytes);
     begun.map_err(|flaw| error(replay, 0, flaw))?;
+    // A read buffer over the file.
     let mut window = Window::new(&segment.file, segment.bytes);
     loop {
         let offset = segment.end;
+        // The end that the next segment's header names is reached. Offset and checksum must match it exactly.
         if let Some(next) = next.filter(|next| offset >= next.previous_end) {
             if (offset, segment.checksum) != (next.previous_end, next.previous_checksum) {
                 let what = "the next segment continues another end";
@@ -310,24 +328,35 @@ fn replay_segment(
         }
         match read_batch(&mut window, segment)? {
             Ok((batch, checksum, body)) => {
-                replay_batch(header.number, offset == first_batch, &batch, &body, replay)
-                    .map_err(|(offset, flaw)| error(replay, offset, flaw))?;
+                replay_batch(
+                    header.number,
+                    offset == first_batch_offset,
+                    &batch,
+                    &body,
+                    replay,
+                )
+                .map_err(|(offset, flaw)| error(replay, offset, flaw))?;
                 segment.end = batch.end();
                 segment.synced = batch.synced;
+                // An empty batch (a mark) only states that the bytes before it are durable.
                 segment.marked = batch.count == 0;
-                // A batch that a repair has written names the checksum which the old batch after it expects.
+                // Each batch repeats the checksum of the one before. A batch that a repair has written has a new checksum, so
+                // it carries the original one in `following`.
                 segment.checksum = batch.following.unwrap_or(checksum);
             }
             Err(what) => {
+                // No intact batch begins here. Search the rest of the file for later batches.
                 let rest = survey(&mut window, header.generation, offset, next)?;
-                // A segment gets its name when its first batch is durable. The next segment is begun when all
-                // batches of this one are durable.
-                let must_be_intact = next.is_some() || offset == first_batch;
+                // A power cut cannot tear these batches: a segment gets its name only after its first batch is durable, and the
+                // next segment begins only after all batches of this one are durable.
+                let must_be_intact = next.is_some() || offset == first_batch_offset;
                 if !must_be_intact
                     && (!rest.was_durable || test_injects_bug!(DamageTakenForTornTail))
                 {
+                    // A torn tail.
                     return Ok(rest.dirty_end);
                 }
+                // Damage. Record it for a repair, and continue at the next intact place.
                 let Some(intact) = rest.next_intact else {
                     return Err(error(replay, offset, Flaw::Damaged(what)));
                 };
@@ -351,8 +380,9 @@ fn replay_segment(
 
 type Batch = (BatchHeader, u32, Bytes);
 
-/// Reads and checks the batch that begins where `segment` was read up to. Returns its header, the checksum of that header, and
-/// the bytes of its records. The inner error says why no intact batch begins there; the outer one that the disk refused.
+/// Reads and checks the batch of log records at the offset `segment.end`, through the read buffer `window`. Returns its header,
+/// the checksum of that header, and the bytes of its records. The inner error says why no intact batch begins there; the outer
+/// error is an I/O error. `test_injects_bug!` is false except in tests that switch a check off on purpose.
 fn read_batch(
     window: &mut Window,
     segment: &OpenSegment,
@@ -362,13 +392,15 @@ fn read_batch(
     let Some((header, checksum)) = BatchHeader::decode(&bytes) else {
         return Ok(Err("there is no intact header of a batch"));
     };
-    // Each batch repeats its segment's random number, its own offset, and the checksum of the batch before it. So old
-    // bytes of a reused file are not taken for a batch. `synced`, what was durable before it, cannot lie after it.
+    // Segment files are reused, so old batches may still lie here. A true batch has this segment's random id (`generation`) and
+    // its own offset.
     let is_of_segment =
         header.generation == segment.generation || test_injects_bug!(BatchOfAnySegmentTaken);
     if !is_of_segment || header.offset != offset {
         return Ok(Err("the batch belongs to another segment or place"));
     }
+    // It also repeats the checksum of the header before it. `synced` is the offset up to which the file was durable before the
+    // batch was written, so it cannot be greater than the batch's offset.
     let continues =
         header.previous == segment.checksum || test_injects_bug!(BatchOfAnySegmentTaken);
     if !continues || header.synced > offset {
@@ -382,8 +414,9 @@ fn read_batch(
     Ok(Ok((header, checksum, body)))
 }
 
-/// Applies the records in the `body` of one batch to `replay`. `segment` is the number of its file, and `is_first` says that no
-/// batch comes before it there. An error comes with the offset of the bad bytes in the file.
+/// Part of reading the log at startup: applies each record in the `body` of one batch to `replay`, the state of the log that is
+/// being rebuilt. `segment` is the number of the batch's file, and `is_first` says that it is the first batch of that file. An
+/// error comes with the offset of the bad bytes in the file.
 fn replay_batch(
     segment: u64,
     is_first: bool,
@@ -391,6 +424,7 @@ fn replay_batch(
     body: &Bytes,
     replay: &mut Replay,
 ) -> Result<(), (u64, Flaw)> {
+    // The header repeats the last entry, the term and the vote before this batch. They must match what was replayed so far.
     let begun = replay.begin_batch(&header.log_state);
     begun.map_err(|flaw| (header.offset, flaw))?;
     // Where the next record begins in `body`.
@@ -402,6 +436,7 @@ fn replay_batch(
             let what = "the batch has fewer records than it says";
             return Err(with_offset(Flaw::Damaged(what)));
         };
+        // A record that resets the log is valid only as the first record of a segment.
         let begins_segment = is_first && in_body == 0;
         let applied = replay.apply(
             record,
@@ -413,32 +448,30 @@ fn replay_batch(
         applied.map_err(with_offset)?;
         in_body += length;
     }
-    // Only a batch that a repair has written has this field.
+    // Only a batch that a repair has written over damaged bytes has `following`. It lacks any change of term or vote that those
+    // bytes held, so `mended` makes the replay take both from the next batch's header.
     replay.mended = header.following.is_some();
     Ok(())
 }
 
-/// Makes the end of the log durable as it was read, before anybody relies on it.
-///
-/// * What a power cut has left half written, from the end of the `last` segment's batches to `dirty_end`, is overwritten with
-///   zeros: none of its bytes may look like a batch later on.
-/// * Batches are written once more if no later batch says that they are durable. If an earlier process died, or its
-///   sync failed, they may be in the system's memory only, and the system may believe that they are on the disk.
-///   Then a sync alone would store nothing (rule: failed sync).
-/// * The names of segments and snapshots are synced as well, in case an earlier process died before it did so.
-///   (If there is no segment, there is no snapshot either, or the log is reset next, and that syncs the names, too.)
+/// The last step of reading the log at startup: makes what was read durable, before the node relies on it. `last` is the last
+/// segment file. Its intact batches end at `last.end`, and a torn write may follow up to `dirty_end`. `test_injects_bug!` is
+/// false except in tests that switch a step off on purpose.
 fn make_end_durable(disk: &dyn Disk, last: &OpenSegment, dirty_end: u64) -> Result<(), DiskError> {
     let (file, end) = (&last.file, last.end);
-    let piece = |from: u64, to: u64| (to - from).min(READ_BYTES as u64) as usize;
-    let zeros = vec![0; piece(end, dirty_end)];
+    let chunk_length = |from: u64, to: u64| (to - from).min(READ_BYTES as u64) as usize;
+    // Overwrite the torn write with zeros, so that none of its bytes is taken for a batch later.
+    let zeros = vec![0; chunk_length(end, dirty_end)];
     if !test_injects_bug!(TornTailKept) {
         for offset in (end..dirty_end).step_by(READ_BYTES) {
-            file.write(offset, &zeros[..piece(offset, dirty_end)])?;
+            file.write(offset, &zeros[..chunk_length(offset, dirty_end)])?;
         }
     }
+    // The bytes after `last.synced` may be in the page cache only. After a failed fsync the kernel may even regard them as
+    // clean, so that another fsync stores nothing. Therefore write them again (rule: failed sync).
     let mut offset = last.synced;
     while offset < end && !test_injects_bug!(CacheBelieved) {
-        let bytes = file.read(offset, piece(offset, end))?;
+        let bytes = file.read(offset, chunk_length(offset, end))?;
         if bytes.is_empty() {
             return Err(file.too_short());
         }
@@ -446,5 +479,6 @@ fn make_end_durable(disk: &dyn Disk, last: &OpenSegment, dirty_end: u64) -> Resu
         offset += bytes.len() as u64;
     }
     file.sync()?;
+    // Sync the directory, too: the previous process may have died just after naming a segment or a snapshot.
     sync_name(disk, &file.name)
 }

@@ -61,12 +61,14 @@ pub(crate) struct Replay {
 }
 
 impl Replay {
-    /// While the log is read at its opening: the next segment file begins, which has so many `bytes`. Its header names the entry with
-    /// which the log before it ends, and that must be the last one that was read. It also repeats the hard state.
+    /// Called for each segment file while the log is replayed at startup, before the file's batches. Checks that the segment
+    /// continues the log: `header.last`, the last entry before this segment, must be the last entry replayed so far. Then takes
+    /// the hard state from the header, and lists the segment with its file size `bytes`.
     pub(crate) fn begin_segment(&mut self, header: &SegmentHeader, bytes: u64) -> Result<(), Flaw> {
-        check_index(header.last)?;
+        refuse_max_index(header.last)?;
         if self.segments.is_empty() && header.number > 1 {
-            // Earlier segments were removed, so the log begins here.
+            // Compaction has removed the earlier segments. Let the table of terms and the index of entries (`catalog`) begin
+            // here.
             self.terms = Terms::after(header.last);
             self.catalog.reset(header.last.index);
         }
@@ -76,6 +78,7 @@ impl Replay {
             ));
         }
         self.hard_state = header.hard_state.clone();
+        // This flag says that term and vote may be outdated after a repaired batch. The header has just supplied both.
         self.mended = false;
         self.segments.push(header, bytes);
         Ok(())
@@ -102,7 +105,7 @@ impl Replay {
     /// Begins a batch. The state of the log that its header names must be what was read so far.
     pub(crate) fn begin_batch(&mut self, log_state: &LogState) -> Result<(), Flaw> {
         if std::mem::take(&mut self.mended) {
-            self.take_promises(log_state);
+            self.take_term_and_vote(log_state);
         }
         let promised = LogState::new(log_state.last, &self.hard_state);
         if !self.ends_with(log_state.last)
@@ -115,30 +118,29 @@ impl Replay {
         Ok(())
     }
 
-    /// While the log is read at its opening: some bytes in its middle are damaged. Works out which entries are lost with them, so that
-    /// reading can go on. `log_state` is the last entry, the term and the vote just after the damage, as the next intact batch
-    /// repeats them.
-    ///
-    /// If that last entry is one that was read before the damage, no entry is lost. If it has the same term as the last entry before
-    /// the damage, exactly the entries between the two are lost, because one leader's entries of one term have no gaps (§5.3).
-    /// Otherwise the damaged bytes may contain a truncation, so all entries since the beginning of the log count as lost.
+    /// Called when the replay of the log at startup meets damaged bytes in its middle. Records which entries are lost, so that
+    /// the replay can continue after the `damage`. `log_state` is the last entry, the term and the vote just after the damage,
+    /// as the next intact header states them. `self.terms` has the term of each entry replayed so far.
     pub(crate) fn skip_damage(&mut self, damage: Damage, log_state: &LogState) -> Result<(), Flaw> {
-        self.take_promises(log_state);
+        self.take_term_and_vote(log_state);
         let (terms_before, last_after) = (self.terms.clone(), log_state.last);
         let last_before = terms_before.end();
-        check_index(last_after)?;
+        refuse_max_index(last_after)?;
+        // The log after the damage ends with an entry that was already read. So no entry is lost; at most some were truncated.
         if terms_before.holds(last_after) {
             self.truncate(last_after.index + 1);
-            // Readers must not read across the damaged bytes.
+            // Begin a new range in the index of entries, so that no reader reads across the damaged bytes.
             self.catalog.end_run();
             return Ok(());
         }
-        // Whether the lost entries follow the last one before the damage.
+        // If the last term is unchanged, or the log was empty, the damaged bytes only appended entries (§5.3), and just these
+        // are lost. Otherwise they may have held a truncation, so every entry since the beginning of the log counts as lost.
         let only_appended = last_before.term == last_after.term || terms_before.runs.is_empty();
         let first_lost = match only_appended && last_before.index < last_after.index {
             true => last_before.index + 1,
             false => terms_before.base.index + 1,
         };
+        // Give up if the term of the entry before the log's beginning is unknown, or if the lost range would be empty.
         if self.base_term_is_unknown() || last_after.index < first_lost {
             return Err(Flaw::Damaged(
                 "nothing shows which entries are lost with it",
@@ -150,7 +152,7 @@ impl Replay {
     }
 
     /// Uses the term and the vote that the first intact batch after the damage names.
-    fn take_promises(&mut self, log_state: &LogState) {
+    fn take_term_and_vote(&mut self, log_state: &LogState) {
         if !test_injects_bug!(VoteForgottenByRepair) {
             self.hard_state.current_term = log_state.current_term;
             self.hard_state.voted_for = log_state.voted_for;
@@ -212,9 +214,10 @@ impl Replay {
         self.dissolved_at = None;
     }
 
-    /// While the log is read at its opening: changes the state by one record, as the write that stored it did. The record lies in the
-    /// file `segment`, from the byte `start` to `end`. `begins_segment`: it is the first record there. A record that no correct
-    /// log has counts as damage.
+    /// Applies one record to the state of the log that is being rebuilt at startup. That state includes `terms` (the term of
+    /// each entry), `catalog` (where each entry lies on the disk) and `facts` (the cluster id and configurations that entries
+    /// carry). The record lies in the file number `segment`, from byte `start` to `end`; `begins_segment` says that it is the
+    /// first record there. A record that no correct writer produces is reported as damage.
     pub(crate) fn apply(
         &mut self,
         record: Record,
@@ -227,9 +230,10 @@ impl Replay {
             Record::HardState(hard_state) => self.hard_state = hard_state,
             Record::Truncate(0) => return Err(Flaw::Damaged("a truncation from index 0")),
             Record::Truncate(from) => self.truncate(from),
-            // An earlier repair has left these entries out, because they were not needed.
+            // A repair has left out these damaged entries, because a snapshot covers them or a later record truncates them.
+            // They count as lost until the replay finds that out. `None`: there are no damaged bytes any more.
             Record::Lost { first, last } => {
-                check_index(last)?;
+                refuse_max_index(last)?;
                 if first == 0 || first > last.index || first > self.terms.last + 1 {
                     return Err(Flaw::Damaged("an impossible range of lost entries"));
                 }
@@ -241,22 +245,24 @@ impl Replay {
                 return Err(Flaw::Damaged("a reset that begins no segment"));
             }
             Record::Reset { base, log_time_ms } => {
-                check_index(base)?;
+                refuse_max_index(base)?;
                 self.catalog.reset(base.index);
                 self.terms = Terms::after(base);
                 self.drop_facts();
                 self.lost.clear();
                 self.base_log_time_ms = log_time_ms;
+                // All earlier segment files can be removed.
                 self.segments.keep_from(segment);
             }
             Record::Entry(entry) => {
                 if entry.index != self.terms.last + 1 {
                     return Err(Flaw::Damaged("an entry does not follow the one before"));
                 }
-                check_index(entry.position())?;
+                refuse_max_index(entry.position())?;
                 self.catalog.append(entry.index, segment, start, end);
                 self.terms.append(entry.position());
                 self.facts.note(&entry);
+                // This entry ends the cluster in favour of another one. No entry is accepted after it.
                 if entry.payload == Payload::Dissolve {
                     self.dissolved_at = Some(entry.index);
                 }
@@ -284,7 +290,7 @@ impl Replay {
 }
 
 /// Refuses the highest possible index, because the next one would overflow.
-fn check_index(base: Position) -> Result<(), Flaw> {
+fn refuse_max_index(base: Position) -> Result<(), Flaw> {
     if base.index == Index::MAX {
         return Err(Flaw::Damaged("the last index that there is"));
     }

@@ -118,57 +118,63 @@ impl From<DiskError> for RestoreError {
     }
 }
 
-/// Checks the whole snapshot in `file`, and copies it into the data directory `data`, durably. The daemon restores it
-/// at its first start there. The directory is created if it is missing. If a node has run there, nothing is copied.
+/// Prepares a restore from a backup: verifies the snapshot in `file`, and copies it durably into the data directory `data` of a
+/// node that has never run. At its first start, the Raft daemon finds the copy and begins a new cluster with that state.
 ///
 /// # Errors
-/// [`RestoreError`]; the data directory is as it was.
+/// The snapshot is damaged or unusable, a node has run in `data`, a copy is there already, or an I/O error.
 pub fn place(file: &Path, data: &Path) -> Result<SnapshotInfo, RestoreError> {
     let reader = SnapshotReader::of_file(file)?;
     reader.verify()?;
+    // Refuses an index, term or time so high that the new cluster would have no room above it.
     check(&reader, &file.display().to_string())?;
     refuse_used_directory(data)?;
     RealDisk::open(data)?; // Creates the directory.
-    // Keep this lock until the file has its name, because a daemon that starts before that would not see the file.
+    // Lock the Raft daemon's folder, if it exists, until the copy has its final name. A daemon that started earlier would not
+    // see the copy.
     let raft = data.join(RAFT_FOLDER);
     let _lock = match raft.is_dir() {
         true => Some(DirectoryLock::acquire(&raft)?),
         false => None,
     };
-    let waiting = data.join(RESTORE_FILE);
-    let mut saving = Saving::begin(&waiting, false).map_err(in_the_way)?;
+    let target = data.join(RESTORE_FILE);
+    // `Saving` writes under a temporary name. `finish` checks the copy against the original's position, length and checksum
+    // (`offer`), and renames it.
+    let replace_existing = false;
+    let mut saving = Saving::begin(&target, replace_existing).map_err(to_restore_error)?;
     loop {
         let bytes = reader.read_raw(saving.written(), SNAPSHOT_CHUNK_BYTES)?;
         if bytes.is_empty() {
             break;
         }
-        saving.append(&bytes).map_err(in_the_way)?;
+        saving.append(&bytes).map_err(to_restore_error)?;
     }
     let info = reader.info();
     let placed = saving.finish(&info.offer(), info.meta.cluster_id);
-    placed.map_err(in_the_way)
+    placed.map_err(to_restore_error)
 }
 
-fn in_the_way(error: SaveError) -> RestoreError {
+fn to_restore_error(error: SaveError) -> RestoreError {
     match error {
         SaveError::Exists { path } => RestoreError::InTheWay { path },
         other => RestoreError::Save(other),
     }
 }
 
-/// Refuses a data directory in which a node has run: the folder of one of its processes has a file other than a lock. The error
-/// names the first such file.
+/// A snapshot may only be restored into the data directory of a node that has never run. Returns an error if the folder of one
+/// of the node's three processes (`FOLDERS`) has any file other than a lock file. The error names that file.
 fn refuse_used_directory(data: &Path) -> Result<(), RestoreError> {
     for folder in FOLDERS.map(|folder| data.join(folder)) {
-        let doing = DiskError::at("look into", &folder);
+        let to_disk_error = DiskError::at("look into", &folder);
         let files = match std::fs::read_dir(&folder) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
-            files => files.map_err(&doing)?,
+            files => files.map_err(&to_disk_error)?,
         };
         let mut names = Vec::new();
         for file in files {
-            names.push(file.map_err(&doing)?.file_name());
+            names.push(file.map_err(&to_disk_error)?.file_name());
         }
+        // So that the error names the same file each time.
         names.sort();
         if let Some(name) = names.iter().find(|name| *name != LOCK_FILE) {
             let path = folder.join(name).display().to_string();
@@ -224,11 +230,12 @@ impl Restore {
         self.data.path(RESTORE_FILE)
     }
 
-    /// Makes a snapshot of a new cluster with the same state, and stores it in `folder`. The only voter of the new
-    /// cluster is the node of `identity`. The log that is opened next begins after this snapshot. Does nothing if
-    /// the node already has a log or a cluster. `is_recovery`: the new cluster replaces the old one, and tells the
-    /// old nodes so when they return (rule: old nodes after a recovery). False if somebody restores a snapshot only
-    /// to look at it, while the old cluster still runs.
+    /// A step of restoring a backup: copies the backup's state (`self.reader`) into a snapshot of the new cluster `cluster_id`,
+    /// and stores that in `folder`, the folder of the Raft log. The only voter of the new cluster is the node of `identity`.
+    /// The log that is opened next begins after this snapshot.
+    ///
+    /// `is_recovery` is true if the new cluster replaces the old one, and must tell that to old nodes that return
+    /// (rule: old nodes after a recovery). It is false if the old cluster keeps running.
     ///
     /// # Errors
     /// The snapshot is damaged, there is no room, or the disk refused.
@@ -240,11 +247,13 @@ impl Restore {
         cluster_id: ClusterId,
         is_recovery: bool,
     ) -> Result<(), RestoreError> {
+        // The node already has a log or a cluster, for example because this step was done before a crash.
         if !Identity::is_empty_on(&*folder)? {
             return Ok(());
         }
         let old = self.reader.meta();
-        // Far above the old index and term, so that clients never see the same number twice.
+        // Jump far above the backup's index and term. The old cluster may have given later indexes to clients, for example as
+        // lock tokens, and those must not be used twice.
         let position = new_beginning(old.position);
         let meta = Arc::new(SnapshotMeta {
             position,
@@ -253,7 +262,7 @@ impl Restore {
             configuration_index: position.index,
             configuration: Arc::new(first_configuration(old, identity.node_id(), is_recovery)),
         });
-        // The sessions of the old cluster end. The bytes of the state machine are copied as they are.
+        // Client sessions of the old cluster are not carried over. The state machine's bytes are copied unchanged.
         let sessions = SessionTable::empty_as_of(position.index).encode();
         let store = SnapshotStore::open(folder, options)?;
         let mut writer = store.begin(meta, self.reader.format().to_owned(), sessions)?;
@@ -284,24 +293,25 @@ impl Restore {
     }
 }
 
-/// The first configuration of a new cluster that begins with the snapshot `old` of another one. `node` is its only voter, and
-/// takes entries at once (rule: founding). No ids of old nodes are taken over, but these are: the version of the state machine,
-/// the calendar that gives entries their dates, and the agreement, which has the credentials of clients (rule: agreed one after
-/// the other). `is_recovery`: the new cluster replaces the old one, and lists it among its predecessors. So old nodes that
-/// return hear that their cluster is over (rule: old nodes after a recovery).
+/// The first Raft configuration of a new cluster that is restored from the snapshot `old` of another cluster. `node` is its
+/// only voter; no old node is carried over. `is_recovery` is true if the new cluster replaces the old one.
 fn first_configuration(old: &SnapshotMeta, node: NodeId, is_recovery: bool) -> Configuration {
     let reason = format!(
         "begun with the state of cluster {} as of entry {}",
         old.cluster_id, old.position.index
     );
+    // The clusters that this one replaces. Their nodes are told so when they return (rule: old nodes after a recovery).
     let mut predecessors = old.configuration.predecessors.clone();
     predecessors.extend(is_recovery.then_some(old.cluster_id));
     Configuration {
         reason,
         predecessors,
+        // These stay as they were: the version of the state machine's behaviour, the data from which entries get their dates,
+        // and the cluster-wide settings, which include the clients' credentials (rule: agreed one after the other).
         newer_version: old.configuration.newer_version,
         calendar: old.configuration.calendar,
         agreement: old.configuration.agreement.clone(),
+        // `true`: the single voter accepts client entries at once, without waiting for more nodes (rule: founding).
         ..Configuration::founding(node, true)
     }
 }

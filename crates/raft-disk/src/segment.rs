@@ -22,17 +22,17 @@ use crate::format::{BatchHeader, LogState, SegmentHeader};
 const PIECE_BYTES: u64 = 1 << 20;
 
 /// So many old segments wait to be written again, and others are removed. With the defaults, a snapshot frees four to eight at once.
-const MOST_OLD: usize = 8;
+const MAX_REUSABLE_FILES: usize = 8;
 
 /// While less than this part of the disk is free, no old segment is kept.
 const FREE_SHARE: u64 = 8;
 
 /// A file that is not yet a segment: ignored and removed when the log is opened.
-pub(crate) fn half_made_name(number: u64) -> String {
+pub(crate) fn temporary_segment_name(number: u64) -> String {
     format!("log-next-{number:016x}.tmp")
 }
 
-pub(crate) fn is_half_made(name: &str) -> bool {
+pub(crate) fn is_temporary_segment(name: &str) -> bool {
     name.starts_with("log-next-") && name.ends_with(".tmp")
 }
 
@@ -75,8 +75,9 @@ pub(crate) struct OpenSegment {
 }
 
 impl OpenSegment {
-    /// A segment of which only the header was read or written. That ends at `end`, and has this `checksum`. `bytes` is the size
-    /// of the file.
+    /// The state of a log segment file directly after its header was read or written, before any batch of records. `bytes` is
+    /// the size of the file. `end` is the offset at which the header ends and the first batch begins. `checksum` is the
+    /// header's checksum, which the first batch repeats.
     pub(crate) fn new(
         file: NamedFile,
         header: &SegmentHeader,
@@ -87,12 +88,16 @@ impl OpenSegment {
         OpenSegment {
             file,
             number: header.number,
+            // The random id that each batch of this segment carries.
             generation: header.generation,
             bytes,
             end,
+            // The offset up to which the file counts as durable.
             synced: end,
+            // Whether the last batch is a mark, an empty batch that confirms that the earlier ones are durable.
             marked: false,
             checksum,
+            // For tests: the bytes that a later batch has confirmed as durable. None yet.
             vouched: end..end,
         }
     }
@@ -159,41 +164,47 @@ struct Thread {
 }
 
 impl Supplier {
-    /// A supplier of files of so many `bytes`, for the segments of the log. With `ahead`, a thread begins at once to fill the first
-    /// one with zeros; otherwise each file is made when it is asked for.
+    /// Creates the supplier of preallocated files, each `bytes` long, for future segments of the log. If `ahead` is true, a
+    /// background thread prepares the next file in advance by filling it with zeros. Otherwise each file is created when it is
+    /// needed.
     pub(crate) fn new(disk: Arc<dyn Disk>, bytes: u64, ahead: bool) -> io::Result<Supplier> {
         let thread = ahead.then(|| spawn(disk.clone(), bytes)).transpose()?;
-        // A random start, so that two logs opened one after the other never use the same name.
+        // The counter for temporary file names. It starts at random, so that the names differ from those of an earlier opening.
         let names = disk.random()?;
         let mut supplier = Supplier {
             disk,
             bytes,
             names,
             thread,
+            // The state for reusing the files of compacted segments; there are none yet.
             old: Vec::new(),
             renamed: false,
             cannot_open: false,
         };
-        supplier.order();
+        // Ask the thread, if there is one, for the first file.
+        supplier.request_next_file();
         Ok(supplier)
     }
 
-    /// The log does not need the file `segment` any more. It is kept under a temporary name, to be written again as a later segment:
-    /// writing over existing bytes is faster. It is removed instead if it has an unusual size, enough are kept, or the disk is
-    /// getting full.
+    /// Takes the file named `segment`, of size `bytes`, which the log no longer needs. The file is kept under a temporary name
+    /// for reuse as a later segment, because overwriting a file is faster than allocating one. It is deleted instead if it does
+    /// not have the standard size, enough files are kept, the disk is almost full, or renaming fails.
     pub(crate) fn give_back(&mut self, segment: &str, bytes: u64) -> Result<(), DiskError> {
         let disk = self.disk.clone();
-        let is_wanted = bytes == self.bytes && self.old.len() < MOST_OLD && !self.cannot_open;
+        let is_wanted =
+            bytes == self.bytes && self.old.len() < MAX_REUSABLE_FILES && !self.cannot_open;
         let name = self.next_name();
         if !is_wanted || !self.has_room() || disk.rename(segment, &name).is_err() {
             return remove(&*disk, segment);
         }
+        // The rename is not durable yet. `take` syncs the directory before the file is reused.
         self.renamed = true;
         match disk.open(&name) {
             Ok(file) => self.old.push(SpareFile { name, bytes, file }),
             Err(_) => {
+                // Probably too many files are open. Each attempt is slow, so keep no more files until the next segment begins.
                 self.cannot_open = true;
-                // The next opening of the log also removes it.
+                // If this fails, the next opening of the log removes the file.
                 let _ = disk.remove(&name);
             }
         }
@@ -214,14 +225,16 @@ impl Supplier {
         }
     }
 
-    /// A file of at least `bytes` bytes for the next segment of the log, under a temporary name. The best one that is there: an old
-    /// segment that was given back; a file that the thread has filled with zeros; or else a new one whose room is reserved but not
-    /// written, which takes no time.
+    /// Returns a file of at least `bytes` bytes, under a temporary name, for the next segment of the log. In order of
+    /// preference: the file of a compacted segment (`self.old`); a file that the background thread has filled with zeros; or a
+    /// new file, whose space is only reserved. The first two have the standard size `self.bytes`, so they do not serve a larger
+    /// request.
     pub(crate) fn take(&mut self, bytes: u64) -> io::Result<SpareFile> {
+        // After a failure to open an old file, `give_back` has stopped keeping files. Let it try again.
         self.cannot_open = false;
         if bytes <= self.bytes && !self.old.is_empty() {
-            // Its temporary name must be durable before it is written. Otherwise it could have its old name again after a power
-            // cut, and no longer its old content.
+            // The rename to the temporary name must be durable before the file is overwritten. Otherwise a power cut could
+            // leave the old segment's name with new content.
             if self.renamed && !test_injects_bug!(OldSegmentLost) {
                 self.disk.sync_dir()?;
             }
@@ -233,11 +246,11 @@ impl Supplier {
         if bytes <= self.bytes
             && let Some(spare) = self.delivered()
         {
-            self.order();
+            self.request_next_file();
             return Ok(spare);
         }
-        // Order another file if the last order failed.
-        self.order();
+        // Ask the thread again, in case its last attempt failed. This does nothing if a request is pending.
+        self.request_next_file();
         let name = self.next_name();
         let bytes = bytes.max(self.bytes);
         let file = self.disk.create(&name, bytes)?;
@@ -252,7 +265,7 @@ impl Supplier {
         delivery.ok()
     }
 
-    fn order(&mut self) {
+    fn request_next_file(&mut self) {
         let name = self.next_name();
         if let Some(thread) = &mut self.thread
             && !thread.ordered
@@ -263,7 +276,7 @@ impl Supplier {
 
     fn next_name(&mut self) -> String {
         self.names = self.names.wrapping_add(1);
-        half_made_name(self.names)
+        temporary_segment_name(self.names)
     }
 }
 
@@ -282,13 +295,15 @@ impl Drop for Supplier {
     }
 }
 
-/// Starts the thread that prepares files for the next segments of the log. For each name that it gets on `orders`, it fills a file
-/// with so many `bytes` of zeros, and sends that, or the error, on `deliveries`.
+/// Starts the thread that prepares files for future segments of the log, and returns the channels to it. For each file name
+/// sent on `orders`, the thread creates a file of `bytes` zeros, and sends that file, or the error, on `deliveries`. It ends
+/// when a channel is closed.
 fn spawn(disk: Arc<dyn Disk>, bytes: u64) -> io::Result<Thread> {
     let (orders, names) = channel::<String>();
     let (deliver, deliveries) = channel();
     let work = move || {
         while let Ok(name) = names.recv() {
+            // `write_zeros` gets the channel only to notice when it is closed, and to stop early then.
             let made = write_zeros(&*disk, &name, bytes, &names);
             if made.is_err() {
                 let _ = disk.remove(&name);
@@ -305,13 +320,14 @@ fn spawn(disk: Arc<dyn Disk>, bytes: u64) -> io::Result<Thread> {
     Ok(Thread {
         orders,
         deliveries,
+        // No request is pending yet.
         ordered: false,
         handle,
     })
 }
 
-/// Creates a file and fills it with zeros, so that later syncs of it are fast. It syncs after each piece, and then rests as long
-/// as that took, so that the log on the same disk never waits long. Gives up if the channel `orders` is closed: the log was closed.
+/// Creates a future segment file of the log, and fills it with `bytes` zeros: an fsync is faster if the file does not grow.
+/// Runs on a background thread, which gets its requests from the channel `orders`.
 fn write_zeros(
     disk: &dyn Disk,
     name: &str,
@@ -321,6 +337,8 @@ fn write_zeros(
     let file = disk.create(name, bytes)?;
     let zeros = vec![0; PIECE_BYTES as usize];
     for offset in (0..bytes).step_by(PIECE_BYTES as usize) {
+        // A closed channel means that the log was closed. No request is lost here: the next one is sent only after this one is
+        // answered.
         if orders.try_recv() == Err(TryRecvError::Disconnected) {
             return Err(io::ErrorKind::Interrupted.into());
         }
@@ -328,6 +346,7 @@ fn write_zeros(
         let piece = (bytes - offset).min(PIECE_BYTES);
         file.write_at(offset, &zeros[..piece as usize])?;
         file.sync()?;
+        // Leave the disk idle for as long as this piece took, so that the log's own fsyncs do not wait long.
         std::thread::sleep(began.elapsed());
     }
     Ok(file)

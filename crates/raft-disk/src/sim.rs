@@ -188,8 +188,8 @@ impl Content {
         }
     }
 
-    /// Simulates a power cut for this file: decides which of the `pending` changes, those that were not synced, become durable, and in
-    /// which part. Afterwards a process sees only what is durable.
+    /// Simulates a power cut for one file of the in-memory disk. `cut` says what happens to the `pending` changes, those that
+    /// were not synced, and `dice` is the seeded random generator; `up_to(n)` includes `n`.
     fn cut(&mut self, cut: Cut, dice: &mut Dice) {
         let pending = std::mem::take(&mut self.pending);
         match cut {
@@ -201,14 +201,17 @@ impl Content {
                 for change in &pending {
                     match change {
                         Change::Bytes(offset, bytes) => {
+                            // Each sector of the write survives or not, or only in part.
                             scatter(&mut self.durable, *offset, bytes, dice);
                         }
+                        // A change of the file's length survives with a chance of one half.
                         Change::Length(_) if dice.up_to(1) == 0 => self.durable.apply(change),
                         Change::Length(_) => {}
                     }
                 }
             }
             Cut::TornInOrder => {
+                // The oldest changes survive whole, and of the next write only a prefix.
                 let count = dice.up_to(pending.len() as u64) as usize;
                 let (whole, rest) = pending.split_at(count);
                 whole.iter().for_each(|change| self.durable.apply(change));
@@ -218,6 +221,7 @@ impl Content {
                 }
             }
         }
+        // After the restart, reads see only what is durable.
         self.seen = self.durable.clone();
     }
 }
@@ -354,11 +358,13 @@ impl SimDisk {
         self.state().life += 1;
     }
 
-    /// Simulates a power cut: decides which of the changes of names survive that were not synced, always the oldest ones, and then
-    /// the same for each file's content. Files that were opened before answer errors from now on.
+    /// Simulates a power cut for the whole in-memory disk. `cut` says how much of the unsynced data survives, and `dice` is the
+    /// seeded random generator. First decides this for the directory, and then for the content of each file.
     fn cut(&self, cut: Cut, dice: &mut Dice) {
         let state = &mut *self.state();
+        // Handles of open files remember this counter of crashes, and return errors once it has changed.
         state.life += 1;
+        // Unsynced creations, renames and removals. As in a journaling file system, only a prefix of them survives.
         let pending = std::mem::take(&mut state.pending_names);
         let kept = match cut {
             Cut::NothingSurvives => 0,
@@ -369,6 +375,7 @@ impl SimDisk {
             change_names(&mut state.durable_names, change);
         }
         state.names = state.durable_names.clone();
+        // Files that no longer have a name are gone.
         let living: Vec<u64> = state.names.values().copied().collect();
         state.files.retain(|id, _| living.contains(id));
         for file in state.files.values_mut() {
@@ -479,10 +486,12 @@ impl Disk for SimDisk {
         Ok(self.state().names.keys().cloned().collect())
     }
 
-    /// Creates a file of zeros, unless a fault is injected, the name is taken, or the disk is full.
+    /// Creates a file of `bytes` zeros on the simulated disk. Neither the file nor its name is durable before a sync. Fails if
+    /// the disk is read-only or full, or if the name is taken.
     fn create(&self, name: &str, bytes: u64) -> io::Result<Arc<dyn DiskFile>> {
         let state = &mut *self.state();
         state.writable()?;
+        // Fails if a test has injected a fault for this call.
         state.try_to(Operation::Create)?;
         if state.names.contains_key(name) {
             return Err(io::ErrorKind::AlreadyExists.into());
@@ -497,6 +506,7 @@ impl Disk for SimDisk {
         Ok(Arc::new(SimFile {
             disk: self.clone(),
             id,
+            // The count of crashes so far. The handle stops working after the next crash.
             life: state.life,
         }))
     }
@@ -592,7 +602,8 @@ impl DiskFile for SimFile {
         })
     }
 
-    /// Writes to the file. An injected fault may write only a part of the bytes and return an error.
+    /// Writes to a file of the simulated disk. Reads see the bytes at once (`content.seen`), but they are durable only after a
+    /// sync. If a test has injected a fault, only a prefix of the bytes is written, and the fault's error is returned.
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
         self.with(|state, content| {
             state.writable()?;
@@ -602,7 +613,8 @@ impl DiskFile for SimFile {
                 content.change(Change::Bytes(offset, part.to_vec()));
                 return Err(fault.error.into());
             }
-            // `with` has taken this file out of the table, so `room_for` counts only the other files.
+            // A growing file needs space. While this closure runs, `with` has taken the file out of the disk's table, so
+            // `room_for` counts only the other files. Therefore ask for the whole new length, not only for the growth.
             let end = offset + bytes.len() as u64;
             if end > content.seen.length {
                 state.room_for(end)?;

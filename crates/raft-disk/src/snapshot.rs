@@ -188,21 +188,24 @@ impl SnapshotStore {
         disk: Arc<dyn Disk>,
         mut options: SnapshotOptions,
     ) -> Result<SnapshotStore, DiskError> {
+        // Here and below, "snapshot" is only the file name for an error message.
         let names = names(&*disk, "snapshot")?;
         let survey = survey(&*disk, &names)?;
         let newest = survey.complete.last().map(|info| info.meta.position.index);
-        // The incomplete snapshot that may be resumed.
+        // Of the partly received files that are newer than all complete snapshots, the one with the highest index.
         let resumable = names
             .iter()
             .filter_map(|name| Some((receiver::offer_of(name)?.position.index, name)))
             .filter(|(index, _)| newest.is_none_or(|newest| *index > newest))
             .max();
         for name in &names {
+            // The prefixes of temporary files: of a snapshot that this node was writing, and of one that a peer was sending.
             let is_incomplete = name.starts_with(TAKING) || name.starts_with(RECEIVING);
             if is_incomplete && resumable.is_none_or(|(_, resumable)| resumable != name) {
                 disk.remove(name).doing("remove", &*disk, name)?;
             }
         }
+        // Sync the directory: the previous process may have died just after it renamed a snapshot.
         sync_name(&*disk, "snapshot")?;
         let with_key = |info: SnapshotInfo| (sort_key(info.meta.position), info);
         let kept = Kept {
@@ -252,11 +255,13 @@ impl SnapshotStore {
         SnapshotWriter::begin(self.shared.clone(), meta, format, sessions)
     }
 
-    /// Opens the complete snapshot at `position`. Removing it meanwhile does not disturb the reader.
+    /// Opens the complete snapshot whose last entry is `position`. The reader keeps the file open, so it still works if the
+    /// snapshot is removed later.
     ///
     /// # Errors
     /// [`SnapshotError::Missing`], [`SnapshotError::Damaged`], or the disk refused.
     pub fn reader(&self, position: Position) -> Result<SnapshotReader, SnapshotError> {
+        // Only snapshots in the store's in-memory list count. A file that was found to be damaged is not in that list.
         let known = self
             .shared
             .kept()
@@ -266,7 +271,7 @@ impl SnapshotStore {
             return Err(SnapshotError::Missing(position));
         }
         match SnapshotReader::on(&*self.shared.disk, &snapshot_name(position)) {
-            // It was removed just now.
+            // Another thread has removed the file since the check above.
             Err(SnapshotError::Disk(failure))
                 if failure.reason.kind() == io::ErrorKind::NotFound =>
             {
@@ -276,25 +281,27 @@ impl SnapshotStore {
         }
     }
 
-    /// Opens the complete snapshot at `position`, and takes its file out of the store, durably. The file is
-    /// renamed to `name`, or removed if that is `None`; the reader can still read it.
+    /// Opens the complete snapshot whose last entry is `position`, and takes it out of the store, durably. Its file is renamed
+    /// to `name`, or deleted if `name` is `None`. The returned reader keeps the file open, so it works in both cases.
     ///
     /// # Errors
-    /// As [`SnapshotStore::reader`]; the snapshot stays then.
+    /// The snapshot is missing or damaged, or an I/O error.
     pub fn take_out(
         &self,
         position: Position,
         name: Option<&str>,
     ) -> Result<SnapshotReader, SnapshotError> {
         let reader = self.reader(position)?;
-        let (disk, old) = (&*self.shared.disk, snapshot_name(position));
+        let (disk, old_name) = (&*self.shared.disk, snapshot_name(position));
+        // This lock keeps other threads from adding or removing snapshot files meanwhile.
         let _changing = self.shared.changing();
         match name {
-            Some(name) => rename(disk, &old, name)?,
-            None => remove(disk, &old)?,
+            Some(name) => rename(disk, &old_name, name)?,
+            None => remove(disk, &old_name)?,
         }
+        // Remove it from the in-memory list, and sync the directory.
         self.shared.kept().complete.remove(&sort_key(position));
-        sync_name(disk, &old)?;
+        sync_name(disk, &old_name)?;
         Ok(reader)
     }
 
@@ -354,9 +361,11 @@ impl SnapshotStore {
     /// The disk refused to remove one; it is still there, and is tried again the next time.
     pub fn retain(&self, keep: &[Position]) -> Result<(), DiskError> {
         let shared = &self.shared;
+        // This lock keeps other threads from adding or removing snapshot files meanwhile.
         let _changing = shared.changing();
         for position in shared.superfluous(keep) {
-            // Take it off the list first, so that no reader opens it any more. Put it back if the file stays.
+            // `kept()` locks the in-memory lists of complete and of damaged snapshots. Take the snapshot off its list first, so
+            // that no new reader opens it. Put it back if the file cannot be removed.
             let key = sort_key(position);
             let listed = shared.kept().complete.remove(&key);
             let removed = remove(&*shared.disk, &snapshot_name(position));
@@ -416,7 +425,7 @@ impl SharedStore {
 }
 
 /// Distinguishes a full disk from other errors.
-fn full_or_refused(failure: DiskError) -> SnapshotError {
+fn classify_disk_error(failure: DiskError) -> SnapshotError {
     match is_full(&failure.reason) {
         true => SnapshotError::Full(failure),
         false => SnapshotError::Disk(failure),
@@ -452,12 +461,14 @@ pub(crate) struct Survey {
     pub damaged: Vec<DamagedSnapshot>,
 }
 
-/// Sorts the files among `names` that are named like a complete snapshot into intact and damaged ones. Only their heads and
-/// footers are checked. The name says with which entry the snapshot ends, and the content must say the same.
+/// Finds the snapshots among the files `names`, and divides them into intact ones (`complete`, oldest first) and damaged ones,
+/// each with the reason. Only the header and the footer of each file are checked. A snapshot's file name contains the index and
+/// term of its last entry, and the header must agree with that.
 pub(crate) fn survey(disk: &dyn Disk, names: &[String]) -> Result<Survey, DiskError> {
     let mut survey = Survey::default();
     for name in names {
         let Some(position) = snapshot_position(name) else {
+            // Not the name of a complete snapshot.
             continue;
         };
         let what = match NamedFile::open(disk, name)?.check_ends() {

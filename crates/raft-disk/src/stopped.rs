@@ -113,12 +113,12 @@ pub struct Stopped {
 }
 
 impl Stopped {
-    /// Locks the data directory `path` of a node that does not run, and reads its log, so that a new cluster can begin with it. A node
-    /// that has given up its id has moved the folder of its log aside. So if the present folder has no log, the most up-to-date of
-    /// those is taken. As at each start, the end of the log is repaired if a power cut has left half a batch there.
+    /// For disaster recovery: locks the data directory `path` of a stopped node and reads its Raft log, so that a new cluster
+    /// can be started from that log. As at a normal start, a torn write at the end of the log is erased.
     ///
     /// # Errors
-    /// [`StoppedError`]; nothing was changed.
+    /// There is no log of a cluster, a daemon is running there, a snapshot is waiting to be restored there, or a file cannot be
+    /// read.
     pub fn open(path: &Path) -> Result<Stopped, StoppedError> {
         let nothing = || StoppedError::Nothing {
             path: path.display().to_string(),
@@ -127,27 +127,32 @@ impl Stopped {
             return Err(nothing());
         }
         let data = Arc::new(RealDisk::open(path)?);
+        // Lock the folder of each of the node's processes, so that none of them can start meanwhile.
         let mut locks = Vec::new();
         for folder in FOLDERS.map(|folder| path.join(folder)) {
             if folder.is_dir() {
                 locks.push(DirectoryLock::acquire(&folder)?);
             }
         }
+        // All names in the data directory. `RAFT_FOLDER` is only for an error message.
         let names = names(&*data, RAFT_FOLDER)?;
         if names.iter().any(|name| name == RESTORE_FILE) {
             let path = data.path(RESTORE_FILE);
             return Err(StoppedError::Waiting { path });
         }
+        // The gossip daemon's folder has the file that records how far the log once reached.
         let member = Arc::new(RealDisk::read_only(path.join("member")));
         let read = |name: &String| {
             let folder = Arc::new(RealDisk::open(path.join(name))?);
             Stopped::read_folder(data.clone(), member.clone(), folder, name)
         };
-        let (present, aside): (Vec<_>, Vec<_>) = names
+        // A node that was removed from its cluster has renamed its log's folder to `raft-retired-...`. Prefer the current
+        // folder. If that has no log, take the most up-to-date log among the renamed folders.
+        let (current, retired): (Vec<_>, Vec<_>) = names
             .iter()
             .filter(|name| *name == RAFT_FOLDER || name.starts_with(RAFT_ASIDE))
             .partition(|name| *name == RAFT_FOLDER);
-        for folders in [present, aside] {
+        for folders in [current, retired] {
             let found: Result<Vec<_>, _> = folders.into_iter().map(read).collect();
             let end_of_log = |stopped: &Stopped| (stopped.last.term, stopped.last.index);
             if let Some(mut best) = found?.into_iter().flatten().max_by_key(end_of_log) {
@@ -158,12 +163,12 @@ impl Stopped {
         Err(nothing())
     }
 
-    /// Reads the log of a node that does not run, to find out whether a new cluster can begin with it after the old one was lost.
-    /// `folder` has the log, and is called `name` in the data directory `data`. `member` is the folder of the gossip daemon, which has
-    /// the witness file. `None` if there is no log of a cluster. This takes no locks.
+    /// For disaster recovery: reads one Raft log of a stopped node, and describes it, so that a new cluster can be started from
+    /// it. `folder` holds the log, and is called `name` in the data directory `data`. `member` is the gossip daemon's folder.
+    /// `None` if `folder` has no log of a cluster. This takes no locks.
     ///
     /// # Errors
-    /// As [`Stopped::open`].
+    /// The log, or one of the small files beside it, is damaged or cannot be read.
     pub fn read_folder(
         data: Arc<dyn Disk>,
         member: Arc<dyn Disk>,
@@ -184,20 +189,22 @@ impl Stopped {
         else {
             return Ok(None);
         };
-        // Two files in the data directory keep a node out of its cluster: it has given up its id, or an operator has taken it
-        // out. Either may be about an id that the node had before or after this one.
-        let names_node = |file: &str| {
+        // Two marker files keep a node out of its cluster: one says that it has given up its id, the other that an operator has
+        // removed it. A marker counts only if it names this log's node id, because the node may have had other ids.
+        let marker_names_node = |file: &str| {
             let text = read_text(&*data, file, MAX_MARK_BYTES)?.unwrap_or_default();
             Ok::<_, DiskError>(text.contains(&node.to_string()))
         };
-        let is_out = names_node(RETIRED_FILE)? || names_node(TAKEN_OUT_FILE)?;
-        // The witness says how far the log once reached, and so shows whether its end is missing.
+        let is_out = marker_names_node(RETIRED_FILE)? || marker_names_node(TAKEN_OUT_FILE)?;
+        // The witness file records how far the log once reached. `lost` is set if the log is now shorter.
         let witness = Witness::read(&*member)?.filter(|witness| witness.node_id == node);
         let (term, last) = (log.hard_state.current_term, log.last);
         let lost = witness.and_then(|witness| end_is_missing(&*folder, &witness, term, last));
-        // The node may have agreed to take part in a recovery already.
+        // The node may already have agreed to a recovery of this cluster, which is still unfinished.
         let promised = Recovery::read(&*data)?.filter(|it| it.binds(node, Some(cluster_id)));
         Ok(Some(Stopped {
+            // Whether the node could still vote in the old cluster if it were started. A log in a renamed folder is no longer
+            // in use.
             may_vote: name == RAFT_FOLDER && !is_out && lost.is_none(),
             data,
             member,
@@ -210,6 +217,7 @@ impl Stopped {
             configuration: configuration.clone(),
             promised,
             lost,
+            // `open` fills this in.
             _locks: Vec::new(),
         }))
     }
@@ -219,9 +227,9 @@ impl Stopped {
         self.data.path(&self.folder)
     }
 
-    /// The old cluster is lost. Prepares the data directory of this stopped node so that, at its next start, it begins the new cluster
-    /// `successor` with its log. `note`: what is known now, for people who ask later. After a crash, call this again: it does the
-    /// steps that are missing.
+    /// Disaster recovery after a cluster has lost its majority: prepares the data directory of this stopped node so that its
+    /// next start founds the new cluster `successor` from this node's log. `note` is free text for operators, stored with the
+    /// decision. After a crash, call this again: it does the missing steps.
     ///
     /// # Errors
     /// The disk refused. The call may be repeated.
@@ -237,8 +245,8 @@ impl Stopped {
         };
         recovery.write(&*self.data)?;
         self.promised = Some(recovery);
-        // 2. Remove the files that say that the node was taken out, or has given up its id. That in the folder of the log
-        // goes first: alone, it would mean that the node should come back with another id.
+        // 2. Remove the marker files that say that an operator has removed the node, or that it has given up (retired) its id.
+        // The marker in the log's folder goes first: left alone after a crash, it would tell the node to take a new id.
         let marks = [
             (&self.log, TAKEN_OUT_FILE),
             (&self.data, TAKEN_OUT_FILE),
@@ -248,21 +256,24 @@ impl Stopped {
             remove(&**disk, mark)?;
             sync_name(&**disk, mark)?;
         }
-        // 3. If the node has given up its id, its folders were moved aside. Put them back.
+        // 3. If the node has retired its id, its folders were renamed. Give them their original names again.
         if self.folder != RAFT_FOLDER {
-            // The gossip daemon creates its folder again, with the id that it finds in the folder of `raft`.
+            // The gossip daemon's folder may hold a newer id. Without the folder, that daemon takes the id from the Raft
+            // folder.
             self.move_away("member")?;
             self.put_back(RAFT_FOLDER, &self.folder)?;
             self.folder = RAFT_FOLDER.to_owned();
         }
-        // If the state machine's old folder is missing, the state is built from the snapshot and the log.
+        // The state machine's renamed folder ends with the first digits of the id. If it is missing, the state is rebuilt from
+        // the snapshot and the log.
         let digits = self.node.to_string();
         let digits = digits.get(..RETIRED_DIGITS).unwrap_or(&digits);
         let state = format!("state-machine.retired-{digits}");
         if names(&*self.data, RAFT_FOLDER)?.contains(&state) {
             self.put_back("state-machine", &state)?;
         }
-        // 4. The witness file says how far the log once reached. Make it accept this log, even if that is shorter.
+        // 4. The witness file records how far the log once reached, and a shorter log is refused at a start. Reset the file, so
+        // that this log is accepted.
         Witness::forget_promises(&*self.member).map_err(|error| match error {
             WitnessError::Disk(failure) => failure,
             WitnessError::Damaged { path } => DiskError {

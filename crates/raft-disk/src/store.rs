@@ -122,29 +122,30 @@ struct Batch {
 }
 
 impl LogStore {
-    /// Stores a group of writes durably: all of it or nothing. When this returns, everything up to
-    /// and including the last of them survives a power cut.
-    ///
-    /// The sequences must follow each other, from 1 after each opening.
-    ///
-    /// Afterwards segments are removed that hold only entries up to [`Write::compact_to`], or that an install
-    /// has replaced, if a snapshot file on this disk covers them (rule: one index per snapshot). If a segment
-    /// cannot be removed, the write has succeeded nevertheless: [`LogReader::surplus`] says why, and the next
-    /// such write tries again.
+    /// Stores a group of writes to the Raft log atomically and durably (group commit). Each write has a sequence number; these
+    /// must be consecutive, from 1 after each opening. The result tells the Raft core which write is the last durable one.
     ///
     /// # Errors
-    /// See [`WriteError`] for what each leaves behind.
+    /// [`WriteError::Full`]: the disk is full; try again. [`WriteError::Invalid`]: the writes do not fit the log.
+    /// [`WriteError::Poisoned`]: an I/O error, now or earlier, has left the disk in an unknown state, and the log must be
+    /// opened again.
     pub fn write(&mut self, writes: &[Write]) -> Result<Persisted, WriteError> {
         if let Some(first) = &self.poisoned {
             return Err(WriteError::Poisoned(first.clone()));
         }
         self.check(writes)?;
         self.store(writes)?;
+        // Remove the segment files that the writes ask to compact, if a snapshot on this disk covers them
+        // (rule: one index per snapshot). A failure does not fail the write: `LogReader::surplus` reports it, and the next
+        // compaction tries again.
         self.compact(writes);
         if let Some(last) = writes.last() {
             self.sequence = last.sequence;
+            // The core counts its truncations and snapshot installs in `generation`, to recognise reports that a later one has
+            // outdated.
             self.generation = last.generation;
         }
+        // The encoding buffer is reused, but one huge group must not hold its memory for ever.
         if self.buffer.capacity() > BUFFER_KEPT_BYTES {
             self.buffer = Vec::new();
         }
@@ -155,13 +156,16 @@ impl LogStore {
         })
     }
 
-    /// Writes a group that has passed [`LogStore::check`] as one batch, durably. Afterwards readers find its entries in the catalog,
-    /// the index in memory. After an error that leaves the disk in an unknown state, the log is *poisoned*: it takes no more writes.
+    /// Encodes a group of writes, already validated by [`LogStore::check`], as one batch, and appends it to the log durably.
+    /// Then updates the state in memory, including the catalog, the index by which readers find entries. After an error that
+    /// leaves the disk in an unknown state, the log is *poisoned*: it takes no more writes.
     fn store(&mut self, writes: &[Write]) -> Result<(), WriteError> {
         let batch = self.encode(writes);
+        // A write that only asks for compaction has no records.
         if batch.records > 0 {
             if let Some(index) = batch.drops_from {
-                // The core has dropped these entries already, so readers must not find them any more.
+                // The batch truncates the log. The Raft core has dropped these entries already, so hide them from readers
+                // before the slow disk write.
                 self.shared.catalog().truncate_from(index);
             }
             let offset = self.store_batch(&batch).inspect_err(|error| {
@@ -170,14 +174,15 @@ impl LogStore {
                 }
             })?;
             self.publish(offset, writes);
-            // How far the log reaches is also written down outside of its folder, by another thread.
-            self.publish_promises();
+            // Share the new term and last entry for the witness file, which records outside of this folder how far the log has
+            // reached.
+            self.publish_for_witness();
         }
         Ok(())
     }
 
     /// Tells the keeper of the witness how far the durable log has come.
-    fn publish_promises(&self) {
+    fn publish_for_witness(&self) {
         let promised = Promised::by(self.hard_state.current_term, self.terms.end());
         *locked(&self.promises) = self.cluster_id.map(|cluster_id| (cluster_id, promised));
     }
@@ -194,14 +199,18 @@ impl LogStore {
     pub fn mark(&mut self) {
         // The log is idle, so this is also the time to remove spare files if the disk is getting full.
         self.supplier.make_room();
+        // Every batch header repeats the last entry, the term and the vote.
         let log_state = self.log_state();
+        // `current` is the last segment file. A new log has none yet.
         let Some(current) = &mut self.current else {
             return;
         };
         let mut mark = [0; BATCH_HEADER_BYTES];
+        // `poisoned`: after an I/O error, the log takes no more writes.
         if self.poisoned.is_some() || current.marked || !current.has_room_for(&mark) {
             return;
         }
+        // Fill in the header of a batch with 0 records.
         let checksum = current.seal(&mut mark, 0, log_state);
         match current.file.write(current.end, &mark) {
             Ok(()) => {
@@ -210,6 +219,7 @@ impl LogStore {
                 current.checksum = checksum;
                 current.marked = true;
             }
+            // A mark is optional, so a full disk is ignored.
             Err(failure) if is_full(&failure.reason) => {}
             // The next write reports this failure.
             Err(failure) => self.poisoned = Some(Arc::new(failure)),
@@ -262,10 +272,11 @@ impl LogStore {
         self.shared.bytes_used.clone()
     }
 
-    /// Checks that a group continues the log without a gap, does not change what a snapshot covers, and is
-    /// not too large. A correct caller never fails this.
+    /// Validates a group of writes before anything is stored. The writes must have consecutive sequence numbers, append entries
+    /// without a gap, not truncate what a snapshot covers, and fit into one batch. A failure means a bug in the caller.
     fn check(&self, writes: &[Write]) -> Result<(), WriteError> {
-        // Where the log begins and ends after each write. A snapshot covers the entries up to `base`.
+        // Follow the log's bounds through the writes: it holds the entries after `base` up to `last`. A snapshot covers the
+        // entries up to `base`.
         let mut base = self.terms.base.index;
         let mut last = self.terms.last;
         let mut sequence = self.sequence;
@@ -278,6 +289,7 @@ impl LogStore {
                 return Err(WriteError::Invalid(what));
             }
             if let Some(meta) = &write.install {
+                // Installing a snapshot replaces the whole log by an empty one.
                 self.check_install(meta, base)?;
                 base = meta.position.index;
                 last = base;
@@ -316,6 +328,7 @@ impl LogStore {
         // their newest hard state is kept.
         let last_install = writes.iter().rposition(|write| write.install.is_some());
         let (left_out, writes) = writes.split_at(last_install.unwrap_or(0));
+        // The first remaining write stores this hard state, unless it has one of its own.
         let mut carried_over = left_out.iter().rev().find_map(|it| it.hard_state.as_ref());
         let mut hard_state_records = 0;
         for write in writes {
@@ -337,12 +350,14 @@ impl LogStore {
                 staged.push(Staged::Entry(entry.position(), start..buffer.len() as u64));
             }
         }
+        // Pad with zeros, so that the next batch begins at an aligned offset.
         buffer.resize(buffer.len().next_multiple_of(format::ALIGNMENT as usize), 0);
         let resets = last_install.is_some();
         let truncated_from = writes.iter().filter_map(|write| write.truncate_from).min();
         Batch {
-            // This fits: each record takes at least 17 bytes of a batch of at most 1 GiB.
+            // Each record except a hard state has one item in `staged`. The count fits: a batch has at most 1 GiB.
             records: u32::try_from(staged.len() + hard_state_records).unwrap_or(u32::MAX),
+            // The lowest index from which this batch drops existing entries. An install (a reset of the log) drops all.
             drops_from: if resets { Some(0) } else { truncated_from },
             resets,
         }
@@ -368,9 +383,9 @@ impl LogStore {
         }
     }
 
-    /// Begins the next segment file of the log with the batch in the buffer, which has so many `records`. Returns the offset of the
-    /// batch in it. The file gets its name only when its header and this batch are durable. So a segment without them is
-    /// damaged, and not just torn by a power cut.
+    /// Starts a new segment file of the log, and writes the encoded batch in `self.buffer` as its first batch. `records` is the
+    /// number of records in that batch. Returns the batch's offset in the file. The file gets its final name only after header
+    /// and batch are durable. So recovery knows that a bad header or first batch is damage, and not a torn write.
     fn begin_segment(&mut self, records: u32) -> Result<u64, WriteError> {
         let header = self.next_segment_header()?;
         let mut content = Vec::new();
@@ -380,19 +395,22 @@ impl LogStore {
             let what = "the hard state is too large";
             return Err(WriteError::Invalid(what.to_owned()));
         }
-        // Take a file that is large enough. It still has a temporary name.
+        // Take a preallocated (spare) file that is large enough. It still has a temporary name.
         let (disk, name) = (&*self.shared.disk, segment_name(header.number));
         let needed = (header_bytes + self.buffer.len() as u64).next_multiple_of(BLOCK_BYTES);
         let spare = self.supplier.take(needed).doing("create", disk, &name);
+        // After a full disk the caller may try again. Any other error stops (poisons) the log.
         let spare = spare.map_err(full_or_poisoned)?;
         let file = NamedFile::new(&spare.name, disk.path(&spare.name), spare.file);
         let mut segment =
             OpenSegment::new(file, &header, spare.bytes, header_bytes, header_checksum);
+        // Fill in the batch's header (`seal`), which repeats the last entry, the term and the vote before the batch.
         let log_state = self.log_state();
         let batch_checksum = segment.seal(&mut self.buffer, records, log_state);
         content.extend_from_slice(&self.buffer);
         segment.file = write_and_name(disk, segment.file, &content, &name)?;
 
+        // The file is durable. Make it the current segment.
         let offset = segment.note_durable_batch(self.buffer.len(), batch_checksum);
         let bytes_used = &self.shared.bytes_used;
         bytes_used.fetch_add(segment.bytes, Ordering::Relaxed);
@@ -401,19 +419,21 @@ impl LogStore {
         Ok(offset)
     }
 
-    /// The header of the next segment file. It says where the present segment ends and with which checksum, so that the loss of
-    /// its end would be noticed. It also repeats the last entry and the hard state, so that older segments can be removed.
+    /// Builds the header of the log's next segment file. It records the end offset and the last checksum of the current
+    /// segment, so that recovery notices if that segment loses its end. It also repeats the last entry and the hard state, so
+    /// that older segments can be deleted.
     fn next_segment_header(&mut self) -> Result<SegmentHeader, WriteError> {
         let (number, previous_end, previous_checksum) = match &mut self.current {
             Some(current) => {
                 if current.synced < current.end {
-                    // The last batch is an empty one that was not synced (see `mark`). The header will say that the whole
-                    // segment is durable, so sync it first.
+                    // An idle log appends an empty batch without a sync. Recovery expects every segment but the last to be
+                    // durable to its end, so sync now. A failure stops (poisons) the log.
                     current.file.sync().map_err(poisoned)?;
                     current.synced = current.end;
                 }
                 (current.number + 1, current.end, current.checksum)
             }
+            // The log's first segment has the number 1 and no predecessor.
             None => (1, 0, 0),
         };
         let (disk, name) = (&*self.shared.disk, segment_name(number));
@@ -425,6 +445,7 @@ impl LogStore {
             last: self.terms.end(),
             previous_end,
             previous_checksum,
+            // `true` only in tests that inject a bug on purpose.
             hard_state: match test_injects_bug!(HardStateNotRepeated) {
                 true => HardState::default(),
                 false => self.hard_state.clone(),
@@ -432,13 +453,17 @@ impl LogStore {
         })
     }
 
-    /// A group of writes has become durable, as the batch at `offset` in the current segment file. Now makes the same changes in
-    /// memory: in the catalog, by which readers find each entry on the disk, and in the terms, the hard state and the cluster's id.
+    /// Updates the state in memory after a group of `writes` has become durable, as the batch at `offset` in the current
+    /// segment file. `self.staged` lists the batch's changes to the entries, with byte ranges relative to the batch. They go
+    /// into the catalog (where each entry lies on the disk) and into `terms` (the term of each entry). The hard state and the
+    /// cluster id come from `writes`.
     fn publish(&mut self, offset: u64, writes: &[Write]) {
+        // A batch was just written, so there is a current segment.
         let segment = self.current.as_ref().map_or(0, |current| current.number);
         let mut catalog = self.shared.catalog();
         for staged in &self.staged {
             match *staged {
+                // A snapshot that ends at `base` has replaced the log. Earlier segment files are no longer needed.
                 Staged::Reset(base) => {
                     catalog.reset(base.index);
                     self.terms = Terms::after(base);
@@ -455,6 +480,7 @@ impl LogStore {
                 }
             }
         }
+        // Release the lock, which readers share.
         drop(catalog);
         for write in writes {
             if let Some(hard_state) = &write.hard_state {
@@ -464,7 +490,7 @@ impl LogStore {
                 self.cluster_id = Some(meta.cluster_id);
             }
             if write.truncate_from.is_some_and(|from| from <= 1) {
-                // This drops the founding entry, which names the cluster.
+                // This drops entry 1, the founding entry, which names the cluster.
                 self.cluster_id = None;
             }
             if let Some(first) = write.entries.first()
@@ -476,9 +502,11 @@ impl LogStore {
     }
 }
 
-/// Writes `content` to the beginning of a file with a temporary name, syncs it, and only then gives it its `name`, durably. If
-/// writing or syncing the temporary file fails for lack of room, it may be tried again. After any other error the log is
-/// *poisoned*: it takes no more writes.
+/// Creates a log segment atomically: writes `content` to `file`, which has a temporary name, syncs it, renames it to `name`,
+/// and syncs the directory. `test_injects_bug!` is false except in tests that leave out a sync on purpose.
+///
+/// If the disk is full before the rename, the error is `Full`, and the caller may try again. Any other error is `Poisoned`: the
+/// state of the disk is unknown, and the log takes no more writes.
 fn write_and_name(
     disk: &dyn Disk,
     file: NamedFile,

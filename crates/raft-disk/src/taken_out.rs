@@ -52,24 +52,27 @@ pub fn write(data: &Path, folder: &str, node: NodeId) -> Result<(), DiskError> {
     Ok(())
 }
 
-/// Whether an operator has taken this node out of its cluster, and whether it is wanted back. Taking it out has written two files:
-/// one in the data directory `data`, and one in its `folder`. The operator removes the first to bring the node back. Then the
-/// second one remains, and the node must give up the id in it, unless that is retired already.
+/// Reads whether an operator has removed this node from its cluster. The removal writes two marker files with the node's id:
+/// one in the data directory `data`, and one in its subfolder `folder`. To let the node join again, the operator deletes the
+/// first file.
+///
+/// `Out`: the first file exists. `WantedBack`: only the second exists, so the node must give up (retire) that id and join under
+/// a new one. `In`: neither exists, or the id in the second is already retired.
 ///
 /// # Errors
 /// The disk refused.
 pub fn read(data: &Path, folder: &str) -> Result<Standing, retired::RetiredError> {
-    let node_in = |directory: PathBuf| -> Result<Option<NodeId>, DiskError> {
+    let marked_node_in = |directory: PathBuf| -> Result<Option<NodeId>, DiskError> {
         let text = read_text(&RealDisk::read_only(directory), TAKEN_OUT_FILE, MAX_BYTES)?;
-        // The first line is the id. Whatever the content is, a file of that name keeps the node out.
+        // The first line is the id. A file without a readable id still counts as a marker, and gets the placeholder id 0.
         let id = |text: String| text.lines().next()?.parse().ok();
         Ok(text.map(|text| id(text).unwrap_or(NodeId(0))))
     };
-    if let Some(node) = node_in(data.to_owned())? {
+    if let Some(node) = marked_node_in(data.to_owned())? {
         let marker = data.join(TAKEN_OUT_FILE);
         return Ok(Standing::Out { node, marker });
     }
-    match node_in(data.join(folder))? {
+    match marked_node_in(data.join(folder))? {
         Some(node) if retired::read(data)? != Some(node) => Ok(Standing::WantedBack(node)),
         _ => Ok(Standing::In),
     }

@@ -93,16 +93,17 @@ impl DiskThread {
         })
     }
 
-    /// Queues a write; never waits for the disk.
+    /// Queues a write for the thread that writes the log, and wakes that thread. Never waits for the disk.
     ///
     /// # Errors
-    /// [`SubmitError`], with the write.
+    /// The queue is full, or the thread is ending or has ended. The error gives the write back to the caller.
     pub fn submit(&self, write: Write) -> Result<(), SubmitError> {
         let bytes = write_len(&write);
         let mut state = self.queue.lock();
         if state.stopped || state.stopping {
             return Err(SubmitError::Stopped(Box::new(write)));
         }
+        // An empty queue takes a write of any size. Otherwise a very large write could never be stored.
         let fits = state.bytes.saturating_add(bytes) <= MAX_QUEUED_BYTES || state.count == 0;
         if !fits || state.count >= MAX_QUEUED_WRITES {
             return Err(SubmitError::QueueFull(Box::new(write)));
@@ -139,21 +140,24 @@ impl Queue {
         locked(&self.state)
     }
 
-    /// Waits for writes, and moves the oldest ones into `group`, until that has [`MAX_GROUP_BYTES`]. Calls `idle` once if none
-    /// arrives for [`IDLE_MARK`]. Returns false if the thread shall end, and no write is left.
+    /// The log's writer thread calls this to get the next group commit. Waits for queued writes, and moves the oldest ones into
+    /// `group`, until their size reaches [`MAX_GROUP_BYTES`]. If no write arrives within the time [`IDLE_MARK`], calls `idle`
+    /// once and keeps waiting. Returns false if the queue is empty and the thread was asked to stop.
     fn take(&self, group: &mut Vec<Write>, mut idle: impl FnMut()) -> bool {
-        let waiting = |state: &mut Backlog| state.writes.is_empty() && !state.stopping;
+        let must_wait = |state: &mut Backlog| state.writes.is_empty() && !state.stopping;
         let waited = self
             .changed
-            .wait_timeout_while(self.lock(), IDLE_MARK, waiting);
+            .wait_timeout_while(self.lock(), IDLE_MARK, must_wait);
         let (mut state, timeout) = waited.unwrap_or_else(PoisonError::into_inner);
         if timeout.timed_out() {
+            // `idle` writes to the disk, so it must not hold the queue's lock.
             drop(state);
             idle();
-            let waited = self.changed.wait_while(self.lock(), waiting);
+            let waited = self.changed.wait_while(self.lock(), must_wait);
             state = waited.unwrap_or_else(PoisonError::into_inner);
         }
         if state.writes.is_empty() {
+            // The wait ends without a write only if `stopping` is set.
             return false;
         }
         let mut bytes = 0usize;
@@ -197,28 +201,33 @@ impl Drop for StopOnDrop<'_> {
     }
 }
 
-/// The work of the thread that writes the log: takes group after group of writes from the queue and stores it, until it shall end
-/// or the disk fails. When it is idle, and at the end, it appends a mark which says that all earlier bytes are durable.
+/// The main loop of the thread that writes the log (group commit). Takes the waiting writes from the `queue`, stores them with
+/// one sync, and passes the result to `report`. Returns the store when it is asked to stop, or after a failed write.
+///
+/// When idle, and before a regular stop, it calls `mark`. That appends an empty batch which states that all earlier bytes are
+/// durable, so that recovery can tell damage in the last batch from a torn write.
 fn run(
     mut store: LogStore,
     queue: &Queue,
     report: &dyn Fn(Result<Persisted, WriteError>),
 ) -> LogStore {
+    // However this thread ends, even by a panic, the queue then refuses new writes.
     let _guard = StopOnDrop(queue);
     let mut group = Vec::new();
     while queue.take(&mut group, || store.mark()) {
         if !store_group(&mut store, queue, &group, report) {
             return store;
         }
+        // Empty `group`, and free its share of the queue's limits.
         queue.release(&mut group);
     }
     store.mark();
     store
 }
 
-/// Stores a group of writes, and reports when it is durable. If the disk is almost full, does this write by write. If
-/// there is no room at all, reports that once, and tries again and again. Returns false if the thread must end: a write
-/// has failed for another reason, or the log is being closed.
+/// Stores a group of writes in the log, and calls `report` with each result. If the disk is too full for the whole group,
+/// stores the writes one by one. If even one write does not fit, reports that once, and retries after a pause until there is
+/// space. Returns false if the writer thread must end: after any other error, or if it is asked to stop during such a pause.
 fn store_group(
     store: &mut LogStore,
     queue: &Queue,
@@ -226,23 +235,24 @@ fn store_group(
     report: &dyn Fn(Result<Persisted, WriteError>),
 ) -> bool {
     let mut rest = group;
-    let mut at_once = group.len();
-    let mut is_reported = false;
+    let mut writes_per_attempt = group.len();
+    let mut full_is_reported = false;
     while !rest.is_empty() {
-        let (now, later) = rest.split_at(at_once.min(rest.len()));
-        match store.write(now) {
+        let (attempted, later) = rest.split_at(writes_per_attempt.min(rest.len()));
+        match store.write(attempted) {
             Ok(persisted) => {
                 report(Ok(persisted));
                 rest = later;
-                is_reported = false;
+                full_is_reported = false;
             }
             // The segment may still have room for the first write alone, which may be a vote.
-            Err(WriteError::Full(_)) if now.len() > 1 => at_once = 1,
+            Err(WriteError::Full(_)) if attempted.len() > 1 => writes_per_attempt = 1,
             Err(full @ WriteError::Full(_)) => {
-                if !is_reported {
+                if !full_is_reported {
                     report(Err(full));
-                    is_reported = true;
+                    full_is_reported = true;
                 }
+                // Sleeps before the retry. False if the thread was asked to stop.
                 if !queue.pause() {
                     return false;
                 }

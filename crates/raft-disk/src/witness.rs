@@ -265,13 +265,16 @@ impl MemoryLost {
     }
 }
 
-/// Checks, before the log is read, whether a node that has voted or acknowledged entries has lost its data: its `folder` is
-/// empty, its log is gone, or the folder is an older copy that has counted too few starts. The `witness`, a file outside of
-/// that folder, says what the node had once. Without it, the identity file shows whether the node belonged to a cluster.
-/// `None` if nothing is missing, or the node is new. Whether the log is long enough is checked when it is opened.
+/// Checks at startup, before the log is read, whether a cluster member has lost its Raft data and so must not vote. There are
+/// three cases: its `folder` is empty, the log in it is gone, or the folder is an older copy. The `witness` is a file outside
+/// of that folder, which records the node's id, its cluster, and a lower bound for its count of starts (`boot`). `None` if
+/// nothing is missing, or the node is new.
+///
+/// The length of the log is checked later, when it is opened. `test_injects_bug!` is false except in tests that switch a check
+/// off on purpose.
 ///
 /// # Errors
-/// The identity cannot be read, or is that of another node than the witness speaks of.
+/// The identity file in `folder` cannot be read, or names another node than the witness does.
 pub fn missing(
     folder: &dyn Disk,
     witness: Option<&Witness>,
@@ -293,13 +296,15 @@ pub fn missing(
     let witness = witness.filter(|_| !test_injects_bug!(WitnessIgnored));
     let told = witness.map_or(0, |witness| witness.boot);
     let missing = match identity.map(|identity| identity.boot) {
+        // An older copy: its identity file has counted fewer starts (`held`) than the node has reported to peers (`told`).
         Some(held) if has_log && held < told => Missing::Starts { held, told },
         _ if has_log => return Ok(None),
         Some(_) if test_injects_bug!(StartsWithoutLog) => return Ok(None),
+        // There is an identity file, but no log.
         Some(_) => Missing::Log,
         None => Missing::Folder,
     };
-    // If neither file names a cluster, the node is new, and had nothing to lose.
+    // If neither the witness nor the identity file names a cluster, the node is new, and had nothing to lose.
     let by_witness = witness.map(|witness| (witness.node_id, witness.cluster_id));
     let by_identity = identity.and_then(|it| Some((it.node_id, it.cluster_id?)));
     let member = by_witness.or(by_identity);
@@ -316,9 +321,9 @@ fn folder_of(disk: &dyn Disk) -> String {
     disk.path("").trim_end_matches('/').to_owned()
 }
 
-/// Checks whether the log in `folder` is an older copy, or has lost its end. The `witness`, a file outside of that folder, says
-/// up to which term and entry this node has voted and acknowledged. `term` and `last` are the term and the last entry that are on
-/// the disk now. Returns what was lost if they are less, and `None` if nothing is missing.
+/// Checks whether the log in `folder` is an older copy, or has lost its end. The `witness`, a file outside of that folder,
+/// records the term and the entry up to which this node has voted and acknowledged (`promised`). `term` and `last` are the
+/// current term and the last entry on the disk now. Returns a description of the loss if they are lower, and otherwise `None`.
 pub(crate) fn end_is_missing(
     folder: &dyn Disk,
     witness: &Witness,
@@ -326,18 +331,19 @@ pub(crate) fn end_is_missing(
     last: Position,
 ) -> Option<MemoryLost> {
     let promised = witness.promised;
-    // With either of these mutants, `missing` lets a node start without any log. This function would stop that node
-    // all the same, and the tests would never see what the mutant breaks. So it accepts an empty log, too.
-    let mutant_accepts_no_log =
+    // `test_injects_bug!` is false except in tests that inject a bug on purpose. These two bugs let a node start without a log.
+    // This check must then accept an empty log as well, or it would hide the bug from the test.
+    let bug_accepts_empty_log =
         test_injects_bug!(WitnessIgnored) || test_injects_bug!(StartsWithoutLog);
-    let is_kept = promised.is_kept_by(term, last)
+    let log_is_complete = promised.is_kept_by(term, last)
         || test_injects_bug!(OlderCopyTaken)
-        || (last == Position::ZERO && mutant_accepts_no_log);
-    (!is_kept).then(|| MemoryLost {
+        || (last == Position::ZERO && bug_accepts_empty_log);
+    (!log_is_complete).then(|| MemoryLost {
         node_id: witness.node_id,
         cluster_id: witness.cluster_id,
         folder: folder_of(folder),
         missing: Missing::End {
+            // What the disk still has. The term of the last entry counts if it is higher than the stored term.
             held: (term.max(last.term), last.index),
             promised,
         },
@@ -363,21 +369,26 @@ pub struct WitnessKeeper {
 }
 
 impl WitnessKeeper {
-    /// A keeper of the *witness*, the file that says how far the `log` of this node has come, so that an older copy of the log is
-    /// noticed. `folder` is where that file lies, and `found` is what was read there at the start.
+    /// Creates the object that keeps the *witness* file up to date. That file lies in `folder`, outside of the log's folder,
+    /// and records how far the `log` has reached, so that a later start notices an older copy of the log. `found` is the file's
+    /// content at startup, if it existed. Nothing is written yet.
     pub fn new(
         folder: Arc<dyn Disk>,
         node_id: NodeId,
         log: &LogStore,
         found: Option<Witness>,
     ) -> WitnessKeeper {
+        // A file of another node id counts as absent, and will be overwritten.
         let found = found.filter(|found| found.node_id == node_id);
         WitnessKeeper {
             folder,
             node_id,
+            // A shared cell in which the log keeps its durable term and last entry.
             log: log.promises(),
+            // Whether the file exists. The log's thread reads this without waiting for the lock on `written`.
             is_there: AtomicBool::new(found.is_some()),
             written: Mutex::new(found),
+            // Set later if peers prove that this node's disk has lost data.
             lost: Mutex::default(),
         }
     }
@@ -400,8 +411,8 @@ impl WitnessKeeper {
         }
     }
 
-    /// Writes into the witness file how far the durable log has come, unless the file says that already. At a later start, a log
-    /// that is shorter is then known to have lost data.
+    /// Updates the *witness* file, which lies outside of the log's folder and records the term and entry up to which the log is
+    /// durable (`promised`). A later start that finds a shorter log then knows that data was lost.
     ///
     /// # Errors
     /// The disk refused. What was written before is still valid, and the caller may try again.
@@ -410,10 +421,12 @@ impl WitnessKeeper {
         let Some((cluster_id, mut promised)) = *locked(&self.log) else {
             return Ok(()); // The log is empty.
         };
-        // Peers may have proved that this node once had more starts, a higher term or more entries than its disk has now
-        // (rule: receipts). That is written down, too, so that the next start notices the loss. Usually all of it is 0.
+        // Peers keep receipts of what this node has told them (rule: receipts). `self.lost` holds any that prove more than the
+        // disk has now: `start` says (count of starts, term), and `entry` says (term, index). Usually all four are 0. Recording
+        // the maximum makes the next start notice the loss.
         let Receipts { start, entry } = *locked(&self.lost);
         let (boot, term_at_start) = start.says;
+        // `start` proves no entry, so its index is 0.
         for (term, index) in [(term_at_start, 0), entry.says] {
             promised = promised.max(Promised { term, index });
         }
@@ -423,7 +436,7 @@ impl WitnessKeeper {
             promised,
             boot,
         };
-        // Somebody may have removed the file.
+        // Write only if the content has changed, or if somebody has deleted the file.
         if *written != Some(witness) || self.folder.open(WITNESS_FILE).is_err() {
             replace(&*self.folder, WITNESS_FILE, witness.to_text().as_bytes())?;
             *written = Some(witness);

@@ -27,21 +27,25 @@ const RETIRED_DIGITS: usize = 8;
 /// stored state belongs to the retired id, the folder is renamed first, and an empty one is opened.
 ///
 /// # Errors
-/// When the process cannot use this folder. The sentence is for the person who started the process.
+/// The folder is locked by another process, or cannot be created, read or renamed.
 pub fn open(data_dir: &Path) -> anyhow::Result<Stored> {
     let folder = data_dir.join(FOLDER);
     let store = open_folder(data_dir, &folder)?;
-    let bound = bound_node_id(&store);
-    let bound = bound.with_context(|| format!("cannot open {}", folder.display()))?;
-    let Some(retired) = retired_node_id(data_dir)?.filter(|id| bound == Some(*id)) else {
+    // The id of the node that the stored state belongs to, if it has one.
+    let owner = bound_node_id(&store);
+    let owner = owner.with_context(|| format!("cannot open {}", folder.display()))?;
+    let Some(retired) = retired_node_id(data_dir)?.filter(|id| owner == Some(*id)) else {
         return Ok(store);
     };
     let digits = format!("{retired:032x}");
     let name = format!("{FOLDER}.retired-{}", &digits[..RETIRED_DIGITS]);
+    // If the folder is a mount point, its content is moved piece by piece. `STORE_FOLDER` moves last, so that a start after a
+    // crash finishes the move.
     let aside = config::move_aside(data_dir, FOLDER, &name, STORE_FOLDER)
         .with_context(|| format!("cannot move aside {}", folder.display()))?;
-    // The lock has moved with the folder.
+    // Close the old store and release its lock, before a new folder is opened.
     drop(store);
+    // Keep only the newest retired folder, so that they do not fill the disk.
     if let Err(error) = config::remove_older_aside(FOLDER, &aside) {
         warn!("[STATEMACHINE] an older folder of this node cannot be removed: {error}");
     }

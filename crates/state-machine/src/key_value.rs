@@ -107,13 +107,13 @@ pub enum Query<'a> {
     },
 }
 
-/// Applies the command of one committed log entry to the key-value store. A command that is not understood also has an
-/// outcome, which is the same on every replica. So do not change the sentences of outcomes: replicas with different
-/// versions would disagree.
+/// Applies the command of one committed log entry to the key-value store. An invalid command is rejected with a message, which
+/// is part of the replicated outcome. So do not change these messages: replicas of different versions would disagree.
 ///
 /// # Errors
 /// When the store fails.
 pub fn execute(store: &mut dyn Changes, entry: &Entry, command: &[u8]) -> Executed {
+    // Until the cluster has switched to the version that added a verb, reject it exactly as older replicas do.
     if let Some(verb) = verb_of_later_version(entry, command) {
         return Ok(Outcome::Rejected(unknown(verb)));
     }
@@ -121,15 +121,20 @@ pub fn execute(store: &mut dyn Changes, entry: &Entry, command: &[u8]) -> Execut
         Ok(parsed) => parsed,
         Err(sentence) => return Ok(Outcome::Rejected(sentence)),
     };
-    let end_after = |time_ms| {
+    // Expiry counts from the entry's timestamp, which is the same on every replica.
+    let expiry_after = |time_ms| {
         entry
             .log_time
             .saturating_add(Duration::from_millis(time_ms))
     };
     match action {
+        // `None`: the key does not expire.
         Action::Put { value } => set(store, key, value, None),
-        Action::PutFor { .. } if !ends::have_room_for(store, key) => Ok(no_room_to_end()),
-        Action::PutFor { time_ms, value } => set(store, key, value, Some(end_after(time_ms))),
+        // SETEX. The number of keys with an expiry is limited.
+        Action::PutFor { .. } if !ends::has_room_for_expiry(store, key) => {
+            Ok(too_many_expiring_keys())
+        }
+        Action::PutFor { time_ms, value } => set(store, key, value, Some(expiry_after(time_ms))),
         Action::Delete => Ok(match delete(store, key)? {
             true => Outcome::ok([b"Success! Deleted \"", key, b"\""].concat()),
             false => not_found(key),
@@ -138,11 +143,13 @@ pub fn execute(store: &mut dyn Changes, entry: &Entry, command: &[u8]) -> Execut
         Action::Increment { by } => increment(store, key, by),
         Action::TimeToLive => time_to_live(store, key, entry.log_time),
         Action::Lock { time_ms, holder } => {
-            lock::lock(store, key, holder, entry.index, end_after(time_ms))
+            // The entry's index becomes the lock's token.
+            lock::lock(store, key, holder, entry.index, expiry_after(time_ms))
         }
         Action::Renew { token, time_ms } => {
-            lock::renew(store, key, token, Some(end_after(time_ms)))
+            lock::renew(store, key, token, Some(expiry_after(time_ms)))
         }
+        // `renew` without a new expiry releases the lock.
         Action::Unlock { token } => lock::renew(store, key, token, None),
     }
 }
@@ -212,7 +219,7 @@ fn delete(store: &mut dyn Changes, key: &[u8]) -> Result<bool, StorageError> {
     Ok(found)
 }
 
-fn no_room_to_end() -> Outcome {
+fn too_many_expiring_keys() -> Outcome {
     Outcome::Rejected(format!(
         "there is no room for another key that ends: {MAX_ENDING_KEYS} keys, or {MAX_ENDING_BYTES} bytes of keys, wait \
          for their end. Nothing was changed"
@@ -259,7 +266,8 @@ pub fn query(store: &dyn Keys, query: &[u8]) -> Executed {
     }
 }
 
-/// Reads a query of the key-value store: `GET key`, or a `LIST`. Other verbs are refused, with a hint how to send them.
+/// Parses a read-only query of the key-value store: `GET key`, or `LIST`. A client can send three kinds of request: a query, a
+/// command that becomes a log *entry*, and a watch. A verb of one of the other two kinds is refused with a hint.
 ///
 /// # Errors
 /// A sentence for the client: what was wrong, and how to write it.
@@ -267,10 +275,11 @@ pub fn parse_query(query: &[u8]) -> Result<Query<'_>, String> {
     let (verb, rest) = split_word(query);
     match verb.to_ascii_uppercase().as_slice() {
         b"GET" => {
-            let key = lone_key("GET key", rest)?;
+            let key = checked_key("GET key", rest)?;
             Ok(Query::Get { key })
         }
         b"LIST" => list::parse(rest.unwrap_or_default()),
+        // TTL changes nothing, but it needs the current time, and only a log entry has a replicated timestamp.
         b"TTL" => Err("TTL counts by the time of its own entry: send it as an entry".to_owned()),
         b"PUT" | b"DELETE" | b"CAS" | b"INCR" | b"SETEX" | b"LOCK" | b"RENEW" | b"UNLOCK" => {
             let verb = String::from_utf8_lossy(verb).to_ascii_uppercase();
@@ -295,7 +304,7 @@ fn split_word(bytes: &[u8]) -> (&[u8], Option<&[u8]>) {
     (parts.next().unwrap_or_default(), parts.next())
 }
 
-fn lone_key<'a>(usage: &str, rest: Option<&'a [u8]>) -> Result<&'a [u8], String> {
+fn checked_key<'a>(usage: &str, rest: Option<&'a [u8]>) -> Result<&'a [u8], String> {
     let key = rest.unwrap_or_default();
     check_key(usage, key)?;
     Ok(key)

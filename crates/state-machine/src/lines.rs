@@ -30,13 +30,13 @@ use tracing::{error, info, warn};
 const FOLDER: &str = "state-machine-run";
 
 /// How long the program may take for one answer. The daemon waits no longer either.
-const SILENCE: Duration = Duration::from_secs(10);
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The same for a snapshot. The daemon gives one up after [`SILENCE`] and keeps its log: no reason to kill the program,
+/// The same for a snapshot. The daemon gives one up after [`ANSWER_TIMEOUT`] and keeps its log: no reason to kill the program,
 /// whose state would be lost.
-const SNAPSHOT_SILENCE: Duration = Duration::from_secs(60);
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// No command runs during a snapshot, so the daemon stops applying over one that takes longer than [`SILENCE`]. After it
+/// No command runs during a snapshot, so the daemon stops applying over one that takes longer than [`ANSWER_TIMEOUT`]. After it
 /// the program is asked for none for so long, and for twice as long each time that it is too slow again.
 const SNAPSHOT_PAUSE: Duration = Duration::from_secs(600);
 
@@ -44,13 +44,13 @@ const SNAPSHOT_PAUSE: Duration = Duration::from_secs(600);
 const SNAPSHOT_PAUSE_MAX: Duration = Duration::from_secs(24 * 3600);
 
 /// The same for a snapshot that is restored. The daemon waits no longer either.
-const RESTORE_SILENCE: Duration = Duration::from_secs(600);
+const RESTORE_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// How often the silence is measured.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// How long the program may live on after it has closed its output, and its last words may take into the log.
-const LAST_WORDS: Duration = Duration::from_secs(1);
+const EXIT_GRACE_PERIOD: Duration = Duration::from_secs(1);
 
 /// The longest command or query that is sent as a plain line, in bytes. A shell reads a line byte by byte: four times as
 /// much takes it seconds, and no client may stop it so.
@@ -60,7 +60,7 @@ const LINE_BYTES_MAX: usize = 1 << 20;
 const ANSWER_BYTES_MAX: u64 = 16 << 20;
 
 /// So many bytes in a line may stand for one byte of its content: JSON writes a control character as `\u0001`.
-const ESCAPED_BYTES: u64 = 6;
+const MAX_ESCAPE_FACTOR: u64 = 6;
 
 /// Some languages end a line here, and JSON may hold these characters as they are.
 const ENDS_OF_LINE: [char; 3] = ['\u{85}', '\u{2028}', '\u{2029}'];
@@ -131,8 +131,9 @@ impl<'a> Request<'a> {
         fits.then(|| [kind.as_bytes(), separator, content, b"\n"].concat())
     }
 
-    /// The request as a JSON object in one line, for the user's program. The content is under `text`, or under `base64`
-    /// if it is not UTF-8. A command also has the index and the times of its log entry.
+    /// Encodes the request as one line of JSON, for the standard input of the external program that implements the state
+    /// machine. The content is under `text`, or under `base64` if it is not UTF-8. A command also gets three fields from its
+    /// log entry: the index, the log's replicated clock (`log_time_ms`), and the Unix time (`time_ms`).
     fn json_line(self) -> Vec<u8> {
         let (kind, content) = self.kind_and_content();
         let mut object = json!({ "kind": kind });
@@ -150,10 +151,11 @@ impl<'a> Request<'a> {
             }
         }
         let mut line = format!("{object}\n");
-        // Escape the Unicode characters that some languages take for the end of a line.
-        for end in ENDS_OF_LINE {
-            if line.contains(end) {
-                line = line.replace(end, &format!("\\u{:04x}", u32::from(end)));
+        // JSON allows these Unicode line separators unescaped, but the line readers of some programming languages split at
+        // them.
+        for separator in ENDS_OF_LINE {
+            if line.contains(separator) {
+                line = line.replace(separator, &format!("\\u{:04x}", u32::from(separator)));
             }
         }
         line.into_bytes()
@@ -173,9 +175,11 @@ impl<'a> Request<'a> {
     /// How long the program may take for its answer, and how many bytes the content of the answer may have.
     fn limits(self) -> (Duration, u64) {
         match self {
-            Self::Execute(..) | Self::Version(_) | Self::Query(_) => (SILENCE, ANSWER_BYTES_MAX),
-            Self::Snapshot => (SNAPSHOT_SILENCE, MAX_VOLATILE_SNAPSHOT_BYTES),
-            Self::Restore(_) => (RESTORE_SILENCE, ANSWER_BYTES_MAX),
+            Self::Execute(..) | Self::Version(_) | Self::Query(_) => {
+                (ANSWER_TIMEOUT, ANSWER_BYTES_MAX)
+            }
+            Self::Snapshot => (SNAPSHOT_TIMEOUT, MAX_VOLATILE_SNAPSHOT_BYTES),
+            Self::Restore(_) => (RESTORE_TIMEOUT, ANSWER_BYTES_MAX),
         }
     }
 }
@@ -262,21 +266,22 @@ impl Program {
         Self::start_in(options, &parent, lock.into())
     }
 
-    /// Starts the user's program in a new folder below `parent`, with pipes for its input and outputs. Also starts two
-    /// threads: one kills the program if it does not answer in time, and one copies its standard error to the log.
-    /// `lock` keeps other processes out of `parent`.
+    /// Starts the external program that implements the state machine, in a new working folder below `parent`, with pipes for
+    /// stdin, stdout and stderr. Also starts two threads: a watchdog that kills the program if it does not answer in time, and
+    /// one that copies its stderr to the log. `lock` keeps other processes out of `parent`.
     fn start_in(options: Options, parent: &Path, lock: Arc<DirectoryLock>) -> anyhow::Result<Self> {
-        // No folder is used twice: an earlier program may live for another moment, and write into its own.
+        // Restoring a snapshot starts a second instance while the first still runs, so each instance gets its own folder.
         static STARTED: AtomicU64 = AtomicU64::new(1);
         let number = STARTED.fetch_add(1, Ordering::Relaxed);
         let folder = parent.join(format!("{}-{number}", std::process::id()));
         fs::create_dir(&folder).with_context(|| format!("cannot make {}", folder.display()))?;
-        // The program runs in another folder than ours: files that were named from here get their whole path.
-        let words: Vec<PathBuf> = options.command.iter().map(absolute_if_file).collect();
-        let program = words
+        // The program gets another working directory, so make the arguments that name files absolute.
+        let command_line: Vec<PathBuf> = options.command.iter().map(absolute_if_file).collect();
+        let program = command_line
             .first()
             .context("name a program: state-machine run -- ./counter.sh")?;
-        let mut group = ProcessGroup::start(&words, |command| {
+        // A process group, so that the program's children can be killed with it.
+        let mut group = ProcessGroup::start(&command_line, |command| {
             let command = command.current_dir(&folder).stdin(Stdio::piped());
             command.stdout(Stdio::piped()).stderr(Stdio::piped());
         })
@@ -289,20 +294,24 @@ impl Program {
         let output = BufReader::new(output);
         let supervisor = Arc::new(Supervisor {
             group: Mutex::new(group),
+            // The request in progress, and its deadline; none yet.
             work: Mutex::default(),
             timed_out: false.into(),
+            // Set when the program is stopped on purpose, so that the watchdog does not report its exit.
             is_over: false.into(),
         });
         supervisor.start_watchdog();
         let errors_logged = supervisor.clone().log_errors(errors);
         Ok(Self {
             options,
+            // The program runs version 1 of its behaviour until it is told another one.
             version: 1,
             folder,
             lock,
             pipes: Mutex::new(Pipes { input, output }),
             supervisor,
             errors_logged: Mutex::new(errors_logged),
+            // Set after a slow snapshot, to delay the next one.
             pause: Mutex::new(None),
         })
     }
@@ -316,50 +325,57 @@ impl Program {
         })
     }
 
-    /// Sends a request to the user's program, and waits for its answer. If the program fails, it is killed, and the error
-    /// names the request and what the program did.
+    /// Sends a request as one line to the external program that implements the state machine, and waits for its answer. If the
+    /// program fails (it exits, times out, or answers in the wrong form), it is killed, and the error names the request and the
+    /// fault.
     fn try_ask(&self, request: Request<'_>) -> Result<Outcome, String> {
         let line = match self.options.json {
             true => request.json_line(),
             false => match request.plain_line() {
                 Some(line) => line,
+                // The content is too long or not plain text, so it cannot be sent without JSON. That is no fault of the
+                // program.
                 None => return Ok(Outcome::rejected(NOT_A_LINE)),
             },
         };
         let mut pipes = locked(&self.pipes);
         self.exchange(&mut pipes, request, &line).map_err(|fault| {
+            // Tell the watchdog thread that this kill is intended.
             self.supervisor.is_over.store(true, Ordering::Relaxed);
             locked(&self.supervisor.group).signal(Signal::KILL);
-            // The program's own last lines come first in the log.
-            let _ = locked(&self.errors_logged).recv_timeout(LAST_WORDS);
+            // Wait briefly until the program's remaining stderr is in the log, so that it appears before our error.
+            let _ = locked(&self.errors_logged).recv_timeout(EXIT_GRACE_PERIOD);
             format!("{}: {} {fault}", request.description(), self.name())
         })
     }
 
-    /// Writes the `line` of a request to the user's program, and reads one line of answer. The error says what the program
-    /// did wrong, as the end of a sentence that begins with its name.
+    /// Writes `line`, the encoded `request`, to the external program that implements the state machine, and reads and parses
+    /// one line of answer. An error says what the program did wrong; the caller puts the program's name in front of it.
     fn exchange(
         &self,
         pipes: &mut Pipes,
         request: Request<'_>,
         line: &[u8],
     ) -> Result<Outcome, String> {
-        let (patience, bytes_max) = request.limits();
+        let (timeout, bytes_max) = request.limits();
+        // Set the deadline after which the watchdog thread kills the program.
         self.supervisor.begin(request);
-        let unasked = pipes.unasked();
-        if !unasked.is_empty() {
+        // Output that is already waiting would be mistaken for the answer to this request.
+        let early_output = pipes.unasked();
+        if !early_output.is_empty() {
             return Err(format!(
                 "wrote {} before this request was sent. It must answer each line once, and write nothing else",
-                shown(&unasked)
+                shown(&early_output)
             ));
         }
-        let answer = pipes.exchange(line, bytes_max * ESCAPED_BYTES);
+        // `bytes_max` limits the decoded content. JSON escapes can make the line several times as long.
+        let answer = pipes.exchange(line, bytes_max * MAX_ESCAPE_FACTOR);
         // The watchdog thread sets this before it kills the program.
         if self.supervisor.timed_out.load(Ordering::Relaxed) {
             return Err(format!(
                 "has not answered for {} s. Does it keep its output in a buffer? Python needs print(..., flush=True), Perl \
                  $| = 1, Ruby $stdout.sync = true, and C fflush(stdout)",
-                patience.as_secs()
+                timeout.as_secs()
             ));
         }
         let answer = match answer {
@@ -367,6 +383,7 @@ impl Program {
             Err(error) if error.kind() != io::ErrorKind::BrokenPipe => {
                 return Err(format!("cannot be reached ({error})"));
             }
+            // End of output, or a broken pipe: the program has probably exited. Report its exit status.
             _ => return Err(self.supervisor.end_of_program()),
         };
         let Some(outcome) = self.outcome_of(request, &answer, bytes_max) else {
@@ -376,15 +393,17 @@ impl Program {
             };
             return Err(format!("answered {}, which is {form}", shown(&answer)));
         };
+        // Cancel the watchdog's deadline.
         locked(&self.supervisor.work).answer_due = None;
         Ok(outcome)
     }
 
-    /// Reads the line with which the user's program has answered: a kind (`ok`, `rejected` or `not-found`) and a
-    /// content, as plain text or as a JSON object. `None`: the line has another form, and the program counts as failed.
+    /// Parses one line of `answer` from the external program that implements the state machine: a kind (`ok`, `rejected` or
+    /// `not-found`) and a content, as plain text or as a JSON object. `None` if the line has another form; the program then
+    /// counts as failed.
     ///
-    /// A content of more than `bytes_max` bytes is only rejected. A client's command may have caused it, and then all
-    /// nodes would fail at that entry for ever.
+    /// A content longer than `bytes_max` gives a rejection, not a failure. A client's command may have caused it, and a failure
+    /// would repeat on every node at every replay of that entry.
     fn outcome_of(&self, request: Request<'_>, answer: &[u8], bytes_max: u64) -> Option<Outcome> {
         let too_long = || {
             Outcome::rejected(format!(
@@ -392,8 +411,8 @@ impl Program {
                 bytes_max >> 20
             ))
         };
-        // Such a line was cut when it was read, so it cannot be parsed.
-        if answer.len() as u64 > bytes_max * ESCAPED_BYTES {
+        // The reader cuts a line at this length, which allows for JSON escapes. A cut line cannot be parsed.
+        if answer.len() as u64 > bytes_max * MAX_ESCAPE_FACTOR {
             return Some(too_long());
         }
         let parsed: JsonAnswer<'_>;
@@ -401,7 +420,8 @@ impl Program {
             parsed = serde_json::from_slice(answer).ok()?;
             let content = match (&parsed.text, &parsed.base64) {
                 (None, None) => Vec::new(),
-                // Invalid UTF-8 is replaced below. That would change the state in a snapshot.
+                // A JSON string may hold half a surrogate pair, which is not valid UTF-8. The next arm replaces such bytes. In
+                // a snapshot that would corrupt the state, so reject it.
                 (Some(Text(text)), None)
                     if matches!(request, Request::Snapshot)
                         && std::str::from_utf8(text).is_err() =>
@@ -461,31 +481,35 @@ impl StateMachine for Program {
         }
     }
 
-    /// Asks the user's program for its state. No command can run meanwhile, so after a snapshot that took too long the
-    /// program is not asked again for a while. This function of the trait cannot return an error. It panics instead,
-    /// which the SDK catches and reports to the daemon as a failed snapshot.
+    /// Asks the external program that implements the state machine for a snapshot of its state. No command can run meanwhile.
+    /// So after a slow snapshot, further ones are refused for a pause, which doubles with each slow snapshot in a row.
+    ///
+    /// This trait method cannot return an error, so it panics instead. The SDK catches the panic, and reports a failed snapshot
+    /// to the Raft daemon, which keeps its log and asks again later.
     fn snapshot(&self) -> Vec<u8> {
-        let last = *locked(&self.pause);
-        if let Some(rest) = last.and_then(|last| last.length.checked_sub(last.began.elapsed())) {
+        let last_pause = *locked(&self.pause);
+        if let Some(remaining) = last_pause.and_then(|it| it.length.checked_sub(it.began.elapsed()))
+        {
             panic!(
                 "{} gave no snapshot: the last one took over {} s, in which no command can run. It is asked again in {} s",
                 self.name(),
-                SILENCE.as_secs(),
-                rest.as_secs()
+                ANSWER_TIMEOUT.as_secs(),
+                remaining.as_secs()
             );
         }
         let asked = Instant::now();
         let answer = self.ask(Request::Snapshot);
         let took = asked.elapsed();
-        *locked(&self.pause) = (took > SILENCE).then(|| {
-            let length = last.map_or(SNAPSHOT_PAUSE, |last| last.length * 2);
+        // Slow means: longer than the Raft daemon waits for an answer. A fast snapshot clears the pause.
+        *locked(&self.pause) = (took > ANSWER_TIMEOUT).then(|| {
+            let length = last_pause.map_or(SNAPSHOT_PAUSE, |it| it.length * 2);
             let length = length.min(SNAPSHOT_PAUSE_MAX);
             warn!(
                 "[STATEMACHINE] {} took {} s for a snapshot. No command can run meanwhile, and the node gives up after {} s: \
                  it keeps its log, and the program is asked for no snapshot for {} s",
                 self.name(),
                 took.as_secs(),
-                SILENCE.as_secs(),
+                ANSWER_TIMEOUT.as_secs(),
                 length.as_secs()
             );
             let began = Instant::now();
@@ -493,7 +517,7 @@ impl StateMachine for Program {
         });
         match answer {
             Outcome::Ok(state) => state.into(),
-            // The state is as good as before. The SDK tells the daemon, which keeps its log and asks again later.
+            // The program has declined. Its state is unharmed.
             Outcome::Rejected(sentence) | Outcome::NotFound(sentence) => {
                 panic!("{} gave no snapshot: {sentence}", self.name())
             }
@@ -593,7 +617,7 @@ impl Supervisor {
 
     /// How a program ended that has closed its output.
     fn end_of_program(&self) -> String {
-        let until = Instant::now() + LAST_WORDS;
+        let until = Instant::now() + EXIT_GRACE_PERIOD;
         loop {
             match locked(&self.group).try_wait() {
                 Ok(Some(status)) => return format!("ended ({status})"),
@@ -604,15 +628,17 @@ impl Supervisor {
         }
     }
 
-    /// The watchdog thread calls this several times a second. It kills the user's program if its answer is overdue,
-    /// which ends the wait for that answer. It ends this whole process if the program has ended while it had no
-    /// request, or if the wait goes on even after the kill. Whoever has started this process then starts both again.
+    /// The watchdog thread calls this several times a second, to supervise the external program that implements the state
+    /// machine. It kills the program's process group if an answer is overdue. In two cases it exits this whole process, so that
+    /// the service manager restarts both: the program has exited while idle, or the kill has not ended the wait for the answer.
     fn check(&self) {
-        // Whoever ends the program on purpose sets `is_over` before taking this lock.
+        // `is_over` means that the program is being stopped on purpose. It is set before the stopping thread takes this lock,
+        // so an intended exit is never reported as a failure.
         let mut group = locked(&self.group);
         if self.is_over.load(Ordering::Relaxed) {
             return;
         }
+        // Without a deadline, no request is in progress.
         let Some(answer_due) = locked(&self.work).answer_due else {
             if let Ok(Some(status)) = group.try_wait() {
                 error!("[STATEMACHINE] the program ended ({status}) while it had nothing to do");
@@ -622,7 +648,8 @@ impl Supervisor {
         };
         // Zero until the answer is due.
         let late = answer_due.elapsed();
-        if late > LAST_WORDS && self.timed_out.load(Ordering::Relaxed) {
+        // An earlier call has killed the program, which should have closed its stdout. Yet the request still waits.
+        if late > EXIT_GRACE_PERIOD && self.timed_out.load(Ordering::Relaxed) {
             error!(
                 "[STATEMACHINE] {}the program did not answer in time and was killed, but a process that it started, and \
                  that left its process group, still holds its output: end that one",
@@ -631,6 +658,7 @@ impl Supervisor {
             output::exit(FAILED);
         }
         if !late.is_zero() {
+            // Set before the kill, so that the waiting request reports a timeout and not an exit.
             self.timed_out.store(true, Ordering::Relaxed);
             group.signal(Signal::KILL);
         }

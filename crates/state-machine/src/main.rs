@@ -58,22 +58,26 @@ fn main() -> ExitCode {
     })
 }
 
-/// Decides what this process is, and runs that. It serves a state machine; or, if the configuration names the user's
-/// own program, it becomes that program; or it is the helper process that passes that program's output on to the log.
+/// Runs this process in one of three roles, chosen by the subcommand (`verb`) and the configuration.
 fn start(config: &Config, verb: Option<Verb>) -> anyhow::Result<()> {
+    // Role 1: the helper process of role 2. It copies the output of the user's executable from stdin to the log.
     if let Some(Verb::PassOn) = verb {
         log_to_stdout(config)?;
         output::pass_on(io::stdin());
         return Ok(());
     }
+    // Take the permissions for the data directory away from other users.
     if let Err(error) = config::keep_private(&config.data_dir) {
         let data = config.data_dir.display();
         output::complain(format!("[STATEMACHINE] others may read {data}: {error}"));
     }
+    // Role 2: the configuration names the user's own state machine executable. Start the helper, redirect our output to it, and
+    // replace this process by that executable. `exec` returns only on failure, with the message.
     if verb.is_none() && !config.state_machine_command.0.is_empty() {
         output::prepare_exec(PASS_ON).context("cannot pass on what the program will write")?;
         anyhow::bail!(own_program::exec(config));
     }
+    // Role 3: serve the built-in key-value store, or the line-based program of the subcommand `run`.
     run(config, verb)
 }
 
@@ -92,12 +96,13 @@ fn run(config: &Config, verb: Option<Verb>) -> anyhow::Result<()> {
     result
 }
 
-/// Waits until the disk has room. Then opens the key-value store, or starts the program that the verb `run` names, and
-/// answers the `raft` daemon until SIGTERM.
+/// Opens the state machine, and serves it to the Raft daemon by gRPC until SIGTERM. By default that is the built-in key-value
+/// store. With the subcommand (`verb`) `run`, it is an external program that answers requests line by line.
 async fn open_and_serve(config: &Config, verb: Option<Verb>) -> anyhow::Result<()> {
     // Listen to signals first, so that SIGTERM also ends a long start cleanly.
     let termination = termination().context("cannot listen to signals")?;
     tokio::pin!(termination);
+    // Wait until the disk has free space. On a full disk, the start would fail again and again.
     let data_dir = config.data_dir.clone();
     let room = spawn_blocking(move || wait_for_room(&data_dir));
     tokio::select! {
@@ -107,6 +112,7 @@ async fn open_and_serve(config: &Config, verb: Option<Verb>) -> anyhow::Result<(
     let socket = config.state_machine_socket.as_deref();
     let listen = Listen::at(config.bind_ip, config.state_machine_port, socket);
     if let Some(Verb::Run(options)) = verb {
+        // `Volatile` adapts a state machine that keeps its state in memory only.
         let program = Volatile::new(lines::Program::start(options, &config.data_dir)?);
         return Ok(serve(program, listen, limits(config), termination).await?);
     }
@@ -114,7 +120,7 @@ async fn open_and_serve(config: &Config, verb: Option<Verb>) -> anyhow::Result<(
     let opening = spawn_blocking(move || directory::open(&data_dir));
     let store = tokio::select! {
         opened = opening => opened??,
-        // The process ends at once, and leaves on the disk what a crash would leave.
+        // Opening may take long, and is abandoned here. That is safe, because the store survives a crash at any point.
         () = &mut termination => return Ok(()),
     };
     serve(store, listen, limits(config), termination).await?;

@@ -34,19 +34,22 @@ pub fn open(path: &Path) -> Result<Stored, StorageError> {
     open_on(Arc::new(disk), &parent, PART_BYTES)
 }
 
-/// Opens the store on `disk`, whose files are full at `part_bytes`. Earlier versions kept the state in one database
-/// file in the `parent` folder. If that file is there, its state is copied to `disk` first, and then it is removed.
+/// Opens the key-value store in the folder `disk`. `part_bytes` is the size at which the store begins a new data file. Earlier
+/// versions kept the state in one database file in the `parent` folder. If that file exists, its state is migrated to `disk`,
+/// and then the file is removed.
 fn open_on(
     disk: Arc<dyn Disk>,
     parent: &dyn Disk,
     part_bytes: u64,
 ) -> Result<Stored, StorageError> {
-    // A process that was killed may have made the folder of `disk`, and its name may be in memory alone.
+    // A killed process may have created the folder `disk` without making its directory entry durable.
     earlier::sync_folder(parent)?;
-    // As long as the old file is there, it has the state, even if a crash has left a part of the copy on `disk`.
+    // As long as the old file exists, it holds the true state, even if a crash has left a partial copy on `disk`.
     let Some(database) = earlier::open(parent)? else {
+        // `None`: there is nothing to migrate.
         return Stored::on(disk, KeyValue, part_bytes, None);
     };
+    // `source` feeds every item of the old database to the new store, and replaces what that store had.
     let source = &mut |each: &mut EachItem<'_>| earlier::each(parent, &database, each);
     let store = Stored::on(disk, KeyValue, part_bytes, Some(source))?;
     drop(database);

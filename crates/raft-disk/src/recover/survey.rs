@@ -26,10 +26,13 @@ pub(super) struct NextIntact {
     pub(super) log_state: LogState,
 }
 
-/// No intact batch begins at the offset `bad` of a segment file. Searches the bytes after it for headers of later batches. They
-/// show whether the bad bytes were durable once, and so are damage and not a write that a power cut has torn; and where
-/// reading can go on. `generation` is the random number that all batches of this segment have. The header of the `next`
-/// segment, if there is one, says where this segment ends.
+/// Called when no intact batch begins at the offset `bad` of a log segment. Scans the rest of the file, through the read buffer
+/// `window`, for headers of later batches. `generation` is the random id that all batches of this segment carry. The header of
+/// the `next` segment, if there is one, says where this segment ends.
+///
+/// The result has three answers. `was_durable`: a later batch proves that the bad bytes had been synced, so they are damage and
+/// not a torn write. `next_intact`: where reading can continue. `dirty_end`: the end of the last header found, up to which the
+/// caller erases a torn write.
 pub(super) fn survey(
     window: &mut Window,
     generation: u64,
@@ -52,13 +55,15 @@ pub(super) fn survey(
         for start in (0..piece.len()).step_by(format::ALIGNMENT as usize) {
             let offset = piece_offset + start as u64;
             let header = BatchHeader::decode(&piece[start..]).map(|(header, _)| header);
+            // Old bytes of a reused file, or a client's data, may look like a header.
             let belongs_here =
                 |it: &BatchHeader| (it.generation, it.offset) == (generation, offset);
             let Some(header) = header.filter(belongs_here) else {
                 continue;
             };
             rest.dirty_end = offset + BATCH_HEADER_BYTES as u64;
-            // All bytes below `synced` were durable when that batch was written.
+            // All bytes below `synced` were durable before this batch was written, so a valid `synced` is at most `offset`. The
+            // header at `bad` itself belongs to the bad batch, and proves nothing.
             if offset > bad && header.synced <= offset {
                 rest.was_durable |= header.synced > bad;
                 if rest.next_intact.is_none() && is_intact(window, &header, length)? {
@@ -118,8 +123,9 @@ impl Window {
         self.read(start, u64::from(header.body_bytes))
     }
 
-    /// The bytes of the file from `offset` on, fewer than `length` only at its end. They come from the part that is in memory, which
-    /// begins at `self.base`. If that does not have all of them, it is replaced by a large piece from `offset` on.
+    /// A buffered read: returns `length` bytes of the file from `offset` on, or fewer at the end of the file. The buffer
+    /// `self.bytes` holds the part of the file that begins at the offset `self.base`. If it lacks some of the wanted bytes, it
+    /// is refilled with a large piece from `offset` on.
     pub(super) fn read(&mut self, offset: u64, length: u64) -> Result<Bytes, DiskError> {
         let left_in_file = self.length.saturating_sub(offset);
         let length = length.min(left_in_file) as usize;
@@ -133,6 +139,7 @@ impl Window {
         let wanted = (length.max(READ_BYTES) as u64).min(left_in_file) as usize;
         let bytes = self.file.read(offset, wanted)?;
         if bytes.len() < wanted {
+            // The file has become shorter than `self.length`, its length when it was opened.
             return Err(self.file.too_short());
         }
         self.base = offset;

@@ -69,9 +69,9 @@ impl NamedFile {
         Ok((head, bytes, checksum))
     }
 
-    /// A snapshot's file has a head, chunks of data, and a footer. Reads head and footer, and checks that they fit each other and the
-    /// length of the file, without reading the data. Each checksum in the file continues the one before it, so the footer can be
-    /// checked with the checksum that is stored at the last chunk.
+    /// Checks a snapshot file quickly, without reading its data, and returns its description. The file has a header (`head`),
+    /// chunks of data, and a footer. Header and footer must be intact, and the sizes that they state must add up to the length
+    /// of the file.
     pub(super) fn check_ends(&self) -> Result<Checked, CheckError> {
         let length = self.length()?;
         let (head, head_bytes, head_checksum) = self.head(length)?;
@@ -99,10 +99,12 @@ impl NamedFile {
             head_checksum,
             layout,
         };
-        let of_last_chunk = self.checksum_before(&checked, footer.chunks)?;
+        // The checksums form a running CRC over the file. So the footer's checksum can be verified from the one stored with the
+        // last chunk, or with the header if there are no chunks.
+        let last_chunk_checksum = self.checksum_before(&checked, footer.chunks)?;
         checked
             .layout
-            .check(of_last_chunk, checksum)
+            .check(last_chunk_checksum, checksum)
             .map_err(bad_footer)?;
         Ok(checked)
     }

@@ -57,8 +57,9 @@ impl Head {
         u32::try_from(length).ok().filter(|_| fits)
     }
 
-    /// The bytes with which a snapshot's file begins: fields of fixed size, then configuration, name of the format and sessions, then
-    /// a checksum of all that. Also returns this checksum, which that of the first chunk continues. None if the head is too long.
+    /// Encodes the header of a snapshot file: fields of fixed size; then the Raft configuration, the name of the state
+    /// machine's data format, and the table of client sessions; then a CRC of all that. Also returns this CRC, which is the
+    /// start value for the first chunk's CRC. `None` if the header would exceed a size limit.
     pub(crate) fn encode(&self) -> Option<(Vec<u8>, u32)> {
         let length = self.encoded_len()?;
         let meta = &self.meta;
@@ -71,6 +72,7 @@ impl Head {
         out.put_u64(meta.log_time_ms);
         out.put_u64(meta.configuration_index);
         out.put_u32(self.chunk_bytes);
+        // The lengths of the three variable parts.
         out.put_u32(u32::try_from(meta.configuration.encoded_len()).ok()?);
         out.put_u32(u32::try_from(self.format.len()).ok()?);
         out.put_u32(u32::try_from(self.sessions.len()).ok()?);
@@ -92,9 +94,9 @@ impl Head {
         Ok(length)
     }
 
-    /// Reads and checks the head of a snapshot's file, as [`Head::encode`] has written it: fields of fixed size, then three parts of
-    /// variable length (configuration, name of the format, sessions), then a checksum. Also returns this checksum, which that of the
-    /// first chunk continues.
+    /// Decodes and checks the header of a snapshot file: fields of fixed size; then three parts of variable length (the Raft
+    /// configuration, the name of the state machine's data format, and the table of client sessions); then a CRC. Also returns
+    /// this CRC, which is the start value for the first chunk's CRC.
     pub(crate) fn decode(bytes: &Bytes) -> Result<(Head, u32), Flaw> {
         const DAMAGED: Flaw = Flaw::Damaged("the head fails its checksum");
         const LENGTHS: Flaw = Flaw::Damaged("the lengths in the head do not fit");
@@ -112,6 +114,7 @@ impl Head {
         let log_time_ms = fixed.get_u64();
         let configuration_index = fixed.get_u64();
         let chunk_bytes = fixed.get_u32();
+        // The last three fixed fields are the lengths of the three parts.
         let mut take_part = |length: u32| {
             let length = length as usize;
             (length <= content.len()).then(|| content.split_to(length))
@@ -125,9 +128,11 @@ impl Head {
         if !(1..=SNAPSHOT_CHUNK_BYTES).contains(&(chunk_bytes as usize)) {
             return Err(Flaw::Damaged("the length of its chunks is impossible"));
         }
+        // The snapshot's last index must not be 0 or the maximum, nor lower than the index of its configuration.
         if !is_possible(position, configuration_index) {
             return Err(Flaw::Damaged("it stands at an impossible place"));
         }
+        // Decoding must use up all bytes of this part.
         let configuration = Configuration::decode(&mut configuration)
             .ok()
             .filter(|_| configuration.is_empty())
@@ -213,14 +218,16 @@ impl Footer {
         (out, checksum)
     }
 
-    /// Reads the end of a snapshot's file: a zero, the numbers of chunks and of bytes in them, the checksum of the whole file, and a
-    /// magic number. Returns that checksum unchecked: see [`Layout::check`].
+    /// Decodes the footer of a snapshot file: a zero, the number of data chunks, the total bytes in them, the checksum of the
+    /// whole file, and a magic number. The checksum is returned unverified, because verifying it needs the last chunk's
+    /// checksum ([`Layout::check`]).
     pub(crate) fn decode(bytes: &[u8]) -> Result<(Footer, u32), Flaw> {
         const DAMAGED: Flaw = Flaw::Damaged("it has no intact end");
         if bytes.len() != FOOTER_BYTES as usize {
             return Err(DAMAGED);
         }
         let mut fields = bytes;
+        // A chunk has its length in this place, which is never 0. So the zero tells the footer from a chunk.
         let zero = fields.get_u32();
         let footer = Footer {
             chunks: fields.get_u64(),

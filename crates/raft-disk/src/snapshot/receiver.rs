@@ -13,7 +13,7 @@ use raft_core::{ClusterId, Position, SnapshotMeta, test_injects_bug};
 
 use super::file::{CheckError, Checked};
 use super::format::{self, CHUNK_HEAD_BYTES, MIN_FILE_BYTES};
-use super::{RECEIVING, SharedStore, SnapshotError, SnapshotInfo, full_or_refused};
+use super::{RECEIVING, SharedStore, SnapshotError, SnapshotInfo, classify_disk_error};
 use crate::disk::{DiskError, NamedFile, names, remove};
 
 /// Identifies a snapshot's file on another node. Equal offers mean equal bytes.
@@ -88,8 +88,8 @@ pub struct SnapshotReceiver {
 }
 
 impl SnapshotReceiver {
-    /// Begins to receive the snapshot's file that a peer has described in its `offer`, or resumes if a part of the same file is
-    /// there. Only the receiver with the latest ticket may write, so every earlier one fails from now on.
+    /// Begins to receive a snapshot file from a peer. The `offer` identifies the file by its last entry, length and checksum.
+    /// If a part of the same file was received before, the transfer resumes at the returned receiver's `offset`.
     pub(super) fn begin(
         shared: Arc<SharedStore>,
         offer: SnapshotOffer,
@@ -103,13 +103,18 @@ impl SnapshotReceiver {
                 most: max_file_bytes,
             });
         }
+        // `is_possible` refuses the index 0 and the maximum index. An offer has no configuration index, so 0 is passed, which
+        // always fits.
         if offer.file_bytes < MIN_FILE_BYTES || !format::is_possible(offer.position, 0) {
             return Err(SnapshotError::Invalid(
                 "it is too short, or of an impossible place",
             ));
         }
+        // There is one transfer at a time. Each receiver gets the next ticket number, and only the latest may write. So all
+        // earlier receivers fail from now on.
         let mut receiving = shared.receiving();
         receiving.ticket += 1;
+        // Keep the open temporary file if it is for the same offer. Otherwise open or create one on the disk.
         let partial = match receiving.partial.take().filter(|it| it.offer == offer) {
             Some(same) => same,
             None => open_partial(&shared, offer, cluster_id)?,
@@ -136,13 +141,12 @@ impl SnapshotReceiver {
         &self.offer
     }
 
-    /// Appends the next bytes that the peer has sent to the partial file, and syncs that from time to time. Fails if another
-    /// receiver has taken over.
+    /// Appends the next bytes of a snapshot that a peer is sending to the temporary (`partial`) file.
     ///
     /// # Errors
-    /// [`SnapshotError::Full`]: the same bytes may be appended again when there is room.
-    /// [`SnapshotError::NotAsOffered`]: the peer sends more than it offered. Otherwise the disk refused. Then call
-    /// [`crate::SnapshotStore::receive`] again, which says from where to go on.
+    /// [`SnapshotError::GivenUp`]: a newer transfer has replaced this one. [`SnapshotError::Full`]: the disk is full; try again
+    /// later. [`SnapshotError::NotAsOffered`]: the peer has sent more bytes than it announced, and the file was removed. After
+    /// an I/O error, call [`crate::SnapshotStore::receive`] again, which says at which offset to resume.
     pub fn append(&mut self, bytes: &[u8]) -> Result<(), SnapshotError> {
         let shared = self.shared.clone();
         let mut receiving = shared.receiving();
@@ -156,33 +160,36 @@ impl SnapshotReceiver {
             return Err(SnapshotError::NotAsOffered(what));
         }
         if let Err(failure) = partial.file.write(partial.written, bytes) {
-            let error = full_or_refused(failure);
+            let error = classify_disk_error(failure);
             if !matches!(error, SnapshotError::Full(_)) {
-                // Nobody knows what the file holds now. The next receiver checks it.
+                // The file's content is unknown now. Close it, so that the next transfer opens it again and checks it.
                 receiving.partial = None;
             }
             return Err(error);
         }
         partial.written += bytes.len() as u64;
         self.offset = partial.written;
+        // Sync in small steps, so that the log on the same disk never waits for one huge sync.
         if partial.written - partial.synced >= shared.options.sync_bytes {
             sync(&shared, &mut receiving)?;
         }
         Ok(())
     }
 
-    /// Reads and checks the whole file, and adds it to the snapshots of the store, durably. `accept` gets the
-    /// description and the sessions, and returns an error if this node cannot use them. Then the file is removed,
-    /// because the node would use any complete snapshot at its next start.
+    /// Completes the transfer of a snapshot from a peer: verifies the whole temporary file, syncs it, and renames it into the
+    /// store. `accept` gets the snapshot's metadata and client sessions, and returns an error if this node cannot use them.
+    /// Setting `receiving.partial` to `None` closes the transfer.
     ///
     /// # Errors
-    /// [`SnapshotError::NotAsOffered`] or [`SnapshotError::Unusable`]: the file was removed.
-    /// [`SnapshotError::Incomplete`]: bytes are missing, and the file is kept. Otherwise the disk refused.
+    /// [`SnapshotError::Incomplete`]: bytes are missing, and the file is kept. [`SnapshotError::NotAsOffered`]: the file is
+    /// damaged, or not the one that the peer announced. [`SnapshotError::Unusable`]: `accept` refused it. Otherwise an I/O
+    /// error.
     pub fn finish(
         self,
         accept: impl FnOnce(&SnapshotMeta, &Bytes) -> Result<(), String>,
     ) -> Result<SnapshotInfo, SnapshotError> {
         let mut receiving = self.shared.receiving();
+        // Fails if a newer transfer has replaced this one.
         let partial = self.partial(&mut receiving)?;
         if partial.written != self.offer.file_bytes {
             return Err(SnapshotError::Incomplete {
@@ -195,12 +202,14 @@ impl SnapshotReceiver {
             Ok(checked) => checked,
             Err(error) => {
                 receiving.partial = None;
+                // Wrong content is useless. After a mere read error the file stays, so that the transfer can resume.
                 if matches!(error, CheckError::Flaw(..)) {
                     remove(disk, &file.name)?;
                 }
                 return Err(error.of_received());
             }
         };
+        // A refused snapshot must not enter the store: the node would load it at its next start.
         if let Err(what) = accept(&head.meta, &head.sessions) {
             receiving.partial = None;
             remove(disk, &file.name)?;
@@ -230,22 +239,25 @@ impl SnapshotReceiver {
         receiving.partial.as_mut().ok_or(SnapshotError::GivenUp)
     }
 
-    /// Checks the received file: it must be intact, the one that was offered, and of the right cluster.
+    /// Verifies a snapshot file that was received from a peer. All checksums must be right; its last entry, length and checksum
+    /// must be those that the peer announced (`self.offer`); and it must belong to this node's cluster.
     fn verify(&self, file: &NamedFile) -> Result<Checked, CheckError> {
+        // `true` only in tests that inject a bug on purpose: then only header and footer are checked.
         let checked = match test_injects_bug!(ReceivedSnapshotUnchecked) {
             true => file.check_ends()?,
             false => file.verify()?,
         };
         let info = &checked.info;
         let Position { index, term } = info.meta.position;
-        let what = if info.offer() != self.offer {
+        let mismatch = if info.offer() != self.offer {
             format!("it ends with entry {index} of term {term}, or differs")
         } else if info.meta.cluster_id != self.cluster_id {
             format!("it is of cluster {}", info.meta.cluster_id)
         } else {
             return Ok(checked);
         };
-        Err(CheckError::Flaw(0, crate::format::Flaw::Unknown(what)))
+        // The file is intact but the wrong one. No single byte is at fault, so the error has the offset 0.
+        Err(CheckError::Flaw(0, crate::format::Flaw::Unknown(mismatch)))
     }
 }
 
@@ -260,14 +272,15 @@ fn sync(shared: &SharedStore, receiving: &mut Receiving) -> Result<(), SnapshotE
         // If it cannot be removed either, the next receiver writes all of it once more.
         let _ = shared.disk.remove(&partial.file.name);
         receiving.partial = None;
-        return Err(full_or_refused(failure));
+        return Err(classify_disk_error(failure));
     }
     partial.synced = partial.written;
     Ok(())
 }
 
-/// Opens or creates the temporary file into which the offered snapshot is received, and removes those of other offers. If the
-/// file exists, its intact part is kept, and the transfer goes on after it.
+/// Opens or creates the temporary file for receiving a snapshot from a peer. The `offer` (last entry, length and checksum)
+/// identifies the snapshot, and is part of the file's name. If that file exists from an interrupted transfer, its intact
+/// beginning is kept, and `written` in the result says where the transfer continues.
 fn open_partial(
     shared: &SharedStore,
     offer: SnapshotOffer,
@@ -275,6 +288,7 @@ fn open_partial(
 ) -> Result<Partial, SnapshotError> {
     let disk = &*shared.disk;
     let name = partial_name(&offer);
+    // There is only one transfer at a time, so remove the temporary files of other snapshots.
     for other in names(disk, &name)? {
         if other.starts_with(RECEIVING) && other != name {
             remove(disk, &other)?;
@@ -282,8 +296,9 @@ fn open_partial(
     }
     let (resumes, file) = match NamedFile::open(disk, &name) {
         Err(failure) if failure.reason.kind() == io::ErrorKind::NotFound => {
+            // 0: the file starts empty.
             let file = NamedFile::create(disk, &name, 0);
-            (false, file.map_err(full_or_refused)?)
+            (false, file.map_err(classify_disk_error)?)
         }
         opened => (true, opened?),
     };
@@ -299,39 +314,46 @@ fn open_partial(
     Ok(partial)
 }
 
-/// Prepares the temporary file of an interrupted transfer, so that the transfer can go on: keeps its head and the chunks after
-/// it as far as they are intact, and cuts off the rest. What is kept is written once more, because nobody knows whether it was
-/// durable when an earlier process ended (rule: failed sync). Afterwards `partial.written` is the length of the file.
+/// Prepares the temporary file of an interrupted snapshot transfer for resuming. Keeps the header and the data chunks as far as
+/// they are intact, and truncates the rest. `partial.written` starts at 0, and ends as the length that was kept.
+///
+/// `rewrite` writes each kept piece again at the same offset, advances `partial.written`, and syncs every `sync_bytes`. This is
+/// needed because after a failed fsync, bytes may be readable from the page cache and yet never reach the disk
+/// (rule: failed sync).
 fn resume(
     partial: &mut Partial,
     cluster_id: ClusterId,
     sync_bytes: u64,
 ) -> Result<(), SnapshotError> {
+    // Ignore any bytes beyond the length that the peer has announced (`offer`).
     let length = partial.file.length()?.min(partial.offer.file_bytes);
     let expected = (partial.offer.position, cluster_id);
     match partial.file.head(length) {
         Ok((head, bytes, mut checksum))
             if (head.meta.position, head.meta.cluster_id) == expected =>
         {
-            rewrite(partial, &bytes, sync_bytes).map_err(full_or_refused)?;
-            // Each checksum continues the one before it.
+            rewrite(partial, &bytes, sync_bytes).map_err(classify_disk_error)?;
+            // The checksums form a running CRC, so each chunk is checked with the checksum of the piece before it.
             while let Some((chunk, next)) =
                 intact_chunk(partial, checksum, head.chunk_bytes, length)?
             {
                 checksum = next;
-                rewrite(partial, &chunk, sync_bytes).map_err(full_or_refused)?;
+                rewrite(partial, &chunk, sync_bytes).map_err(classify_disk_error)?;
             }
         }
         Err(CheckError::Disk(failure)) => return Err(failure.into()),
         // Damaged, or another snapshot: begin with an empty file.
         Ok(_) | Err(CheckError::Flaw(..)) => {}
     }
-    partial.file.cut(partial.written).map_err(full_or_refused)
+    partial
+        .file
+        .cut(partial.written)
+        .map_err(classify_disk_error)
 }
 
-/// Reads the chunk of a partly received snapshot that begins at `partial.written`, and returns it with its header, and its
-/// checksum. `None` if it is not complete and intact. Its checksum must continue the `previous` one, and it has at most
-/// `chunk_bytes` of data. `file_bytes` is that of the file.
+/// Reads the data chunk at the offset `partial.written` of a partly received snapshot file, which is `file_bytes` long. Returns
+/// the chunk, header included, and its checksum; `None` if no complete and intact chunk is there. The checksums form a running
+/// CRC, and `previous` is its value before this chunk. A chunk has at most `chunk_bytes` of data.
 fn intact_chunk(
     partial: &Partial,
     previous: u32,
@@ -340,18 +362,19 @@ fn intact_chunk(
 ) -> Result<Option<(Bytes, u32)>, DiskError> {
     let read = |bytes| match partial.file.bytes(partial.written, bytes, file_bytes) {
         Ok(bytes) => Ok(Some(bytes)),
+        // The file ends before these bytes.
         Err(CheckError::Flaw(..)) => Ok(None),
         Err(CheckError::Disk(failure)) => Err(failure),
     };
     let Some(head) = read(CHUNK_HEAD_BYTES)? else {
         return Ok(None);
     };
-    let bytes = match format::read_chunk_head(&head) {
+    let data_bytes = match format::read_chunk_head(&head) {
         Some((bytes, _)) if (1..=chunk_bytes).contains(&bytes) => u64::from(bytes),
         // The footer, or no chunk at all.
         _ => return Ok(None),
     };
-    let Some(chunk) = read(CHUNK_HEAD_BYTES + bytes)? else {
+    let Some(chunk) = read(CHUNK_HEAD_BYTES + data_bytes)? else {
         return Ok(None);
     };
     let checksum = format::check_chunk(previous, &chunk).ok();

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use raft_core::ClusterId;
 
 use super::file::CheckError;
-use super::{SnapshotError, SnapshotInfo, SnapshotOffer, SnapshotReader, full_or_refused};
+use super::{SnapshotError, SnapshotInfo, SnapshotOffer, SnapshotReader, classify_disk_error};
 use crate::disk::{DiskError, NamedFile};
 use crate::real::{RealDisk, RealFile, open_to_lock, parent_of, sync_directory};
 
@@ -80,8 +80,9 @@ pub struct Saving {
 }
 
 impl Saving {
-    /// Begins to save a snapshot to `path`. The bytes go to `<path>.part`, which is locked against other processes, and which
-    /// [`Saving::finish`] renames. `replace`: that may replace an existing file.
+    /// Begins to save a snapshot to the file `path`, for example as a backup. The bytes first go to `<path>.part`, which is
+    /// locked against other processes. [`Saving::finish`] renames that file to `path`. If `replace` is false, `path` must not
+    /// exist yet.
     ///
     /// # Errors
     /// [`SaveError::Exists`], [`SaveError::Busy`], or the disk refused.
@@ -100,7 +101,7 @@ impl Saving {
             written: 0,
             finished: false,
         };
-        // A process that was killed may have left bytes in the file.
+        // Truncate the file: a process that was killed may have left bytes in it.
         saving.begin_again()?;
         Ok(saving)
     }
@@ -116,7 +117,7 @@ impl Saving {
     /// [`SnapshotError::Full`], or the disk refused.
     pub fn append(&mut self, bytes: &[u8]) -> Result<(), SaveError> {
         let written = self.file.write(self.written, bytes);
-        written.map_err(full_or_refused)?;
+        written.map_err(classify_disk_error)?;
         self.written += bytes.len() as u64;
         Ok(())
     }
@@ -130,13 +131,13 @@ impl Saving {
         Ok(self.file.cut(0)?)
     }
 
-    /// Checks that the whole file is intact, is the snapshot that the sender has described in its `offer`, and is of the right
-    /// cluster. Then gives it its final name, durably.
+    /// Completes saving a snapshot to a file. Verifies all checksums of the temporary file. Checks that its last entry, length
+    /// and checksum are those that the sender announced (`offer`), and that it belongs to `cluster_id`. Then syncs it, and
+    /// renames it to its final name.
     ///
     /// # Errors
-    /// [`SnapshotError::Incomplete`]; [`SnapshotError::NotAsOffered`] when it is damaged, or another
-    /// snapshot, or of another cluster: it may be begun again. [`SaveError::Exists`] when the name was
-    /// taken meanwhile. Otherwise the disk refused.
+    /// [`SnapshotError::Incomplete`]: bytes are missing. [`SnapshotError::NotAsOffered`]: a check has failed; the caller may
+    /// start the transfer again. [`SaveError::Exists`]: the final name was taken meanwhile. Otherwise an I/O error.
     pub fn finish(
         &mut self,
         offer: &SnapshotOffer,
@@ -163,7 +164,7 @@ impl Saving {
     /// Makes the file durable, and gives it its final name.
     fn publish(&mut self) -> Result<(), SaveError> {
         // A failed sync is not tried again: the file is removed (rule: failed sync).
-        self.file.sync().map_err(full_or_refused)?;
+        self.file.sync().map_err(classify_disk_error)?;
         if !self.replace {
             refuse_existing(&self.path)?;
         }
@@ -193,19 +194,20 @@ fn refuse_existing(path: &Path) -> Result<(), SaveError> {
     }
 }
 
-/// Opens or creates the temporary file to which a snapshot is saved, and locks it against other processes.
+/// Opens or creates the temporary file `part`, to which a snapshot is saved, and locks it against other processes. Returns
+/// `Busy` if another process holds the lock, or if every attempt loses the race described below.
 fn open_and_lock(part: &Path) -> Result<fs::File, SaveError> {
     let failure = |action| DiskError::at(action, part);
     for _ in 0..MOST_ATTEMPTS {
         let file = open_to_lock(part).map_err(failure("create"));
-        let file = file.map_err(full_or_refused)?;
+        let file = file.map_err(classify_disk_error)?;
         match file.try_lock() {
             Ok(()) => {}
             Err(TryLockError::WouldBlock) => break,
             Err(TryLockError::Error(reason)) => return Err(failure("lock")(reason).into()),
         }
-        // Another process may have finished and renamed the file before this one got the lock. Then it is a complete
-        // snapshot, which must not be changed, and the path is opened again.
+        // Between our open and our lock, another process may have finished this file and renamed it. Then it is a complete
+        // snapshot, which must not be changed. So check that the path still leads to the locked file, and otherwise try again.
         let inode = file.metadata().map_err(failure("read"))?.ino();
         if fs::symlink_metadata(part).is_ok_and(|data| data.ino() == inode) {
             return Ok(file);

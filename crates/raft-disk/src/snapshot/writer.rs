@@ -8,7 +8,7 @@ use raft_core::{SnapshotMeta, test_injects_bug};
 use super::format::{self, Footer, Head};
 use super::{
     MAX_FORMAT_BYTES, MAX_SNAPSHOT_HEAD_BYTES, SharedStore, SnapshotError, SnapshotInfo, TAKING,
-    full_or_refused,
+    classify_disk_error,
 };
 use crate::disk::{DiskError, Doing, NamedFile};
 
@@ -36,14 +36,16 @@ pub struct SnapshotWriter {
 }
 
 impl SnapshotWriter {
-    /// Begins to write a snapshot: creates its file under a temporary name, and writes the head. That has the description for Raft
-    /// (`meta`), the state machine's name for the `format` of its data, and the encoded table of client `sessions`.
+    /// Begins to write a snapshot: creates its file under a temporary name, and writes the header (`Head`). The header holds
+    /// Raft's metadata (`meta`), the state machine's name for the `format` of its data, and the encoded table of client
+    /// `sessions`.
     pub(super) fn begin(
         shared: Arc<SharedStore>,
         meta: Arc<SnapshotMeta>,
         format: String,
         sessions: Bytes,
     ) -> Result<SnapshotWriter, SnapshotError> {
+        // The snapshot's last index must not be 0 or the maximum, nor lower than the index of its configuration.
         if !format::is_possible(meta.position, meta.configuration_index) {
             return Err(SnapshotError::Invalid("it stands at an impossible place"));
         }
@@ -69,11 +71,13 @@ impl SnapshotWriter {
         let number = disk.random();
         let number = number.doing("find a random number for", disk, TAKING)?;
         let name = format!("{TAKING}{number:016x}.tmp");
-        let file = NamedFile::create(disk, &name, 0).map_err(full_or_refused)?;
+        // 0: the file starts empty.
+        let file = NamedFile::create(disk, &name, 0).map_err(classify_disk_error)?;
         let mut writer = SnapshotWriter {
             shared,
             file,
             head,
+            // How many bytes are written, and how many of them are synced.
             end: 0,
             synced: 0,
             checksum,
@@ -82,7 +86,7 @@ impl SnapshotWriter {
             failed: false,
             finished: false,
         };
-        writer.write(&bytes).map_err(full_or_refused)?;
+        writer.write(&bytes).map_err(classify_disk_error)?;
         Ok(writer)
     }
 
@@ -106,13 +110,15 @@ impl SnapshotWriter {
         Ok(())
     }
 
-    /// Completes the snapshot. When this returns it survives a power cut, and the log may be
-    /// compacted up to it.
+    /// Completes the snapshot that is being written: writes the last chunk and the footer, syncs the temporary file, and
+    /// renames it into the store (`publish`). After that the snapshot survives a power cut, and the log may be compacted up to
+    /// it.
     ///
     /// # Errors
     /// [`SnapshotError::Full`], or the disk refused: there is no snapshot then. (If only the sync of the directory
     /// failed, the next opening may find the complete snapshot.)
     pub fn finish(mut self) -> Result<SnapshotInfo, SnapshotError> {
+        // An earlier write has failed, so the file may hold half a chunk.
         if self.failed {
             return Err(SnapshotError::GivenUp);
         }
@@ -120,8 +126,8 @@ impl SnapshotWriter {
             self.write_chunk()?;
         }
         let (footer, checksum) = self.footer.encode(self.checksum);
-        self.write(&footer).map_err(full_or_refused)?;
-        self.sync().map_err(full_or_refused)?;
+        self.write(&footer).map_err(classify_disk_error)?;
+        self.sync().map_err(classify_disk_error)?;
         let info = SnapshotInfo {
             meta: self.head.meta.clone(),
             format: self.head.format.clone(),
@@ -130,23 +136,26 @@ impl SnapshotWriter {
             checksum,
         };
         self.shared.publish(&self.file.name, &info)?;
+        // Otherwise `drop` would try to remove the temporary file.
         self.finished = true;
         Ok(info)
     }
 
-    /// Writes the buffered bytes as one chunk, and syncs the file if enough was written since the last sync.
+    /// Appends the buffered state machine bytes to the snapshot file as one chunk: a header with their length and the running
+    /// CRC of the file, and then the bytes. Counts the chunk for the footer.
     fn write_chunk(&mut self) -> Result<(), SnapshotError> {
         let bytes = std::mem::take(&mut self.buffer);
-        // This stays true if one of the next steps returns an error.
+        // If a step below returns an error, this stays true, and the writer refuses further use.
         self.failed = true;
         let (head, checksum) = format::chunk_head(self.checksum, &bytes);
-        self.write(&head).map_err(full_or_refused)?;
-        self.write(&bytes).map_err(full_or_refused)?;
+        self.write(&head).map_err(classify_disk_error)?;
+        self.write(&bytes).map_err(classify_disk_error)?;
         self.checksum = checksum;
         self.footer.chunks += 1;
         self.footer.bytes += bytes.len() as u64;
+        // Sync in small steps, so that the log on the same disk never waits for one huge sync.
         if self.end - self.synced >= self.shared.options.sync_bytes {
-            self.sync().map_err(full_or_refused)?;
+            self.sync().map_err(classify_disk_error)?;
         }
         self.failed = false;
         // Keep the memory for the next chunk.

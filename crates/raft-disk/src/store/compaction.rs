@@ -48,10 +48,11 @@ impl LogStore {
         }
     }
 
-    /// Checks that the snapshot `meta` may replace a log that begins after the index `base`: it reaches further than that, belongs
-    /// to the same cluster, and its file is on this disk.
+    /// Checks that the snapshot `meta` may be installed in place of the whole log. `base` is the index just before the log's
+    /// first entry. The snapshot must end after `base`, belong to the same cluster, and have its file on this disk.
     pub(super) fn check_install(&self, meta: &SnapshotMeta, base: Index) -> Result<(), WriteError> {
         let Position { index, .. } = meta.position;
+        // No entry could follow the maximum index.
         if index <= base || index == Index::MAX {
             let what = format!("a snapshot up to entry {index} in a log that begins behind {base}");
             return Err(WriteError::Invalid(what));
@@ -70,6 +71,7 @@ impl LogStore {
                 let path = self.shared.disk.path(&name);
                 Err(WriteError::Invalid(format!("there is no {path}")))
             }
+            // Other errors, such as too many open files, do not show that the file is missing.
             _ => Ok(()),
         }
     }

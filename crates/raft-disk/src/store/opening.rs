@@ -27,20 +27,21 @@ impl LogStore {
         LogStore::open_witnessed(disk, options, None)
     }
 
-    /// Opens the log on `disk`, completes the install of a snapshot that a crash has interrupted, and returns the store with all that
-    /// the consensus core needs to start. The `witness` is a file outside of this folder that says how far the log once reached. A
-    /// log that is shorter is refused, and not changed (rule: older copy put back).
+    /// Opens the Raft log on `disk`, and returns the store together with the state that the Raft core needs to start. The
+    /// `witness` is a file outside of this folder that records how far the log once reached. A shorter log is refused, and not
+    /// changed (rule: older copy put back).
     ///
     /// # Errors
-    /// As those of [`LogStore::open`], and [`OpenError::MemoryLost`].
+    /// The log is damaged, lacks a segment or its snapshot, or is shorter than the witness says. Or an I/O error.
     pub fn open_witnessed(
         disk: Arc<dyn Disk>,
         options: Options,
         witness: Option<&Witness>,
     ) -> Result<(LogStore, Recovered), OpenError> {
+        // Read all segment files. Damaged entries in the middle are an error.
         let (mut replay, snapshot) = recover(&*disk, WithLost::Refuse, witness)?;
-        // A snapshot that the log does not reach. It was installed, and the process ended before the log was
-        // replaced. So nothing of the old log counts.
+        // If the log lacks the newest snapshot's last entry, a crash has interrupted an install: the snapshot was stored, and
+        // the log not yet replaced. Then the old entries do not count, and the install is completed below.
         let half_installed = snapshot.as_ref().filter(|snapshot| {
             !replay.holds(snapshot.position) && !test_injects_bug!(HalfInstallLeft)
         });
@@ -48,7 +49,8 @@ impl LogStore {
             replay.drop_facts();
             replay.base_log_time_ms = snapshot.log_time_ms;
         }
-        // What the entries say about the cluster, such as its configurations. Those begin with the one in the snapshot.
+        // `facts` is what was collected from the entries, such as the configurations. Add the snapshot's configuration as the
+        // first one. `format` is the lowest format version that a program must understand to read these files.
         let (mut facts, dissolved_at) = (replay.facts.clone(), replay.dissolved_at);
         if let Some(snapshot) = &snapshot {
             let (index, first) = (snapshot.configuration_index, snapshot.configuration.clone());
@@ -58,13 +60,15 @@ impl LogStore {
         let base_log_time_ms = replay.base_log_time_ms;
         let mut store = LogStore::assemble(disk, options, replay)?;
         if let Some(snapshot) = half_installed {
-            store.reset_behind(snapshot)?;
+            store.complete_install(snapshot)?;
         }
-        // Segments that a snapshot has made needless may be left from a crash.
+        // A crash may have left segment files that were already compacted.
         store.remove_surplus();
         let (reader, last) = (store.reader(), store.last());
+        // The newest entries, for the core's cache.
         let tail = reader.tail(options.tail_cache_bytes).map_err(unreadable)?;
-        // Log time goes on from the last entry. That is read by itself, because it may be too large for the tail.
+        // The log's clock must continue from its latest timestamp. The last entry may be too large for `tail`, so read it
+        // separately: a limit of 0 bytes still returns one entry.
         let last_entry = reader.read(last.index, last.index, 0).map_err(unreadable)?;
         let entry_time = last_entry.last().map_or(0, |entry| entry.log_time_ms);
         let snapshot_time = snapshot.as_ref().map_or(0, |snapshot| snapshot.log_time_ms);
@@ -74,8 +78,10 @@ impl LogStore {
             base: store.base(),
             snapshot,
             last_log_time_ms: entry_time.max(snapshot_time).max(base_log_time_ms),
+            // The index of the first entry with a client's content, and that of an entry that has ended the cluster.
             client_entry: facts.client_entry,
             dissolved_at,
+            // Operators' requests not to apply an entry.
             skips: facts.skips.into_iter().collect(),
             terms: store.terms.runs.clone(),
             last,
@@ -86,8 +92,8 @@ impl LogStore {
         Ok((store, recovered))
     }
 
-    /// Puts the store together from what reading the log has found (`replay`), and starts the thread that prepares new
-    /// segment files.
+    /// Builds the log store from `replay`, the result of reading the segment files at startup. The `Supplier` provides
+    /// preallocated files for new segments, from a background thread if `lay_out_ahead` is set.
     pub(super) fn assemble(
         disk: Arc<dyn Disk>,
         options: Options,
@@ -97,6 +103,7 @@ impl LogStore {
         let supplier = Supplier::new(disk.clone(), bytes, options.lay_out_ahead);
         let store = LogStore {
             supplier: supplier.doing("start a thread for", &*disk, "log")?,
+            // Shared with readers: the index of where each entry lies (`catalog`), and the size of the log.
             shared: Arc::new(SharedLog::new(
                 disk,
                 replay.catalog,
@@ -107,27 +114,32 @@ impl LogStore {
             terms: replay.terms,
             hard_state: replay.hard_state,
             cluster_id: replay.facts.cluster_id,
+            // The two counters of the last stored write. They start again at each opening.
             sequence: 0,
             generation: 0,
+            // Set after an I/O error; the log then takes no more writes.
             poisoned: None,
+            // Scratch space for the batch that is being written.
             buffer: Vec::new(),
             staged: Vec::new(),
             promises: Promises::default(),
         };
-        // From the start, other threads can ask how far the durable log reaches.
-        store.publish_promises();
+        // Fill `promises` with the durable term and last entry. They are copied from there into the witness file, by which a
+        // later start notices a log that has lost its end.
+        store.publish_for_witness();
         Ok(store)
     }
 
-    /// Replaces the whole log by the snapshot, durably (rule: installed snapshot). This completes an install that a crash has
-    /// interrupted: the snapshot was stored, and the log not yet replaced. An error of the write becomes an error of the opening.
-    fn reset_behind(&mut self, snapshot: &Arc<SnapshotMeta>) -> Result<(), OpenError> {
+    /// Called while the log is opened, if a crash has interrupted the install of a snapshot: the snapshot was stored, but the
+    /// log was not yet replaced. Replaces the log by an empty one that begins after `snapshot`, durably
+    /// (rule: installed snapshot). The rest of the function converts a `WriteError` into an `OpenError`.
+    fn complete_install(&mut self, snapshot: &Arc<SnapshotMeta>) -> Result<(), OpenError> {
         let install = Write {
             install: Some(snapshot.clone()),
             ..Write::default()
         };
         self.store(&[install]).map_err(|error| match error {
-            // The error is shared, and an `io::Error` cannot be cloned, so it is built again.
+            // A full disk or another I/O error. It is in an `Arc`, and an `io::Error` cannot be cloned, so it is built again.
             WriteError::Full(failure) | WriteError::Poisoned(failure) => {
                 OpenError::Disk(DiskError {
                     action: failure.action,
@@ -135,7 +147,8 @@ impl LogStore {
                     reason: std::io::Error::new(failure.reason.kind(), failure.reason.to_string()),
                 })
             }
-            // Cannot happen: only a hard state too large for the head of a segment would be refused.
+            // Not expected: it needs a hard state too large for a segment's header. `OpenError` has no variant for this, so the
+            // explanation goes into `path`.
             WriteError::Invalid(what) => OpenError::Disk(DiskError {
                 action: "reset",
                 path: what,

@@ -14,9 +14,10 @@ use crate::recover::{WithLost, recover};
 use crate::witness::Witness;
 
 impl DamagedLog {
-    /// Repairs a log that is damaged in its middle, in the way that the answers of a peer have shown (`step`): writes the missing
-    /// entries back, or replaces them by committed ones. `witness` is the folder with the file that says how far the log once reached.
-    /// Returns a sentence for people about what the peer had. Afterwards open the log again: it may have damage elsewhere, too.
+    /// Repairs a log that is damaged in its middle. The caller has asked a peer for the lost entries, and `step` is the
+    /// conclusion from the peer's answers. `witness` is the folder of the file that records how far the log once reached; a
+    /// truncation must reset that file. Returns a text for a log message, which follows the peer's name. Afterwards open the
+    /// log again: it may have damage elsewhere, too.
     ///
     /// # Errors
     /// See [`RepairError`]. After [`RepairError::Invalid`] another peer may help.
@@ -27,10 +28,12 @@ impl DamagedLog {
         step: Step,
     ) -> Result<String, RepairError> {
         match step {
+            // The peer has the lost entries, which follow the entry `intact`. Write them over the damaged bytes.
             Step::Mend { intact, entries } => {
                 self.mend(&*disk, intact, &entries)?;
                 Ok(format!("had what was missing: {} entries", entries.len()))
             }
+            // The lost entries were never committed. Replace everything after `intact` by the peer's committed entries.
             Step::Truncate { intact, entries } => {
                 self.truncate_before_damage(disk, witness, intact, entries)?;
                 Ok(format!(
@@ -38,13 +41,16 @@ impl DamagedLog {
                     intact.index + 1
                 ))
             }
+            // This peer cannot help.
             Step::Useless(why) => Err(RepairError::Invalid(why)),
+            // More questions would be needed, but the caller has stopped asking.
             Step::Ask => Err(RepairError::Invalid("there was no end to its answers")),
         }
     }
 
-    /// Repairs a log whose damaged entries were never committed: removes all entries after `intact`, which lies before the damage,
-    /// and appends the committed `entries` of a peer instead. One write does both. Afterwards open the log again.
+    /// Repairs a log whose damaged entries were never committed: one atomic write truncates the log after the entry `intact`,
+    /// which lies before the damage, and appends a peer's committed `entries`. `witness` is the folder of the witness file,
+    /// which records how far the log once reached. Afterwards open the log again.
     ///
     /// # Errors
     /// See [`RepairError`].
@@ -58,21 +64,24 @@ impl DamagedLog {
         if entries.is_empty() || !follow_each_other(intact, &entries) {
             return Err(RepairError::Invalid("they do not follow each other"));
         }
+        // `known` is the readable part of the log before the damage.
         if !self.lost().known.holds(intact) {
             return Err(RepairError::Invalid("they do not fit the log before them"));
         }
         let write = Write {
+            // The log is opened for this one write, so both counters are at their start.
             sequence: 1,
             generation: 1,
             truncate_from: Some(intact.index + 1),
             entries,
             ..Write::default()
         };
-        // The log may become shorter. Two checks would take that for lost data, so they are reset first: the *witness*, a file that
-        // says how far the log once reached (rule: older copy put back), and the secret by which this node recognises
-        // the proofs that peers keep (rule: receipts). After a crash in between the damage is still there, and
-        // the repair begins again.
+        // The log may become shorter, and two safeguards would mistake that for a rolled-back disk. So reset both first. A
+        // crash in between is harmless: the damage is still there, and the repair starts again. The first is the witness file
+        // (rule: older copy put back).
         Witness::forget_end(witness)?;
+        // The second: peers keep signed receipts of what this node has acknowledged. Erasing the signing key makes them invalid
+        // (rule: receipts).
         receipts::disclaim(&*disk)?;
         write_to_damaged(disk, write).map_err(|error| RepairError::Log(error.to_string()))
     }

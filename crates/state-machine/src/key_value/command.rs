@@ -1,7 +1,7 @@
 //! Reads the command in an entry.
 
 use super::operand::{Value, number, two_operands};
-use super::{check_key, ends, lone_key, no_watch, shown, split_word, unknown};
+use super::{check_key, checked_key, ends, no_watch, shown, split_word, unknown};
 
 const INCR: &str = "INCR key [n]";
 const SETEX: &str = "SETEX key time value";
@@ -32,11 +32,14 @@ pub enum Action<'a> {
 /// Reads the command in a log entry, such as `PUT key value`: a verb, a key, and what the verb needs besides, with one
 /// space between them. Returns the key, and what to do with it.
 ///
+/// The verbs that only read (queries) and WATCH do not go through the log, and are refused with a hint.
+///
 /// # Errors
 /// A sentence for the client: what was wrong, and how to write it.
 pub fn parse_command(entry: &[u8]) -> Result<(&[u8], Action<'_>), String> {
     let (verb, arguments) = split_word(entry);
     let (key, rest) = arguments.map(split_word).unwrap_or_default();
+    // Splits what follows the key into its first word and the remainder.
     let split_rest = || rest.map(split_word).unwrap_or_default();
     let action = match verb.to_ascii_uppercase().as_slice() {
         b"PUT" => {
@@ -46,15 +49,17 @@ pub fn parse_command(entry: &[u8]) -> Result<(&[u8], Action<'_>), String> {
             let value = rest.ok_or_else(|| no_value(key, usage))?;
             Action::Put { value }
         }
-        b"DELETE" => return Ok((lone_key("DELETE key", arguments)?, Action::Delete)),
-        b"TTL" => return Ok((lone_key("TTL key", arguments)?, Action::TimeToLive)),
+        b"DELETE" => return Ok((checked_key("DELETE key", arguments)?, Action::Delete)),
+        b"TTL" => return Ok((checked_key("TTL key", arguments)?, Action::TimeToLive)),
         b"CAS" => {
             check_key("CAS key old new", key)?;
             let (old, new) = two_operands(rest.unwrap_or_default())?;
             Action::CompareAndSwap { old, new }
         }
         b"INCR" => {
+            // The constants `INCR` and `SETEX` are usage texts for error messages, like the literals in the other arms.
             check_key(INCR, key)?;
+            // Without a number, INCR adds 1.
             let by = rest.map_or(Ok(1), parse_increment)?;
             Action::Increment { by }
         }
@@ -67,12 +72,14 @@ pub fn parse_command(entry: &[u8]) -> Result<(&[u8], Action<'_>), String> {
         }
         b"LOCK" => {
             check_key("LOCK key time [holder]", key)?;
+            // `time` is how long the lock lasts. `holder` is optional free text about its owner.
             let (time, holder) = split_rest();
             let (time_ms, holder) = (ends::parse_time(time)?, holder.unwrap_or_default());
             Action::Lock { time_ms, holder }
         }
         b"RENEW" => {
             check_key("RENEW key token time", key)?;
+            // `token` is what LOCK has returned to the owner.
             let (token, time) = split_rest();
             let time_ms = ends::parse_time(time.unwrap_or_default())?;
             Action::Renew { token, time_ms }

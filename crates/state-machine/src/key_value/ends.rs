@@ -17,7 +17,7 @@ pub const MAX_ENDING_BYTES: usize = 8 << 20;
 const MAX_TIME_MS: u64 = 100 * 365 * 24 * 3_600_000;
 
 /// Whether this key may have an end.
-pub(super) fn have_room_for(store: &dyn Keys, key: &[u8]) -> bool {
+pub(super) fn has_room_for_expiry(store: &dyn Keys, key: &[u8]) -> bool {
     let room = store.timer_count() < MAX_ENDING_KEYS
         && store.timer_bytes().saturating_add(key.len()) <= MAX_ENDING_BYTES;
     room || store.timer(key).is_some()
@@ -38,7 +38,8 @@ pub fn end_keys(store: &mut dyn Changes, entry: &Entry) -> Result<(), StorageErr
     Ok(())
 }
 
-/// Reads a time to live, in milliseconds: a whole number of seconds, or of another unit behind the number.
+/// Parses a time to live such as `30`, `500ms` or `7d`, and returns it in milliseconds. A number without a unit means seconds.
+/// Zero, and times above `MAX_TIME_MS` (100 years), are refused.
 ///
 /// # Errors
 /// A sentence for the client.

@@ -42,6 +42,7 @@ fn is_after(word: &[u8]) -> bool {
 /// Answers LIST: the keys that begin with `prefix` and come after the key `after`, in order, one on each line. If they
 /// are too many for one answer, a last line contains the query for the next ones.
 pub(super) fn list(store: &dyn Keys, prefix: &[u8], after: Option<&[u8]>) -> Outcome {
+    // `after` is the last key of the previous page. If it sorts before `prefix`, it excludes nothing.
     let from = match after {
         Some(after) if after >= prefix => Bound::Excluded(after),
         _ => Bound::Included(prefix),
@@ -50,6 +51,7 @@ pub(super) fn list(store: &dyn Keys, prefix: &[u8], after: Option<&[u8]>) -> Out
     let (mut lines, mut last_key) = (Vec::new(), &b""[..]);
     for (count, key) in keys.enumerate() {
         if count == MAX_LIST_KEYS || lines.len() + b"\n".len() + key.len() > MAX_LIST_BYTES {
+            // The page is full. This line cannot be mistaken for a key, because keys contain no spaces.
             let space: &[u8] = if prefix.is_empty() { b"" } else { b" " };
             for part in [b"\n-- more: LIST ", prefix, space, b"after ", last_key] {
                 lines.extend_from_slice(part);

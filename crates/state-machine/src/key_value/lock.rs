@@ -9,12 +9,12 @@ use std::time::Duration;
 use state_machine_sdk::Outcome;
 use state_machine_sdk::stored::Changes;
 
-use super::ends::have_room_for;
-use super::{Executed, delete, no_room_to_end, put, shown, split_word};
+use super::ends::has_room_for_expiry;
+use super::{Executed, delete, put, shown, split_word, too_many_expiring_keys};
 
-/// LOCK: gives the lock `key` to a client until the log time `end`, if the key does not exist. The result is a token,
-/// which the client needs to renew or unlock: the `index` of this log entry. The key's value is the token and the words
-/// about the `holder`.
+/// The command LOCK: takes the lock `key` if that key does not exist. The lock expires at `end`, a time on the clock of the
+/// replicated log. Returns a fencing token, which the client needs to renew or unlock: the `index` of this log entry. The key's
+/// value is the token followed by `holder`, the client's free text about itself.
 pub(super) fn lock(
     store: &mut dyn Changes,
     key: &[u8],
@@ -26,8 +26,9 @@ pub(super) fn lock(
         let (key, value) = (shown(key), shown(&value));
         return Ok(Outcome::Rejected(format!("{key} is locked: {value}")));
     }
-    if !have_room_for(store, key) {
-        return Ok(no_room_to_end());
+    // The number of keys with an expiry is limited.
+    if !has_room_for_expiry(store, key) {
+        return Ok(too_many_expiring_keys());
     }
     let token = index.to_string();
     put(store, key, &[token.as_bytes(), b" ", holder].concat())?;
@@ -35,8 +36,8 @@ pub(super) fn lock(
     Ok(Outcome::ok(token))
 }
 
-/// RENEW and UNLOCK: if `token` is that of the lock's holder, lets the lock last until the log time `end`, or gives it
-/// back if that is `None`. The lock never ends sooner than before: a renewal may arrive after a later, longer one.
+/// The commands RENEW and UNLOCK. Both are rejected unless `token` is the one that LOCK has returned for `key`. With
+/// `Some(end)`, extends the lock until `end`, a time on the clock of the replicated log. With `None`, releases the lock.
 pub(super) fn renew(
     store: &mut dyn Changes,
     key: &[u8],
@@ -44,16 +45,18 @@ pub(super) fn renew(
     end: Option<Duration>,
 ) -> Executed {
     let value = store.get(key)?.unwrap_or_default();
-    let old_end = store.timer(key);
-    // A lock is a key that ends, and whose value begins with the token.
-    let is_held = old_end.is_some() && !token.is_empty() && split_word(&value).0 == token;
+    let old_expiry = store.timer(key);
+    // A lock is a key that has an expiry, and whose value begins with the token.
+    let is_held = old_expiry.is_some() && !token.is_empty() && split_word(&value).0 == token;
+    // `test_injects_bug!` is false except in tests that switch this check off on purpose.
     if !is_held && !test_injects_bug!(AnyTokenRenews) {
         let (key, token) = (shown(key), shown(token));
         let sentence = format!("{key} is not locked with the token {token}: nothing was changed");
         return Ok(Outcome::Rejected(sentence));
     }
     if end.is_some() {
-        store.set_timer(key, old_end.max(end));
+        // Never shorten the lock: a delayed renewal may arrive after a newer and longer one.
+        store.set_timer(key, old_expiry.max(end));
     } else {
         delete(store, key)?;
     }

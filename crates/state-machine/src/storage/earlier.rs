@@ -37,8 +37,8 @@ const DAMAGED: &str = "it is damaged";
 /// The memory for pages of the file, in bytes.
 const CACHE_BYTES: usize = 64 << 20;
 
-/// Opens the `redb` database in which earlier versions kept the store. `None`: this folder has none with a state in it.
-/// A database that was never used is removed.
+/// Opens the `redb` database file in which earlier versions kept the key-value store, so that its state can be migrated. `None`
+/// if `folder` has no such file, or the file holds no state. A valid database that was never used is removed.
 ///
 /// # Errors
 /// When the file cannot be read, or is damaged.
@@ -47,13 +47,15 @@ pub(super) fn open(folder: &dyn Disk) -> Result<Option<Database>, StorageError> 
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         file => file.map_err(|error| cannot("open", folder, FILE, error))?,
     };
-    // `redb` writes its magic number last. Without it, the program was killed while it made the file.
+    // `redb` writes its magic number, the first 9 bytes, last. If they are zero, the process was killed while it created the
+    // file.
     let mut head = [0; 9];
     let read = file.read_at(0, &mut head);
     read.map_err(|error| cannot("read", folder, FILE, error))?;
     if head == [0; 9] {
         return Ok(None);
     }
+    // `redb` panics on some kinds of damage. This wrapper turns that into an error.
     let database = guarded(folder, || {
         let mut options = Database::builder();
         let options = options.set_cache_size(CACHE_BYTES);
@@ -62,7 +64,7 @@ pub(super) fn open(folder: &dyn Disk) -> Result<Option<Database>, StorageError> 
         let Some(records) = open_table(&transaction, RECORDS)? else {
             return Ok(None);
         };
-        // Without this record, no daemon has ever used the state.
+        // Without the header record, no Raft daemon has ever used this state.
         let header = records.get(HEADER)?;
         Ok(header.map(|_| database))
     })?;
@@ -154,11 +156,8 @@ pub(super) fn each(
     guarded(folder, || read_tables(database, each))
 }
 
-/// Calls `each` with the contents of the three tables of the old database: the SDK's records, the values, and the
-/// times at which keys end.
-///
-/// The table of ends begins with a copy of the header record, which changes with each batch. If the two differ, an even
-/// older program has written since, and the ends may be wrong.
+/// For the migration from an earlier version: calls `each` with every item in the three tables of the old `redb` database.
+/// `RECORDS` has the SDK's own bookkeeping, `VALUES` the keys and values, and `ENDS` the expiry time of each key that has one.
 fn read_tables(database: &Database, each: &mut EachItem<'_>) -> anyhow::Result<()> {
     let transaction = database.begin_read()?;
     let (mut header, mut header_copy) = (None, None);
@@ -171,6 +170,9 @@ fn read_tables(database: &Database, each: &mut EachItem<'_>) -> anyhow::Result<(
     each_pair(&transaction, VALUES, &mut |key, value| {
         Ok(each(Item::Value(key, value))?)
     })?;
+    // The `HEADER` record changes with each write batch. Versions that know about expiry also copy it into `ENDS`, under the
+    // empty key `COPY`, which sorts first. If the copy differs, a version without expiry has written since, and the expiry
+    // times may be wrong.
     each_pair(&transaction, ENDS, &mut |key, end| {
         if key == COPY {
             header_copy = Some(end.to_vec());
