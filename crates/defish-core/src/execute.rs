@@ -23,8 +23,10 @@ pub fn encode_answer(result: IndexResult) -> Result<Bytes, StorageError> {
 }
 
 impl Transaction<'_> {
-    /// Executes an order, and returns the encoded answer. A *ticket* is a number from the log that is good for one order: the answer is
-    /// kept under it, and if the entry comes again, it gets that answer and changes nothing. Ticket 0 means none.
+    /// Executes one command of the Raft log (`order`) on the file index, and returns the encoded answer.
+    ///
+    /// A *ticket* is an idempotency key that the index has issued, and that expires. The answer is stored under the ticket: if the
+    /// same command comes again, it gets the stored answer and changes nothing. Ticket 0 means none, for commands that may run twice.
     pub fn execute(&mut self, ticket: u64, order: Order) -> Result<Bytes, StorageError> {
         if ticket == 0 && needs_ticket(&order) {
             let sentence = "this command needs a ticket, and nothing was changed";
@@ -34,24 +36,25 @@ impl Transaction<'_> {
             return encode_answer(self.perform(0, order));
         }
         let answer_key = numbered(records::USED, ticket);
-        // `test_removes_rule!` is true only in a test that takes this rule out.
+        // `test_removes_rule!` is false in production. A test sets it, to show that the rule is needed.
         if !test_removes_rule!(TicketsOnce) {
             if let Some(earlier_answer) = self.state.get(&answer_key)? {
                 return Ok(earlier_answer);
             }
+            // The ticket has expired, or was never issued.
             if !records::is_open(self.state, &self.index, ticket)? {
                 let sentence = "the ticket has ended, and nothing was changed now: ask what is there, and begin again";
                 return encode_answer(refuse!(TicketEnded, "{sentence}"));
             }
         }
         let result = self.perform(ticket, order);
-        // If too few stores have the bytes, the gateway may find more, and use the ticket again.
+        // Too few storage nodes have the file's bytes. This refusal is not stored, so the sender may add nodes and reuse the ticket.
         if matches!(&result, Err(NotDone::Refused(it)) if it.why() == Why::TooFewHolders) {
             return encode_answer(result);
         }
         let answer = encode_answer(result)?;
         self.state.put(&answer_key, &answer)?;
-        // The answer expires with the ticket, and must last long enough for those who ask again.
+        // The stored answer expires with the ticket. Extend a ticket that has under half of its time left, so that retries find it.
         self.renew_if_ending(ticket, TICKET_TIME / 2);
         Ok(answer)
     }
@@ -65,7 +68,10 @@ impl Transaction<'_> {
         }
     }
 
-    /// Does what an order says. What it creates (a file, a part, an upload, a bucket) gets the number of its ticket as its id.
+    /// Dispatches one command of the Raft log (`order`) to the function that applies it to the file index.
+    ///
+    /// `ticket` is the command's idempotency key. It is unique, so it is also the id of what the command creates: a file, a part, a
+    /// multipart upload or a bucket. A *store* is the folder of file bytes on one node. `check_most` refuses a number above a limit.
     fn perform(&mut self, ticket: u64, order: Order) -> IndexResult {
         match order {
             Order::StoreStarted(started) => self.store_started(started),
@@ -79,7 +85,7 @@ impl Transaction<'_> {
                 }
                 Ok(DONE)
             }
-            // Like every order, it uses up its ticket, and that is all it is for.
+            // Cancels a command with an unknown outcome: the caller marks the ticket as used, so that a late command does nothing.
             Order::CloseTicket(()) => Ok(DONE),
             Order::PutFile(put) => self.put_file(ticket, put),
             Order::ReplaceHeaders(new) => self.replace_headers(new),
@@ -90,6 +96,7 @@ impl Transaction<'_> {
             Order::PutPart(put) => self.put_part(ticket, put),
             Order::Complete(complete) => self.complete(&complete),
             Order::Abort(upload) => self.abort(&upload),
+            // The access keys with which S3 clients sign their requests.
             Order::MakeKey(key) => {
                 check_most("bytes of a key's id", key.id.len() as u64, KEY_ID_BYTES)?;
                 self.put(&records::named(records::KEY, &key.id), &key)?;

@@ -27,14 +27,19 @@ impl Transaction<'_> {
         Ok(())
     }
 
-    /// Removes what belongs to a key whose timer is due, and returns how many records that were. A long list is removed only up to `most`
-    /// records: its timer stays, so that the rest follows. The first byte of a key is its kind, and the last eight are its id.
+    /// Deletes the record of the file index at `key`, whose expiry timer is due, with the records that depend on it. Returns how many
+    /// records it has handled, so that the caller can limit the work of one log entry.
+    ///
+    /// Of a list of parts, at most `most` are handled: the timer stays due, and a later call does the rest. The first byte of a key is
+    /// the kind of the record, and the last eight are its id.
     fn expire(&mut self, key: &[u8], most: usize) -> Result<usize, StorageError> {
         let id = records::number(key);
         match key[0] {
+            // The list of the parts of a deleted file.
             records::MANIFEST => return self.expire_parts_of_file(id, most),
+            // The list of the parts of a multipart upload that has ended.
             records::UPLOAD_PART => return self.expire_parts_of_upload(id, most),
-            // A batch of tickets, with the answers that were kept for them.
+            // A batch of tickets (idempotency keys) that begins at `id`. The answers that were stored for retries are deleted with it.
             records::TICKETS_OPEN => {
                 for ticket in id..id + TICKETS {
                     self.state.delete(&numbered(records::USED, ticket))?;
@@ -44,7 +49,7 @@ impl Transaction<'_> {
             }
             records::UPLOAD => {
                 let upload: Option<Upload> = records::get(self.state, key)?;
-                // Nobody has completed it, so its parts go, too.
+                // The multipart upload was never completed, so the list of its parts expires too.
                 if upload.is_some_and(|upload| upload.done.is_none()) {
                     self.retire_upload_parts(id);
                 }
@@ -69,24 +74,28 @@ impl Transaction<'_> {
         self.expire_in(&numbered(records::UPLOAD_PART, upload), Duration::ZERO);
     }
 
-    /// An upload has ended: removes up to `most` rows from the list of its parts, and returns how many. If it became a file, the parts
-    /// that the file's manifest names stay, and only the others expire.
+    /// Cleans up after a multipart upload that was completed, aborted or abandoned: deletes up to `most` rows from the list of its
+    /// uploaded parts, and returns how many. If the upload became a file, the *manifest* lists the parts of that file. Those parts
+    /// stay, and the other parts expire.
     fn expire_parts_of_upload(&mut self, upload: u64, most: usize) -> Result<usize, StorageError> {
         let list = numbered(records::UPLOAD_PART, upload);
         let manifest = numbered(records::MANIFEST, upload);
+        // An upload that never became a file has no manifest, so all its parts expire.
         let manifest: Manifest = records::get(self.state, &manifest)?.unwrap_or_default();
         let in_file: BTreeSet<u64> = manifest.ids.into_iter().collect();
+        // The keys with the prefix `list`, from part number 0 on. They are copied, because the loop changes the state.
         let rows = records::under(self.state, &list, &records::upload_part(upload, 0));
         let rows: Vec<Vec<u8>> = rows.take(most).map(<[u8]>::to_vec).collect();
         for row in &rows {
             let part: UploadPart = records::get(self.state, row)?.unwrap_or_default();
             if !in_file.contains(&part.id) {
+                // No file has this part, so no download needs it: it expires without delay.
                 self.retire_part(part.id, Duration::ZERO)?;
             }
             self.state.delete(row)?;
         }
         if rows.len() < most {
-            // The list is empty. Otherwise its timer brings us here again.
+            // The list is empty, so cancel its timer. While rows are left, the timer stays due and this function is called again.
             self.state.set_timer(&list, None);
         }
         Ok(rows.len())

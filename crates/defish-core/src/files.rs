@@ -52,8 +52,11 @@ impl Transaction<'_> {
         )
     }
 
-    /// Executes a PUT: if the writer's condition holds, the file takes the place of the one at its path. Its bytes are either in the
-    /// entry (`inline`), or one part on the disks of stores. File and part get the number of the ticket as their id.
+    /// Applies an S3 PUT to the file index: if its If-Match and If-None-Match conditions hold, the new file replaces the one at its
+    /// path.
+    ///
+    /// A small file has its bytes in the log entry (`inline`). The bytes of any other file are already on the disks of the nodes
+    /// `put.holders`, as one *part*. `ticket`, the unique idempotency key of the command, becomes the id of the file and of the part.
     pub fn put_file(&mut self, ticket: u64, mut put: PutFile) -> IndexResult {
         self.check_new_file(&put.path, &put.file)?;
         let (key, replaced) = self.find_under_condition(&put.path, &put.condition)?;
@@ -64,15 +67,17 @@ impl Transaction<'_> {
                 (part.size, part.checksums) = (size, put.checksums);
                 self.record_part(ticket, part, &put.holders)?;
             }
+            // Inline bytes are stored with the file's record, so only their length is checked.
             Some(bytes) if bytes <= INLINE_BYTES && bytes as u64 == size => {}
             Some(bytes) => refuse!(
                 TooLarge,
                 "{bytes} bytes are in the entry of a file of {size}; at most {INLINE_BYTES} may be"
             )?,
         }
-        // Only a file that came by an upload counts its parts.
+        // `parts` is 0 unless the file came by a multipart upload.
         (put.file.id, put.file.date, put.file.parts) = (ticket, self.date, 0);
         self.replace_file(&key, replaced, &put.file)?;
+        // The answer has the id, the ETag and the date of the new file.
         Ok(Reply::Named(named(&put.file)))
     }
 
@@ -91,18 +96,21 @@ impl Transaction<'_> {
         Ok(Reply::Named(named(&file)))
     }
 
-    /// Removes files, but each only if it still has the id that the client's request has found: a late DELETE must not hit what somebody
-    /// else has written since. The answer has the positions, in the request, of the files that were not removed.
+    /// Applies an S3 DELETE of one or more files to the file index. The sender has looked up the id of each file before, and a file is
+    /// removed only if it still has that id: a delayed DELETE must not remove a newer file of the same name. The answer has the
+    /// positions, in the request, of the files that were not removed.
     pub fn delete(&mut self, delete: Delete) -> IndexResult {
         self.check_bucket(&delete.bucket)?;
         check_most("files to delete", delete.files.len() as u64, RECORDS as u64)?;
         let mut not_removed = Ids::default();
         for (position, deletion) in (0..).zip(delete.files) {
+            // `created` is the id of the bucket.
             let key = records::in_bucket(FILE, delete.bucket.created, &deletion.key);
             match records::get::<File>(self.state, &key)? {
                 // `test_removes_rule!` is true only in a test that takes this rule out.
                 Some(file) if file.id == deletion.id || test_removes_rule!(DeleteById) => {
                     self.state.delete(&key)?;
+                    // Its bytes stay on the disks for a while, for running downloads.
                     self.retire_file(&file)?;
                 }
                 _ => not_removed.ids.push(position),
@@ -122,45 +130,51 @@ impl Transaction<'_> {
         Ok(Reply::Named(named))
     }
 
-    /// Adds a part, whose bytes are on the disks of stores, to an upload. It replaces an earlier part with the same number, and gives
-    /// the upload more time. From now on it belongs to the upload, and stays also if the gateway that received it ends.
+    /// Applies an S3 UploadPart to the file index: adds a part to a multipart upload. The bytes are already on the disks of the nodes
+    /// `put.holders`. `ticket`, the unique idempotency key of the command, becomes the id of the part.
+    ///
+    /// Two records are written: `stored` says where the bytes are, for reads and repairs; `row` lists the part in its upload.
     pub fn put_part(&mut self, ticket: u64, put: PutPart) -> IndexResult {
-        let (of, mut part) = (put.of, put.part);
-        self.check_upload_is_open(&of)?;
+        let (target, mut part) = (put.of, put.part);
+        self.check_upload_is_open(&target)?;
         if !(1..=PARTS).contains(&part.number) {
             return refuse!(InvalidPart, "parts have numbers from 1 to {PARTS}");
         }
         let stored = Part {
             size: part.size,
             checksums: put.checksums,
-            upload: of.upload,
+            upload: target.upload,
             checksum: part.checksum.clone(),
             ..Part::default()
         };
         self.record_part(ticket, stored, &put.holders)?;
-        let row = records::upload_part(of.upload, part.number);
+        let row = records::upload_part(target.upload, part.number);
+        // An earlier part with the same number is replaced. No file has it, so it expires without delay.
         if let Some(replaced) = records::get::<UploadPart>(self.state, &row)? {
             self.retire_part(replaced.id, Duration::ZERO)?;
         }
         (part.id, part.date) = (ticket, self.date);
         self.put(&row, &part)?;
-        self.expire_in(&records::upload(&of), UPLOAD_TIME);
+        // An idle upload expires. Each new part restarts that timer.
+        self.expire_in(&records::upload(&target), UPLOAD_TIME);
         let UploadPart { id, etag, date, .. } = part;
         Ok(Reply::Named(Named { id, etag, date }))
     }
 
-    /// Makes a file of the parts of an upload that the client has chosen, if the client's condition holds. The upload keeps the answer
-    /// for [`COMPLETE_TIME`], for a client that did not hear it and asks again.
+    /// Applies an S3 CompleteMultipartUpload to the file index: makes a file of the parts that the client lists, if its If-Match and
+    /// If-None-Match conditions hold. The answer (id, ETag and date of the file) stays in the upload's record for [`COMPLETE_TIME`],
+    /// so that a client that retries gets the same answer.
     pub fn complete(&mut self, complete: &Complete) -> IndexResult {
-        let of = &complete.of;
-        let mut upload = self.get_upload(of)?;
+        let target = &complete.of;
+        let mut upload = self.get_upload(target)?;
         if let Some(earlier_answer) = upload.done {
             return Ok(Reply::Named(earlier_answer));
         }
-        let manifest = self.manifest(of.upload, &complete.parts)?;
+        // The manifest is the checked list of the ids and sizes of the file's parts.
+        let manifest = self.manifest(target.upload, &complete.parts)?;
         let size = manifest.sizes.iter().sum();
         check_most("bytes of the file", size, FILE_BYTES)?;
-        let (file_key, replaced) = self.find_under_condition(&of.path, &complete.condition)?;
+        let (file_key, replaced) = self.find_under_condition(&target.path, &complete.condition)?;
         let mut file = File {
             size,
             etag: complete.etag.clone(),
@@ -172,14 +186,14 @@ impl Transaction<'_> {
         file.headers.extend(complete.headers.clone());
         check_headers(&file)?;
 
-        self.put(&numbered(records::MANIFEST, of.upload), &manifest)?;
+        self.put(&numbered(records::MANIFEST, target.upload), &manifest)?;
         self.replace_file(&file_key, replaced, &file)?;
         upload.done = Some(named(&file));
-        let upload_key = records::upload(of);
+        let upload_key = records::upload(target);
         self.put(&upload_key, &upload)?;
         self.expire_in(&upload_key, COMPLETE_TIME);
-        // The parts in the manifest stay, and those that the client did not choose go.
-        self.retire_upload_parts(of.upload);
+        // Starts the cleanup of the uploaded parts: those in the manifest stay, and the others are deleted.
+        self.retire_upload_parts(target.upload);
         Ok(Reply::Named(named(&file)))
     }
 
@@ -211,8 +225,9 @@ impl Transaction<'_> {
         }
     }
 
-    /// Lists the ids and sizes of the parts from which a client wants to make a file. It refuses unless their numbers rise, each has
-    /// come with the ETag that the client names, and each but the last is large enough.
+    /// Checks the list of parts with which a client completes the multipart upload `upload`, and returns the *manifest* of the new
+    /// file: the ids and sizes of its parts. As in S3, the part numbers must ascend, each part must have been uploaded with the ETag
+    /// that the client names, and each part but the last must have the minimum size.
     fn manifest(&self, upload: u64, wanted_parts: &[UploadPart]) -> IndexResult<Manifest> {
         if wanted_parts.is_empty() {
             return refuse!(InvalidPart, "a file needs at least one part");
@@ -266,20 +281,23 @@ impl Transaction<'_> {
         Ok(self.put(&numbered(records::PART, id), &part)?)
     }
 
-    /// Finds the key of a path, and the file that is there now, if there is one. It refuses if that file does not meet the condition of
-    /// a writer: `is` must fit it (If-Match), and `is_not` must not (If-None-Match). Each is an ETag, or `*` for any file.
+    /// Checks the condition of an S3 write against the file that is at `path` now. Returns the key of that path in the index, and the
+    /// present file, if any.
+    ///
+    /// `condition.is` is If-Match, and `condition.is_not` is If-None-Match. Each is an ETag, `*` for any file, or empty if not given.
     fn find_under_condition(
         &self,
         path: &Path,
         condition: &Condition,
     ) -> IndexResult<(Vec<u8>, Option<File>)> {
+        // `created` is the id of the bucket.
         let key = records::in_bucket(FILE, path.created, &path.key);
         let file: Option<File> = records::get(self.state, &key)?;
-        let fits = |etag: &str| {
+        let file_matches = |etag: &str| {
             file.as_ref()
                 .is_some_and(|it| etag == "*" || etag == it.etag)
         };
-        if !condition.is.is_empty() && !fits(&condition.is) {
+        if !condition.is.is_empty() && !file_matches(&condition.is) {
             let sentence =
                 "the file that the condition names is not there, and nothing was changed";
             return match file {
@@ -287,7 +305,7 @@ impl Transaction<'_> {
                 None => refuse!(NoSuchFile, "{sentence}"),
             };
         }
-        if !condition.is_not.is_empty() && fits(&condition.is_not) {
+        if !condition.is_not.is_empty() && file_matches(&condition.is_not) {
             let sentence = "there is a file, against the condition, and nothing was changed";
             return refuse!(Precondition, "{sentence}");
         }

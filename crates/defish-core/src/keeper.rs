@@ -204,15 +204,19 @@ impl Keeper {
         }
     }
 
-    /// Takes the result of the last task, and says what to do next. `now` is any clock that only goes forward.
+    /// One step of the *keeper*, which repairs and cleans up one *store* (the folder on one node with copies of *parts*, the pieces of
+    /// files). The keeper does no I/O: the caller performs the returned task, and passes the result as `done` to the next call. `now`
+    /// is a monotonic clock.
     ///
-    /// One round handles one page of part ids, and its steps are in the order of the arms below: look around, report to the log if
-    /// there is a reason, ask the log for the page, list the same ids on the disk, ask what may be deleted, and do the jobs.
+    /// The keeper scans all part ids page by page (a *walk*), and compares the disk with the file index in the Raft log. The arms
+    /// below are the steps for one page, in order.
     pub fn next(&mut self, now: Duration, done: Done) -> Task {
         let was_report_sent = mem::take(&mut self.was_report_sent);
-        // Each task has a result of its own kind, which tells how far the round is.
+        // The kind of the result tells which step has just ended.
         match done {
+            // Step 1: ask which stores are reachable, how full the disk is, and which parts have newly arrived on it.
             Done::Nothing => Task::LookAround,
+            // Step 2: if a report is due, tell the index which copies this store has gained (`takes`) and lost (`lacks`).
             Done::Around(around) => {
                 self.around = around;
                 self.arrived.extend(mem::take(&mut self.around.arrived));
@@ -220,21 +224,24 @@ impl Keeper {
                 self.begin_walk_if_due(now);
                 self.report_if_due(now)
             }
-            // The log has taken the report.
+            // Step 3: the report is committed. Ask the index for the next page of parts.
             Done::Answer(Reply::Done(())) => {
                 (self.is_report_in_doubt, self.next_report) = (false, now + self.pace.report);
                 self.report.takes.clear();
                 self.report.lacks.clear();
                 self.ask_for_page(now)
             }
-            // The log knows a later start of this store.
+            // The report was refused: this store has registered again from another process, or was removed. It must register anew.
             Done::Answer(Reply::Refused(_)) if was_report_sent => Task::StartAgain,
+            // Step 4: list the same range of ids on the disk.
             Done::Answer(Reply::Parts(page)) => {
                 self.page = page.parts.into_iter().map(|it| (it.id, it.part)).collect();
                 self.page_to = page.to;
                 Task::List(self.page_from.unwrap_or(0), self.page_to, RECORDS)
             }
+            // Step 5: compare the two lists. Ask the index about the parts on the disk that it does not record for this store.
             Done::Disk(disk) => self.compare_with_page(now, &disk),
+            // Step 6: the index has said for each such part whether it may be deleted. Run the jobs: copy, verify, delete.
             Done::Answer(Reply::Disposals(disposals)) => {
                 for (id, disposal) in mem::take(&mut self.unrecorded)
                     .into_iter()
@@ -246,6 +253,7 @@ impl Keeper {
                 self.begin_jobs(now)
             }
             Done::Worked(results) => self.finish_jobs(now, &results),
+            // A failure or an unexpected answer: pause, and then begin at step 1 again.
             Done::Answer(_) | Done::Failed => Task::Rest(self.pace.rest),
         }
     }
@@ -275,26 +283,32 @@ impl Keeper {
         }
     }
 
-    /// Begins a walk through all parts, or begins the present one again, if a missing store was given up, if the list of stores has
-    /// changed, or if the last walk was long ago.
+    /// Decides whether this *store* (a node's folder of file copies) starts a *walk*: a scan of all parts of files, which makes
+    /// missing copies. A walk starts or restarts when a store is newly *given up* (unreachable for so long that its copies are
+    /// replaced), when the list of stores has changed, or when the last walk was long ago.
+    ///
+    /// `begin_walk(n)` copies only parts that have at most `n` reachable copies. With [`COPIES`], the target number, it covers all
+    /// parts.
     fn begin_walk_if_due(&mut self, now: Duration) {
         let is_given_up = |id: &u64| self.repair_begins(self.missing[id]) <= now;
         let given_up: BTreeSet<u64> = self.missing.keys().copied().filter(is_given_up).collect();
         let stores = &self.around.stores;
         let listed = BTreeMap::from_iter(stores.iter().map(|it| (it.id, it.leaving)));
-        // The pause is short while somebody waits until a store that leaves is empty: an upload may have brought it more. It is also
-        // short on a full disk, where deleted files make room.
+        // The pause between walks is short (`pace.report`) while a store is being drained: an operator waits for that, and an upload
+        // may have brought that store more parts. It is also short if this disk is full, because a walk frees the space of deleted
+        // files.
         let is_emptying = stores.iter().any(|it| it.leaving && self.can_reach(it.id));
-        let pause = match is_emptying || !self.has_room(0) {
+        let is_disk_full = !self.has_room(0);
+        let pause = match is_emptying || is_disk_full {
             true => self.pace.report,
             false => self.pace.walk,
         };
         let is_walking = self.page_from.is_some();
         if !given_up.is_subset(&self.given_up) {
-            // Parts with a single copy come first, in the whole index.
+            // Copies were lost. Repair the parts with a single copy first.
             self.begin_walk(1);
         } else if is_walking && listed != self.listed {
-            // The parts that this walk has passed may belong to other stores now.
+            // Parts that were scanned already may belong on other stores now, so restart the walk with its present limit.
             self.begin_walk(self.most_holders);
         } else if !is_walking && (listed != self.listed || now >= self.walk_ended + pause) {
             self.begin_walk(COPIES);
@@ -306,12 +320,16 @@ impl Keeper {
         (self.page_from, self.most_holders) = (Some(0), most_holders);
     }
 
-    /// Sends a report to the log if there is news, if it is time, or if the last one had no answer. Otherwise the round goes on.
+    /// Returns the task to append the status report of this *store* (a node's folder of file copies) to the Raft log, or, if no report
+    /// is due, to go on with the scan of the parts. A report is due periodically, and when there is news: copies that this store has
+    /// gained (`takes`) or lost (`lacks`), or a change in the stores that it cannot reach (`missing`).
     ///
-    /// A report without an answer may still get into the log at any time, and make this store the holder of a part that it has deleted
-    /// since. So nothing goes on before a report with a higher number (`turn`) has an answer: from then on the log refuses earlier ones.
+    /// A report is also due if the last one got no answer (`is_report_in_doubt`). That old report could still be committed later, and
+    /// claim a copy that this store has deleted meanwhile. A committed report with a higher sequence number (`turn`) makes the log
+    /// refuse the old one, so the scan waits for that.
     fn report_if_due(&mut self, now: Duration) -> Task {
         let missing: Vec<u64> = self.missing.keys().copied().collect();
+        // For status displays: the time until the copies of the first unreachable store are replaced.
         let repairs = self.missing.values().map(|it| self.repair_begins(*it));
         let repair_in = repairs.min().unwrap_or(now).saturating_sub(now);
         let report = &mut self.report;
@@ -324,7 +342,7 @@ impl Keeper {
         report.repair_in = repair_in.as_millis().try_into().unwrap_or(u64::MAX);
         (report.bytes, report.free) = self.around.disk;
         report.turn += 1;
-        // `test_removes_rule!` is true only in a test that takes this rule out.
+        // The new report is in doubt until it is answered. `test_removes_rule!` is true only in a test that takes this rule out.
         (self.is_report_in_doubt, self.was_report_sent) =
             (!test_removes_rule!(ReportsInOrder), true);
         Task::Send(report.clone())
@@ -336,21 +354,26 @@ impl Keeper {
         self.jobs.clear();
         match self.page_from {
             Some(from) => Task::Ask(Question::PartsFrom(from)),
-            None => self.ask_for_fates(now),
+            None => self.ask_what_may_be_deleted(now),
         }
     }
 
-    /// Compares what the log says about a page of parts with the same ids on the disk. It notes the parts that this store has lost, that
-    /// it should copy, and that it should read again; then the log is asked about those that are on the disk without being recorded.
+    /// One step of the repair scan of a *store* (a node's folder of *parts*, the pieces of files). Compares one page of the file index
+    /// (`self.page`) with the parts in the same range of ids on the `disk`. A *holder* is a store that the index lists for a part.
+    ///
+    /// It notes the parts to report as lost, to copy, and to verify. Parts on the disk of which this store is no holder stay in
+    /// `unrecorded`; the next step asks the index whether those may be deleted.
     fn compare_with_page(&mut self, now: Duration, disk: &[OnDisk]) -> Task {
-        // If the list of the disk was cut off, the page ends there, too.
+        // The disk listing has at most `RECORDS` ids. If it is full, end the page at its last id, or later parts would look lost.
         if let Some(last) = disk.last().filter(|_| disk.len() >= RECORDS) {
             self.page_to = last.id;
         }
         let mut page = mem::take(&mut self.page);
         page.retain(|id, _| *id <= self.page_to);
+        // For each part on the disk: the time since it was written or last verified.
         let unread_for = BTreeMap::from_iter(disk.iter().map(|part| (part.id, part.unread)));
         self.unrecorded.extend(unread_for.keys());
+        // An urgent scan, which repairs only the parts with few copies, does not spend time on verification.
         let is_full_walk = self.most_holders >= COPIES;
         for (id, part) in page {
             let is_holder = part.is_on(self.store);
@@ -358,16 +381,18 @@ impl Keeper {
                 self.unrecorded.remove(&id);
             }
             match unread_for.get(&id) {
-                // It is not on the disk.
+                // The part should be on this disk, and is lost.
                 None if is_holder => self.report.lacks.push(id),
+                // Other stores hold the part. Copy it if this store should hold it too.
                 None => self.plan_copy(id, part),
+                // The copy was not verified for too long: read it, and compare its checksums.
                 Some(unread) if is_holder && is_full_walk && *unread >= self.pace.read => {
                     self.jobs.push((Job::Check(id, part), None));
                 }
                 Some(_) => {}
             }
         }
-        self.ask_for_fates(now)
+        self.ask_what_may_be_deleted(now)
     }
 
     /// Plans to copy a part, if this store should hold it, and it is the turn of parts with so many holders.
@@ -399,7 +424,7 @@ impl Keeper {
     }
 
     /// Asks what may be deleted. The disk was read before, so a part that gets its name meanwhile is not taken for garbage.
-    fn ask_for_fates(&mut self, now: Duration) -> Task {
+    fn ask_what_may_be_deleted(&mut self, now: Duration) -> Task {
         let room = RECORDS.saturating_sub(self.unrecorded.len());
         self.unrecorded.extend(self.arrived.iter().rev().take(room));
         if self.unrecorded.is_empty() {
@@ -409,34 +434,42 @@ impl Keeper {
         Task::Ask(Question::MayDelete(MayDelete { store, parts }))
     }
 
-    /// Decides about a part that is on the disk, and of which this store did not know that it holds it. `disposal` is what the log says:
-    /// whether the store may delete it, whether its file was deleted (`ended`), and its record. Returns a job, with what to ask of the log
-    /// when the job has succeeded. `None`: the part stays for now.
+    /// Decides what to do with a *part* (a piece of a file) that is on this node's disk, but was not seen in the file index as held by
+    /// this node. `disposal` is the index's answer about the part. `may_delete` is false if the index lists this node as a holder
+    /// after all, or if the upload may still finish. `ended` means that the part's file was deleted lately.
+    ///
+    /// Returns a job, and perhaps a [`Take`]: a request to be listed as a holder, which is sent if the job succeeds. `None`: keep the
+    /// part.
     fn job_for_unrecorded(&mut self, id: u64, disposal: Disposal) -> Option<(Job, Option<Take>)> {
+        // `arrived` has the parts that were written to this disk lately, and about which the index is asked in each round.
         let is_new = self.arrived.contains(&id);
-        // Otherwise its writer has not finished, and the log is asked again soon.
+        // Stop asking once the upload has failed or is recorded.
         if disposal.may_delete || disposal.part.is_some() {
             self.arrived.remove(&id);
         }
         let delete = (Job::Delete(id), None);
         if !disposal.may_delete {
-            // A deleted file stays for running downloads only while there is room.
+            // The part of a deleted file is kept for running downloads, unless the disk is full.
             return (disposal.ended && !self.has_room(0)).then_some(delete);
         }
-        // It is from another cluster, even if the log knows its id. `test_removes_rule!` is true only in a test that takes this rule out.
+        // The disk was used by another cluster, whose ids mean other parts: move its old parts to a folder for an operator.
+        // `test_removes_rule!` is true only in a test that takes this rule out.
         if self.is_foreign_disk && !is_new && !test_removes_rule!(StrangersAside) {
             return Some((Job::Aside(id), None));
         }
+        // No existing file has this part.
         let Some(part) = disposal.part.filter(|_| !disposal.ended) else {
             return Some(delete);
         };
-        // Others hold it. This copy is offered if it is needed, and is deleted only when they surely have theirs.
+        // Other nodes hold the part. Offer this copy if there are too few copies, or if the placement rule chooses this node.
         let offer = match part.holders.len() < COPIES {
             true => Some(take(id, &part, None)),
             false => self.wish_to_hold(id, &part),
         };
         match offer {
+            // Verify the copy before it is offered, and delete it if it is damaged.
             Some(_) => Some((Job::CheckOrDelete(id, part), offer)),
+            // A spare copy. Delete it only if all holders are reachable, and have compared their disks with the index.
             None => self.are_reliable(&part.holders).then_some(delete),
         }
     }
@@ -449,31 +482,35 @@ impl Keeper {
         there.filter(|store| holders.contains(&store.id)).count() == holders.len()
     }
 
-    /// Hands the most urgent jobs of this page to the host: as many as have about [`BYTES_AT_ONCE`]. Deletions make room, and come
-    /// first. Then come copies, those with the fewest sources first, and then checks. Without jobs, the walk goes on.
+    /// Chooses the next repair jobs for this node's disk, and returns them as a task for the caller to perform. Each job is about one
+    /// *part* (a piece of a file). A task reads or copies only about [`BYTES_AT_ONCE`], so that reports and deletions need not wait
+    /// long. If no job is left, the scan of the file index goes on to its next page.
     fn begin_jobs(&mut self, now: Duration) -> Task {
         if self.jobs.is_empty() {
             return self.turn_page(now);
         }
+        // The most urgent first. Removals (`Aside` moves a part to another folder) are quick. Then come the copies, those with the
+        // fewest sources first. Verifications rank like a part that has all its `COPIES`.
         self.jobs.sort_by_key(|(job, _)| match job {
             Job::Delete(_) | Job::Aside(_) => 0,
             Job::Copy(_, _, sources) => sources.len(),
             Job::Check(..) | Job::CheckOrDelete(..) => COPIES,
         });
-        let (mut begun, mut bytes) = (Vec::new(), 0);
+        let (mut chosen, mut bytes) = (Vec::new(), 0);
         while bytes < BYTES_AT_ONCE
-            && let Some((job, _)) = self.jobs.get(begun.len())
+            && let Some((job, _)) = self.jobs.get(chosen.len())
         {
             if let Job::Copy(_, part, _) | Job::Check(_, part) | Job::CheckOrDelete(_, part) = job {
                 bytes += part.size;
             }
-            begun.push(job.clone());
+            chosen.push(job.clone());
         }
-        Task::Work(begun)
+        Task::Work(chosen)
     }
 
-    /// Notes for the next report what came of the jobs. `results` says for the first of them whether each has succeeded; the others were
-    /// not begun. If there are such others, the same page is done again, unless nothing has succeeded: that might go on for ever.
+    /// Takes the results of repair jobs on this node's disk, and notes them for the next report to the file index: `takes` are
+    /// requests to be listed as a holder of a *part* (a piece of a file), and `lacks` are parts whose copy here is bad. `results` says
+    /// for the first jobs in `self.jobs` whether each has succeeded. The other jobs were not begun.
     fn finish_jobs(&mut self, now: Duration, results: &[bool]) -> Task {
         let jobs = mem::take(&mut self.jobs);
         let has_more_jobs = results.len() < jobs.len();
@@ -482,41 +519,48 @@ impl Keeper {
                 // This store has a good copy, and asks to become a holder.
                 Job::Copy(id, ..) | Job::CheckOrDelete(id, _) if *has_succeeded => {
                     self.report.takes.extend(take);
-                    // If another store was quicker, the log refuses: so look soon what has become of it.
+                    // The index ignores the request if another node was quicker. Parts in `arrived` are looked up again soon, so that
+                    // a spare copy gets deleted.
                     self.arrived.insert(id);
                 }
                 Job::Check(id, _) if !has_succeeded => self.report.lacks.push(id),
                 _ => {}
             }
         }
+        // `LookAround` scans the same page of the index again, and finds the jobs that are left. If no job has succeeded, that could
+        // repeat for ever, so go to the next page.
         match has_more_jobs && results.contains(&true) {
             true => Task::LookAround,
             false => self.turn_page(now),
         }
     }
 
-    /// Goes to the next page of the walk through all part ids. After the last page, a walk for parts with few holders is followed by one
-    /// for parts with more. The last is the full walk, and after that the keeper rests.
+    /// Advances the *walk*: the scan, page by page, that compares all part ids in the file index with this node's disk, and makes
+    /// missing copies. `Task::LookAround` begins the work on the page at `page_from`.
+    ///
+    /// A walk copies only parts with at most `most_holders` reachable copies. After the loss of a node this limit rises by one with
+    /// each walk, so that the parts in most danger come first. The walk with the limit [`COPIES`] covers all parts, and is the last.
     fn turn_page(&mut self, now: Duration) -> Task {
         if self.page_from.is_none() {
-            // No walk goes on.
+            // No walk is running.
             return Task::Rest(self.pace.rest);
         }
+        // Only the last page ends at `u64::MAX`.
         if self.page_to < u64::MAX {
             self.page_from = Some(self.page_to + 1);
             return Task::LookAround;
         }
-        // The whole disk has been compared with the log, so others may rely on this store.
+        // The whole disk has been compared with the index, so other nodes may rely on its copies, and delete their spare ones.
         self.report.compared = true;
         if self.most_holders >= COPIES {
             (self.page_from, self.walk_ended) = (None, now);
         } else if self.given_up.is_empty() {
-            // No store is lost, so no part is more urgent than others.
+            // No node counts as lost, so no part is more urgent than another.
             self.begin_walk(COPIES);
         } else {
             self.begin_walk(self.most_holders + 1);
         }
-        // What came from another cluster lies aside now.
+        // If another cluster used this disk before, the walk has moved its parts away. Now the disk gets this cluster's id.
         match mem::take(&mut self.is_foreign_disk) {
             true => Task::EnterCluster,
             false => Task::LookAround,

@@ -16,20 +16,23 @@ use crate::records::{self, PART, numbered};
 /// What follows the name in the key of an upload: a zero byte, and the upload's id.
 const UPLOAD_SUFFIX_BYTES: usize = 1 + size_of::<u64>();
 
-/// Answers a query from the records in `keys`.
+/// Answers a read-only query to the index of the S3 file store. `keys` is the key-value state that has the index's records. A *part*
+/// is a piece of a file, and a *store* is the folder of parts on one node.
 pub fn answer(keys: &dyn Keys, ask: Question) -> IndexResult {
     Ok(match ask {
         Question::Find(path) => Reply::Found(find(keys, &path)?),
         Question::List(list) => Reply::Listing(list_names(keys, &list)?),
         Question::Parts(Ids { ids }) => {
             check_most("parts in a question", ids.len() as u64, RECORDS as u64)?;
-            // A running download still needs the parts of a file that was deleted.
+            // The filter accepts all: a running download still needs the parts of a file that was deleted.
             Reply::Parts(page_of_parts(keys, ids.into_iter(), |_| true)?)
         }
+        // A page of all parts from the id `first` on, for the repair scan of a store. Deleted parts need no repair.
         Question::PartsFrom(first) => {
             let ids = records::under(keys, &[PART], &numbered(PART, first)).map(records::number);
             Reply::Parts(page_of_parts(keys, ids, |id| !is_deleted(keys, id))?)
         }
+        // A store asks which of the parts on its disk are garbage.
         Question::MayDelete(asked) => Reply::Disposals(disposals(keys, &asked)?),
         Question::Buckets(()) => {
             let found = records::all(keys, records::BUCKET)?.into_iter();
@@ -42,7 +45,7 @@ pub fn answer(keys: &dyn Keys, ask: Question) -> IndexResult {
             let stores = values(records::all(keys, records::STORE)?);
             Reply::Stores(Stores { stores })
         }
-        // These are the keys with which clients sign their requests.
+        // The access keys with which S3 clients sign their requests. An empty id asks for all of them.
         Question::Keys(id) => {
             let keys = match id.is_empty() {
                 true => values(records::all(keys, records::KEY)?),
@@ -52,6 +55,7 @@ pub fn answer(keys: &dyn Keys, ask: Question) -> IndexResult {
         }
         Question::Status(()) => {
             let mut index: Index = records::get(keys, records::INDEX)?.unwrap_or_default();
+            // The record has the totals, and also the secret with which stores authenticate each other. A status must not show that.
             index.secret.clear();
             Reply::Status(index)
         }
@@ -66,9 +70,11 @@ fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
 
-/// Finds the file at a path, and the list of its parts if it came by an upload. A missing bucket is refused; a missing file is not.
+/// Looks up the file at `path` in the index. If the file came by a multipart upload (`parts > 0`), also returns its *manifest*, the
+/// list of its parts. A missing bucket is an error; a missing file is not.
 fn find(keys: &dyn Keys, path: &Path) -> IndexResult<Found> {
-    // `created` tells a bucket from an earlier one of the same name. Later commands of the request name it.
+    // `created` is the id of the bucket: one that was deleted and created again has another id. `path.created` is the id that the
+    // caller expects, or 0 for any.
     let created = records::get_bucket(keys, &path.bucket)?.created;
     if path.created != 0 && path.created != created {
         return refuse!(NoSuchBucket, "the bucket {} was made anew", path.bucket);
@@ -86,10 +92,10 @@ fn find(keys: &dyn Keys, path: &Path) -> IndexResult<Found> {
     })
 }
 
-/// Lists one page of the files, or of the open uploads, in a bucket, in the order of their bytes. As in S3, names that are the same up
-/// to the delimiter are listed once, as a *common prefix* (like a folder). The search then jumps behind all of them, so the cost is that
-/// of the answer, however many names there are.
+/// Answers an S3 listing from the index in `keys`: one page of the files, or of the open multipart uploads, of a bucket, sorted by
+/// name. Names that are equal up to the delimiter are listed once, as a *common prefix* (like a folder).
 fn list_names(keys: &dyn Keys, list: &List) -> IndexResult<Listing> {
+    // `created` is the id of the bucket. An index key is: kind, bucket id, name, and for a multipart upload a suffix with its id.
     let created = records::get_bucket(keys, &list.bucket)?.created;
     let (kind, suffix_bytes) = match list.uploads {
         true => (records::UPLOAD, UPLOAD_SUFFIX_BYTES),
@@ -109,12 +115,14 @@ fn list_names(keys: &dyn Keys, list: &List) -> IndexResult<Listing> {
         }
         let name = text(&key[name_begins..key.len() - suffix_bytes]);
         if let Some(common) = common_prefix(list, &name) {
+            // Skip all other names with this common prefix.
             from = behind_all_with_prefix(key_of(common));
             page.prefixes.push(common.to_owned());
             page.last = common.to_owned();
             continue;
         }
         from = Bound::Excluded(key.to_vec());
+        // `None` for an upload that is completed already.
         if let Some(mut file) = listed_file(keys, key)? {
             // A list needs neither headers nor bytes.
             file.headers.clear();
@@ -135,20 +143,22 @@ fn listed_file(keys: &dyn Keys, key: &[u8]) -> IndexResult<Option<File>> {
     Ok(upload.filter(|it| it.done.is_none()).map(|it| it.file))
 }
 
-/// The key at which a page of a listing begins. `list.after` is the last name of the page before, and `key_of` gives the key of a name.
+/// Returns the key of the index at which a page of an S3 listing begins: a listing of files, or of multipart uploads (`list.uploads`).
+/// `list.after` is the last name of the previous page, and `key_of` converts a name to its key.
 fn page_start(list: &List, key_of: impl Fn(&str) -> Vec<u8>) -> Bound<Vec<u8>> {
     let after = &list.after;
     if after.is_empty() || *after < list.prefix {
         return Bound::Included(key_of(&list.prefix));
     }
     if let Some(common) = common_prefix(list, after) {
-        // The page before has listed this common prefix, which stands for all names in it.
+        // The previous page has listed this common prefix, so skip all names that begin with it.
         return behind_all_with_prefix(key_of(common));
     }
     if !list.uploads {
         return Bound::Excluded(key_of(after));
     }
-    // One name can have several uploads, whose keys end with a zero byte and their id. Without an id, all of them are passed over.
+    // One name can have several uploads; the key of each is the name, a zero byte and the upload's id. `after_upload` is the last id
+    // that was listed. 0 means that none was given: then skip all uploads of this name.
     let last_id = match list.after_upload {
         0 => u64::MAX,
         id => id,
@@ -173,8 +183,9 @@ fn behind_all_with_prefix(mut prefix: Vec<u8>) -> Bound<Vec<u8>> {
     Bound::Included(prefix)
 }
 
-/// Reads the records of those parts that `is_wanted`, until the page is full. `Parts::to` is the last id that was looked at then, and
-/// `u64::MAX` if all were.
+/// Reads one page of records of *parts* (pieces of files) from the index: those of `ids` that exist and pass `is_wanted`. The page
+/// ends after `RECORDS` ids, or when it exceeds `PAGE_BYTES`. `to` in the result is the last id that the page covers, so that the
+/// caller can go on after it; `u64::MAX` means that no id is left.
 fn page_of_parts(
     keys: &dyn Keys,
     ids: impl Iterator<Item = u64>,
@@ -200,9 +211,11 @@ fn is_deleted(keys: &dyn Keys, id: u64) -> bool {
     keys.timer(&numbered(PART, id)).is_some()
 }
 
-/// Tells a store, for each part that it has found on its disk, whether it may delete it. It may not if the log records it as a holder,
-/// or if the part's ticket is still open: then a writer may yet make a file of it. Both are read from the same state, so that cannot
-/// happen in between; and a ticket that is not open never opens again.
+/// Answers a *store* (a node's folder of file bytes) that asks which of the *parts* (pieces of files) on its disk are garbage.
+///
+/// A part must stay if the index lists this store as one of its holders, or if its upload may still finish. The id of a part is the
+/// *ticket* (idempotency key) of its upload, and the upload can finish only while that ticket is open: not used and not expired. A
+/// closed ticket never opens again, so a late upload cannot make the answer wrong.
 fn disposals(keys: &dyn Keys, MayDelete { store, parts }: &MayDelete) -> IndexResult<Disposals> {
     check_most("parts in a question", parts.len() as u64, RECORDS as u64)?;
     let index: Index = records::get(keys, records::INDEX)?.unwrap_or_default();
@@ -210,10 +223,11 @@ fn disposals(keys: &dyn Keys, MayDelete { store, parts }: &MayDelete) -> IndexRe
     for id in parts {
         let part: Option<Part> = records::get(keys, &numbered(PART, *id))?;
         let is_holder = part.as_ref().is_some_and(|part| part.is_on(*store));
-        // The id of a part is its ticket. `test_removes_rule!` is true only in a test that takes this rule out.
+        // `test_removes_rule!` is true only in a test that takes this rule out.
         let is_open = records::is_open(keys, &index, *id)? && !test_removes_rule!(OpenTicketsKeep);
         disposals.push(Disposal {
             may_delete: !is_holder && !is_open,
+            // The part's file was deleted lately, and downloads may still be reading it.
             ended: is_deleted(keys, *id),
             part,
         });

@@ -10,30 +10,36 @@ use crate::model::{
 use crate::records::{self, STORE, Transaction, numbered};
 
 impl Transaction<'_> {
-    /// Records that the process of a store has started, and gives this start a new number. What the store answered in earlier starts
-    /// counts no more, because it may have come back with an old disk. If the same entry comes twice, the number stays.
+    /// Registers a *store* (a node's folder of file bytes) in the index when its process starts. Each start gets a new incarnation
+    /// number (`start`). Write acknowledgements with an older number are ignored from then on, because the store may have come back
+    /// with an old disk. The answer has that number, and the global record of the index.
     pub fn store_started(&mut self, started: StoreStarted) -> IndexResult {
         let mut store = started.store;
         if store.id == 0 {
             return refuse!(Other, "a store needs an id");
         }
+        // The index is new, or was restored from a backup into another cluster.
         if self.index.cluster != started.cluster {
             self.enter_cluster(started.cluster);
         }
-        // The first store brings the secret with which all stores know each other.
+        // The first store supplies the shared secret with which all stores authenticate each other.
         if self.index.secret.is_empty() {
             self.index.secret = started.secret;
         }
+        // `alone`: the cluster was founded to have a single node, so one copy of a file can be enough.
         self.index.alone |= started.alone;
+        // Removes other stores of the same node or address: their disk was replaced.
         self.forget_replaced_stores(&store)?;
         let key = numbered(STORE, store.id);
         let before: Store = records::get(self.state, &key)?.unwrap_or_default();
+        // `process` is random for each process, so an equal value means a retry of this command. A new record has `start` 0.
         let is_repeated = before.start != 0 && before.process == store.process;
-        // `turn` numbers the reports of one start.
+        // `turn` is the sequence number of the store's last status report. `take_ids` returns an unused number.
         (store.start, store.turn) = match is_repeated {
             true => (before.start, before.turn),
             false => (self.take_ids(), 0),
         };
+        // A store that is being drained stays so after a restart. `heard` is the time of its last message.
         (store.leaving, store.heard) = (before.leaving, self.date);
         self.put(&key, &store)?;
         let (start, index) = (store.start, self.index.clone());
@@ -64,7 +70,7 @@ impl Transaction<'_> {
     }
 
     /// The record of a store, unless it has started again since the start that `by` names.
-    fn store_in_start(&self, by: Holder) -> Result<Option<Store>, StorageError> {
+    fn store_unless_restarted(&self, by: Holder) -> Result<Option<Store>, StorageError> {
         let store: Option<Store> = records::get(self.state, &numbered(STORE, by.store))?;
         Ok(store.filter(|store| store.start == by.start || test_removes_rule!(StartsCount)))
     }
@@ -72,23 +78,28 @@ impl Transaction<'_> {
     /// The same, or a refusal.
     pub fn check_start(&self, by: Holder) -> IndexResult<Store> {
         let sentence = "the store has started again since, or is not in the list: start it anew";
-        match self.store_in_start(by)? {
+        match self.store_unless_restarted(by)? {
             Some(store) => Ok(store),
             None => refuse!(Outdated, "{sentence}"),
         }
     }
 
-    /// A gateway claims that these stores have a new part. Returns the ids of up to [`COPIES`] of them which have not started again
-    /// since they answered, or refuses if those are too few. One is enough only in a cluster that is meant to have a single node.
+    /// Checks that enough *stores* (folders of file bytes, one on each node) have newly uploaded bytes, before the index records them.
+    /// `claimed` are the stores that have acknowledged the write, each with the incarnation number of its process. A store that has
+    /// restarted since then does not count, because it may have come back with an old disk.
+    ///
+    /// Returns the ids of up to [`COPIES`] stores. Refuses if there are fewer than [`LEAST_COPIES`], unless the cluster was founded to
+    /// have a single node (`alone`) and has only one store.
     pub fn valid_holders(&self, claimed: &[Holder]) -> IndexResult<Vec<u64>> {
         let mut holders = Vec::new();
         // The limit keeps a long list from making the entry slow.
         for holder in claimed.iter().take(2 * COPIES) {
-            if !holders.contains(&holder.store) && self.store_in_start(*holder)?.is_some() {
+            if !holders.contains(&holder.store) && self.store_unless_restarted(*holder)?.is_some() {
                 holders.push(holder.store);
             }
         }
         holders.truncate(COPIES);
+        // The keys of all registered stores.
         let stores = records::under(self.state, &[STORE], &[STORE]);
         // `test_removes_rule!` is true only in a test that takes this rule out.
         let is_meant_alone = self.index.alone || test_removes_rule!(TwoHolders);
@@ -102,22 +113,26 @@ impl Transaction<'_> {
         }
     }
 
-    /// Records what a store reports from time to time: how it is, which parts it has copied and wants to hold (`takes`), and which of
-    /// its own it has lost (`lacks`). Reports have numbers (`turn`), and one that comes after a later one is refused.
+    /// Applies the periodic status report of a *store* (a node's folder of *parts*, the pieces of files) to the index. Besides the
+    /// status, it has the parts that the store has copied and wants to be listed as a holder of (`takes`), and the parts that it has
+    /// lost (`lacks`). `turn` is the sequence number of the report: a delayed, older report is refused.
     pub fn report(&mut self, report: Report) -> IndexResult {
+        // Refuses a report from an earlier process of the store.
         let mut store = self.check_start(report.by)?;
         // `test_removes_rule!` is true only in a test that takes this rule out.
         if report.turn <= store.turn && !test_removes_rule!(ReportsInOrder) {
             return refuse!(Outdated, "a later report of this store has come before");
         }
-        // Up to one page of each list.
+        // Limits the work of one log entry: `RECORDS` for each of the two lists.
         let parts = report.takes.len() + report.lacks.len();
         check_most("parts in a report", parts as u64, 2 * RECORDS as u64)?;
         store.turn = report.turn;
         store.heard = self.date;
         store.bytes = report.bytes;
         store.free = report.free;
+        // Whether the store has compared its whole disk with the index since it started.
         store.compared = report.compared;
+        // The stores that it cannot reach, and the time at which it will begin to replace their copies.
         store.missing = report.missing;
         store.repair = self.date.saturating_add(report.repair_in);
         self.put(&numbered(STORE, store.id), &store)?;

@@ -163,15 +163,16 @@ pub struct Disk {
 }
 
 impl Disk {
-    /// Opens and locks the folder of a store, or makes a new one, and starts the thread that stores parts. The file `mark` in the folder
-    /// has the id of the store, and after a space that of its cluster. Parts that were arriving when the process ended are removed.
+    /// Opens and locks the folder in which this node keeps *parts* (pieces of files), and starts the thread that writes new parts. A
+    /// missing folder is created. The folder is called a *store*, and its file `mark` identifies it: the store's id, a space, and the
+    /// cluster's id, both in hexadecimal. The cluster's id is empty in a new store.
     ///
     /// # Errors
     /// When the disk fails, or another process has the folder.
     pub fn open(folder: &Path) -> anyhow::Result<Disk> {
         let name = || folder.display().to_string();
         prepare(folder).with_context(|| format!("cannot use the folder {}", name()))?;
-        // The lock is on the folder, because the mark is replaced when the store enters a cluster.
+        // Lock the folder and not `mark`, because that file is replaced when the cluster's id is written.
         let lock = File::open(folder).with_context(name)?;
         flock(&lock, FlockOperation::NonBlockingLockExclusive)
             .with_context(|| format!("another process has the folder {}", name()))?;
@@ -179,6 +180,7 @@ impl Disk {
         let (id, cluster) = mark.trim().split_once(' ').unwrap_or((mark.trim(), ""));
         let id = u64::from_str_radix(id, 16);
         let id = id.with_context(|| format!("{}/mark is no mark of a store", name()))?;
+        // `incoming` has the temporary files of uploads that the last process did not finish.
         for unfinished in fs::read_dir(folder.join("incoming")).with_context(name)? {
             fs::remove_file(unfinished?.path()).with_context(name)?;
         }
@@ -190,6 +192,7 @@ impl Disk {
             id,
             cluster: hex_simd::decode_to_vec(cluster).unwrap_or_default(),
             ids: Mutex::new(ids_in(&folder.join("parts")).with_context(name)?),
+            // The ids of new parts, for the repair task.
             arrived: Mutex::default(),
             to_store,
             _locked: lock,
@@ -221,12 +224,14 @@ impl Disk {
         spawn_blocking(move || work(&disk)).await?
     }
 
-    /// Stores a part of `size` bytes, which come in pieces, followed by their [`Label`]. When this returns, the part is checked and synced.
+    /// Writes the *part* (piece of a file) `id` to this node's disk. `pieces` brings its `size` bytes, followed by its [`Label`], a
+    /// trailer with the checksums. On success, the part is verified and synced.
     ///
-    /// A large part is written while it comes. A small one is kept in memory, and the storing thread writes it together with others.
+    /// The bytes are written to a temporary file whenever `WRITE_BYTES` have been collected. At the end, a background thread writes
+    /// what is left, verifies the part, and gives the file its final name. That thread lets many small parts share one sync.
     ///
     /// # Errors
-    /// See [`NotStored`]: then nothing of it stays.
+    /// The part is incomplete or damaged, its id is taken, or the disk fails. The temporary file is removed then.
     pub async fn store<E>(
         self: &Arc<Disk>,
         id: u64,
@@ -245,6 +250,7 @@ impl Disk {
                 (unwritten, unwritten_bytes) = (Vec::new(), 0);
             }
         }
+        // Only a large part has a file by now. Sync it here, so that it does not delay the small parts in the background thread.
         if part.file.is_some() {
             // A large part is synced here, so that small ones need not wait for that in the storing thread.
             let last = std::mem::take(&mut unwritten);
@@ -256,7 +262,7 @@ impl Disk {
             part = synced.await.map_err(io::Error::from)??;
         }
         let (caller, answer) = oneshot::channel();
-        // If the thread has ended, there is no answer either.
+        // If the thread has ended, `caller` is dropped, and the next line reports the error.
         let _ = self.to_store.send((part, unwritten, caller));
         answer.await.map_err(io::Error::other)?
     }
@@ -440,21 +446,23 @@ struct Arriving {
 }
 
 impl Arriving {
-    /// Appends the next pieces to the temporary file, which the first of them makes. The first `size` bytes are the part's own: their
-    /// checksums are computed. What follows is its label, and is kept in `ending`, for the comparison with these.
+    /// Appends the next `pieces` of an upload to its temporary file, which is created for the first piece. An upload is `self.size`
+    /// bytes of data, followed by a *label*: a trailer with the sender's checksums. Both go to the file. For the later comparison,
+    /// `self.counted` computes the checksums of the data, and `self.ending` collects the label.
     fn write(&mut self, pieces: &[Bytes]) -> Result<(), NotStored> {
         if self.file.is_none() {
-            // Uploads stop before the disk is full: what is left is for the log, so that files can still be deleted.
+            // Refuse before the disk is completely full: the Raft log needs the remaining space, or files could not even be deleted.
             let (bytes, free) = self.disk.room()?;
             if !has_room(bytes, free.saturating_sub(self.size), FULL_FOR_UPLOADS) {
                 return Err(io::Error::from(ErrorKind::StorageFull).into());
             }
         }
         for piece in pieces {
-            let own_bytes_left = (self.size - self.counted.size) as usize;
-            let (own, of_label) = piece.split_at(own_bytes_left.min(piece.len()));
-            self.counted.add(own);
-            self.ending.extend(of_label);
+            let data_bytes_left = (self.size - self.counted.size) as usize;
+            let (data, label_bytes) = piece.split_at(data_bytes_left.min(piece.len()));
+            self.counted.add(data);
+            self.ending.extend(label_bytes);
+            // No label is so long: the sender has sent more data than it announced.
             if self.ending.len() > LABEL_BYTES_MAX {
                 return Err(NotStored::NotWhole);
             }
@@ -464,6 +472,7 @@ impl Arriving {
             };
             file.write_all(piece)?;
             self.unsynced += piece.len();
+            // Sync now and then, so that the final sync is short.
             if self.unsynced >= UNSYNCED_BYTES {
                 self.sync();
             }
@@ -531,16 +540,18 @@ fn exit_unless_synced(result: io::Result<()>) {
 /// Who waits until a part is stored.
 type Caller = oneshot::Sender<Result<(), NotStored>>;
 
-/// The thread that stores parts, until the disk is closed. `queue` brings each with its last pieces, and with who waits for it.
+/// The thread that makes uploaded *parts* (pieces of files) durable, until `queue` is closed. Each item of `queue` is a part with its
+/// temporary file, its bytes that are not written yet, and the channel for the result.
 ///
-/// A part is safe after two syncs: its file is synced, then linked into `folder`, and then that folder is synced. Parts that come at the
-/// same time share these: each round syncs the files of the new parts, and the links of those of the round before.
+/// A part needs two syncs: its file is synced, then hard-linked into `folder`, and then `folder` is synced. To share syncs among
+/// parts, each round syncs the files of the new parts (`written`) together with the links of the previous round (`linked`).
 fn store_all(folder: &File, queue: &Receiver<(Arriving, Vec<Bytes>, Caller)>) {
+    // Old Linux kernels do not report errors of `syncfs`, so it is not used on them.
     let release = fs::read_to_string("/proc/sys/kernel/osrelease");
     let may_sync_whole_disk = release.is_ok_and(|it| reports_sync_errors(&it));
     let mut linked: Vec<(Arriving, Caller)> = Vec::new();
     loop {
-        // It waits for a new part only if no link waits for its sync.
+        // Block for a new part only if no link is waiting for its sync.
         let awaited = linked.is_empty().then(|| queue.recv());
         let Ok(awaited) = awaited.transpose() else {
             return;
@@ -552,6 +563,8 @@ fn store_all(folder: &File, queue: &Receiver<(Arriving, Vec<Bytes>, Caller)>) {
                 failed => part.finish(caller, failed),
             }
         }
+        // For many files, one sync of the whole file system is faster. A failed sync ends the process, because a retry could report
+        // success for lost data.
         if written.len() + linked.len() > SYNCED_ALONE && may_sync_whole_disk {
             exit_unless_synced(syncfs(folder).map_err(Into::into));
         } else {

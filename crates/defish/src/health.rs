@@ -66,9 +66,11 @@ impl Health {
         Self::at(now.unwrap_or_default().as_secs(), index, &found.stores)
     }
 
-    /// Judges the file store at `now`, in seconds since 1970, by the counts of the index and by the last report of each store. A report
-    /// names the stores that its sender could not reach (`missing`).
+    /// Computes the health summary of the file store for `defish status` and the metrics. `now` is in seconds since 1970. `index` has
+    /// the counts of copies. `stores` has the last status report of each *store* (a node's folder of file bytes), with the stores that
+    /// it could not reach (`missing`). `copies_short` in the result counts the copies that are missing or unreachable.
     fn at(now: u64, index: &model::Index, stores: &[Store]) -> Health {
+        // The stores whose reports are trusted: no later report calls them unreachable. A store is *away* if most of them miss it.
         let witnesses = witnesses(stores);
         let rows = stores.iter().map(|store| StoreHealth {
             store: store.id,
@@ -79,11 +81,11 @@ impl Health {
             disk_percent: store.bytes.saturating_sub(store.free) * 100 / store.bytes.max(1),
         });
         let rows: Vec<StoreHealth> = rows.collect();
-        // Copies on stores that are away, or are not in the list any more, are short.
+        // `index.held` is the number of copies on each store. Copies on stores that are away or removed count as missing.
         let present = rows.iter().filter(|it| !it.is_away);
         let reachable_copies: u64 = present.map(|it| it.copies).sum();
         let mut copies_short = index.held.values().sum::<u64>() - reachable_copies;
-        // What a person should look at.
+        // Warnings for the operator.
         let mut look = Vec::from_iter(rows.iter().filter_map(StoreHealth::advice));
         // In a cluster that is meant to have a single node, one copy is all there should be.
         if !index.alone || stores.len() != 1 {
@@ -96,6 +98,7 @@ impl Health {
                 ));
             }
         }
+        // `repair` is the time at which a store will begin to replace the copies of the stores that it misses.
         let repairing = witnesses.iter().filter(|it| !it.missing.is_empty());
         let first_repair_ms = repairing.map(|it| it.repair).min().unwrap_or(0);
         Health {
@@ -108,12 +111,15 @@ impl Health {
         }
     }
 
-    /// The health as gauges in Prometheus' text format.
+    /// Formats the health of the file store as gauges in Prometheus' text format. A *store* is a node's folder of file bytes.
     pub fn metrics(&self) -> String {
         let (short, begins) = (self.copies_short, self.repair_begins_s);
+        // Unreachable stores. One that was drained on purpose (`has_left`) is no problem, and is not counted.
         let away = self.stores.iter().filter(|it| it.is_away && !it.has_left());
         let fullest = self.stores.iter().map(|it| it.disk_percent).max();
+        // `look` has the warnings for the operator.
         let advice = self.look.len() as u64;
+        // Name, help text and value of each gauge.
         let gauges = [
             ("files", "Files", self.files),
             ("bytes", "All files together", self.bytes),

@@ -104,9 +104,11 @@ impl LocalState {
     }
 }
 
-/// Makes reads of this node's own state linearizable. For all callers that wait, it sends one empty linearizable query to the `raft` of
-/// this node, which answers only when the state has all that was acknowledged before. Then it wakes them. If that fails, it drops them,
-/// and they ask other nodes.
+/// A background task that makes reads of this node's local state linearizable, like Raft's ReadIndex. Each reader sends a channel
+/// through `waiting`, and reads when it gets a signal on that channel.
+///
+/// For all readers that wait, the task sends one linearizable query to this node's Raft daemon at the address `raft`. The answer
+/// proves that the local state has every write that was acknowledged before.
 async fn confirm_reads(
     credentials: Credentials,
     raft: SocketAddr,
@@ -118,6 +120,7 @@ async fn confirm_reads(
             let opened = connect(&credentials, raft, CONFIRMATION_DEADLINE).await;
             connection = opened.ok().map(RaftClient::new);
         }
+        // The result does not matter, so this is a cheap query: for an empty list of parts.
         let request = QueryRequest {
             query: Query::bytes(Question::Parts(Ids::default())).into(),
             timeout_ms: CONFIRMATION_DEADLINE.as_millis() as u32,
@@ -126,9 +129,10 @@ async fn confirm_reads(
         if let Some(raft) = &mut connection
             && let Ok(Ok(_)) = timeout(CONFIRMATION_DEADLINE, raft.query(request)).await
         {
-            // Who does not wait any more needs no answer.
+            // Sending fails only if the reader has given up.
             callers.drain(..).for_each(|it| _ = it.send(()));
         } else {
+            // Connect anew next time. The readers see their channels close, and send their own queries through Raft.
             connection = None;
             callers.clear();
         }
@@ -295,8 +299,9 @@ impl IndexClient {
     }
 }
 
-/// Calls `send`, which appends an entry, again and again until it is known whether the entry was executed, or until `patience` has passed.
-/// `in_doubt`: an earlier attempt may still get into the log, so that a failure of a later one proves nothing.
+/// Retries `send`, which appends a command to the Raft log, until it is known whether the command was executed, or until the time
+/// `patience` has passed. The command must be safe to repeat. `in_doubt`: an earlier attempt has an unknown outcome, and may still be
+/// committed.
 async fn until_known<F: Future<Output = IndexResult>>(
     patience: Duration,
     mut in_doubt: bool,
@@ -306,7 +311,7 @@ async fn until_known<F: Future<Output = IndexResult>>(
     loop {
         let reason = match send().await {
             Err(IndexError::Unknown(reason)) => reason,
-            // This attempt changed nothing, but an earlier one may have.
+            // `NoAnswer` means that this attempt surely changed nothing. But an earlier one may have, so the outcome is still unknown.
             Err(IndexError::NoAnswer(error)) if in_doubt => error.to_string(),
             answer => return answer,
         };

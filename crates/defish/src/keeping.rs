@@ -14,20 +14,25 @@ use crate::node::Node;
 use crate::reading::block_at;
 
 impl Node {
-    /// Repairs and tidies this store. The [`Keeper`] decides without any I/O; this loop does each task that it gives, and tells it the
-    /// result. It goes on until the log says that this store has started elsewhere.
+    /// Runs the background repair of this node's *store* (its folder of *parts*, the pieces of files): it makes missing copies,
+    /// verifies old ones, and deletes garbage. The [`Keeper`] makes the decisions without any I/O. This loop performs each task that
+    /// the keeper returns, and passes the result back. `started` is the index's answer to the registration of this store; `pace` has
+    /// the intervals.
     ///
     /// # Errors
-    /// Then, or when the disk fails, this process must begin again.
+    /// The index refuses this store's reports, or the disk fails. The process must restart then. It never returns `Ok`.
     pub async fn run_keeper(self, started: Started, pace: Pace) -> Result<()> {
         let (begun, disk) = (Instant::now(), &self.own.disk);
         let mut keeper = Keeper::new(disk.id, &started, &disk.cluster, pace);
         let mut done = Done::Nothing;
         loop {
             done = match keeper.next(begun.elapsed(), done) {
+                // Finds out which stores are reachable, how full the disk is, and which parts are new on it.
                 Task::LookAround => self.look_around().await.map_or(Done::Failed, Done::Around),
-                Task::Ask(ask) => for_keeper(self.index.query(ask).await),
-                Task::Send(report) => for_keeper(self.index.append(Order::Report(report)).await),
+                Task::Ask(ask) => to_keeper_result(self.index.query(ask).await),
+                Task::Send(report) => {
+                    to_keeper_result(self.index.append(Order::Report(report)).await)
+                }
                 Task::List(first, last, most) => {
                     Done::Disk(disk.run(move |it| Ok(it.list(first..=last, most))).await?)
                 }
@@ -37,6 +42,7 @@ impl Node {
                         .collect()
                         .await,
                 ),
+                // The parts of an earlier cluster have been moved away, so write the id of the present cluster to the disk.
                 Task::EnterCluster => {
                     disk.enter_cluster(&started.index.cluster)?;
                     Done::Nothing
@@ -69,9 +75,11 @@ impl Node {
         })
     }
 
-    /// Does one job of the keeper with a part on this store's disk. Returns whether it has succeeded; for a check, whether the part is good.
+    /// Does one job of the background repair on the *part* (piece of a file) `id` on this node's disk. Returns whether the job has
+    /// succeeded; for a check, whether the copy has the right checksums.
     async fn perform(&self, job: Job) -> bool {
         match job {
+            // `holders` are the reachable nodes to copy from.
             Job::Copy(id, part, holders) => {
                 let copied = self.copy_part(id, &Part { holders, ..part }).await;
                 if let Err(why) = &copied {
@@ -80,6 +88,7 @@ impl Node {
                 copied.is_ok()
             }
             Job::Check(id, part) => self.check(id, &part).await,
+            // A copy that the index does not list. If it is good, the caller offers it to the index.
             Job::CheckOrDelete(id, part) => {
                 let is_good = self.check(id, &part).await;
                 if !is_good {
@@ -88,6 +97,7 @@ impl Node {
                 is_good
             }
             Job::Delete(id) => self.on_disk(Disk::delete, id).await,
+            // A part from another cluster is not deleted, but moved to a folder where an operator can find it.
             Job::Aside(id) => self.on_disk(Disk::set_aside, id).await,
         }
     }
@@ -98,8 +108,10 @@ impl Node {
         changed.await.is_ok()
     }
 
-    /// Copies a part from its holders. Each block comes from any of them that has a good one.
+    /// Repair: copies the *part* (piece of a file) `id` to this node's disk from the nodes that hold it. Each block comes from any
+    /// holder whose bytes have the right checksum; the part has one checksum for each block.
     async fn copy_part(&self, id: u64, part: &Part) -> Result<()> {
+        // The label is the trailer that follows the bytes on disk: the name of the file, and the checksums.
         let label = self.label(id, part).await?;
         // The next block is read while the disk writes the last one.
         let (sender, mut receiver) = tokio::sync::mpsc::channel(1);
@@ -107,14 +119,14 @@ impl Node {
             for number in 0..part.checksums.len() as u64 {
                 let block = self.read_block(id, part, number).await?;
                 if sender.send(block).await.is_err() {
-                    // The disk has failed, and says so itself.
+                    // `storing` has failed, and reports its own error.
                     break;
                 }
             }
             let _ = sender.send(label).await;
             anyhow::Ok(())
         };
-        // If a block cannot be read, the pieces end early, and the disk keeps nothing of them.
+        // If a block cannot be read, the stream ends without the label, and `store` discards the incomplete part.
         let pieces = stream::poll_fn(move |context| receiver.poll_recv(context));
         let storing = self.own.disk.store(id, part.size, pieces.map(anyhow::Ok));
         let (read, stored) = tokio::join!(reading, storing);
@@ -151,7 +163,7 @@ impl Node {
 }
 
 /// For the keeper a refusal is an answer, too.
-fn for_keeper(result: IndexResult) -> Done {
+fn to_keeper_result(result: IndexResult) -> Done {
     match result {
         Ok(reply) => Done::Answer(reply),
         Err(IndexError::Refused(refusal)) => Done::Answer(Reply::Refused(refusal)),

@@ -77,10 +77,11 @@ pub struct Peers {
 }
 
 impl Peers {
-    /// Makes the HTTP client with which the node at the address `own` calls other stores. `scheme` is `https` in a secure cluster.
+    /// Makes the HTTP client with which this node exchanges file bytes with other nodes. `secret` is the cluster's shared secret,
+    /// which authenticates the requests. `own` is this node's IP address, from which it connects. `scheme` is `https` or `http`.
     ///
     /// # Errors
-    /// There are none: the name that all nodes have in their certificates is a valid one.
+    /// Only if the constant `ANY_NODE` were no valid TLS server name.
     pub fn new(
         secret: Secret,
         own: IpAddr,
@@ -88,12 +89,12 @@ impl Peers {
         tls: ClientConfig,
     ) -> Result<Peers> {
         let mut connector = HttpConnector::new();
-        // It also makes the connections for https.
+        // Allow `https://` URLs too: the TLS connector below uses this one for its TCP connections.
         connector.enforce_http(false);
         connector.set_nodelay(true);
         connector.set_connect_timeout(Some(CONNECT_DEADLINE));
         connector.set_local_address((!own.is_unspecified()).then_some(own));
-        // A node may have got its certificate at another address. So not the address is verified, but a name that all nodes have.
+        // A node's address may have changed since its certificate was issued. So verify a name that is in every node's certificate.
         let any_node = FixedServerNameResolver::new(ANY_NODE.try_into()?);
         let connector = HttpsConnectorBuilder::new()
             .with_tls_config(tls)
@@ -153,8 +154,9 @@ impl Peers {
         answer.with_context(|| format!("{from} did not answer within {ANSWER_DEADLINE:?}"))?
     }
 
-    /// Sends a request to the store at the address `to`, with the proof that this node knows the secret of the cluster. Returns the body
-    /// of the answer, which is a block at most. Any status but 200 is an error, and the body is its sentence.
+    /// Sends an HTTP request to the node at the address `to`, and returns the body of the answer: at most one block of a file. The
+    /// header `PROOF` authenticates the request, by an HMAC of method and path with the cluster's shared secret. Any status but 200 is
+    /// an error, and then the body is the error message.
     async fn call(&self, to: &str, method: Method, path: &str, body: Body) -> Result<Bytes> {
         let request = Request::builder()
             .uri(format!("{}://{to}{path}", self.scheme))
@@ -198,40 +200,42 @@ pub fn router(store: OwnStore) -> Router {
     Router::new().route(&path, any(answer)).with_state(store)
 }
 
-/// Answers a request of another store, if that proves that it knows the secret of the cluster. Numbers without a meaning are 0.
+/// The HTTP handler with which nodes exchange *parts* (pieces of files). A *store* is a node's folder of parts. The request must have
+/// an HMAC made with the cluster's shared secret. The path is `what/id/number/length`, and unused numbers are 0:
 ///
-/// - `PUT part/ID/SIZE/0` stores a part, and answers with the number of this store's start.
+/// - `PUT part/ID/SIZE/0` stores a part, and answers with the incarnation number of this process (`start`).
 /// - `GET part/ID/BEGIN/LENGTH` reads up to one block of a part.
-/// - `GET label/ID/0/0` reads the label of a part, which has the name of its file.
+/// - `GET label/ID/0/0` reads the trailer of a part, which has its checksums and the name of its file.
 /// - `GET store/0/0/0` answers with the id of this store.
 async fn answer(
     State(store): State<OwnStore>,
-    Path((what, id, number, length)): Path<(String, u64, u64, usize)>,
+    Path((what, id, size_or_offset, length)): Path<(String, u64, u64, usize)>,
     request: Request,
 ) -> Response {
     let call = request.extensions().get::<Arc<Call>>();
     let speaker = call.and_then(|call| call.connection().speaker());
-    // Over TLS, the caller must also have shown the certificate of a node.
+    // Over TLS, the caller must also have a node's certificate. A `Newcomer` uses TLS without any certificate.
     let is_client = matches!(speaker, Some(Speaker::Newcomer | Speaker::Client(..)));
     if is_client || !store.secret.is_shown(&request) {
         let sentence = "only stores of this cluster may ask for parts";
         return (StatusCode::FORBIDDEN, sentence).into_response();
     }
     if let Some(call) = call {
-        // The port does not close this connection to make room for clients.
+        // At its connection limit the server closes connections to admit new ones. Exempt this one.
         call.connection().keep();
     }
     let disk = &store.disk;
     let read = match (request.method(), &*what) {
         (&Method::PUT, "part") => {
-            let stored = disk.store(id, number, request.into_body().into_data_stream());
+            let stored = disk.store(id, size_or_offset, request.into_body().into_data_stream());
             return match stored.await {
                 Ok(()) => store.start.to_string().into_response(),
                 Err(error) => (StatusCode::CONFLICT, error.to_string()).into_response(),
             };
         }
         (&Method::GET, "part") if length as u64 <= BLOCK_BYTES => {
-            disk.run(move |disk| disk.read(id, number, length)).await
+            disk.run(move |disk| disk.read(id, size_or_offset, length))
+                .await
         }
         (&Method::GET, "label") => disk.run(move |disk| Ok(disk.label(id)?.ending())).await,
         (&Method::GET, "store") => Ok(disk.id.to_string().into()),

@@ -32,19 +32,20 @@ pub struct Reading {
 }
 
 impl Reading {
-    /// Wants all bytes of the file that the index has found at a path. `None`: it has found none.
+    /// Prepares the download of a whole file: computes for each of its parts the id and the range of the file's bytes that it has.
+    /// `found` is the result of the lookup of `path` in the index. Returns `None` if there is no file.
     pub fn new(node: &Node, path: Path, found: Found) -> Option<Reading> {
         let file = found.file?;
         let (mut parts, mut begin) = (Vec::with_capacity(file.parts as usize), 0);
         match found.manifest {
-            // The file came by an upload, and the manifest lists its parts.
+            // The file came by a multipart upload, and the manifest lists its parts.
             Some(manifest) => {
                 for (id, size) in manifest.ids.into_iter().zip(manifest.sizes) {
                     parts.push((id, begin..begin + size));
                     begin += size;
                 }
             }
-            // It came by one PUT, and its only part has its id.
+            // The file came by a single PUT. It has one part, with the same id as the file.
             None => parts.push((file.id, 0..file.size)),
         }
         Some(Reading {
@@ -111,11 +112,12 @@ pub fn block_at(part: &Part, number: u64) -> (u64, usize) {
 }
 
 impl Node {
-    /// Reads the block with this number of a part. It asks one holder after another, until the bytes have the checksum that the log
-    /// has. The store of this node comes first, and those that have failed lately come last.
+    /// Reads the block `number` of the *part* (piece of a file) `id`. `part` is its record in the index: the checksum of each block,
+    /// and the *holders*, the stores (one on each node) that have a copy. Tries one holder after another, until the checksum is right.
+    /// This node's own store comes first, and stores that have failed lately come last.
     ///
     /// # Errors
-    /// No holder has a good copy: the sentence has the reason of each.
+    /// No holder gives a good copy. The message lists the failure of each.
     pub async fn read_block(&self, id: u64, part: &Part, number: u64) -> Result<Bytes> {
         let (begin, length) = block_at(part, number);
         let checksum = part.checksums.get(number as usize).copied();

@@ -36,22 +36,24 @@ impl S3Route for Node {
         Ok(())
     }
 
-    /// Answers a request of S3, whose signature the library has verified: checks that the caller's key allows it, and chooses the
-    /// operation. That depends on the method, on whether the path names a file or only a bucket, and on the parameters of the address.
+    /// Routes an S3 request to its operation, after it has checked that the caller's access key allows it. The S3 library has verified
+    /// the signature already. The operation depends on the method, on whether the URL names a file (an object) or only a bucket, and
+    /// on the query parameters. `index.append` commits a command to the file index through Raft.
     async fn call(&self, request: S3Request<Body>) -> Response {
         let mut request = Request::new(request);
         let (method, is_file) = (request.http.method.clone(), !request.key.is_empty());
-        let unknown = || Err(s3_error!(NotImplemented, "there is nothing like that here"));
+        // The answer to an operation that is not supported.
+        let not_implemented = || Err(s3_error!(NotImplemented, "there is nothing like that here"));
         if request.bucket.is_empty() {
             return match method {
                 Method::GET => self.list_buckets(&request).await,
-                _ => unknown(),
+                _ => not_implemented(),
             };
         }
         let needed = needed_role(&method, is_file);
         self.authorize(&request.http, needed, &request.bucket)
             .await?;
-        // Policies, tags and the like.
+        // Requests for a setting, such as `?policy` or `?tagging`, have fixed answers.
         if method != Method::HEAD
             && let Some(response) = self.answer_setting(&request).await?
         {
@@ -66,6 +68,7 @@ impl S3Route for Node {
         match (method.as_str(), is_file) {
             ("GET", false) => self.list_names(&request).await,
             ("HEAD", false) => {
+                // Fails if the bucket does not exist.
                 self.path(&request.bucket, "").await?;
                 Ok(S3Response::new(Body::empty()))
             }
@@ -88,7 +91,7 @@ impl S3Route for Node {
                 no_content()
             }
             ("DELETE", true) => self.delete_one(&request).await.and(no_content()),
-            _ => unknown(),
+            _ => not_implemented(),
         }
     }
 }
@@ -103,10 +106,13 @@ fn needed_role(method: &Method, is_file: bool) -> Role {
 }
 
 impl From<IndexError> for S3Error {
-    /// Gives a failure of the index the code that clients of S3 wait for. They try again after `ServiceUnavailable`.
+    /// Converts an error of the file index, which is replicated by Raft, to the S3 error code that clients expect. Clients retry after
+    /// `ServiceUnavailable`.
     fn from(error: IndexError) -> S3Error {
         let code = match &error {
+            // Nothing was changed.
             IndexError::NoAnswer(_) => Code::ServiceUnavailable,
+            // The command may or may not have been executed.
             IndexError::Unknown(_) => Code::InternalError,
             IndexError::Refused(refusal) => match refusal.why() {
                 Why::NoSuchBucket => Code::NoSuchBucket,
@@ -118,6 +124,8 @@ impl From<IndexError> for S3Error {
                 Why::InvalidPart => Code::InvalidPart,
                 Why::InvalidPartOrder => Code::InvalidPartOrder,
                 Why::PartTooSmall => Code::EntityTooSmall,
+                // A retry can succeed: the idempotency key has expired, too few nodes have the bytes, or a node has restarted or the
+                // bucket was created anew meanwhile.
                 Why::TicketEnded | Why::TooFewHolders | Why::Outdated => Code::ServiceUnavailable,
                 Why::TooLarge => Code::EntityTooLarge,
                 Why::InvalidBucketName => Code::InvalidBucketName,

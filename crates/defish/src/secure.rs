@@ -70,8 +70,9 @@ impl Security {
         self.identity().is_some() && !heard_plain_text(&config.data_dir)
     }
 
-    /// Makes a certificate for S3 from the secrets that `raft` keeps in the data directory; in an open cluster there are none. The first
-    /// one is taken into use, and later ones renew it when it has less than half of their time left.
+    /// Issues this node's TLS certificate for the S3 port, from the cluster's keys that the Raft daemon keeps in the data directory. A
+    /// cluster without TLS has no such keys, and nothing is done. It is called periodically: the first certificate is installed, and a
+    /// later one replaces it only when the installed one has at most half as much lifetime left.
     fn load_certificate(&self, config: &Config, node: &NodeReference, ip: IpAddr) -> Result<()> {
         let Some(secrets) = Secrets::read(&config.data_dir, "")? else {
             return Ok(());
@@ -80,12 +81,12 @@ impl Security {
         let names = [config.called_hosts(), vec![ip.to_string()]].concat();
         let newer = Arc::new(secrets.web_identity(id, &names)?);
         let Some(present) = self.identity() else {
-            // With this file, clients verify the node.
+            // The first certificate. Also write the CA certificate to a file, with which S3 clients verify the node.
             std::fs::write(config.data_dir.join(AUTHORITY), secrets.authority())?;
             let _ = self.identity.set(newer);
             return Ok(());
         };
-        // Somebody may have put the files of another cluster there.
+        // Never switch to another CA: somebody may have put the keys of another cluster into the directory.
         let is_same_authority = present.fingerprint == newer.fingerprint;
         if is_same_authority && present.left() <= newer.left() / 2 {
             present.renew(&newer);
@@ -93,10 +94,12 @@ impl Security {
         Ok(())
     }
 
-    /// Reads the files again and again, and so renews the certificate. If the cluster becomes secure, the port speaks TLS, too.
+    /// A background task that periodically reads the cluster's TLS keys from the data directory, and renews this node's certificate.
+    /// If TLS is turned on in a running cluster, the S3 `port` gets the certificate, and accepts TLS too.
     ///
     /// # Errors
-    /// Plain text has ended: the process must begin again, to call other stores by TLS. Or the first certificate cannot be made.
+    /// The first certificate cannot be made. Or the cluster has stopped allowing plain text since this process started (`is_tls_only`
+    /// is the value from the start): the process must restart, to call other nodes by TLS.
     pub async fn watch(
         &self,
         config: &Config,
@@ -108,7 +111,7 @@ impl Security {
             tokio::time::sleep(PAUSE).await;
             let loaded = self.load_certificate(config, node, ip);
             match self.identity() {
-                // An error does not count: without the files, the certificate is as good as before.
+                // An error in `loaded` is ignored here, because the installed certificate can still be used.
                 Some(identity) => port.secure(identity.clone()),
                 None => loaded?,
             }

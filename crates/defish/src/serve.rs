@@ -49,18 +49,21 @@ const CLUSTER_PAUSE: Duration = Duration::from_millis(200);
 /// up its state, and never its parts.
 const FOLDER: &str = "files";
 
-/// Starts the log of this process, one thread for the state machine and others for the files, and serves until it is asked to end.
+/// Runs the file store's server until the process is told to end. It sets up logging and two Tokio runtimes: one thread for the Raft
+/// state machine, and a pool for the transfer of files, so that the state machine never waits for a file. `pace` has the intervals of
+/// the background repair.
 ///
 /// # Errors
 /// When the state, the store or a port cannot be used.
 pub fn run(config: Config, pace: Pace) -> Result<()> {
+    // Restricts the permissions of the data directory. A failure is only a warning.
     if let Err(error) = config::keep_private(&config.data_dir) {
         let data = config.data_dir.display();
         output::complain(format_args!("[DEFISH] others may read {data}: {error}"));
     }
     let lines = output::lines().with_target(false);
     let lines = lines.with_ansi(io::stdout().is_terminal());
-    // The library for S3 calls every refusal an error.
+    // Silence the S3 library `s3s`, which logs each refused request as an error.
     let level = format!("s3s=off,{}", config.log_level);
     match config.log_format {
         LogFormat::Human => output::start(&level, lines),
@@ -70,14 +73,14 @@ pub fn run(config: Config, pace: Pace) -> Result<()> {
     let for_machine = start(Builder::new_current_thread())?;
     let for_files = start(Builder::new_multi_thread())?;
     let result = for_machine.block_on(serve_node(config, pace, for_files.handle()));
-    // The process ends even if a disk hangs.
+    // Do not wait for running tasks, so that the process ends even if a disk hangs.
     for_files.shutdown_background();
     for_machine.shutdown_background();
     result
 }
 
-/// Opens the index of files and serves it to `raft`, as the state machine of this node. Beside that, the store and the gateway run on the
-/// threads `for_files`. It returns at a signal to end, or when either of the two sides ends.
+/// Opens the file index, which is the state machine of this node, and serves it to the Raft daemon. It also starts the S3 server and
+/// the background repair (`serve_files`) on the runtime `for_files`. Returns at a termination signal, or when either side ends.
 async fn serve_node(config: Config, pace: Pace, for_files: &Handle) -> Result<()> {
     let mut termination = Box::pin(termination().context("cannot listen to signals")?);
     let socket = config.state_machine_socket.as_deref();
@@ -90,9 +93,10 @@ async fn serve_node(config: Config, pace: Pace, for_files: &Handle) -> Result<()
     let data = config.data_dir.clone();
     let state = tokio::select! {
         opened = spawn_blocking(move || Stored::of_node(data, Defish)) => opened??,
-        // A large state takes a while. On the disk is what a crash would leave.
+        // Opening a large state takes a while. It is safe to exit in the middle: that is no worse than a crash.
         () = &mut termination => return Ok(()),
     };
+    // The data directory may have the state of another kind of state machine, such as the key-value store.
     anyhow::ensure!(
         state.reader().read(defish_core::is_own),
         "this node has the state of another program, and nothing was changed: let StateMachineCommand name that one, or give all \
@@ -110,11 +114,13 @@ async fn serve_node(config: Config, pace: Pace, for_files: &Handle) -> Result<()
     end_of_files?
 }
 
-/// Starts the store of this node: opens its folder, waits for a cluster, and tells the log. Then it serves S3 and other stores on one
-/// port, keeps the certificate good, and repairs files. `state` reads the index in this process. It returns only with an error.
+/// Runs the file side of a node. It opens the *store* (the folder of file bytes), waits until Raft has a cluster, and registers the
+/// store in the file index. Then it serves S3 clients and other nodes on one port, renews the TLS certificate, and repairs missing
+/// copies (the *keeper*). `state` reads this process's copy of the index. It returns only with an error.
 async fn serve_files(config: Config, state: Reader, pace: Pace) -> Result<()> {
     let folder = config.data_dir.join(FOLDER);
     let disk = Arc::new(spawn_blocking(move || Disk::open(&folder)).await??);
+    // The first of the local addresses at which this node's Raft daemon can be reached.
     let own_raft = wire::own_places(config.bind_ip, config.rpc_port)[0];
     let (member, ip, cluster) = await_cluster(&config, own_raft).await;
     let security = Security::read(&config, &member, ip)?;
@@ -122,17 +128,18 @@ async fn serve_files(config: Config, state: Reader, pace: Pace) -> Result<()> {
     let start = StoreStarted {
         store: describe_store(&disk, &member, ip)?,
         cluster: cluster.clone(),
+        // In a cluster that was founded to have a single node, one copy of a file is enough.
         alone: config.found_alone,
-        // The log keeps that of the first store, and with it all stores know each other.
+        // A proposal for the shared secret with which nodes authenticate each other. The index keeps the first that it gets.
         secret: rand::random::<[u8; 32]>().to_vec().into(),
     };
     let started = announce(&index, start).await?;
-    // A new store belongs to this cluster at once. One from another cluster first has its parts moved aside, by the keeper.
+    // A new store gets the cluster's id at once. A store from another cluster gets it after the keeper has moved its old parts away.
     if disk.cluster.is_empty() {
         disk.enter_cluster(&cluster)?;
     }
     let (store, start) = (disk.id, started.start);
-    // Entries name this start of the store, so that the log can refuse those of an earlier one.
+    // `start` is the incarnation number of this process. The index issues idempotency keys only to the latest incarnation.
     (index.owner.store, index.owner.start) = (store, start);
     let (secret, scheme) = (Secret::new(&started.index.secret), security.scheme());
     let node = Node {
@@ -158,13 +165,13 @@ async fn serve_files(config: Config, state: Reader, pace: Pace) -> Result<()> {
     }
 }
 
-/// Waits until the `raft` of this node, which listens at `own_raft`, belongs to a cluster. That may take as long as the other nodes are
-/// away. Returns who this node is, the address at which others reach it, and the id of the cluster.
+/// Polls this node's Raft daemon at `own_raft`, without a time limit, until it belongs to a cluster. Returns the id and name of this
+/// node, the IP address at which other nodes reach it, and the id of the cluster.
 async fn await_cluster(config: &Config, own_raft: SocketAddr) -> (NodeReference, IpAddr, Bytes) {
-    // Any query will do: each answer names the cluster.
+    // Any query will do, because each reply has the cluster's id. A stale read needs no leader.
     let (query, is_stale) = (Query::bytes(Question::Stores(())), true);
     loop {
-        // `raft` may get its certificate only now.
+        // Read the credentials again each time: the daemon may get its certificate only when it joins.
         if let Ok(credentials) = Credentials::read(&config.data_dir)
             && let Ok(mut raft) = raft_client(&own_raft.to_string(), credentials)
             && let Ok(node) = raft.node_behind_endpoint().await
@@ -215,12 +222,15 @@ async fn announce(index: &IndexClient, start: StoreStarted) -> Result<Started> {
     }
 }
 
-/// The limits of the port, and what answers there: other stores, clients of S3, and the metrics.
+/// Builds the HTTP server of the file store, without starting it: the [`Port`], which limits connections and does TLS, and the routes
+/// for other nodes and for S3 clients. The middleware `screen` sees each request first: it refuses plain text if TLS is required, and
+/// answers `/metrics`.
 fn open_port(node: &Node, security: &Security) -> (Arc<Port>, axum::Router) {
     let limits = listen::Limits {
         connections: CONNECTIONS,
-        // Bodies are passed on as they come, and never collected.
+        // No limit on buffered bytes: the bodies of uploads are streamed.
         held_bytes: usize::MAX,
+        // How long a client may pause in the middle of a body.
         body: BODY_PAUSE,
         ..Default::default()
     };
@@ -248,16 +258,17 @@ struct Screening {
 const PLAIN_TEXT: &str = "<Error><Code>InvalidRequest</Code><Message>this cluster is secure: call https:// instead of http://, and \
                           let AWS_CA_BUNDLE name the file authority.crt of a node</Message></Error>";
 
-/// Sees every request first: refuses plain text in a secure cluster, answers with the metrics, and passes on all other requests.
+/// Middleware that sees each request to the S3 port first. It refuses plain text if TLS is required, answers `/metrics` for
+/// Prometheus, and passes all other requests on.
 async fn screen(State(screening): State<Arc<Screening>>, request: Request, next: Next) -> Response {
-    // The port tells who is at the other end of the connection. Who speaks TLS is none of these.
+    // The `speaker` is the peer of the connection. `Local` (this machine) and `Stranger` (any other) are peers without TLS.
     let call = request.extensions().get::<Arc<Call>>();
     let speaker = call.and_then(|call| call.connection().speaker());
     let is_plain_text = matches!(speaker, None | Some(Speaker::Local | Speaker::Stranger));
     if screening.is_tls_only && is_plain_text {
         return (StatusCode::FORBIDDEN, PLAIN_TEXT).into_response();
     }
-    // Requests of S3 are signed, so there may be a bucket with this name.
+    // A signed request for `/metrics` is an S3 request for a bucket of that name.
     if request.uri() != "/metrics" || request.headers().contains_key(AUTHORIZATION) {
         return next.run(request).await;
     }

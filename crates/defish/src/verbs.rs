@@ -152,7 +152,8 @@ pub fn run(verb: Verb) -> Result<()> {
     }
 }
 
-/// Connects to what a verb needs, which is S3, the log or nothing, and calls the verb's function.
+/// Runs one subcommand (`verb`) of the `defish` command line. `s3` and `raft` are its connection options: files are transferred
+/// through the S3 port, and the administrative commands use the file index through Raft.
 async fn perform(verb: Verb) -> Result<()> {
     match verb {
         Verb::Put {
@@ -167,6 +168,7 @@ async fn perform(verb: Verb) -> Result<()> {
         Verb::Store { node, raft } => held::print_files(&raft.index().await?, &node).await,
         Verb::Leave { node, undo, raft } => leave::run(&raft.index().await?, &node, undo).await,
         Verb::Status { options, raft } => status::run(&raft.index().await?, options).await,
+        // Recovers files from the disk of a node, without any cluster.
         Verb::Rescue { disk, out } => rescue::run(&disk, &out),
         Verb::Keys { verb, raft } => keys::run(raft.index().await?, verb).await,
     }

@@ -78,9 +78,11 @@ impl<'a> Outgoing<'a> {
     /// snapshot includes. `last` marks the final chunk. Once a chunk could not be sent, nothing more is sent, and every
     /// call fails for the same reason.
     fn send_buffer(&self, last: bool) -> io::Result<u64> {
+        // `begin` sets the position: the index and term of the snapshot, which each chunk carries.
         let Some((index, term)) = self.position.get() else {
             return Err(io::Error::other("the state was written before it was read"));
         };
+        // The error of the first chunk that could not be sent.
         let mut refusal = self.refusal.borrow_mut();
         if refusal.is_none() {
             let data = Bytes::from(self.buffer.take());
@@ -142,9 +144,9 @@ struct Reception<'a> {
 }
 
 impl<'a> Incoming<'a> {
-    /// A reader for the snapshot that ends with the log entry of this index and term. It calls `next_chunk` whenever it
-    /// needs more bytes. After each chunk it calls `check_room` with the number of bytes so far, which refuses if the
-    /// disk is too full.
+    /// Makes a reader that joins the received chunks of the snapshot whose last log entry has this index and term. It calls
+    /// `next_chunk` whenever it needs more bytes. For each chunk it calls `check_room` with the total number of bytes received; that
+    /// returns an error if the disk is too full.
     pub fn new(
         (index, term): (u64, u64),
         next_chunk: &'a mut NextChunk<'a>,
@@ -208,8 +210,9 @@ impl Reception<'_> {
         refusal
     }
 
-    /// Checks a received chunk, and returns its bytes. It must be the next one of the same snapshot, undamaged, and the
-    /// disk must have room for it. `None` means that the sender has ended the stream, which is too early here.
+    /// Checks a received chunk of a snapshot, counts it, and returns its bytes. It must be the next chunk of the same snapshot, with
+    /// the right checksum, and the disk must have room for it. `None` means that the stream has ended. That is an error, because this
+    /// function is not called after the chunk that is marked `last`.
     fn check(&mut self, chunk: Option<Chunk>) -> Result<Bytes, Refusal> {
         let expected = self.next_number;
         let bad = |what: String| Err(Refusal::BadSnapshot(what));

@@ -146,8 +146,8 @@ pub enum Unsynced {
 }
 
 impl Engine {
-    /// Opens a machine: reads from its storage what it has applied so far (the header), and when its timer is due. No
-    /// epoch is open until the first handshake.
+    /// Wraps the application's state `machine` in an engine, which applies the Raft daemon's log entries to it. Reads from the
+    /// machine's storage the *header* (the last applied index and term), and the time at which the machine wants to be woken.
     ///
     /// # Errors
     /// When the storage fails, or was written in an unknown format.
@@ -156,19 +156,22 @@ impl Engine {
         limits: Limits,
     ) -> Result<Self, StorageError> {
         let header = Header::load(&*machine)?;
-        // Everything that a storage contains when it is opened survives a crash.
+        // What the storage has when it is opened is durable, so the count of all commits and that of the synced ones begin equal.
         let commits = Commits {
             applied_index: header.applied_index,
             ..Commits::default()
         };
+        // An empty buffer of recent changes, for watches.
         let history = History::new(&limits, header.applied_index);
         Ok(Self {
             timer: read(&*machine, |snapshot| Ok(snapshot.timer()))?,
+            // Known only after the first batch.
             state_hash: None,
             machine,
             limits,
             header,
             history: Arc::new(Mutex::new(history)),
+            // The epoch numbers the daemon's connections. 0: no handshake yet, so batches are refused.
             epoch: 0,
             commits,
             synced: commits,
@@ -231,11 +234,13 @@ impl Engine {
         (all.entries - synced.entries, all.bytes - synced.bytes)
     }
 
-    /// Opens an epoch: from now on, only calls with the number of this connection are obeyed. The first handshake also
-    /// binds an empty state to the daemon's cluster and node.
+    /// Handles the first call of a new connection from the Raft daemon. The *epoch* is a fencing token: the daemon gives each
+    /// connection a higher one, and from now on calls with an older epoch are refused. The very first handshake also stores the
+    /// daemon's cluster id and node id (the *binding*), so that no other node can use this state later.
     ///
     /// # Errors
-    /// The epoch is not larger than all earlier ones, or the state belongs to another cluster or node.
+    /// The epoch is not higher than the last one, there is no common protocol version, or the state belongs to another cluster or
+    /// node; or the binding cannot be stored.
     pub fn handshake(&mut self, call: &Handshake) -> Result<(), Failure> {
         if call.epoch <= self.epoch {
             let (given, latest) = (call.epoch, self.epoch);
@@ -278,11 +283,15 @@ impl Engine {
         Ok(())
     }
 
-    /// Applies a batch of committed entries in one transaction, and returns a result for each. After a lost answer the
-    /// daemon sends entries again. Those are not run twice: their stored outcomes are looked up.
+    /// Applies a batch of committed Raft entries to the state machine in one transaction, and returns a result for each. After a lost
+    /// reply the Raft daemon sends entries again. Those are not run twice: their stored outcomes are looked up. The batch's
+    /// `results_floor` is the index up to which the daemon no longer needs stored outcomes.
+    ///
+    /// `test_injects_bug!` is false in production. A test sets it to check that the bug would be noticed.
     ///
     /// # Errors
-    /// The batch has an old epoch, leaves a gap, or belongs to another history; or the machine failed.
+    /// The batch is from an earlier connection (`epoch`), leaves a gap, or its terms contradict the applied entries; or the machine
+    /// failed.
     pub fn execute(&mut self, batch: &Batch) -> Result<Vec<Applied>, Failure> {
         self.check_epoch(batch.epoch)?;
         let applied = self.header.applied_index;
@@ -299,7 +308,8 @@ impl Engine {
         });
         let (old, new) = batch.entries.split_at(old_count);
         self.refuse_falling_term(new)?;
-        let mut outcomes = self.recall(old)?;
+        let mut outcomes = self.stored_outcomes(old)?;
+        // The header is the stored applied index, applied term and results floor.
         let header = self.header_after(batch.results_floor, new);
         // Even without new entries, the batch may allow old outcomes to be forgotten.
         if header != self.header {
@@ -391,7 +401,7 @@ impl Engine {
 
     /// Looks up the outcomes of entries that were applied before. Fails if another entry was applied at one of these
     /// indices.
-    fn recall(&self, old: &[BatchEntry]) -> Result<Vec<Applied>, Failure> {
+    fn stored_outcomes(&self, old: &[BatchEntry]) -> Result<Vec<Applied>, Failure> {
         if old.is_empty() {
             return Ok(Vec::new());
         }
@@ -420,21 +430,21 @@ impl Engine {
         Ok(kept.map_or(Applied::Already, |(_, outcome)| Applied::Outcome(outcome)))
     }
 
-    /// In one transaction: runs the `new` entries, removes the stored outcomes that are no longer needed (those up to
-    /// `results_floor`), and stores `header`, which describes the state after these entries. If the author's code panics,
-    /// the transaction is rolled back. After the commit, watches can read the events of the entries.
+    /// Applies the `new` log entries to the state machine. One transaction runs them, deletes the stored outcomes that the Raft daemon
+    /// no longer needs for retries (those up to the index `results_floor`), and stores `header`, which has the new applied index. If
+    /// the application's code panics, the transaction is rolled back. After the commit, the events are published for watches.
     fn apply(&mut self, header: Header, new: &[BatchEntry]) -> Result<Vec<Applied>, Failure> {
         let (entries, bytes) = (new.len() as u64, bytes_of(new));
         if self.check_room(entries, bytes).is_err() {
-            // The estimate for unsynced commits is high. After a sync the disk itself shows its free space.
+            // The check of the disk space overestimates what the unsynced commits need. Sync them, and check again.
             self.sync()?;
             self.check_room(entries, bytes)?;
         }
 
         let old_floor = self.header.results_floor;
-        // Becomes an error if the author's code has panicked.
+        // What the entries produce (outcomes, events, the next timer), or the error for a panic of the application's code.
         let mut effects: Result<Effects, Refusal> = Ok(Effects::default());
-        let ended = self.machine.transact(&mut |transaction| {
+        let transacted = self.machine.transact(&mut |transaction| {
             effects = match run_entries(transaction, new, header.results_floor) {
                 Ok(effects) => Ok(effects),
                 Err(Failure::Refused(panic)) => Err(panic),
@@ -444,16 +454,18 @@ impl Engine {
                 return Ok(Finish::RollBack);
             }
             if header.results_floor > old_floor {
-                // A record's key is its last index, so a record that is partly above the floor stays.
+                // A record has the outcomes of several entries, and its key is their last index. So one that is partly above the floor
+                // stays.
                 transaction.remove_records(old_floor.saturating_add(1), header.results_floor)?;
             }
+            // `test_injects_bug!` is false in production. The applied index must be committed together with the state.
             if !test_injects_bug!(IndexNotWithState) {
                 transaction.put_record(HEADER_KEY, &header.encode())?;
             }
             Ok(Finish::Commit)
         });
-        ended.map_err(|error| match &effects {
-            // The panic caused the storage error, and a person can fix the panic.
+        transacted.map_err(|error| match &effects {
+            // A panic may have caused the storage error, so report both.
             Err(panic) => StorageError::new(format!("{panic} ({error})")),
             Ok(_) => error,
         })?;
@@ -489,8 +501,12 @@ struct Effects {
     state_hash: Option<u64>,
 }
 
-/// Runs entries in a transaction, in order. Stores the outcomes of those above `results_floor` in the same transaction,
-/// because the daemon may ask for them again. The only refusal is a panic of the author's code.
+/// Runs log entries on the state machine in `transaction`, and collects their outcomes and their events for watches. Outcomes above
+/// the index `results_floor` are also stored, because the Raft daemon may send those entries again after a lost reply. Fails on a
+/// storage error, or on a panic of the application's code.
+///
+/// The machine may set a *timer*: a time at which it wants to be woken. Each entry carries a time (`log_time`), so all replicas wake
+/// at the same entry. `test_injects_bug!` is false in production; tests set it to check that a bug would be noticed.
 fn run_entries(
     transaction: &mut dyn Transaction,
     entries: &[BatchEntry],
@@ -505,6 +521,7 @@ fn run_entries(
         let timer_is_due = effects.timer.is_some_and(|timer| timer <= entry.log_time)
             && (effects.outcomes.is_empty() || !test_injects_bug!(TimerOfBatch));
         let (outcome, events) = match command {
+            // An entry without a command, such as a leader's no-op, has an empty outcome.
             None if !timer_is_due => (Outcome::Ok(Bytes::new()), Vec::new()),
             command => run_entry(transaction, entry, command.as_ref(), timer_is_due)?,
         };
@@ -517,20 +534,23 @@ fn run_entries(
         }
         effects.outcomes.push(Applied::Outcome(outcome));
     }
+    // The nodes compare this hash, to detect a replica that has diverged.
     effects.state_hash = transaction.state_hash()?;
     to_store.store(transaction)?;
     Ok(effects)
 }
 
-/// Wakes the machine if its timer is due, and then runs the command of the entry (rule: timers). Returns the outcome,
-/// and the events of both steps. If the author's code panics, the refusal names the entry.
+/// Runs one log entry on the application's state machine: calls `wake` if the machine's timer is due, and then executes the entry's
+/// command, if it has one (rule: timers). Returns the outcome, and the events of both steps, for watches. A panic of the application's
+/// code becomes an error that names the entry's index.
 fn run_entry(
     transaction: &mut dyn Transaction,
     entry: &Entry,
     command: Option<&Bytes>,
     timer_is_due: bool,
 ) -> Result<(Outcome, Vec<Event>), Failure> {
-    // Stands before the message of a panic.
+    // A prefix for the message of a panic, set only while `wake` runs. An operator can skip an entry whose command panics, but the
+    // timer would still be due, so a panic in `wake` would happen again.
     let mut advice = "";
     let ran = catch_panic(|| {
         if timer_is_due {
@@ -539,6 +559,7 @@ fn run_entry(
             advice = "";
         }
         let outcome = match command {
+            // `bounded` replaces an outcome that is too large by a short message.
             Some(command) => bounded(transaction.execute(entry, command)?),
             None => Outcome::Ok(Bytes::new()),
         };

@@ -50,8 +50,9 @@ impl Header {
         bytes
     }
 
-    /// Reads the record that [`Header::encode`] has written: one byte for the format, and then the fields. A cluster id
-    /// of 0 means that the state has no owner yet.
+    /// Decodes the *header*: the record that the SDK stores with the state machine's state. After a byte for the format, it has the
+    /// last applied index and term; `results_floor`, the index up to which the outcomes of entries are no longer stored; and the
+    /// `binding`, the cluster and node that own the state. A cluster id of 0 means that there is no owner yet.
     ///
     /// # Errors
     /// When the bytes are not a header of this version.

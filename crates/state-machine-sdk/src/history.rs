@@ -85,8 +85,9 @@ impl History {
         self.applied
     }
 
-    /// Remembers the changes of a committed batch for watches. `applied` is the last index of the batch. Then drops the
-    /// oldest changes while there are too many events or bytes. The newest change stays even if it is too large.
+    /// Appends the changes of a committed batch to this bounded history, from which watches (subscriptions to events) read. A change
+    /// is the events of one log entry; `applied` is the last index of the batch. Then drops the oldest changes while there are too
+    /// many events or bytes. The newest change stays even if it is too large, so that watches can still get it.
     pub fn push(&mut self, changes: Vec<Change>, applied: u64) {
         self.applied = applied;
         for change in changes {
@@ -100,6 +101,7 @@ impl History {
         {
             self.events = self.events.saturating_sub(oldest.events.len());
             self.bytes = self.bytes.saturating_sub(oldest.bytes());
+            // The lowest index from which the history is complete.
             self.first = oldest.index.saturating_add(1);
         }
     }

@@ -17,9 +17,9 @@ pub(crate) struct OutcomeWriter {
 }
 
 impl OutcomeWriter {
-    /// Appends the outcome of the next entry to the record that is being collected: term, kind, length and data. If the
-    /// record would become too large, the earlier outcomes are first stored in `transaction`. So only a single outcome
-    /// can exceed [`OUTCOMES_RECORD_BYTES`].
+    /// Adds the outcome of the log entry `index` to a buffer. Outcomes are stored so that an entry which is sent again gets the same
+    /// answer, and the outcomes of consecutive entries share one record. If the buffer would exceed [`OUTCOMES_RECORD_BYTES`], it is
+    /// first written to `transaction` as a record, and emptied.
     pub fn push(
         &mut self,
         (index, term): (u64, u64),
@@ -28,8 +28,9 @@ impl OutcomeWriter {
     ) -> Result<(), StorageError> {
         let data = outcome.data();
         let length = u32::try_from(data.len()).map_err(StorageError::new)?;
-        let together = self.bytes.len().saturating_add(PREFIX_BYTES + data.len());
-        if together > OUTCOMES_RECORD_BYTES {
+        // `PREFIX_BYTES` is the size of term, kind and length.
+        let new_length = self.bytes.len().saturating_add(PREFIX_BYTES + data.len());
+        if new_length > OUTCOMES_RECORD_BYTES {
             self.store(transaction)?;
         }
         let kind = match outcome {
@@ -41,6 +42,7 @@ impl OutcomeWriter {
         self.bytes.put_u8(kind);
         self.bytes.put_u32(length);
         self.bytes.put_slice(data);
+        // The last index in a record becomes its key.
         self.last = index;
         Ok(())
     }
@@ -118,7 +120,8 @@ impl Record {
     }
 }
 
-/// Takes one outcome, with the term of its entry, from the start of a record. `None`: the record is damaged.
+/// Decodes the stored outcome of one log entry from the front of `bytes`, and advances `bytes` past it. The encoding is: the entry's
+/// term, the kind of outcome, the length, and the data. Returns the term and the outcome, or `None` if the bytes are damaged.
 fn next_outcome(bytes: &mut Bytes) -> Option<(u64, Outcome)> {
     let term = bytes.try_get_u64().ok()?;
     let kind = bytes.try_get_u8().ok()?;
@@ -127,11 +130,11 @@ fn next_outcome(bytes: &mut Bytes) -> Option<(u64, Outcome)> {
         return None;
     }
     let data = bytes.split_to(length);
-    let sentence = |data: Bytes| String::from_utf8(data.into()).ok();
+    let message = |data: Bytes| String::from_utf8(data.into()).ok();
     let outcome = match kind {
         1 => Outcome::Ok(data),
-        2 => Outcome::Rejected(sentence(data)?),
-        3 => Outcome::NotFound(sentence(data)?),
+        2 => Outcome::Rejected(message(data)?),
+        3 => Outcome::NotFound(message(data)?),
         _ => return None,
     };
     Some((term, outcome))

@@ -43,9 +43,12 @@ struct Queries {
 }
 
 impl Service {
-    /// Waits until the state has applied `min_index`, and then starts one thread that answers the queries. The caller
-    /// takes the answers from the returned value. Refuses if too many queries wait already, or if `epoch` is not that
-    /// of the daemon's present connection.
+    /// Starts to answer a group of read-only queries from the Raft daemon. It waits until the state has applied the log up to
+    /// `min_index`, and then starts one worker thread. The caller takes the answers from the returned value, which starts more threads
+    /// if needed.
+    ///
+    /// Refuses if the storage has failed, if too many queries are pending, if `min_index` is not reached in time, or if `epoch`, the
+    /// number of the daemon's connection, is not the latest.
     pub(crate) async fn answers(
         &self,
         epoch: u64,
@@ -55,6 +58,7 @@ impl Service {
         self.check_not_failed()?;
         let count = u32::try_from(queries.len()).unwrap_or(u32::MAX);
         let admitted = self.shared.queries_admitted.clone();
+        // One permit for each query, held until the returned value is dropped.
         let permit = admitted.try_acquire_many_owned(count);
         let permit = permit.map_err(|_| Refusal::Overloaded(MAX_WAITING_QUERIES))?;
         self.wait_until_applied(epoch, min_index).await?;
@@ -89,28 +93,30 @@ impl Service {
 }
 
 impl Answers {
-    /// Returns the answers that are ready, as soon as there are some. `None`: no further one will come.
+    /// Waits for the next answers to a group of queries, which worker threads compute, and returns all that are ready. `None`: the
+    /// end.
     ///
-    /// Usually one thread answers all queries. Each time that no thread has ended for [`SLOW_QUERY`], the number of threads
-    /// is doubled and the answers so far are returned, so that a slow query does not hold up the others.
+    /// Usually one thread answers all queries. Whenever no thread has ended for [`SLOW_QUERY`], the number of threads is doubled and
+    /// the answers so far are returned, so that a slow query does not delay the others. `start_threads` starts none if no query is
+    /// left.
     pub async fn next(&mut self) -> Option<Result<Vec<proto::QueryReply>, Status>> {
         loop {
-            let ended = timeout(SLOW_QUERY, self.threads.next()).await;
-            self.start_threads(match ended {
-                // A thread also ends when many answers wait to be sent. Another one goes on in its place.
+            let thread_result = timeout(SLOW_QUERY, self.threads.next()).await;
+            self.start_threads(match thread_result {
+                // A thread also ends when it has collected many answers. Replace it.
                 Ok(_) => 1,
-                // The time is over.
+                // Timeout: double the threads.
                 Err(_) => self.threads.len(),
             });
             let replies = locked(&self.queries).take_replies();
-            match ended {
+            match thread_result {
                 Ok(Some(Err(status))) => return Some(Err(status)),
-                // If the daemon has connected anew meanwhile, do not answer: it has asked again.
+                // `epoch` numbers the Raft daemon's connections. If there is a newer one, answer with an error: the daemon asks again.
                 _ if !replies.is_empty() => {
                     let checked = self.service.check_epoch(self.epoch);
                     return Some(checked.map(|()| replies).map_err(Status::from));
                 }
-                // No thread is left. If a query was refused, that is the last item.
+                // No thread is left. If a query has failed, its error is the last item.
                 Ok(None) => {
                     let refusal = locked(&self.queries).refusal.take();
                     return refusal.map(|refusal| Err(refusal.into()));
@@ -143,8 +149,11 @@ impl Answers {
     }
 }
 
-/// Takes one query after another from `queries`, runs it, and puts the reply there. Ends when none is left, or enough
-/// replies wait to be sent. Each reply names the connection (`epoch`) and the start of this process (`nonce`).
+/// The body of a worker thread: takes one query after another from the shared `queries`, runs it on `machine`, and adds the reply to
+/// `queries`. Ends when no query is left, or when many bytes of replies wait to be sent.
+///
+/// Each reply carries `epoch`, the number of the Raft daemon's connection, and `nonce`, a random id of this process by which the
+/// daemon notices a restart. `number` is the position of the query in its request.
 fn answer_queries(
     machine: &dyn DurableStateMachine,
     queries: &Mutex<Queries>,
@@ -169,6 +178,7 @@ fn answer_queries(
                     number,
                 });
             }
+            // This query has panicked. Keep the error for the end of the replies, and go on. A storage failure ends the thread.
             Err(Failure::Refused(refusal)) => queries.refusal = Some(refusal),
             Err(failure) => return Err(failure),
         }

@@ -246,8 +246,9 @@ impl Refusal {
         self.kind().0
     }
 
-    /// How a refusal travels over gRPC: the word for programs, which is sent in [`REASON_HEADER`], and the status code
-    /// for software that does not know that header.
+    /// Maps each error of the state machine to its form in gRPC: a machine-readable reason, which is sent in the header
+    /// [`REASON_HEADER`], and a standard status code for clients that do not know that header. An *epoch* is the number of a
+    /// connection of the Raft daemon.
     fn kind(&self) -> (&'static str, Code) {
         match self {
             Self::StaleEpoch { .. } => ("STALE_EPOCH", Code::Aborted),

@@ -56,8 +56,9 @@ impl Listen {
         }
     }
 
-    /// The address from the environment: `LEEKY_STATE_MACHINE_SOCKET`, or else `LEEKY_BIND_IP` (127.0.0.1) and
-    /// `LEEKY_STATE_MACHINE_PORT` (6005).
+    /// Reads from the environment where the state machine listens for the Raft daemon: at the Unix socket `LEEKY_STATE_MACHINE_SOCKET`
+    /// if that is set, or else at `LEEKY_BIND_IP` (default 127.0.0.1) and `LEEKY_STATE_MACHINE_PORT` (default 6005). An empty variable
+    /// counts as not set.
     ///
     /// # Errors
     /// When a variable is not an IP address or port.
@@ -169,9 +170,9 @@ pub fn run(machine: impl DurableStateMachine, listen: Listen) -> Result<(), Serv
     result
 }
 
-/// Serves a machine until `shutdown` completes. Then open calls end, everything is synced, and the server ends. The
-/// standard gRPC health service is served too. The soft limit of open files of this process is raised to the hard
-/// limit.
+/// Serves a state machine to the node's Raft daemon by gRPC, until `shutdown` completes. Then it ends the open calls, syncs the state
+/// to disk, and returns. The standard gRPC health service is served too. The soft limit of open files of this process is raised to the
+/// hard limit.
 ///
 /// # Errors
 /// [`ServeError::Listen`] when it cannot start; [`ServeError::NotSynced`] and [`ServeError::StillBusy`] when it ended
@@ -195,6 +196,7 @@ pub async fn serve(
     let at = listen.clone();
     let mut server = server.map_err(|reason| ServeError::Listen { at, reason })?;
     let (applied_index, _) = service.indices().await;
+    // The nonce is a random id of this process.
     info!(
         "[STATEMACHINE] [ONLINE] {} {} on {listen}, at index {applied_index}, instance {:016x}",
         machine.name(),
@@ -219,6 +221,7 @@ pub async fn serve(
     health
         .set_not_serving::<StateMachineServer<Service>>()
         .await;
+    // Ends the long-running streams, such as snapshots and watches.
     service.end_transfers();
     // Sending fails only if the server has ended.
     let _ = stop.send(());
@@ -239,14 +242,15 @@ pub async fn serve(
     }
 }
 
-/// Listens at `listen`, and starts a task that answers the calls of `service` and of `other_routes` there, until `stop`
-/// gets a value or loses its sender.
+/// Binds the address `listen`, and spawns the gRPC server for `service` (the state machine) and `other_routes`. The server runs until
+/// `stop` gets a value or its sender is dropped.
 async fn start_server(
     service: &Service,
     other_routes: Routes,
     listen: &Listen,
     stop: oneshot::Receiver<()>,
 ) -> io::Result<JoinHandle<()>> {
+    // The largest message is a batch of log entries or a chunk of a snapshot, plus a margin for the other fields.
     let batch_bytes = usize::try_from(service.shared.limits.max_batch_bytes).unwrap_or(usize::MAX);
     let payload_bytes = batch_bytes.max(SNAPSHOT_CHUNK_BYTES);
     let message_bytes = payload_bytes.saturating_add(MESSAGE_MARGIN_BYTES);
@@ -254,15 +258,18 @@ async fn start_server(
     let routes = other_routes.add_service(calls).prepare().into_axum_router();
     let allowed = listen::Limits {
         connections: MAX_CONNECTIONS.min(descriptors::for_connections()),
+        // The limit on buffered requests must leave room for two messages of the largest size.
         held_bytes: HELD_BYTES.max(message_bytes.saturating_mul(2)),
         message_bytes,
         streams: MAX_STREAMS,
+        // HTTP/2 flow control.
         windows: WINDOW_BYTES,
         ..listen::Limits::default()
     };
     let port = Port::new("StateMachinePort", Protocol::Grpc, allowed);
     Ok(match listen {
         Listen::Tcp(address) => {
+            // `OfThisMachine` closes connections from other hosts: only the local Raft daemon may call.
             let listener = OfThisMachine(listen_locally(*address).await?);
             tokio::spawn(port.serve(listener, routes, stop.map(drop)))
         }
@@ -270,10 +277,12 @@ async fn start_server(
     })
 }
 
-/// Brings all commits to the disk before the process ends, and logs that it ends.
+/// At shutdown: syncs all commits of the state machine to disk, and logs the final applied index. Fails if the sync takes too long, if
+/// the disk is full, or if the storage has failed.
 async fn last_sync(service: &Service) -> Result<(), ServeError> {
     let synced = timeout(SHUTDOWN_SYNC_WAIT, service.sync()).await;
-    // `Some` is the storage's sentence about a full disk. After any other error, the service counts as failed.
+    // `Ok(Some(_))` is a message that the disk is full. An `Err` of the sync is recorded in the service, and `failed` returns it
+    // below.
     if let Ok(Some(reason)) = synced.map_err(|_| ServeError::StillBusy)? {
         let (applied_index, durable_index) = service.indices().await;
         return Err(ServeError::NotSynced {

@@ -99,8 +99,8 @@ impl ServiceState {
 }
 
 impl Service {
-    /// Opens a machine, and makes the locks, limits and channels that its gRPC calls share. Starts no task. A panic of
-    /// the storage becomes an error.
+    /// Opens the state machine, and creates the locks, limits and channels that its gRPC calls share. The [`Engine`] is what applies
+    /// log entries to the machine. Starts no task. A panic of the storage becomes an error.
     pub fn open(
         machine: Arc<dyn DurableStateMachine>,
         limits: Limits,
@@ -112,16 +112,23 @@ impl Service {
             version: version_of(&*machine),
             machine,
             limits,
+            // A random id of this process, by which the Raft daemon notices a restart.
             nonce: rand::random(),
+            // For watches: the recent changes, a permit for each open watch, and the watches that wait for a change.
             history: engine.history(),
             watchers: Arc::new(Semaphore::new(MAX_WATCHES)),
             waiters: std::sync::Mutex::default(),
             engine: Arc::new(Mutex::new(engine)),
+            // `progress` has the applied index. An epoch is the number of a connection of the daemon: `epoch` is the present one, and
+            // `wanted_epoch` that of a handshake which waits for the engine.
             progress: watch::Sender::new(progress),
             epoch: watch::Sender::new(progress.epoch),
             wanted_epoch: watch::Sender::new(0),
+            // Becomes true at shutdown.
             ending: watch::Sender::new(false),
+            // One outgoing snapshot at a time.
             sending: Arc::new(Semaphore::new(1)),
+            // A fatal storage error; how much is not on disk yet; and the lock that allows one sync at a time.
             failed: watch::Sender::new(None),
             unsynced: watch::Sender::new(Unsynced::Nothing),
             syncing: Mutex::new(()),
@@ -163,17 +170,18 @@ impl Service {
         }
     }
 
-    /// The background task that brings commits to the disk. It runs until the machine fails.
+    /// The background task that syncs the state machine's commits to disk. It runs until the storage fails.
     ///
-    /// After a commit it waits a while, so that one sync serves many batches, or less long if much is unsynced. After the
-    /// sync it lets the machine tidy its files. While there are no commits, it only tidies, when the machine has asked for that.
+    /// After a commit it waits for `pause`, so that one sync covers many batches; the wait ends early if much is unsynced. After each
+    /// sync it calls `tidy`, which compacts the machine's files, and returns after which time it wants to be called again, if at all.
+    /// While there are no commits, the task only makes those calls.
     pub async fn sync_when_dirty(self) {
         let mut pause = self.shared.limits.sync_after;
         let mut unsynced = self.shared.unsynced.subscribe();
-        // The last process may have ended before everything was tidy.
+        // The previous process may have left files to compact.
         let mut tidy_after = Some(pause);
         loop {
-            // Tidying pauses no less than syncing, so that the node's log gets the disk meanwhile.
+            // Compaction also waits at least `pause`, which leaves the disk to the node's Raft log meanwhile.
             let until_tidy = tidy_after.map_or(Duration::MAX, |after| after.max(pause));
             let commit = unsynced.wait_for(|amount| *amount > Unsynced::Nothing);
             if timeout(until_tidy, commit).await.is_err() {
@@ -185,9 +193,10 @@ impl Service {
             match self.sync().await {
                 Ok(None) => {
                     tidy_after = self.tidy().await;
-                    // The slower the disk, the longer the next pause.
+                    // The slower the disk, the longer the next pause: `SYNC_REST` is a factor.
                     pause = (began.elapsed() * SYNC_REST).max(self.shared.limits.sync_after);
                 }
+                // The disk is full. Try again later.
                 Ok(Some(_no_room)) => tokio::time::sleep(pause).await,
                 Err(_) => return,
             }
@@ -203,11 +212,11 @@ impl Service {
         ended.unwrap_or_else(|error| Err(self.status(StorageError::new(error).into())))
     }
 
-    /// Waits for the sync before this one, and then syncs what was committed until now. Returns the storage's sentence
-    /// if the disk has no room for that, and otherwise `None`.
+    /// Waits until no other sync runs, and then syncs to disk what the state machine has committed so far. Returns `Some` with a
+    /// message if the disk is too full for that, and `None` on success.
     ///
-    /// The engine is locked twice, briefly: to ask which commits are unsynced, and to tell it that they are on the
-    /// disk. In between, batches go on.
+    /// The engine, which applies batches of log entries, is locked only twice and briefly: to ask which commits are unsynced, and to
+    /// mark them as synced. During the slow sync in between, further batches can be applied.
     async fn sync_in_turn(self) -> Result<Option<String>, Status> {
         let _syncing = self.shared.syncing.lock().await;
         let engine = self.shared.engine.clone().lock_owned().await;
@@ -215,6 +224,7 @@ impl Service {
         self.check_not_failed()?;
         let to_sync = self.with_engine(engine, |engine| Ok(engine.to_sync()));
         let commits = match to_sync.await? {
+            // Everything is synced already.
             Ok(None) => return Ok(None),
             Ok(Some(commits)) => commits,
             Err(no_room) => return Ok(Some(no_room)),
@@ -225,11 +235,11 @@ impl Service {
             return Ok(Some(no_room));
         }
         let engine = self.shared.engine.clone().lock_owned().await;
-        let end = move |engine: &mut Engine| {
+        let mark_synced = move |engine: &mut Engine| {
             engine.synced_up_to(commits);
             Ok(None)
         };
-        self.with_engine(engine, end).await
+        self.with_engine(engine, mark_synced).await
     }
 
     /// Lets the machine tidy, and returns after which time it has more to do. If too much is unsynced, batches wait for each call as
@@ -346,19 +356,20 @@ impl Service {
         }
     }
 
-    /// Checks one batch of committed entries from the daemon, waits for the batch before it, applies it, and returns
-    /// the outcomes. A small batch of a machine that does not block runs on this thread, which saves a wake-up. Others
-    /// run on a thread that may block.
+    /// Handles a batch of committed log entries from the Raft daemon: validates it, waits for the lock of the engine, applies the
+    /// batch to the state machine, and returns the outcomes. A small batch runs on this async thread if the machine says that it will
+    /// not block (`is_quick`), which saves a thread switch. Other batches run on a blocking thread.
     async fn execute_batch(
         &self,
         call: proto::ExecuteRequest,
     ) -> Result<proto::ExecuteReply, Status> {
         let batch = read_batch(call, &self.shared.limits)
             .inspect_err(|refusal| warn!("[STATEMACHINE] [EXECUTE-X] {refusal}"))?;
+        // The reply names the daemon's connection (`epoch`), and this process by a random id (`nonce`).
         let (epoch, nonce) = (batch.epoch, self.shared.nonce);
         let began = Instant::now();
         if *self.shared.unsynced.borrow() == Unsynced::TooMuch {
-            // The disk does not keep up, and what waits for it in memory must not grow for ever. Wait for the sync under way.
+            // Backpressure: too many commits are only in memory. Wait until the running sync releases its lock.
             let synced = timeout(EXECUTE_WAIT, self.shared.syncing.lock()).await;
             drop(synced.map_err(|_| Refusal::Busy)?);
         }
@@ -377,6 +388,7 @@ impl Service {
                 outcomes: outcomes.map(outcome).collect(),
                 applied_index: engine.header().applied_index,
                 durable_index: engine.durable_index(),
+                // When the machine's next timer is due; 0 means that it has none.
                 wake_at_log_time_ms: engine.timer_ms().unwrap_or(0),
                 state_hash: engine.state_hash(),
             })
@@ -388,8 +400,8 @@ impl Service {
         reply.map_err(|failure| self.status(failure))
     }
 
-    /// Answers the batches of a stream one after another; the next batch is read after the previous answer. The
-    /// stream ends at the first batch that fails, or between two batches when this process is about to end.
+    /// Serves a gRPC stream on which the Raft daemon sends batches of log entries: applies each batch, and yields its reply before it
+    /// reads the next. The stream ends at the first error, when the daemon closes it, or between two batches at shutdown (`ending`).
     fn batches(
         self,
         calls: Streaming<proto::ExecuteRequest>,
@@ -411,14 +423,16 @@ impl Service {
 
 #[tonic::async_trait]
 impl StateMachine for Service {
-    /// The first call of each connection of the `raft` daemon. Opens a new epoch, so that calls of earlier connections
-    /// are refused from now on. The reply tells the daemon what this state machine has applied, and what it can do.
+    /// The first gRPC call on each connection of the Raft daemon. The call has an *epoch*, a fencing token that is higher for each new
+    /// connection; calls with an older epoch are refused from now on. The reply tells the daemon what this state machine has applied,
+    /// and what it supports.
     async fn handshake(
         &self,
         request: Request<proto::HandshakeRequest>,
     ) -> Result<Response<proto::HandshakeReply>, Status> {
         let caller = request.extensions().get::<Arc<Call>>().cloned();
         let call = read_handshake(&request.into_inner())?;
+        // A snapshot that an older connection is installing holds the engine's lock. Tell it to give up.
         self.interrupt_restore_for(&call);
         let engine = self.lock_engine(TURN_WAIT).await?;
         let open_epoch = move |engine: &mut Engine| {
@@ -430,7 +444,7 @@ impl StateMachine for Service {
         };
         let (header, timer_ms) = self.with_engine(engine, open_epoch).await?;
         if let Some(caller) = caller {
-            // The daemon's connection must not be closed to make room for another.
+            // At its connection limit the server closes connections to admit new ones. Exempt the daemon's.
             caller.connection().keep();
         }
         info!(
@@ -442,6 +456,7 @@ impl StateMachine for Service {
         let formats = machine.snapshot_formats().iter();
         Ok(Response::new(proto::HandshakeReply {
             protocol: PROTOCOL,
+            // A random id of this process, by which the daemon notices a restart.
             nonce: self.nonce(),
             applied_index: header.applied_index,
             applied_term: header.applied_term,
@@ -452,9 +467,12 @@ impl StateMachine for Service {
             snapshot_formats: formats.map(ToString::to_string).collect(),
             max_batch_bytes: limits.max_batch_bytes,
             max_batch_entries: limits.max_batch_entries,
+            // The outcomes of entries up to this index are no longer stored.
             results_floor: header.results_floor,
             execute_stream: true,
+            // When the machine's next timer is due; 0 means that it has none.
             wake_at_log_time_ms: timer_ms.unwrap_or(0),
+            // The versions of its behaviour that the machine can run, for rolling upgrades.
             version_min: *machine.versions().start(),
             version_max: *machine.versions().end(),
             max_queries: MANY_QUERIES,
@@ -493,7 +511,9 @@ impl StateMachine for Service {
 
     type QueryManyStream = BoxStream<'static, Result<proto::QueryManyReply, Status>>;
 
-    /// Answers many queries of one call. Each message of the returned stream has the answers that were ready by then.
+    /// The gRPC call with which the Raft daemon sends many read-only queries at once. They run when the state has applied `min_index`,
+    /// if `epoch` is the number of the daemon's latest connection. Each message of the returned stream has the answers that were ready
+    /// by then.
     async fn query_many(
         &self,
         request: Request<proto::QueryManyRequest>,
@@ -590,7 +610,9 @@ fn log_execute<T>(batch: &Batch, result: &Result<T, Failure>) {
     warn!("[STATEMACHINE] [EXECUTE-X] entries {first} to {last}: {why}");
 }
 
-/// Converts the daemon's handshake message for the engine. Refuses ids that are malformed or zero.
+/// Validates the handshake, the first gRPC message of a connection from the Raft daemon, and converts it to the internal type. The
+/// `binding` is the cluster and node that will own the state. Their ids must be well-formed and not zero, because zero stands for "no
+/// owner". `epoch` is the number of this connection.
 fn read_handshake(call: &proto::HandshakeRequest) -> Result<Handshake, Refusal> {
     let id = |field, bytes: &[u8]| {
         let id = wire::id_from_bytes(field, bytes)
@@ -613,7 +635,9 @@ fn read_handshake(call: &proto::HandshakeRequest) -> Result<Handshake, Refusal> 
     })
 }
 
-/// Converts the daemon's Execute message for the engine. Refuses a batch that is too large, or has an invalid entry.
+/// Validates a batch of committed log entries from the Raft daemon, and converts it from protobuf to the internal type. Refuses a
+/// batch that has too many entries or bytes, or an invalid entry. Two fields are only passed on: `epoch`, the number of the daemon's
+/// connection, and `results_floor`, the index up to which the outcomes of entries need not be stored any more.
 fn read_batch(call: proto::ExecuteRequest, limits: &Limits) -> Result<Batch, Refusal> {
     let check_limit = |count: u64, what: &str, most: u64| match count > most {
         true => Err(format!("{count} {what} in a batch of at most {most}")),
@@ -623,6 +647,7 @@ fn read_batch(call: proto::ExecuteRequest, limits: &Limits) -> Result<Batch, Ref
     check_limit(count as u64, "entries", most).map_err(Refusal::TooLarge)?;
     let mut entries = Vec::<BatchEntry>::with_capacity(count);
     for message in call.entries {
+        // Each entry must directly follow the previous one.
         let before = entries.last().map(|before| &before.entry);
         entries.push(read_entry(message, before)?);
     }
@@ -634,7 +659,8 @@ fn read_batch(call: proto::ExecuteRequest, limits: &Limits) -> Result<Batch, Ref
     })
 }
 
-/// Converts one entry of a batch. It must follow the entry `before` it without a gap, and its term must not be lower.
+/// Validates one log entry of a batch from the Raft daemon, and converts it from protobuf. `before` is the previous entry of the
+/// batch: the index must follow its index without a gap, and the term must not be lower.
 fn read_entry(message: proto::Entry, before: Option<&Entry>) -> Result<BatchEntry, Refusal> {
     let (index, term) = (message.index, message.term);
     let malformed = |what: &str| Err(Refusal::Malformed(format!("entry {index} {what}")));
@@ -657,9 +683,10 @@ fn read_entry(message: proto::Entry, before: Option<&Entry>) -> Result<BatchEntr
     let entry = Entry {
         index,
         term,
+        // Both times are in the entry, so all replicas see the same: `log_time` is the clock for timers, `date` the wall-clock time.
         log_time: Duration::from_millis(message.log_time_ms),
         date: SystemTime::UNIX_EPOCH + Duration::from_millis(message.unix_time_ms),
-        // An older daemon names no version, and knows only the first one.
+        // The version of the state machine's behaviour for this entry. An older daemon sends 0, which means version 1.
         version: message.version.max(1),
     };
     Ok(BatchEntry { entry, command })

@@ -21,26 +21,28 @@ use crate::service::{Service, guarded};
 type ChunkOrError = Result<proto::SnapshotChunk, Status>;
 
 impl Service {
-    /// Answers the daemon's call for a snapshot: checks the format and the connection's epoch, and starts a thread that
-    /// writes the state into the returned stream. Only one snapshot is sent at a time. If it fails later, the error is
-    /// the last item of the stream.
+    /// Answers the Raft daemon's request for a snapshot: starts a thread that writes the state into the returned stream. Only one
+    /// snapshot is sent at a time. If it fails later, the error is the last item of the stream. `epoch` is the number of the daemon's
+    /// connection, and must be the latest.
     pub(crate) async fn send_snapshot(
         &self,
         call: proto::SnapshotRequest,
     ) -> Result<ReceiverStream<ChunkOrError>, Status> {
         self.check_not_failed()?;
+        // A machine may read several formats, but writes only the first.
         match self.shared.machine.snapshot_formats().first() {
             None => return Err(Refusal::NoSnapshots.into()),
             Some(written) if *written == call.format => {}
             Some(written) => return Err(Refusal::format(&call.format, &[written]).into()),
         }
         self.check_epoch(call.epoch)?;
-        // Wait for the snapshot before this one. Do that before locking the engine, so that no other call has to wait for it.
+        // Wait for the previous snapshot. Do that before locking the engine, which would block the application of log entries.
         let sending = self.shared.sending.clone().acquire_owned();
         let Ok(Ok(sending)) = timeout(SNAPSHOT_TURN_WAIT, sending).await else {
             return Err(Refusal::SnapshotUnderWay.into());
         };
         let engine = self.lock_engine(TURN_WAIT).await?;
+        // Check again: the daemon may have reconnected during the waits.
         engine.check_epoch(call.epoch)?;
 
         let (sender, receiver) = mpsc::channel(SNAPSHOT_WAITING_CHUNKS + 1);
@@ -63,8 +65,11 @@ impl Service {
         Ok(ReceiverStream::new(receiver))
     }
 
-    /// Writes the state as chunks to `sender`, and returns the index of the snapshot. Blocks this thread. `engine` keeps
-    /// batches out only until the first chunk is sent: by then the machine has a view of its state that does not change.
+    /// Writes a snapshot of the state to `sender` in chunks, and returns its log index. Blocks this thread. `epoch` is the number of
+    /// the Raft daemon's connection; the transfer ends if there is a newer one.
+    ///
+    /// The lock `engine` stops new log entries from being applied. It is released after the first chunk: by then the machine has
+    /// opened a view of its state that does not change.
     fn export(
         &self,
         engine: OwnedMutexGuard<Engine>,
@@ -74,9 +79,8 @@ impl Service {
         let (runtime, engine) = (Handle::current(), Cell::new(Some(engine)));
         let send = |chunk: Chunk| {
             if chunk.last {
-                // The log up to the snapshot may go once the snapshot is complete. So the state after a crash must be no
-                // older, or the node would need a restore. If the disk has no room, the sync is done later; the snapshot
-                // is still valid.
+                // After the last chunk the daemon may compact its log. So sync the state first: an older state after a crash would
+                // need this snapshot installed. A full disk is ignored, because the snapshot is valid anyway.
                 let _no_room = runtime.block_on(self.sync());
                 self.check_not_failed()?;
             }
@@ -84,12 +88,13 @@ impl Service {
             drop(engine.take());
             sent
         };
-        // `status` records a failure of the storage, before the engine is released.
+        // `guarded` turns a panic into a storage error. `status` records such an error as fatal, before a lock that is still held is
+        // released.
         guarded(|| engine::export(&*self.shared.machine, &send)).map_err(|why| self.status(why))
     }
 
-    /// Sends one chunk of a snapshot to the daemon. Gives up if the daemon does not read for too long, if it has
-    /// connected anew (with a later epoch), or if this process ends.
+    /// Sends one chunk of a snapshot to the Raft daemon. Gives up if the daemon does not read within `chunk_wait`, if it has closed
+    /// the stream, if it has opened a newer connection than the one with the number `epoch`, or if this process shuts down.
     async fn send_chunk(
         &self,
         epoch: u64,
@@ -115,9 +120,9 @@ impl Service {
         }
     }
 
-    /// Answers the daemon's Restore call: replaces the state by the snapshot in `stream`. The first chunk describes the
-    /// snapshot. The engine is locked from then until the commit, and pulls the other chunks on a thread that may
-    /// block.
+    /// Installs the snapshot that the Raft daemon sends in `stream`, in the place of the present state. The first chunk also has the
+    /// snapshot's index, term and format, and the number of the daemon's connection (`epoch`). The engine, which applies log entries,
+    /// stays locked until the snapshot is installed, and reads the chunks on a blocking thread.
     pub(crate) async fn receive_snapshot(
         &self,
         mut stream: Streaming<proto::RestoreChunk>,
@@ -141,7 +146,7 @@ impl Service {
                     None => runtime.block_on(async {
                         tokio::select! {
                             biased;
-                            // Give up if a new connection of the daemon waits for the engine.
+                            // Give up if the handshake of a newer connection is waiting for the engine's lock.
                             refusal = service.later_epoch(call.epoch, &service.shared.wanted_epoch) => Err(refusal),
                             chunk = service.next_chunk(&mut stream) => chunk,
                         }
@@ -154,6 +159,7 @@ impl Service {
             info!("[STATEMACHINE] [RESTORE] the state is as of entry {index} in term {term}");
             Ok(proto::RestoreReply {
                 applied_index: index,
+                // When the next timer of the new state is due; 0 means that it has none.
                 wake_at_log_time_ms: engine.timer_ms().unwrap_or(0),
             })
         };
@@ -218,9 +224,9 @@ fn read_restore(first: &proto::RestoreChunk) -> Result<Restore, Refusal> {
     })
 }
 
-/// Converts a chunk of the restore `call`. A chunk may leave out the fields that the first chunk had; they are 0 or
-/// empty then. If it names an epoch or a format, it must be that of the first chunk. Index and term are compared later,
-/// in [`crate::chunks`].
+/// Converts a received chunk of a snapshot from protobuf. `call` has the fields of the first chunk: index, term, format, and `epoch`,
+/// the number of the Raft daemon's connection. Later chunks may omit these fields, as 0 or empty. An epoch or a format that is given
+/// must be the same as in `call`. Index, term and checksum are verified later, in [`crate::chunks`].
 fn read_chunk(call: &Restore, chunk: proto::RestoreChunk) -> Result<Chunk, Refusal> {
     if chunk.epoch != call.epoch && chunk.epoch != 0 {
         let (given, latest) = (chunk.epoch, call.epoch);

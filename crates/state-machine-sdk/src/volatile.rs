@@ -125,8 +125,9 @@ impl<M: StateMachine> DurableStateMachine for Volatile<M> {
         Ok(out.write_all(&bytes)?)
     }
 
-    /// Reads the whole snapshot, and makes a new machine from it. Runs `work` on the new machine, and replaces the
-    /// present one by it if `work` says to commit.
+    /// Installs a snapshot in a state machine that lives only in memory: reads all bytes of `source`, up to a limit, and builds a new
+    /// machine from them. Then runs `work` as a transaction on the new machine; the caller stores the applied index with it. If `work`
+    /// commits, the new machine replaces the present one.
     fn import(
         &self,
         format: &str,
@@ -136,16 +137,18 @@ impl<M: StateMachine> DurableStateMachine for Volatile<M> {
         let mut bytes = Vec::new();
         let mut source = source.take(MAX_VOLATILE_SNAPSHOT_BYTES);
         source.read_to_end(&mut bytes)?;
-        // `restore` makes a new machine and does not change the present one, so a panic is only a refusal.
+        // `restore` does not change the present machine, so a panic in it only rejects this snapshot, and is not fatal.
         let machine = catch_panic(|| self.shared().machine.restore(format, &bytes))
             .unwrap_or_else(|why| Err(format!("the state machine's code panicked: {why}")));
         let mut new = Memory {
             machine: machine.map_err(TransferError::Content)?,
+            // The SDK's own records, such as the applied index. `work` writes them.
             records: BTreeMap::new(),
             half_applied: false,
         };
         if work(&mut new)? == Finish::Commit {
             let mut memory = self.exclusive();
+            // Fails if an earlier transaction broke off and left the present machine `half_applied`. That failure is final.
             memory.check_intact()?;
             *memory = new;
         }

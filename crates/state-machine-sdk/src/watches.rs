@@ -26,7 +26,7 @@ use crate::service::Service;
 
 /// When the task that looks for all watches has found so many pieces in a row with more behind them, a filter is slow. Then each
 /// watch reads by itself, so that this only delays its own watch.
-const MOST_BEHIND: u32 = 4;
+const MAX_ROUNDS_BEHIND: u32 = 4;
 
 /// A reply that waits for its reader, with the part of [`WATCH_WAITING_BYTES`] that it uses.
 type Waiting = (
@@ -84,9 +84,10 @@ struct Watcher {
 }
 
 impl Service {
-    /// Opens a watch: starts a task that sends the events which the call's query selects, from the log index
-    /// `from_index` on (0: from now on). Returns the stream of replies. Refuses if too many watches are open, or if the
-    /// history in memory does not reach back that far.
+    /// Opens a *watch*, a subscription to the state machine's events: starts a task that streams the events which match the call's
+    /// query, from the log index `from_index` on (0: from now on). The events come from a bounded history in memory. Refuses if that
+    /// history does not reach back far enough, if too many watches are open, or if `epoch` is not the number of the Raft daemon's
+    /// latest connection.
     pub(crate) async fn watch_from(&self, call: proto::WatchRequest) -> Result<Replies, Status> {
         self.check_not_failed()?;
         let epoch = call.epoch;
@@ -95,6 +96,7 @@ impl Service {
         let permit = permit.map_err(|_| Refusal::TooManyWatches(MAX_WATCHES))?;
         let filter = self.filter(call.query).await?;
 
+        // Starts the shared task that wakes idle watches, unless it runs already.
         self.start_scanning();
         let (from, restores) = {
             let history = self.shared.history();
@@ -105,16 +107,18 @@ impl Service {
             // Reads nothing, and only checks that the history still has all changes from there on.
             let check = history.read(from, 0);
             check.map_err(|Compacted(first)| Refusal::Compacted { from, first })?;
-            // If this count changes later, a snapshot has replaced the state.
+            // The number of snapshots installed so far. If it changes later, a snapshot has replaced the state.
             (from, history.restores())
         };
-        // One more, for the final error.
+        // One extra slot for the final error.
         let (sender, receiver) = mpsc::channel(WATCH_WAITING_REPLIES + 1);
         let watcher = Watcher {
             service: self.clone(),
             epoch,
             filter: Arc::new(filter),
             restores,
+            // The next index to read; the index of the last reply; and when a reply without events (a *mark*) may next report
+            // progress.
             next: from,
             reported: from.saturating_sub(1),
             mark_due: Instant::now() + self.shared.limits.watch_mark_interval,
@@ -122,7 +126,7 @@ impl Service {
             room: Arc::new(Semaphore::new(WATCH_WAITING_BYTES)),
         };
         watcher.start(permit)?;
-        // A reply that the reader takes gives its room in the queue back.
+        // Each queued reply holds permits of `room` for its bytes. Dropping them here frees that share of the queue.
         let replies = ReceiverStream::new(receiver);
         Ok(replies.map(|(reply, _room)| reply).boxed())
     }
@@ -134,22 +138,25 @@ impl Service {
         }
     }
 
-    /// The one task that reads new changes for all watches that have caught up and wait. It wakes only those whose filter
-    /// wants a change. To wake a watch is to remove it from the list. Runs until the process ends.
+    /// The background task that checks new events for all idle *watches* (subscriptions to events), so that a commit need not wake
+    /// each of them. `scan_changes` wakes the watches whose filter matches an event. Removing a watch from `waiters` is what wakes it.
+    /// Runs until shutdown.
     ///
-    /// A watch that wants none of the changes must still tell its reader now and then how far it has come (a *mark*), so
-    /// it is woken for that after `watch_mark_interval`.
+    /// A watch that matches nothing must still tell its client now and then which log index it has reached, by a reply without events
+    /// (a *mark*). So it is woken `watch_mark_interval` after it has skipped changes.
     async fn scan_for_waiters(self) {
         let mut progress = self.shared.progress.subscribe();
         let (mut marks_due, mut rounds_behind) = (None, 0);
         loop {
+            // `skipped`: some watch has passed changes without a match. `has_more`: this round may not have reached the newest change.
             let Scan { skipped, has_more } = self.scan_changes();
             if skipped && marks_due.is_none() {
                 marks_due = Some(Instant::now() + self.shared.limits.watch_mark_interval);
             }
             rounds_behind = if has_more { rounds_behind + 1 } else { 0 };
-            if rounds_behind >= MOST_BEHIND {
-                // Some filter is too slow. Let each watch read by itself, so that it delays only its own watch.
+            if rounds_behind >= MAX_ROUNDS_BEHIND {
+                // This task cannot keep up, probably because of a slow filter. Let each watch read by itself, so that a filter delays
+                // only its own watch.
                 self.wake_all();
                 rounds_behind = 0;
             }
@@ -163,6 +170,7 @@ impl Service {
                 _ = self.stopping() => return,
                 () = sleep_until(marks_due.unwrap_or_else(Instant::now)), if marks_due.is_some() => {
                     marks_due = None;
+                    // `passed` is the index that a watch has reached, and `reported` is the last index that its client was told.
                     let needs_no_mark = |waiter: &Waiter| waiter.passed.load(Relaxed) <= waiter.reported;
                     locked(&self.shared.waiters).waiters.retain(needs_no_mark);
                 }
@@ -177,9 +185,11 @@ impl Service {
         waiters.scanned = self.shared.history().applied();
     }
 
-    /// Reads the next piece of the history of changes, and shows it to the filter of each watch that waits. A watch
-    /// that wants an event is removed from the list, which wakes it. For the others, notes that they have passed these
-    /// changes.
+    /// Checks the next changes in the history for all idle *watches* (subscriptions to events). A change is the events of one log
+    /// entry. A watch whose filter matches an event is removed from the list of waiters, which wakes it. For each other watch,
+    /// `passed` is advanced: the log index up to which it has nothing to send.
+    ///
+    /// Returns whether any `passed` was advanced (`skipped`), and whether more changes may follow.
     fn scan_changes(&self) -> Scan {
         let (piece, mut waiting) = {
             let mut waiters = locked(&self.shared.waiters);
@@ -190,7 +200,7 @@ impl Service {
                 self.wake_all();
                 return Scan::default();
             };
-            // Who begins to wait from now on has read these changes.
+            // Set under the lock: from now on, only a watch that has read these changes itself can join the list.
             waiters.scanned = piece.up_to;
             (piece, take(&mut waiters.waiters))
         };
@@ -206,6 +216,7 @@ impl Service {
                 waiter.passed.store(piece.up_to, Relaxed);
                 skipped = true;
             }
+            // A closed channel means that the watch is no longer waiting.
             !wants && !waiter.wake.is_closed()
         });
         locked(&self.shared.waiters).waiters.append(&mut waiting);
@@ -228,8 +239,9 @@ impl Service {
 }
 
 impl Watcher {
-    /// Queues the first reply, which has no events and names the index after which the watch begins. Then starts the task
-    /// that sends the events, and at last the reason why the watch has ended. `permit` counts this watch as open until then.
+    /// Starts a *watch*, a subscription to the state machine's events. Queues a first reply without events, which tells the client
+    /// after which log index the watch begins. Then spawns the task that sends the events, and finally the error that says why the
+    /// watch has ended. `permit` counts this watch against the limit of open watches until then.
     fn start(mut self, permit: OwnedSemaphorePermit) -> Result<(), Refusal> {
         // Reserved at once, so that the final error can be sent even if the queue is full.
         let slot_for_error = self.sender.clone().try_reserve_owned();
@@ -237,9 +249,10 @@ impl Watcher {
         let first = proto::WatchReply {
             index: self.reported,
             events: Vec::new(),
+            // A random id of this process, sent only in the first reply.
             nonce: self.service.nonce(),
         };
-        // Sending cannot fail: the channel is new and has room.
+        // The channel is new, so it has room. `None`: this reply holds no share of the queue's byte limit.
         let _ = self.sender.try_send((Ok(first), None));
         tokio::spawn(async move {
             let _permit = permit;
@@ -250,12 +263,14 @@ impl Watcher {
         Ok(())
     }
 
-    /// The task of one watch: reads the history of changes piece by piece, and sends the wanted events, until something
-    /// ends the watch. Returns the reason, with the index from which the reader can resume.
+    /// The task of one *watch*, a subscription to the state machine's events: reads the history of changes piece by piece, and sends
+    /// the matching events to the client. A watch ends only with an error. The returned error has the log index from which the client
+    /// can resume.
     async fn run(&mut self) -> Refusal {
         let why = loop {
             let piece = match self.read_piece() {
                 Ok(piece) => piece,
+                // The history has dropped the next changes. This error has the index already.
                 Err(refusal) => return refusal,
             };
             if let Err(refusal) = self.send_and_wait(piece).await {
@@ -265,7 +280,8 @@ impl Watcher {
             tokio::task::yield_now().await;
         };
         match why {
-            // This has its index already. After all other reasons, the reader resumes behind its last reply.
+            // The client did not read in time. This error has the index too. For the others, add the index after the last reply
+            // (`reported`).
             slow @ Refusal::SlowWatcher { .. } => slow,
             why => Refusal::WatchEnded {
                 resume: self.reported.saturating_add(1),
@@ -292,9 +308,11 @@ impl Watcher {
         })
     }
 
-    /// Sends those events of `piece` that the filter wants, and waits until there may be more. If the filter did not want
-    /// the last changes, the reader does not know that the watch has passed them. Then the wait also ends when it is time
-    /// to tell it so, by a reply without events (a *mark*).
+    /// One round of a *watch*, a subscription to events: sends the events in `piece` that match its filter to the client, and then
+    /// waits until there may be more. `self.next` is the next log index to read, and `self.reported` is the index of the last reply.
+    ///
+    /// If the watch has read further than it has reported, it tells the client so at the time `mark_due`, by a reply without events (a
+    /// *mark*). The client can then resume from a later index.
     async fn send_and_wait(&mut self, piece: Piece) -> Result<(), Refusal> {
         for change in piece.changes {
             let events = self.wanted(&change)?;
@@ -303,11 +321,15 @@ impl Watcher {
             }
             self.next = change.index.saturating_add(1);
         }
+        // `piece` covers the log up to `up_to`, including entries without events.
         self.next = self.next.max(piece.up_to.saturating_add(1));
         let needs_mark = self.reported.saturating_add(1) < self.next;
-        let (passed, woken) = self.enlist();
+        // While this watch waits, a shared task checks new changes for it, and notes in `passed` up to which index nothing has
+        // matched.
+        let (passed, woken) = self.join_waiters();
         let mark_is_due = tokio::select! {
             biased;
+            // The Raft daemon has opened a newer connection, or this process shuts down.
             refusal = self.service.epoch_ends(self.epoch) => return Err(refusal),
             () = self.sender.closed() => return Err(Refusal::HungUp),
             _ = woken => false,
@@ -321,22 +343,25 @@ impl Watcher {
         Ok(())
     }
 
-    /// Puts this watch, which has read everything before `next`, into the list of those that wait. One task looks at
-    /// new changes for all of them. Returns a cell in which that task notes up to which index the filter wants nothing,
-    /// and a receiver that resolves when the watch must read on.
-    fn enlist(&self) -> (Arc<AtomicU64>, oneshot::Receiver<()>) {
+    /// Adds this *watch* (a subscription to events), which has read all changes before the log index `self.next`, to the list of idle
+    /// watches. A shared scanner task checks new changes for all of them. Returns `passed`, in which the scanner notes the index up to
+    /// which this watch's filter has matched nothing, and `woken`, which resolves when `wake` is dropped: then the watch must read on.
+    fn join_waiters(&self) -> (Arc<AtomicU64>, oneshot::Receiver<()>) {
         let passed = Arc::new(AtomicU64::new(self.next.saturating_sub(1)));
         let (wake, woken) = oneshot::channel();
         let mut waiters = locked(&self.service.shared.waiters);
-        // If that task is further already, `wake` is dropped here, and the watch reads on at once.
+        // If the scanner is ahead of this watch, it would not check the changes in between. Then `wake` is dropped here, and the watch
+        // reads them itself at once.
         if waiters.scanned < self.next {
-            // Watches that have ended leave their entries behind.
+            // Watches that have stopped waiting leave their entries in the list. Remove those when the list gets long.
             if waiters.waiters.len() >= 2 * MAX_WATCHES {
                 waiters.waiters.retain(|waiter| !waiter.wake.is_closed());
             }
             waiters.waiters.push(Waiter {
                 filter: self.filter.clone(),
                 passed: passed.clone(),
+                // The last index that the client was told. The scanner wakes the watch now and then to report its progress beyond
+                // that.
                 reported: self.reported,
                 wake,
             });
@@ -351,17 +376,18 @@ impl Watcher {
         catch_panic(|| data.collect()).map_err(Refusal::QueryPanicked)
     }
 
-    /// Sends the events of the entry at `index` to the reader of this watch, as soon as its queue has room for one more
-    /// reply and for these bytes. Fails if the reader is too slow or gone, the daemon has connected anew, or this
-    /// process ends.
+    /// Queues one reply for the client of this *watch* (a subscription to events): the events of the log entry `index`. Waits until
+    /// the queue has a free slot, and the semaphore `room` has permits for the bytes. Fails if the client is too slow or gone, if the
+    /// Raft daemon has opened a newer connection (`epoch_ends`), or at shutdown.
     async fn send(&mut self, index: u64, events: Vec<Bytes>) -> Result<(), Refusal> {
         let bytes = events.iter().map(Bytes::len).sum::<usize>();
         let reply = proto::WatchReply {
             index,
             events,
+            // Only the first reply of a watch has this id of the process.
             nonce: 0,
         };
-        // A reply that is larger than the limit uses all of it, and waits alone.
+        // A reply that is larger than the byte limit takes all permits; otherwise it could never be sent.
         let share = u32::try_from(bytes.min(WATCH_WAITING_BYTES)).unwrap_or(u32::MAX);
         let sent = async {
             let room = self.room.clone().acquire_many_owned(share).await.ok();
@@ -375,12 +401,15 @@ impl Watcher {
             sent = timeout(limits.watch_wait, sent) => match sent {
                 Ok(sent) => sent.map_err(|_| Refusal::HungUp)?,
                 Err(_) => {
+                    // Tell the client from which index to resume. `kept_from` is only for a watch whose next changes were dropped from
+                    // the history.
                     let (resume, kept_from) = (self.reported.saturating_add(1), None);
                     return Err(Refusal::SlowWatcher { resume, kept_from });
                 }
             },
         }
         self.reported = index;
+        // Postpone the next *mark*: the reply without events that only reports progress.
         self.mark_due = Instant::now() + limits.watch_mark_interval;
         Ok(())
     }

@@ -33,8 +33,8 @@ impl Node {
         keys.pop_if(|_| !id.is_empty()).ok_or_else(missing)
     }
 
-    /// Returns the key with which a request was signed, if that key has at least the role `needed` in this bucket; an empty `bucket`
-    /// checks only the role. The library has verified the signature. Requests that are too old, or ask for what is not here, are refused.
+    /// Authorizes an S3 request, and returns the access key that signed it. The key must have at least the role `needed`, and be valid
+    /// for `bucket`; an empty `bucket` checks only the role. The S3 library has verified the signature already.
     pub async fn authorize<T>(
         &self,
         request: &S3Request<T>,
@@ -44,6 +44,7 @@ impl Node {
         let Some(credentials) = &request.credentials else {
             return Err(s3_error!(AccessDenied, "the request is not signed"));
         };
+        // Refuses an old signature, against replay.
         check_age(&request.headers)?;
         let key = self.key(&credentials.access_key).await?;
         if key.role() < needed || !bucket.is_empty() && !is_for(&key, bucket) {
@@ -53,6 +54,7 @@ impl Node {
             );
             return Err(s3_error!(AccessDenied, "{sentence}"));
         }
+        // These two refuse what is not supported, such as encryption, object versions, or a URL that is presigned for too long.
         check_headers(&request.headers)?;
         check_params(&request.uri)?;
         Ok(key)
@@ -99,7 +101,8 @@ fn check_age(headers: &HeaderMap) -> S3Result<()> {
     Ok(())
 }
 
-/// Refuses headers that ask for what this store does not have, such as encryption, tags or access lists, and conditions that are there twice.
+/// Refuses a request whose headers ask for an S3 feature that is not supported, such as encryption, tags or an ACL that is not
+/// private. If such a header were ignored, the client would believe that it has the feature. `UNKNOWN` has prefixes of such headers.
 fn check_headers(headers: &HeaderMap) -> S3Result<()> {
     for (name, value) in headers {
         let is_unknown = UNKNOWN.iter().any(|it| name.as_str().starts_with(it))
@@ -109,7 +112,7 @@ fn check_headers(headers: &HeaderMap) -> S3Result<()> {
             let sentence = format!("this store does not know {name}: {value:?}");
             return Err(s3_error!(NotImplemented, "{sentence}"));
         }
-        // Which of two conditions would count?
+        // A condition such as If-Match that is given twice is ambiguous.
         if name.as_str().starts_with("if-") && headers.get_all(name).iter().count() > 1 {
             return Err(s3_error!(InvalidRequest, "{name} is there twice"));
         }

@@ -113,60 +113,66 @@ impl Checks {
         }
     }
 
-    /// Compares the bytes that have come with what the client has promised: `Content-MD5`, and a checksum in a header or a trailer.
-    /// Returns the ETag, and the checksum to be kept with the bytes, like `crc32=AAAAAA==`; that is empty if none was computed.
+    /// At the end of an upload, verifies the received bytes against the checksums that the client has sent: `Content-MD5`, and an S3
+    /// checksum in a header or an HTTP trailer. Returns the ETag, and the S3 checksum to store, like `crc32=AAAAAA==`; that is empty
+    /// if none was computed.
     ///
     /// # Errors
-    /// When other bytes have come than the client has sent.
+    /// A checksum does not match, or `Content-MD5` is malformed.
     pub fn finish(self) -> S3Result<(String, String)> {
         let md5 = self.md5.finalize();
-        if let Some(promised) = self.headers.get("content-md5") {
-            let promised = BASE64_STANDARD.decode(promised).unwrap_or_default();
-            if promised.len() != md5.len() {
+        if let Some(expected) = self.headers.get("content-md5") {
+            let expected = BASE64_STANDARD.decode(expected).unwrap_or_default();
+            if expected.len() != md5.len() {
                 let sentence = "Content-MD5 must be 16 bytes in base64. Nothing was stored";
                 return Err(s3_error!(InvalidDigest, "{sentence}"));
             }
-            if promised != md5[..] {
-                return Err(other_bytes());
+            if expected != md5[..] {
+                return Err(checksum_mismatch());
             }
         }
+        // `name` is the algorithm of the S3 checksum, and `sum` is its running state.
         let Some((name, sum)) = self.sum else {
             return Ok((hex(md5), String::new()));
         };
         let (computed, trailers) = (sum.text(name), self.trailers.as_ref());
         let find = |headers: &HeaderMap| headers.get(format!("{CHECKSUM_PREFIX}{name}")).cloned();
-        let promised = find(&self.headers).or_else(|| trailers?.read(find)?);
-        // A copy promises nothing. But where there are trailers, the checksum that was announced must be among them.
-        match promised.map_or(trailers.is_none(), |it| it == computed) {
+        let expected = find(&self.headers).or_else(|| trailers?.read(find)?);
+        // No expected value is fine for a server-side copy, which has no trailers. If there are trailers, they must have the value.
+        match expected.map_or(trailers.is_none(), |it| it == computed) {
             true => Ok((hex(md5), format!("{name}={computed}"))),
-            false => Err(other_bytes()),
+            false => Err(checksum_mismatch()),
         }
     }
 }
 
 /// The answer when a checksum differs.
-pub fn other_bytes() -> s3s::S3Error {
+pub fn checksum_mismatch() -> s3s::S3Error {
     let sentence = "the checksum is of other bytes. Nothing was stored";
     s3_error!(BadDigest, "{sentence}")
 }
 
-/// Computes the checksum of a file from those of its parts, which are written like `crc32=BASE64`. With `of_bytes` it is the CRC of all its
-/// bytes, which can be put together from the CRCs and sizes of the parts. Otherwise it is the checksum of the checksums of the parts,
-/// followed by their number. `None`: a part has none or another kind, or `of_bytes` is wanted of a kind that is no CRC.
-pub fn combined(parts: &[UploadPart], of_bytes: bool) -> Option<String> {
+/// Computes the S3 checksum of a multipart upload from the checksums of its parts, which are written like `crc32=BASE64`.
+///
+/// With `is_full_object` (S3's FULL_OBJECT), the result is the CRC of all bytes, combined from the CRCs and sizes of the parts.
+/// Otherwise (COMPOSITE) it is the checksum of the parts' checksums, followed by the number of parts. `None`: a part has no checksum
+/// or another algorithm, or FULL_OBJECT is wanted for an algorithm that is no CRC.
+pub fn combined(parts: &[UploadPart], is_full_object: bool) -> Option<String> {
     let (name, _) = parts.first()?.checksum.split_once('=')?;
     let (mut sum_of_sums, mut crc) = (Sum::new(name), 0);
     for part in parts {
-        let of_part = part.checksum.strip_prefix(name)?.strip_prefix('=')?;
-        let of_part = BASE64_STANDARD.decode(of_part).ok()?;
-        if of_bytes {
-            // Four or eight bytes, the highest first.
-            let crc_of_part = of_part.iter().fold(0, |all, it| all << 8 | u64::from(*it));
+        let part_checksum = part.checksum.strip_prefix(name)?.strip_prefix('=')?;
+        let part_checksum = BASE64_STANDARD.decode(part_checksum).ok()?;
+        if is_full_object {
+            // Reads the four or eight bytes as a big-endian number.
+            let crc_of_part = part_checksum
+                .iter()
+                .fold(0, |all, it| all << 8 | u64::from(*it));
             crc = checksum_combine(algorithm(name)?, crc, crc_of_part, part.size);
         }
-        sum_of_sums.add(&of_part);
+        sum_of_sums.add(&part_checksum);
     }
-    Some(match of_bytes {
+    Some(match is_full_object {
         true => format!("{name}={}", crc_text(name, crc)),
         false => format!("{name}={}-{}", sum_of_sums.text(name), parts.len()),
     })

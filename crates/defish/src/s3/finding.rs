@@ -52,18 +52,20 @@ impl Node {
     /// Answers a GET or a HEAD of a file, or of some of its bytes. Both have the same headers, and a GET also has the bytes.
     pub async fn get_file(&self, request: &Request) -> Response {
         let mut reading = self.file_of(request).await?;
+        // The file's metadata: ETag, date, content type and so on.
         let mut headers = describe(&reading.file);
+        // Narrows `reading.range` if the request has a `Range` header or a `partNumber`.
         let is_partial = self
             .select_bytes(request, &mut reading, &mut headers)
             .await?;
         let (start, end, size) = (reading.range.start, reading.range.end, reading.file.size);
         set(&mut headers, "content-length", (end - start).to_string());
         if is_partial {
-            // HTTP names the last byte, and not the one behind it.
+            // The end of an HTTP range is inclusive.
             let range = format!("bytes {start}-{}/{size}", end.saturating_sub(1));
             set(&mut headers, "content-range", range);
         }
-        // An address may ask for other headers: `response-content-type=text/plain`.
+        // A query parameter such as `response-content-type=text/plain` overrides a header. `KEPT` lists the headers that allow this.
         for (name, value) in &request.params {
             let name = name.strip_prefix("response-").unwrap_or_default();
             if KEPT.contains(&name) {
@@ -78,8 +80,9 @@ impl Node {
         Ok(response)
     }
 
-    /// Narrows `reading.range` to what a request asks for: one of the parts in which the file came (`partNumber`), a range of bytes, or
-    /// all. If the client wants checksums, it adds those of these bytes to the `headers` of the answer. Returns whether the answer is partial.
+    /// For an S3 GET or HEAD: narrows `reading.range`, at first the whole file, to one part of a multipart upload (`partNumber`) or to
+    /// the `Range` header. If the client asks for checksums, adds those of the selected bytes to the response's `headers`. Returns
+    /// whether the response is partial (206).
     async fn select_bytes(
         &self,
         request: &Request,
@@ -94,10 +97,11 @@ impl Node {
             let part = number.checked_sub(1).and_then(|it| reading.parts.get(it));
             let missing = || s3_error!(InvalidPart, "the file has no part {number}");
             let (id, range) = part.ok_or_else(missing)?.clone();
-            // A file that came by one PUT counts no parts, and its part 1 is all of it.
+            // `parts_count` is 0 for a file from a single PUT. Its part 1 is the whole file, so the response is not partial.
             (reading.range, is_partial) = (range, parts_count > 0);
             if is_partial {
                 set(headers, "x-amz-mp-parts-count", parts_count.to_string());
+                // The checksum of the part replaces that of the whole file.
                 let record = self.index.parts(vec![id]).await?.remove(&id);
                 sums.extend(record.and_then(|it| as_header(&it.checksum)));
             }
@@ -106,7 +110,7 @@ impl Node {
             let outside = |_| s3_error!(InvalidRange, "the file has {size} bytes");
             let range = dto::Range::parse(&range).map_err(wrong)?;
             (reading.range, is_partial) = (range.check(size).map_err(outside)?, true);
-            // No checksum is known of just these bytes.
+            // No checksum is stored for an arbitrary range.
             sums.clear();
         }
         if request.http.headers.contains_key("x-amz-checksum-mode") {

@@ -28,7 +28,8 @@ pub fn set(headers: &mut HeaderMap, name: &str, value: impl AsRef<[u8]>) {
     }
 }
 
-/// Picks the headers of a write that are stored with the file, for its readers: the client's metadata, and those in [`KEPT`].
+/// Selects the headers of an upload that are stored with the file and returned with its downloads: the user's metadata, and the
+/// standard headers in [`KEPT`], such as `content-type`.
 pub fn headers_to_keep(headers: &HeaderMap) -> Headers {
     let mut kept = Headers::new();
     for (name, value) in headers {
@@ -37,7 +38,7 @@ pub fn headers_to_keep(headers: &HeaderMap) -> Headers {
             kept.insert(name.to_owned(), value.to_vec());
         }
     }
-    // The encoding `aws-chunked` says how the bytes come, and not what they are, so it is taken out of the list.
+    // `aws-chunked` describes only the transfer of this request, not the stored bytes, so remove it from the encodings.
     if let Some(list) = kept.remove("content-encoding") {
         let list = String::from_utf8_lossy(&list);
         let encodings = list.split(',').map(str::trim);
@@ -91,29 +92,29 @@ pub fn write_condition(request: &Request) -> Condition {
     Condition { is, is_not }
 }
 
-/// Judges the conditions of a request that reads a file, as RFC 9110 says: where there is an ETag, the date does not count. A copy has
-/// its conditions in headers whose names begin with `prefix`; for other requests that is empty.
+/// Evaluates the conditional headers of a read of `file`. As in RFC 9110, a date condition counts only without the corresponding ETag
+/// condition. `prefix` is `x-amz-copy-source-` if the file is the source of a server-side copy, and otherwise empty.
 ///
 /// # Errors
-/// 412 if the file is not the one that the client means, and 304 if the client has it already.
+/// 412 if If-Match or If-Unmodified-Since fails; 304 if If-None-Match or If-Modified-Since shows that the client has the file.
 pub fn check_read_conditions(request: &Request, prefix: &str, file: &File) -> S3Result<()> {
     let header = |name: &str| request.header(&format!("{prefix}{name}"));
     let is_its_etag = |etag: &str| ["*", &file.etag].contains(&bare_etag(etag));
     let is_unchanged_since =
         |date: &str| parse_http_date(date).is_ok_and(|it| whole_seconds(file.date) <= it);
-    // Whether the file is the one that either header names. `None`: there is neither.
-    let is_named_by = |etag_header, date_header| match header(etag_header) {
+    // Whether the file has one of the ETags, or else is unchanged since the date. `None`: the request has neither header.
+    let matches_either = |etag_header, date_header| match header(etag_header) {
         Some(etags) => Some(etags.split(',').any(is_its_etag)),
         None => header(date_header).map(|date| is_unchanged_since(&date)),
     };
-    let is_meant = is_named_by("if-match", "if-unmodified-since").unwrap_or(true);
-    let is_known = is_named_by("if-none-match", "if-modified-since").unwrap_or(false);
-    // A copy gets 412 for both.
-    if !is_meant || is_known && !prefix.is_empty() {
+    let precondition_holds = matches_either("if-match", "if-unmodified-since").unwrap_or(true);
+    let client_has_file = matches_either("if-none-match", "if-modified-since").unwrap_or(false);
+    // For a server-side copy, S3 answers 412 in the place of 304.
+    if !precondition_holds || client_has_file && !prefix.is_empty() {
         let sentence = "the file is not the one that the condition names";
         return Err(s3_error!(PreconditionFailed, "{sentence}"));
     }
-    if is_known {
+    if client_has_file {
         let mut not_modified = s3_error!(NotModified);
         not_modified.set_headers(describe(file));
         return Err(not_modified);

@@ -26,7 +26,7 @@ pub const UNRESERVED: &AsciiSet = &NON_ALPHANUMERIC
 impl Node {
     /// Lists the buckets that the caller's key may use. A page has those whose names come after the `continuation-token`.
     pub async fn list_buckets(&self, request: &Request) -> Response {
-        // A caller without a key has no buckets, and hears just that.
+        // An unsigned request gets an empty list, and no error. For a signed one, `""` means that no single bucket is checked.
         let key = match request.http.credentials {
             Some(_) => Some(self.authorize(&request.http, Role::Reader, "").await?),
             None => None,
@@ -46,6 +46,7 @@ impl Node {
                     });
                 }
             });
+            // If more buckets follow, the last name of this page is the token for the next page.
             if let Some(last) = buckets
                 .keys()
                 .take(most)
@@ -57,18 +58,19 @@ impl Node {
         })
     }
 
-    /// Answers with one page of the names in a bucket. S3 has four such lists, which differ mostly in their words: of open uploads, of
-    /// versions (each file has one here), and of files in two forms, ListObjects and ListObjectsV2.
+    /// Answers four S3 operations that list one page of a bucket: ListMultipartUploads, ListObjectVersions (each file has one version
+    /// here), ListObjectsV2 and ListObjects. They differ mostly in the names of their query parameters and XML elements.
     pub async fn list_names(&self, request: &Request) -> Response {
         let (uploads, versions) = (request.has("uploads"), request.has("versions"));
-        // The root element, that of each name, and the parameter and the element for the name after which the page begins.
+        // XML names of the root and of each item; then the query parameter and the XML name of the marker, after which the page
+        // begins.
         let (root, item, marker_param, marker) = match (uploads, versions, is_v2(request)) {
             (true, ..) => ("MultipartUploads", "Upload", "key-marker", "KeyMarker"),
             (_, true, _) => ("Versions", "Version", "key-marker", "KeyMarker"),
             (.., true) => ("Bucket", "Contents", "start-after", "StartAfter"),
             _ => ("Bucket", "Contents", "marker", "Marker"),
         };
-        // The element for the bucket, and the parameter and the element for the size of the page.
+        // The XML name for the bucket; then the query parameter and the XML name of the page size.
         let (bucket, limit_param, limit) = match uploads {
             true => ("Bucket", "max-uploads", "MaxUploads"),
             false => ("Name", "max-keys", "MaxKeys"),
@@ -78,7 +80,7 @@ impl Node {
         let page: Listing = self.index.query(page_query(request, after, most)?).await?;
         Xml::response(&format!("List{root}Result"), |xml| {
             xml.add(bucket, &request.bucket);
-            // Only ListObjectsV2 encodes the prefix.
+            // `encoded` URL-encodes a name if the client has asked for that. Only ListObjectsV2 does so with the prefix.
             match is_v2(request) {
                 true => xml.add("Prefix", encoded(request, prefix)),
                 false => xml.add("Prefix", prefix),
@@ -98,8 +100,9 @@ impl Node {
         })
     }
 
-    /// Answers with one page of the parts that an open upload has by now: those whose numbers are above `part-number-marker`.
+    /// Answers S3's ListParts: one page of the parts that an unfinished multipart upload has so far, after `part-number-marker`.
     pub async fn list_parts(&self, request: &Request) -> Response {
+        // The path and the id of the upload.
         let of = self.upload_of(request).await?;
         let (upload, after) = (of.upload, request.number_or("part-number-marker", 0)?);
         let most = request.number_or("max-parts", PAGE)?.min(PAGE);
@@ -126,11 +129,13 @@ impl Node {
         })
     }
 
-    /// Answers GetObjectAttributes: the ETag, the checksum and the size of a file. If it came by an upload, there is also one page of its
-    /// parts: those whose numbers, which begin with 1, are above `x-amz-part-number-marker`.
+    /// Answers S3's GetObjectAttributes: the ETag, the checksum and the size of a file. If the file came by a multipart upload,
+    /// `file.parts` is not 0, and the answer also has one page of its parts, after the part number `x-amz-part-number-marker`.
+    /// Part numbers begin at 1.
     pub async fn get_attributes(&self, request: &Request) -> Response {
         let reading = self.file_of(request).await?;
         let after = request.parse_header("x-amz-part-number-marker")?;
+        // No file has more than `PARTS` parts, and the limit keeps the sums below from overflowing.
         let after = after.map_or(0, |it: u32| it.min(PARTS));
         let most = request.parse_header("x-amz-max-parts")?;
         let most = most.map_or(PAGE, |it: u32| it.min(PAGE));
@@ -139,6 +144,7 @@ impl Node {
         if file.parts > 0 {
             let ids = reading.parts.iter().map(|(id, _)| *id);
             let ids: Vec<u64> = ids.skip(after as usize).take(most as usize).collect();
+            // The size and the checksum of each part are in its record in the index.
             let mut records = self.index.parts(ids.clone()).await?;
             page.extend(ids.iter().filter_map(|id| records.remove(id)));
         }
@@ -170,8 +176,8 @@ impl Node {
     }
 }
 
-/// Asks the index for the page of names that a request wants: at most `most`, which come after the name `marker`, or after the one in the
-/// request's `continuation-token`.
+/// Converts an S3 listing request to a query of the file index: for at most `most` names after the name `marker`. A
+/// `continuation-token` overrides `marker`; the token is the percent-encoded last name of the previous page.
 fn page_query(request: &Request, marker: &str, most: u32) -> S3Result<Question> {
     Ok(Question::List(List {
         bucket: request.bucket.clone(),
@@ -183,6 +189,7 @@ fn page_query(request: &Request, marker: &str, most: u32) -> S3Result<Question> 
         },
         most,
         uploads: request.has("uploads"),
+        // One name can have several multipart uploads, so their listing also goes on after an upload id. 0 means none.
         after_upload: match request.param("upload-id-marker") {
             "" => 0,
             id => upload_id(id)?,
@@ -203,8 +210,8 @@ fn encoded(request: &Request, name: &str) -> String {
     }
 }
 
-/// Adds to a list of names what a client needs to ask for the next page. ListObjectsV2 has tokens for that.
-/// The others give the last name, in the element `Next` + `marker`.
+/// Adds to the XML of an S3 listing what the client needs to ask for the next page. ListObjectsV2 uses a continuation token. The other
+/// listings give the last name of this page, in the element `Next{marker}`, where `marker` is `Marker` or `KeyMarker`.
 fn add_paging(xml: &mut Xml, request: &Request, page: &Listing, marker: &str) {
     if is_v2(request) {
         xml.add("KeyCount", page.files.len() + page.prefixes.len());
@@ -215,13 +222,14 @@ fn add_paging(xml: &mut Xml, request: &Request, page: &Listing, marker: &str) {
     if !page.more {
         return;
     }
-    // Clients send a token back as it is, and so it is always encoded.
+    // The token is the last name. Clients send it back without decoding it, so it is percent-encoded whatever they ask for.
     let token = utf8_percent_encode(&page.last, UNRESERVED);
     match is_v2(request) {
         true => xml.add("NextContinuationToken", token),
         false => xml.add(&format!("Next{marker}"), encoded(request, &page.last)),
     }
-    // One name can have several uploads. The page may also end with a common prefix, which has no id.
+    // Listings of uploads and of versions have a second marker. The filter fails if the page ends with a common prefix, which has no
+    // upload id. "null" is S3's version id of a file without versions.
     match page.files.last().filter(|it| it.key == page.last) {
         Some(last) if request.has("uploads") => xml.add("NextUploadIdMarker", last.file.id),
         _ if request.has("versions") => xml.add("NextVersionIdMarker", "null"),
@@ -229,7 +237,8 @@ fn add_paging(xml: &mut Xml, request: &Request, page: &Listing, marker: &str) {
     }
 }
 
-/// Adds what a list says about one file, or one open upload.
+/// Adds the XML fields of one item of an S3 listing: a file, or an unfinished multipart upload. The query parameters `uploads` and
+/// `versions` tell which kind of listing the request is.
 fn add_listed(xml: &mut Xml, request: &Request, Listed { key, file }: &Listed) {
     xml.add("Key", encoded(request, key));
     if request.has("uploads") {
@@ -240,10 +249,11 @@ fn add_listed(xml: &mut Xml, request: &Request, Listed { key, file }: &Listed) {
         xml.add("Size", file.size);
     }
     if request.has("versions") {
-        // The only version that a file has is called so.
+        // There is no versioning. "null" is S3's id for the only version of a file.
         xml.add("VersionId", "null");
         xml.add("IsLatest", true);
     }
+    // ListObjectsV2 names the owner only on request.
     if !is_v2(request) || request.param("fetch-owner") == "true" {
         xml.add_owner();
     }

@@ -47,12 +47,12 @@ pub fn is_form(method: &Method, headers: &HeaderMap) -> bool {
     method == Method::POST && kind.is_some_and(|it| it.as_bytes().starts_with(b"multipart/"))
 }
 
-/// Stands around the library for S3: it limits how many forms of browsers are read at once, completes errors, and works around a fault
-/// of boto3.
+/// HTTP middleware around the S3 library. It limits how many browser form uploads run at once, because each is held in memory as a
+/// whole. It adds a request id to error responses, and works around a bug of boto3, the S3 client for Python.
 async fn adapt(request: Request, next: Next) -> Response {
     let headers = request.headers();
-    // Before it sends a body, boto3 waits for "100 Continue". The server says that when it begins to read one, so it never does for
-    // an empty file. Then boto3 would take the next answer on this connection for a part of this one, so the connection is closed.
+    // With `Expect`, boto3 waits for "100 Continue". The server sends that when it begins to read a body, so never for an empty file.
+    // boto3 then misreads the next response on the same connection. Closing the connection prevents that.
     let is_empty = headers.get(CONTENT_LENGTH).is_some_and(|it| it == "0");
     let must_close = is_empty && headers.contains_key(EXPECT);
     let _permit = match is_form(request.method(), headers) {
@@ -70,19 +70,19 @@ async fn adapt(request: Request, next: Next) -> Response {
     response
 }
 
-/// Gives an error of S3 a random request id, which clients show. It also corrects errors of the library that clients expect in another
-/// form; these can only be told by their text.
+/// Rewrites an S3 error response: adds a random request id, which clients display, and corrects some errors that the S3 library
+/// reports differently from Amazon S3. Those errors can be recognized only by their text.
 async fn complete_error(response: Response) -> Response {
     let (mut head, body) = response.into_parts();
     let id = rand::random::<u64>();
     head.headers.insert("x-amz-request-id", id.into());
     let text = to_bytes(body, ERROR_BYTES_MAX).await.unwrap_or_default();
     let mut text = String::from_utf8_lossy(&text).into_owned();
-    // S3 answers 403, and not 400, to a form that its policy does not allow, and to a presigned address without a valid time.
+    // Amazon answers 403, not 400, to a form upload that breaks its policy, and to a presigned URL without a valid time.
     if text.contains("Policy condition") || text.contains("missing presigned url") {
         head.status = StatusCode::FORBIDDEN;
     }
-    // s3cmd begins with the region "US", and takes the right one from this error.
+    // The client s3cmd first signs for the region "US", and retries with the region that this error code names.
     if text.contains("invalid credential region") {
         text = text.replace("InvalidRequest", "AuthorizationHeaderMalformed");
         text = text.replace("</Error>", "<Region>us-east-1</Region></Error>");

@@ -49,8 +49,9 @@ const SAME_FOR_ALL: [(&str, &str); 21] = [
 const NOT_HERE: &str = "analytics intelligent-tiering inventory metadataTable metrics session";
 
 impl Node {
-    /// Answers a request for a setting of a bucket or a file, such as `?policy` or `?tagging`, from the table [`SAME_FOR_ALL`]. No setting
-    /// can be changed. `None`: the request is for something else.
+    /// Answers an S3 request for a setting of a bucket or a file, such as `?policy` or `?tagging`. Settings cannot be changed: the
+    /// table [`SAME_FOR_ALL`] has a fixed answer for each, and `NOT_HERE` lists those that cannot even be read. Returns `None` if the
+    /// request is not about a setting.
     pub async fn answer_setting(&self, request: &Request) -> S3Result<Option<S3Response<Body>>> {
         let setting = SAME_FOR_ALL.iter().find(|(name, _)| request.has(name));
         let is_change = setting.is_some() && request.http.method != Method::GET;
@@ -61,12 +62,12 @@ impl Node {
         let Some(&(name, mut answer)) = setting else {
             return Ok(None);
         };
-        // The bucket or the file must be there.
+        // These lookups fail if the bucket or the file does not exist.
         if request.key.is_empty() {
             self.path(&request.bucket, "").await?;
         } else {
             self.file_of(request).await?;
-            // S3 answers so for a file without tags, and with an error for such a bucket.
+            // Without tags, S3 gives an empty set for a file, but an error for a bucket. The table has the answer for a bucket.
             if name == "tagging" {
                 answer = "<Tagging><TagSet/></Tagging>";
             }

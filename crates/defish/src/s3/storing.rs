@@ -54,7 +54,11 @@ pub struct Put {
 }
 
 impl Put {
-    /// The entry of the log that names the stored bytes. `checksum` is their S3 checksum, or empty.
+    /// After the bytes of a PUT are stored, builds the Raft command (an [`Order`]) that records them in the file index: as a whole
+    /// file if `upload` is 0, or else as a part of the multipart upload with that id.
+    ///
+    /// `checksum` is the S3 checksum for clients, or empty. `self.checksums` are the internal checksums of the blocks, and
+    /// `self.holders` are the nodes that have the bytes.
     fn into_order(self, checksum: &str) -> Order {
         let (path, upload, mut file) = (self.path, self.upload, self.file);
         if upload == 0 {
@@ -84,19 +88,22 @@ impl Put {
 }
 
 impl Node {
-    /// Writes a file, or a part of an upload: first its bytes, and then the entry of the log that names it. `put` says where it goes and
-    /// how large it is; `checks` are the checksums that the client has promised. Returns the answer of the log, and the S3 checksum of the
-    /// bytes, like `crc32=...`, which is empty if the client wants none.
+    /// Writes a file, or a part of a multipart upload, in two steps: stores the bytes of `body` on several nodes, and then commits a
+    /// Raft command that records them in the file index. `put` has the destination and the size; `checks` verifies the client's
+    /// checksums. Returns the id, ETag and date of what was written, and its S3 checksum, like `crc32=...`, which is empty if the
+    /// client wants none.
     pub async fn store(
         &self,
         mut put: Put,
         body: Body,
         checks: Checks,
     ) -> S3Result<(Named, String)> {
-        // The ticket is the id of the bytes on the disks. As long as it is open, no store takes them for garbage.
+        // A ticket is the idempotency key of the command, and also the id of the bytes on the disks. Until it is used or expires, no
+        // node deletes these bytes as garbage.
         let ticket = self.index.ticket().await?;
         let checksum = tokio::select! {
             stored = self.store_bytes(ticket, &mut put, body, checks) => stored?,
+            // Keeps the ticket from expiring during a long upload. This branch never completes.
             never = self.index.renew(ticket) => match never {},
         };
         let order = put.into_order(&checksum);
@@ -104,9 +111,11 @@ impl Node {
         Ok((named, checksum))
     }
 
-    /// Reads the body of a request, checks it, and puts it on stores as the part `id`. The bytes of a small file go into `put`, and so into
-    /// the log, instead. It fills in what else the log needs: the ETag, the checksums of the blocks, and the stores that have them. Returns
-    /// the S3 checksum of the bytes.
+    /// Streams the body of a PUT to the disks of several nodes, as the *part* (piece of a file) `id`, and verifies its length and the
+    /// client's checksums. A small whole file is not sent to the nodes: its bytes go into `put`, and so into the Raft log (`inline`).
+    ///
+    /// Fills in the rest of `put` for the Raft command: the ETag, the checksums of the blocks, and the nodes that have the bytes
+    /// (`holders`). Returns the S3 checksum of the bytes.
     async fn store_bytes(
         &self,
         id: u64,
@@ -114,11 +123,13 @@ impl Node {
         mut body: Body,
         mut checks: Checks,
     ) -> S3Result<String> {
+        // `upload` is the id of the multipart upload, or 0 if there is none.
         let (size, is_whole_file) = (put.file.size, put.upload == 0);
         if size > PART_BYTES {
             let sentence = "one request brings at most 5 GiB: send the file in parts";
             return Err(s3_error!(EntityTooLarge, "{sentence}"));
         }
+        // A `Spreading` sends each piece to all chosen nodes.
         let mut part = match size <= INLINE_BYTES as u64 && is_whole_file {
             true => None,
             false => Some(Spreading::begin(self, id, put).await?),
@@ -138,7 +149,7 @@ impl Node {
         if received != size {
             return Err(wrong_length(size));
         }
-        // If the bytes are others than the client has sent, the stores never hear the end of the part, and drop it.
+        // Verify before `part.finish()`: after a mismatch the nodes never get the end of the part, and discard it.
         let (etag, checksum) = checks.finish()?;
         put.file.etag = etag;
         match part {
@@ -148,9 +159,12 @@ impl Node {
         Ok(checksum)
     }
 
-    /// Brings the pieces of a part, and then its label, to one store, which may be that of this node. Returns when it is synced there,
-    /// with the store's id and the number of its present start.
-    async fn bring(
+    /// Streams one copy of an uploaded *part* (piece of a file) to the *store* (a node's folder of parts) `to`: directly if it is this
+    /// node's own, or else by HTTP. `pieces` brings the `size` bytes, and then a trailer with their checksums.
+    ///
+    /// Returns when the copy is synced, with the store's id and the incarnation number of its process (`start`). With that number, the
+    /// index can ignore the acknowledgement if the store has restarted since.
+    async fn send_copy(
         self,
         to: Store,
         id: u64,
@@ -166,6 +180,7 @@ impl Node {
             let body = axum::body::Body::from_stream(pieces);
             self.peers.store(&to.address, id, size, body).await
         };
+        // For a while, reads and writes try a store that has failed last.
         let start = start.inspect_err(|_| self.note_failure(store))?;
         Ok(Holder { store, start })
     }
@@ -183,11 +198,12 @@ struct Spreading {
 }
 
 impl Spreading {
-    /// Chooses the stores for the part `id`, and starts one task for each, which passes the pieces on to it. They are the stores that
-    /// should hold the part by consistent hashing, without those that are full; those that have failed lately come last.
+    /// Begins to replicate the uploaded *part* (piece of a file) `id`: chooses up to `COPIES` *stores* (one folder of parts on each
+    /// node), and starts a task for each that streams the bytes to it. The order of preference comes from consistent hashing. Full
+    /// stores are left out, and stores that have failed lately come last.
     async fn begin(node: &Node, id: u64, put: &Put) -> S3Result<Spreading> {
         let stores = node.index.stores().await?;
-        // If there is a single store, the log knows whether that is enough.
+        // How many copies must succeed. With a single store, try one copy: the index decides later whether this cluster allows that.
         let needed = stores.len().clamp(1, LEAST_COPIES);
         let mut chosen = preferred_stores(id, &stores);
         chosen.retain(|it| has_room(it.bytes, it.free, FULL_FOR_UPLOADS));
@@ -203,9 +219,12 @@ impl Spreading {
         for store in chosen.into_iter().take(COPIES) {
             let (sender, pieces) = mpsc::channel(PIECES_WAITING);
             senders.push(sender);
-            answers.spawn(node.clone().bring(store.clone(), id, put.file.size, pieces));
+            answers.spawn(
+                node.clone()
+                    .send_copy(store.clone(), id, put.file.size, pieces),
+            );
         }
-        // It follows the bytes on each disk, and says whose they are.
+        // The label is a trailer after the bytes on each disk. It names their file, so that files can be rescued without the index.
         let label = Label {
             bucket: put.path.bucket.clone(),
             key: put.path.key.clone(),
@@ -254,8 +273,9 @@ impl Spreading {
         Ok((self.label.sums, holders))
     }
 
-    /// Sends nothing more, and collects the answers of the stores, for `patience` at most. When enough have the part, the others get only
-    /// a little longer. Returns those that have it, or an error with the reasons of the others if they are too few.
+    /// Ends the streams of an upload to the *stores* (one folder of file bytes on each node), and waits up to `patience` for their
+    /// acknowledgements. Returns the stores that have the bytes. If they are fewer than `self.needed`, returns an error with the
+    /// failures of the other stores.
     async fn await_holders(&mut self, patience: Duration) -> S3Result<Vec<Holder>> {
         self.senders.clear();
         let (mut holders, mut reasons, begun) = (Vec::new(), Vec::new(), Instant::now());
@@ -267,6 +287,8 @@ impl Spreading {
                 Err(panicked) => reasons.push(panicked.to_string()),
             }
             if holders.len() == self.needed {
+                // There are enough copies, so a slow store must not delay the client much. Wait as long again as it took so far, and
+                // at least `LATER_COPIES`: a copy that is acknowledged now saves the work of recording it later.
                 deadline = Instant::now() + begun.elapsed().max(LATER_COPIES);
             }
         }

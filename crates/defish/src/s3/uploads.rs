@@ -9,21 +9,23 @@ use md5::{Digest as _, Md5};
 use s3s::S3Result;
 use s3s::dto::{CompletedMultipartUpload, ETag};
 
-use super::checks::{CHECKSUM_TYPE, as_header, combined, other_bytes};
+use super::checks::{CHECKSUM_TYPE, as_header, checksum_mismatch, combined};
 use super::headers::{checksums, headers_to_keep, set, write_condition};
 use super::request::{Request, Response};
 use super::xml::Xml;
 use crate::{hex, index::expect_kind, node::Node};
 
 impl Node {
-    /// Begins an upload in parts, and answers with its id. The log keeps the headers that the file will have. Among them is the type of its
-    /// checksum: of all its bytes (`FULL_OBJECT`), or of the checksums of its parts (`COMPOSITE`).
+    /// Answers S3's CreateMultipartUpload: records a new upload in the file index, through Raft, and returns its id. The record has
+    /// the headers that the file will get. One of them is the type of the file's checksum: over all bytes (`FULL_OBJECT`), or over the
+    /// checksums of the parts (`COMPOSITE`).
     pub async fn begin_upload(&self, request: &Request) -> Response {
         let (path, mut file) = (
             self.path(&request.bucket, &request.key).await?,
             File::default(),
         );
         let algorithm = request.header("x-amz-checksum-algorithm");
+        // S3's defaults: CRC64NVME exists only as `FULL_OBJECT`.
         let default_type = algorithm.as_deref().map(|it| match it {
             "CRC64NVME" => "FULL_OBJECT".to_owned(),
             _ => "COMPOSITE".to_owned(),
@@ -47,9 +49,11 @@ impl Node {
         Ok(response)
     }
 
-    /// Makes a file of the parts of an upload that the body of the request lists. The log compares that list with the parts that have come.
+    /// Answers S3's CompleteMultipartUpload: commits a Raft command that makes a file of the parts that the request's body lists. The
+    /// file index checks that list against the uploaded parts when it applies the command.
     pub async fn complete_upload(&self, request: &mut Request) -> Response {
         let parts = listed_parts(request.xml().await?);
+        // The path and the id of the upload.
         let of = self.upload_of(request).await?;
         // As in S3, the ETag is the MD5 of the MD5s of the parts, followed by their number.
         let mut md5 = Md5::new();
@@ -64,9 +68,11 @@ impl Node {
             headers: Headers::new(),
         };
         self.add_checksum(&mut complete, request).await?;
+        // `named` has the id and the ETag of the new file.
         let named: Named = expect_kind(self.index.append_once(Order::Complete(complete)).await?)?;
-        // The checksum is read from the file, since the upload may have been complete before this request.
+        // Read the checksum from the stored file: if this request is a retry, `add_checksum` had no parts to compute it from.
         let file = self.index.find(&request.bucket, &request.key).await?.file;
+        // If the file was replaced or deleted meanwhile, the response has no checksum.
         let file = file.filter(|file| file.id == named.id).unwrap_or_default();
         Xml::response("CompleteMultipartUploadResult", |xml| {
             xml.add("Location", format!("/{}/{}", request.bucket, request.key));
@@ -76,32 +82,35 @@ impl Node {
         })
     }
 
-    /// Computes the checksum of the file that an upload becomes, from those that the log has of its parts, and adds it to the file's
-    /// headers. There is none if the parts have none. It is an error if the request expects another one.
+    /// Before a multipart upload is completed: computes the file's S3 checksum from the checksums of its parts in the index, and adds
+    /// it to the headers in the command `complete`. Does nothing if the parts have no checksums. Fails if the request's header has a
+    /// different checksum.
     async fn add_checksum(&self, complete: &mut Complete, request: &Request) -> S3Result<()> {
         let (of, after, most) = (complete.of.clone(), 0, PARTS);
         let all_parts = Question::UploadParts(ListParts { of, after, most });
         let UploadParts {
             file, mut parts, ..
         } = match self.index.query(all_parts).await {
-            // It may be complete, and its client asks once more.
+            // This may be a retry for an upload that is completed already. The command `complete` itself will find that out.
             Err(error) if error.is(Why::NoSuchUpload) => return Ok(()),
             found => found?,
         };
+        // Keep only the parts that the client has chosen for the file.
         let position = |number: &u32| complete.parts.binary_search_by_key(number, |it| it.number);
         parts.retain(|part| position(&part.number).is_ok());
-        let is_of_bytes = file
+        // `FULL_OBJECT` is a checksum of all bytes. The other type is a checksum of the parts' checksums.
+        let is_full_object = file
             .headers
             .get(CHECKSUM_TYPE)
             .is_some_and(|it| it == b"FULL_OBJECT");
-        if let Some((name, sum)) = combined(&parts, is_of_bytes).and_then(|it| as_header(&it)) {
+        if let Some((name, sum)) = combined(&parts, is_full_object).and_then(|it| as_header(&it)) {
             if request
                 .http
                 .headers
                 .get(&name)
                 .is_some_and(|it| it.as_bytes() != sum)
             {
-                return Err(other_bytes());
+                return Err(checksum_mismatch());
             }
             complete.headers.insert(name, sum);
         }

@@ -31,7 +31,8 @@ const ANOTHER: &str = "another file is there: it was not deleted";
 
 #[async_trait::async_trait]
 impl S3 for Node {
-    /// Stores the file in the form of a browser. A form has fields where a PUT has headers, so these are made headers first.
+    /// Answers S3's POST Object, the upload of a file from an HTML form. A form has fields where a PUT has headers, so the fields are
+    /// converted to headers, and then the file is stored like that of a PUT.
     async fn post_object(&self, request: S3Request<PostObjectInput>) -> Response<PostObjectOutput> {
         let bucket = &request.input.bucket;
         self.authorize(&request, Role::Writer, bucket).await?;
@@ -60,6 +61,7 @@ impl S3 for Node {
         put.file.headers = headers_to_keep(&headers);
         put.path = self.path(&form.bucket, &form.key).await?;
         let body = form.body.map(Body::from).unwrap_or_default();
+        // `Checks` verifies the checksums in the headers. `None`: a form has no HTTP trailers.
         let (named, _) = self.store(put, body, Checks::new(headers, None)).await?;
         Ok(S3Response::new(PostObjectOutput {
             e_tag: Some(ETag::Strong(named.etag)),
@@ -69,7 +71,7 @@ impl S3 for Node {
 }
 
 impl Node {
-    /// Makes the bucket that the request names. That it is there already is no error.
+    /// Answers S3's CreateBucket: commits a Raft command that makes the bucket. It is no error if the bucket exists already.
     pub async fn make_bucket(&self, request: &mut Request) -> Response {
         // The body may name a region. There is only one, so it is read and not used.
         request.body().await?;
@@ -79,7 +81,7 @@ impl Node {
             .append_once(Order::MakeBucket(name.clone()))
             .await
         {
-            // Whoever may make buckets owns all of them. To an owner S3 says yes, in the region that most clients take.
+            // In us-east-1, Amazon S3 reports success if the caller owns the bucket already. Here, whoever may make buckets owns all.
             Err(error) if error.is(Why::BucketExists) => {}
             made => drop(made?),
         }
@@ -88,10 +90,11 @@ impl Node {
         Ok(response)
     }
 
-    /// Answers a PUT, which writes a file, or with `uploadId` a part of an upload. The bytes are in the body, or, with
-    /// `x-amz-copy-source`, in a file that is there.
+    /// Answers an S3 PUT, which writes a file, or with `uploadId` a part of a multipart upload. The bytes come from the request's
+    /// body, or, with `x-amz-copy-source`, from an existing file.
     pub async fn put(&self, request: Request) -> Response {
         let (mut put, number) = (Put::default(), request.number_or("partNumber", 0)?);
+        // The id of the multipart upload; 0 for a whole file.
         let upload = match request.param("uploadId") {
             "" => 0,
             id if (1..=PARTS).contains(&number) => upload_id(id)?,
@@ -102,6 +105,7 @@ impl Node {
                 ));
             }
         };
+        // Looks up the bucket in this node's copy of the index. A stale answer is safe: the Raft command checks the bucket again.
         put.path = self.known_path(&request.bucket, &request.key).await?;
         if upload == 0 {
             put.condition = write_condition(&request);
@@ -113,7 +117,7 @@ impl Node {
             let source = self.copy_source(&request, &source).await?;
             return self.copy(&request, source, put).await;
         }
-        // Over https, newer clients send the body in chunks, and say only how long it is without them.
+        // With the encoding `aws-chunked`, this header has the size of the data without the framing of the chunks.
         let decoded_length = request.parse_header("x-amz-decoded-content-length")?;
         let size = decoded_length.or(request.parse_header("content-length")?);
         let missing = || s3_error!(MissingContentLength, "say how many bytes come");
@@ -140,8 +144,9 @@ impl Node {
         Ok(source)
     }
 
-    /// Reads the file `source`, and stores its bytes anew as the file, or the part of an upload, that `put` names. A part may take a range
-    /// of the bytes. A file gets the headers of its source, unless the client replaces them; if it is its own source, only they change.
+    /// Answers S3's CopyObject and UploadPartCopy: reads the file `source`, and stores its bytes again at the destination `put`. There
+    /// are three cases. A part of a multipart upload (`put.upload` is not 0) may take a range of the source. A copy of a file onto
+    /// itself only replaces its headers. Any other copy gets the source's headers, unless the client gives new ones.
     async fn copy(&self, request: &Request, mut source: Reading, mut put: Put) -> Response {
         let (is_part, source_sums) = (put.upload != 0, checksums(&source.file));
         let has_new_headers = request.header("x-amz-metadata-directive") == Some("REPLACE".into());
@@ -154,6 +159,7 @@ impl Node {
                 let sentence = "a file can be copied to itself only with other metadata";
                 return Err(s3_error!(InvalidRequest, "{sentence}"));
             }
+            // The bytes stay the same, so their checksums stay too.
             put.file.headers.extend(source_sums);
             let new = ReplaceHeaders {
                 path: put.path,
@@ -164,13 +170,14 @@ impl Node {
             let named = self.index.append_once(Order::ReplaceHeaders(new)).await?;
             return copied("CopyObjectResult", &expect_kind(named)?);
         } else if !has_new_headers {
+            // Take the source's headers without its checksums, which are computed again below.
             put.file.headers = mem::take(&mut source.file.headers);
             put.file
                 .headers
                 .retain(|it, _| !it.starts_with(CHECKSUM_PREFIX));
         }
         put.file.size = source.range.end - source.range.start;
-        // The copy gets a checksum of the kind that the client wants, or else of the kind that the source has.
+        // The checksum algorithm is the client's choice, or else the source's, which is the end of the name of its checksum header.
         let source_kind = source_sums.into_keys().find(|it| it != CHECKSUM_TYPE);
         let kind = request.header("x-amz-checksum-algorithm");
         let kind = kind.or(source_kind.map(|it| it.replace(CHECKSUM_PREFIX, "")));
@@ -199,14 +206,15 @@ impl Node {
         }
     }
 
-    /// Removes the files that the body of the request lists. The answer says for each that it is deleted, or that its condition has
-    /// failed. A `quiet` client hears only of the failures.
+    /// Answers S3's DeleteObjects: removes the files that the request's body lists. The response says for each file that it is
+    /// deleted, or that its condition (ETag, date or size) has failed. With `quiet`, the response has only the failures.
     pub async fn delete_many(&self, request: &mut Request) -> Response {
         let wanted: dto::Delete = request.xml().await?;
         if wanted.objects.len() > RECORDS {
             let sentence = format!("one request deletes at most {RECORDS} files");
             return Err(s3_error!(MalformedXML, "{sentence}"));
         }
+        // The positions in `wanted.objects` of the files whose condition has failed.
         let failed = self.delete(&request.bucket, &wanted.objects).await?;
         Xml::response("DeleteResult", |xml| {
             for (position, file) in wanted.objects.iter().enumerate() {
@@ -227,21 +235,24 @@ impl Node {
         })
     }
 
-    /// Removes the files that are there now, and none that is written a moment later: it looks each one up, and the entry of the log
-    /// names the ids that it has found. Returns the positions in `wanted` of the files that stay because their condition has failed.
+    /// Deletes the files `wanted` of a bucket; each may have a condition on its ETag, date or size. It first looks up the id of each
+    /// file, and then commits one Raft command with these ids, so that a file which is written in between is not deleted. Returns the
+    /// positions in `wanted` of the files that stay because their condition has failed.
     async fn delete(&self, bucket: &str, wanted: &[ObjectIdentifier]) -> S3Result<Vec<usize>> {
         let lookups = Vec::from_iter(wanted.iter().map(|it| self.index.find(bucket, &it.key)));
         let found: Vec<Found> = stream::iter(lookups)
             .buffered(FOUND_AT_ONCE)
             .try_collect()
             .await?;
+        // If none of the files exists, there is nothing to commit. Otherwise `first.created` gives the id of the bucket.
         let Some(first) = found.iter().find(|it| it.file.is_some()) else {
             return Ok(Vec::new());
         };
         let (bucket, mut files) = (Path::new(bucket, first.created, ""), Vec::new());
         for (wanted, found) in wanted.iter().zip(&found) {
+            // `is_meant` checks the client's condition.
             let file = found.file.as_ref().filter(|file| is_meant(wanted, file));
-            // No file has the id 0, so with that the log removes nothing.
+            // No file has the id 0, so the command removes nothing for it, and reports its position as not removed.
             let (key, id) = (wanted.key.clone(), file.map_or(0, |file| file.id));
             files.push(Deletion { key, id });
         }

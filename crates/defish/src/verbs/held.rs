@@ -29,7 +29,9 @@ async fn part_ids(index: &IndexClient, bucket: &str, key: &str) -> Result<Option
     }))
 }
 
-/// Prints the nodes that hold the file `BUCKET/NAME`. If its parts are on different nodes, there is a line for each group of nodes.
+/// `defish ls`: prints the nodes that have a copy of the file `remote`, which is `BUCKET/NAME`. A file consists of *parts*. The
+/// *holders* of a part are the ids of the *stores* (one folder on each node) that have it. There is one line for each distinct set of
+/// holders.
 pub async fn print_holders(index: &IndexClient, remote: &str) -> Result<()> {
     let (bucket, key) = split_name(remote)?;
     let ids = part_ids(index, bucket, key).await?;
@@ -39,6 +41,7 @@ pub async fn print_holders(index: &IndexClient, remote: &str) -> Result<()> {
     let groups: BTreeSet<BTreeSet<u64>> = holders.map(BTreeSet::from_iter).collect();
     let mut out = stdout();
     match groups.len() {
+        // A small file has no parts: its bytes are in the Raft log.
         0 => writeln!(out, "all nodes: it is small, and in the log")?,
         1 => {}
         _ => writeln!(out, "{count} parts, each on one of these groups of nodes:")?,
@@ -54,11 +57,12 @@ pub async fn print_holders(index: &IndexClient, remote: &str) -> Result<()> {
     Ok(())
 }
 
-/// Prints the files of which a node holds at least one part. It goes through all files of all buckets, page by page.
+/// `defish store`: prints the files of which the node with this name has at least one part on its disk. It lists all files of all
+/// buckets from the index, page by page. A *store* is a node's folder of parts, and the index knows it by an id.
 pub async fn print_files(index: &IndexClient, node: &str) -> Result<()> {
     let stores = index.stores().await?;
-    let of_node = Vec::from_iter(stores.iter().filter(|it| it.node == node).map(|it| it.id));
-    if of_node.is_empty() {
+    let store_ids = Vec::from_iter(stores.iter().filter(|it| it.node == node).map(|it| it.id));
+    if store_ids.is_empty() {
         let known = Vec::from_iter(stores.iter().map(|it| &*it.node)).join(", ");
         bail!("no node {node:?} has a store. There are: {known}");
     }
@@ -68,7 +72,7 @@ pub async fn print_files(index: &IndexClient, node: &str) -> Result<()> {
         (list.bucket, list.most) = (bucket, RECORDS as u32);
         loop {
             let page: Listing = index.query(Question::List(list.clone())).await?;
-            print_held(index, &list.bucket, page.files, &of_node).await?;
+            print_held(index, &list.bucket, page.files, &store_ids).await?;
             if !page.more {
                 break;
             }
@@ -78,7 +82,8 @@ pub async fn print_files(index: &IndexClient, node: &str) -> Result<()> {
     Ok(())
 }
 
-/// Prints those of these files of a bucket of which one of these stores holds a part.
+/// Prints `BUCKET/NAME` for each of `files` that has at least one part on one of `stores`. A *store* is a node's folder of file parts,
+/// given here by its id. The index lists for each part the stores that have it (`holders`).
 async fn print_held(
     index: &IndexClient,
     bucket: &str,
@@ -87,7 +92,7 @@ async fn print_held(
 ) -> Result<()> {
     let mut ids_by_name = Vec::new();
     for Listed { key, file } in files {
-        // The only part of a file that came by one PUT has the id of the file.
+        // `parts` is 0 unless the file came by a multipart upload. Then its only part has the id of the file.
         let ids = match file.parts {
             0 => vec![file.id],
             _ => part_ids(index, bucket, &key).await?.unwrap_or_default(),

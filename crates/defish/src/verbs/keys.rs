@@ -46,7 +46,8 @@ pub enum Allowed {
     Admin = Role::Admin as isize,
 }
 
-/// Makes, lists or revokes the keys with which clients of S3 sign their requests. They are in the log.
+/// `defish keys`: creates, lists or revokes the access keys with which S3 clients sign their requests. The keys are stored in the file
+/// index, and are changed by Raft commands ([`Order`]).
 pub async fn run(index: IndexClient, verb: Verb) -> anyhow::Result<()> {
     match verb {
         Verb::Create { name, role, bucket } => {
@@ -65,6 +66,7 @@ pub async fn run(index: IndexClient, verb: Verb) -> anyhow::Result<()> {
             writeln!(stdout(), "export AWS_SECRET_ACCESS_KEY={}", key.secret)?;
         }
         Verb::List => {
+            // An empty id asks for all keys.
             for key in index
                 .query::<Keys>(Question::Keys(String::new()))
                 .await?

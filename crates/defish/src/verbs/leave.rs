@@ -14,11 +14,13 @@ use crate::index::IndexClient;
 /// How often the log is asked how much is left.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// Tells the log that the store of a node leaves, and waits until other stores have copied everything that it holds. If it does not answer
-/// any more, it is then taken off the list of stores. With `undo`, it stays after all.
+/// `defish leave`: drains a node. It marks the node's *store* (its folder of file copies) as leaving in the index, and waits until
+/// other stores have taken over all its copies. If the node is unreachable (`is_away`), the store is then removed from the index;
+/// otherwise the operator is told to stop the node. With `undo`, it only clears the mark.
 pub async fn run(index: &IndexClient, node: &str, undo: bool) -> Result<()> {
     let stores = Health::query(index).await?.stores;
     let (store, held) = find_store(&stores, node).map(|it| (it.store, it.copies))?;
+    // Builds the Raft command that sets the status of the store.
     let order = |going: Going| {
         let going = going.into();
         Order::StoreGoes(StoreGoes { store, going })
@@ -41,10 +43,12 @@ pub async fn run(index: &IndexClient, node: &str, undo: bool) -> Result<()> {
             Some(it) if it.copies > 0 => {
                 show_progress(&format!("{node} still holds {}", copies(it.copies)))
             }
+            // The store has no copies left, or is no longer listed, which counts as unreachable.
             empty => break empty.is_none_or(|it| it.is_away),
         }
         tokio::time::sleep(PAUSE).await;
     };
+    // Clears the progress line.
     show_progress("");
     if is_away {
         index.append(order(Going::Forgotten)).await?;

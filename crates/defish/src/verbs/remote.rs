@@ -53,7 +53,7 @@ impl Options {
             is_secure || endpoint.starts_with("http://"),
             "{endpoint:?} is no address of S3: write http://HOST:6006, or https:// if the cluster is secure"
         );
-        // The only certificates that this client trusts.
+        // The cluster's CA certificate, the only one that this client trusts. Plain HTTP needs none.
         let mut authority = Vec::new();
         if is_secure {
             let file = &self.authority;
@@ -158,8 +158,8 @@ pub fn split_name(remote: &str) -> Result<(&str, &str)> {
     split.with_context(|| format!("{remote:?} is no file: {advice}"))
 }
 
-/// Passes an answer on if it has the status `expected`. Any other is an error of S3, whose body has a code and a message in XML: they
-/// become the sentence of the error.
+/// Returns the S3 response `answer` if it has the status `expected`. Otherwise returns an error with the code and the message from the
+/// XML body of the response, or with the status if the body has no code.
 pub async fn expect(expected: StatusCode, answer: Response<Body>) -> Result<Response<Body>> {
     let status = answer.status();
     if status == expected {
@@ -167,6 +167,7 @@ pub async fn expect(expected: StatusCode, answer: Response<Body>) -> Result<Resp
     }
     let body = axum::body::to_bytes(answer.into_body(), ERROR_BYTES_MAX).await;
     let xml = String::from_utf8_lossy(body.as_deref().unwrap_or_default());
+    // The text of an XML element. `plain` undoes XML escapes.
     let element = |name: &str| {
         let (_, rest) = xml.split_once(&format!("<{name}>"))?;
         Some(plain(rest.split_once("</")?.0))

@@ -20,9 +20,13 @@ type Parts = BTreeMap<u32, (PathBuf, Label)>;
 /// Files by bucket and name. One name can have several, by their ids, of which the newest is the highest.
 type Files = BTreeMap<(String, String), BTreeMap<u64, Parts>>;
 
-/// Writes the files on the disk of a store to `out/BUCKET/NAME`. Of several files with one name, the newest gets it, and the others get
-/// their id behind it: the newest may be an upload that never became a file. What is damaged, or lacks parts, is told and not counted.
+/// `defish rescue`: recovers the files from the disk of one node, without a cluster, and writes them to `out/BUCKET/NAME`. A file that
+/// is damaged or lacks parts is reported, and not counted.
+///
+/// The disk may have several versions of one name. The newest gets the name, and the older ones get their id as an extension. They are
+/// kept because the newest may be an upload that never finished.
 pub fn run(disk: &Path, out: &Path) -> Result<()> {
+    // `disk` may be the node's data directory, or the folder `files` in it.
     let folders = [disk.join("files"), disk.to_owned()];
     let folder = folders.iter().find(|it| it.join("parts").is_dir());
     let wrong = "is no data directory of a node, and no folder of a store";
@@ -39,6 +43,7 @@ pub fn run(disk: &Path, out: &Path) -> Result<()> {
                 Ok(()) => written += 1,
                 Err(error) => writeln!(stdout(), "{name}: {error:#}")?,
             }
+            // The label (trailer) of a part has the id of its multipart upload, or 0. It does not say how many parts the file has.
             if let Some((last, (_, label))) = parts.last_key_value()
                 && label.upload != 0
             {
@@ -55,20 +60,21 @@ pub fn run(disk: &Path, out: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Sorts all parts in the folder of a store into files. The label at the end of each part says to which file it belongs.
+/// For recovery without a cluster: reads the *label* (trailer) of each *part* (piece of a file) in a node's `folder`, and groups the
+/// parts by bucket and name, then by the id of the file's version, then by part number.
 fn find_files(folder: &Path) -> Result<Files> {
-    // After a restore, what the log does not know lies aside.
+    // `aside` has the parts that were moved away, for example after the index was restored from a backup. It may be missing.
     let aside = fs::read_dir(folder.join("aside")).into_iter().flatten();
     let entries = fs::read_dir(folder.join("parts"))?.chain(aside);
     let mut entries: Vec<_> = entries.collect::<Result<_, _>>()?;
-    // Their names are their ids, and newer ones are higher: so of a part that came twice, the later one stays.
+    // A part's file name is its id, and ids grow. So if a part number was uploaded twice, the higher id replaces the lower below.
     entries.sort_by_key(fs::DirEntry::file_name);
     let mut files = Files::new();
     for entry in entries {
         let path = entry.path();
         match label_of(&path) {
             Ok(label) => {
-                // A file has the id of its upload, or else that of its only part.
+                // A file has the id of its multipart upload. Without one (0), it has the id of its only part.
                 let id = match label.upload {
                     0 => id_of(&entry.file_name()).unwrap_or(0),
                     upload => upload,
@@ -100,9 +106,11 @@ fn target(out: &Path, bucket: &str, key: &str) -> PathBuf {
     target
 }
 
-/// Joins the bytes of these parts to the file `target`, and compares each block with the checksum in the part's label. The file gets its
-/// name when it is synced; if a block is damaged, what came before stays in `target.unfinished`. So do all bytes if there is a gap
-/// in the numbers of the parts.
+/// Recovers one file: concatenates its `parts` into `target`. Each part is a file on disk with the data and then a *label*, a trailer
+/// with the size and a checksum for each block.
+///
+/// The bytes go to `target.unfinished`, which is renamed at the end. If a block is damaged or a part number is missing, an error is
+/// returned, and that file stays with what was written, so that the operator can still use it.
 fn write(target: &Path, parts: &Parts) -> Result<()> {
     if let Some(folder) = target.parent() {
         fs::create_dir_all(folder)?;

@@ -30,10 +30,12 @@ pub async fn run(index: &IndexClient, options: Options) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Prints a line for each store, the totals, the copies that are missing, and at last what a person should do, or that all is well.
+/// Prints the text of `defish status`: a line for each *store* (a node's folder of file copies), the totals, the number of missing
+/// copies (`copies_short`), and then the warnings for the operator (`look`), or OK if there are none.
 fn print_for_people(health: &Health) -> std::io::Result<()> {
     let mut out = stdout();
     for store in &health.stores {
+        // `is_away`: unreachable. `is_leaving`: being drained. `has_left`: drained completely.
         let state = match store.is_away {
             true if store.has_left() => ", has left: defish leave takes it off this list",
             true => ", does not answer",

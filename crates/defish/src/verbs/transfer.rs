@@ -71,15 +71,16 @@ impl Drop for Progress {
     }
 }
 
-/// Stores the file `local` of this machine as `remote`, which is `BUCKET/NAME`. If that ends with a slash, the name of the local file is
-/// added. With `only_if_new`, the server refuses if there is such a file.
+/// `defish put`: uploads the file `local` by S3 as `remote`, which is `BUCKET/NAME`. If `remote` ends with a slash, the name of the
+/// local file is appended. With `only_if_new`, the server refuses to overwrite an existing file.
 pub async fn put(s3: &Remote, local: &Path, remote: &str, only_if_new: bool) -> Result<()> {
     let (bucket, key) = split_name(remote)?;
     let mut path = format!("{bucket}/{key}");
     if key.ends_with('/') {
         path += &local.file_name().unwrap_or_default().to_string_lossy();
     }
-    // A missing bucket is made first: the refusal of the PUT could be lost, since it comes while the bytes are on their way.
+    // Create a missing bucket first. Waiting for the PUT to fail is unreliable: its error response can be lost while the body is still
+    // being sent.
     if s3.ask(Method::HEAD, bucket).await?.status() == StatusCode::NOT_FOUND {
         let made = s3.ask(Method::PUT, bucket).await?;
         // Conflict: somebody else has just made it.
@@ -102,8 +103,8 @@ pub async fn put(s3: &Remote, local: &Path, remote: &str, only_if_new: bool) -> 
     Ok(())
 }
 
-/// Fetches the file `BUCKET/NAME`. It is written as `local.unfinished`, and gets its name when it is whole and synced. After a failure
-/// nothing of it stays.
+/// `defish get`: downloads the file `remote`, which is `BUCKET/NAME`, by S3. The bytes go to `local.unfinished`, which is synced and
+/// then renamed to `local`. After a failure, that temporary file is removed.
 pub async fn get(s3: &Remote, remote: &str, local: &Path) -> Result<()> {
     let (bucket, key) = split_name(remote)?;
     let answer = s3.ask(Method::GET, &format!("{bucket}/{key}")).await?;

@@ -23,13 +23,14 @@ pub struct Restore {
     pub term: u64,
 }
 
-/// Sends the state after the latest commit in chunks, and returns its index. The first chunk names the index; it is
-/// sent when the view is open, before the state is read.
+/// Streams a Raft snapshot of the machine's latest committed state through `send`, in chunks, and returns its log index.
 ///
 /// # Errors
-/// `send` refused, or the machine failed.
+/// `send` failed, or the machine failed or panicked.
 pub fn export(machine: &dyn DurableStateMachine, send: &SendChunk<'_>) -> Result<u64, Failure> {
+    // A writer that cuts the bytes into chunks, and passes them to `send`.
     let outgoing = Outgoing::new(send);
+    // The machine calls this when it has opened a fixed view of its state. It sends a first, empty chunk with the index and term.
     let mut begin = |snapshot: &dyn Snapshot| {
         let header = Header::read(snapshot)?;
         outgoing.begin((header.applied_index, header.applied_term));
@@ -42,8 +43,10 @@ pub fn export(machine: &dyn DurableStateMachine, send: &SendChunk<'_>) -> Result
         )))
     };
     let exported = exported.unwrap_or_else(panicked);
+    // Sends the last chunk.
     let exported = exported.and_then(|()| Ok(outgoing.finish()?));
-    // The machine passes on only the text of a refusal by `send`, so the refusal itself is better than its error.
+    // If `send` has failed, the machine's error has only the text of that failure. Prefer the original, which `outgoing` has kept. A
+    // storage error comes first, because it must stop the machine.
     match (exported, outgoing.refusal()) {
         (Err(TransferError::Storage(error)), _) => Err(error.into()),
         (_, Some(refusal)) => Err(refusal.into()),
@@ -65,13 +68,13 @@ impl Engine {
         Err(Refusal::StaleEpoch { given, latest })
     }
 
-    /// Replaces the state, applied index and term by those of a snapshot, and forgets all outcomes: all or nothing. A
-    /// snapshot of the present applied index and term changes nothing. The state still belongs to the same cluster and
-    /// node.
+    /// Installs a Raft snapshot, whose chunks come from `next`: atomically replaces the state and the applied index and term. The
+    /// stored outcomes of earlier entries are dropped. The state keeps its cluster id and node id. If the state is at the snapshot's
+    /// index and term already, nothing changes.
     ///
     /// # Errors
-    /// The call is of another epoch; the snapshot is older than the state, has the same index and another term, has an
-    /// unknown format, or is damaged; or the machine failed.
+    /// The call is from another connection of the Raft daemon (`epoch`); the snapshot is older than the state, has the same index and
+    /// another term, has an unknown format, or is damaged; or the machine failed.
     pub fn restore<'a>(
         &mut self,
         call: &Restore,
@@ -97,30 +100,35 @@ impl Engine {
         let header = Header {
             applied_index: call.index,
             applied_term: call.term,
+            // Outcomes are stored only for entries above this index, and a snapshot has none.
             results_floor: self.header.results_floor.max(call.index),
             ..self.header
         };
         self.import(call, header, next)?;
         self.header = header;
+        // Refresh what was derived from the old state: the next wake-up time, the hash, and the recent changes for watches.
         self.timer = read(&*self.machine, |snapshot| Ok(snapshot.timer()))?;
         self.state_hash = None;
         locked(&self.history).begin_again(header.applied_index);
-        // An import is on the disk when it returns.
+        // Count the import as a commit of 0 entries and 0 bytes. It is durable already, so nothing is left to sync.
         self.count_commit(0, 0);
         self.synced = self.commits;
         Ok(())
     }
 
-    /// Lets the machine read the snapshot from the chunks that `next` returns. In the same transaction, removes all
-    /// stored outcomes and writes the new `header`. A bad snapshot is only refused; an error of the storage, or any
-    /// error during the commit, ends the machine.
+    /// Has the state machine read a Raft snapshot from the chunks that `next` returns. The same transaction deletes the stored
+    /// outcomes of earlier entries, and writes `header`, which has the new applied index.
+    ///
+    /// A bad snapshot is a `Refusal`: the old state stays in use. A `StorageError` is fatal, and stops the machine. Any error after
+    /// the commit has begun is fatal too, because it is unknown which state is on disk.
     fn import<'a>(
         &self,
         call: &Restore,
         header: Header,
         next: &'a mut NextChunk<'a>,
     ) -> Result<(), Failure> {
-        // Refuse early: a full disk within the transaction would end the machine.
+        // Checked for each chunk, because a write to a full disk would be fatal. Up to `RESTORE_ROOM_BYTES` of the received bytes may
+        // not show in the free space yet.
         let room = |received: u64| {
             let room = self.machine.room_for(0, received.min(RESTORE_ROOM_BYTES));
             room.map_err(Refusal::NoRoom)
@@ -129,10 +137,11 @@ impl Engine {
         let mut commit_began = false;
         // The machine calls this in its transaction, after it has read the state.
         let mut finish = |transaction: &mut dyn Transaction| {
+            // The stream is incomplete, or has extra bytes. `incoming.refusal()` gives the reason below.
             if incoming.finish().is_err() {
                 return Ok(Finish::RollBack);
             }
-            // The records after the header have the outcomes.
+            // All records after the header are stored outcomes.
             transaction.remove_records(HEADER_KEY + 1, u64::MAX)?;
             transaction.put_record(HEADER_KEY, &header.encode())?;
             commit_began = true;
@@ -147,6 +156,7 @@ impl Engine {
             (Err(error), None) => Err(Refusal::BadSnapshot(error.to_string()).into()),
             (Ok(()), None) if commit_began => Ok(()),
             (Ok(()), None) => {
+                // A bug in the storage: it has reported success without running `finish` to its end.
                 let why = "the storage did not run the end of the transaction that it was given";
                 Err(StorageError::new(why).into())
             }

@@ -72,9 +72,9 @@ impl<'a> Encoder<'a> {
 /// The function that receives each key with its value, and then each key with its timer.
 pub(super) type Each<'a> = dyn FnMut(Item<'_>) -> Result<(), TransferError> + 'a;
 
-/// Reads a whole snapshot, and calls `each` with everything in it. The snapshot has a line with the name of its
-/// `format`; pairs of key and value, in ascending order; a key length of 0; the number of pairs; and perhaps timers.
-/// Only one pair is in memory at a time, and a wrong length reserves no memory.
+/// Parses a snapshot of the key-value state as a stream, and calls `each` with every pair and every timer. The layout is: a line with
+/// the name of the `format`; the pairs in ascending order of their keys, each with both lengths in front; a key length of 0 as the end
+/// mark; the number of pairs; and optionally the timers of keys.
 ///
 /// # Errors
 /// The errors of `source` and of `each`, unchanged, and [`TransferError::Content`] when the bytes are not a snapshot
@@ -122,28 +122,29 @@ pub(super) fn decode(
     decode_timers(source, pairs, each)
 }
 
-/// Reads the timers at the end of a snapshot, and calls `each` with them. Each has the length of its key, its time, and
-/// the key. The keys ascend, and a length of 0 ends the list. If there are no timers, the snapshot ends before the list.
-/// `pairs`, the number of pairs before the list, is only for the error message.
+/// Parses the last section of a snapshot, the timers of keys, and calls `each` with every timer. A timer is: the length of its key,
+/// the time at which it is due, and the key. The keys ascend, and a length of 0 ends the list. A snapshot without timers has no such
+/// section at all, not even the end mark. `pairs`, the number of key-value pairs before it, is only for the error message.
 fn decode_timers(
     source: &mut dyn Read,
     pairs: u64,
     each: &mut Each<'_>,
 ) -> Result<(), TransferError> {
-    let (mut previous_key, mut key, mut length) = (Vec::new(), Vec::new(), Vec::new());
+    let (mut previous_key, mut key, mut length_bytes) = (Vec::new(), Vec::new(), Vec::new());
     loop {
         let is_first = previous_key.is_empty();
-        length.clear();
-        source.take(4).read_to_end(&mut length)?;
-        let key_length = match length[..].try_into().map(u32::from_be_bytes) {
-            // An empty list is never written. It is refused below, as an empty key.
+        length_bytes.clear();
+        source.take(4).read_to_end(&mut length_bytes)?;
+        let key_length = match length_bytes[..].try_into().map(u32::from_be_bytes) {
+            // The end mark. At the very start it is invalid, and is refused below as an empty key.
             Ok(0) if !is_first => return Ok(()),
             Ok(length) => length,
-            Err(_) if is_first && length.is_empty() => return Ok(()),
+            // No byte follows the pairs: there are no timers.
+            Err(_) if is_first && length_bytes.is_empty() => return Ok(()),
             Err(_) => return Err(io::Error::from(io::ErrorKind::UnexpectedEof).into()),
         };
         let time_ms = u64::from_be_bytes(read_array(source)?);
-        // One byte more than is allowed shows that a key is too long.
+        // Read at most one byte over the limit: enough to see that a key is too long, without trusting a damaged length.
         read_bytes(source, key_length.min(MAX_KEY_BYTES as u32 + 1), &mut key)?;
         if key <= previous_key || key.len() > MAX_KEY_BYTES {
             return Err(malformed(pairs, "has a wrong list of timers"));

@@ -150,8 +150,8 @@ fn lock(folder: &Path) -> Result<(RealDisk, DirectoryLock), StorageError> {
     Ok((disk, lock))
 }
 
-/// A node that was removed from its cluster gives up its id, and `raft` writes that id to a file in the data folder.
-/// Returns the id in that file; `None` if there is no such file.
+/// When a node is removed from its cluster, it retires its node id: the Raft daemon writes that id in hexadecimal to a marker file in
+/// the data folder `data`. Returns the id in that file, or `None` if there is no such file.
 ///
 /// # Errors
 /// When the file cannot be read, or has something else in it.
@@ -224,11 +224,11 @@ impl Stored {
         Self { _lock, ..self }
     }
 
-    /// Opens the state of a node in its data folder, which is in the variable `LEEKY_DATA_DIR` when the node starts
-    /// this program.
+    /// Opens the stored state of the state machine `program` in a node's data folder. The Raft daemon passes that folder in the
+    /// variable `LEEKY_DATA_DIR` when it starts the state machine's process.
     ///
-    /// A node that was removed from its cluster gives up its id, and starts again under a new one. If the stored state
-    /// belongs to the id that was given up, it is moved aside, and an empty one begins.
+    /// A node that was removed from its cluster retires its id, and starts again under a new one. If the stored state belongs to the
+    /// retired id, it is moved to another folder, and an empty state begins.
     ///
     /// # Errors
     /// As [`Stored::open`].
@@ -238,6 +238,7 @@ impl Stored {
         let (disk, lock) = lock(&home)?;
         let open = |program| {
             let disk = RealDisk::open(home.join(STATE)).map_err(StorageError::new)?;
+            // `PART_BYTES` is the size of a data file. `None`: there is no other storage to copy the state from.
             Self::with(Arc::new(disk), program, PART_BYTES, None)
         };
         let mut opened = open(Box::new(program))?;
@@ -246,6 +247,7 @@ impl Stored {
         {
             let program = opened.close();
             let aside = home.join(ASIDE);
+            // Only the latest retired state is kept. `with_path` adds the action and the path to an error.
             if aside.exists() {
                 with_path("remove", &disk, ASIDE, std::fs::remove_dir_all(&aside))?;
             }
@@ -280,8 +282,9 @@ impl Stored {
         Self::with(disk, Box::new(program), part_bytes, source)
     }
 
-    /// As [`Stored::on`]: reads the state from the files on `disk`, or writes new files with the state of `source`, or
-    /// with an empty state. `part_bytes` is the size at which a file is full.
+    /// Opens the key-value storage of the state machine `program` on `disk`. The state is in numbered, append-only data files, which
+    /// are full at `part_bytes`. There are three cases: with a `source` (another storage, to migrate from), its state replaces the one
+    /// on disk; otherwise the existing files are loaded; and if there are none, an empty state is written.
     fn with(
         disk: Arc<dyn Disk>,
         program: Box<dyn Program>,
@@ -289,9 +292,11 @@ impl Stored {
         source: Option<&mut Source<'_>>,
     ) -> Result<Self, StorageError> {
         let mut files = Files::open(disk.clone())?;
+        // The first file number after those in use.
         let unused_number = files.listed.end;
         let state = if let Some(source) = source {
-            // Remove the present files, and wait until there is room for the new ones.
+            // Saving an empty list removes the present files. `source` is then read twice: to measure the disk space to wait for, and
+            // to copy.
             files.save(&[])?;
             let mut bytes = 0;
             source(&mut |item| {
@@ -308,12 +313,13 @@ impl Stored {
             NewState::begin(&mut files, unused_number, part_bytes).install()?
         };
         Ok(Self {
-            // The SDK asks for a slice that lives as long as the process. A process opens its state once.
+            // The trait needs a `'static` slice. The leak is small, because a process opens its state once.
             formats: vec![program.snapshot_format()].leak(),
             program,
             state: Arc::new(Mutex::new(state)),
             files: Mutex::new(Some(files)),
             disk,
+            // Its reference count tells how many snapshots are being written.
             snapshots: Arc::new(()),
             buffer: Mutex::default(),
             _lock: None,
@@ -339,14 +345,15 @@ impl Stored {
         self.state_mut().parts.clone()
     }
 
-    /// Gives disk space back while too much of the data files (*parts*) is overwritten or deleted values. It copies what is
-    /// still needed from the oldest part to the end of the newest, piece by piece, and removes old parts in which nothing
-    /// is needed any more. Stops after it has read about `max_bytes`, or when the disk has no room for the next step.
+    /// Compacts the append-only data files (*parts*), while too much of them is overwritten or deleted values (`is_wasteful`). It
+    /// copies the live values from the oldest part to the end of the newest, piece by piece, and removes the oldest parts once they
+    /// have no live values. Stops after it has read about `max_bytes`, or when the disk has no room for the next step.
     fn clean(&self, files: &mut Files, max_bytes: u64) -> Result<(), StorageError> {
         let piece_bytes = (self.state_mut().part_bytes / 4) as usize;
         let mut read_bytes = 0;
         while read_bytes < max_bytes && self.is_wasteful() {
             let state = self.state_mut();
+            // `unneeded` is the number of parts at the front that have no live values.
             let (parts, unneeded) = (state.parts.clone(), state.unneeded_parts());
             drop(state);
             let oldest = &parts[0];
@@ -357,6 +364,7 @@ impl Stored {
                 if !self.has_room_to_save(&parts) {
                     break;
                 }
+                // Syncs the copies, and then deletes the files that are not in this list.
                 files.save(&parts[unneeded..])?;
                 self.state_mut().remove_parts(unneeded);
             } else if self.has_room_to_copy(oldest) {
@@ -385,15 +393,17 @@ impl Stored {
         check_room(&*self.disk, copies).is_ok()
     }
 
-    /// Reads about `bytes` more bytes of the oldest part, and writes what is needed of them to the newest one. Returns how
-    /// many bytes it has read.
+    /// One step of compaction: reads about `bytes` more bytes of `part`, the oldest append-only data file, and appends the values in
+    /// them that are still live to the newest file. `files.cleaned_up_to` is the offset that compaction has reached. A *frame* is one
+    /// commit in a file. Returns the number of bytes read.
     fn clean_piece(
         &self,
         files: &mut Files,
         part: &Part,
         bytes: usize,
     ) -> Result<u64, StorageError> {
-        // Frames may have come since the last sync, and after them the next part.
+        // Some frames of this file may still be only in memory. Write them, so that they can be read. `None`: no file precedes this
+        // one.
         files.written += part.write(None)?;
         let frames = part.read_frames(files.cleaned_up_to, bytes)?;
         if frames.is_empty() {
@@ -401,7 +411,9 @@ impl Stored {
         }
         let copied = self.copy_needed(part, files.cleaned_up_to, &frames)?;
         files.cleaned_up_to += frames.len() as u32;
+        // Syncs the copies.
         files.save(&self.parts())?;
+        // `written` decides how much compaction is due later, so the copies of compaction itself must not count.
         files.written -= copied;
         Ok(frames.len() as u64)
     }
@@ -415,23 +427,25 @@ impl Stored {
         self.state_mut().is_wasteful(free)
     }
 
-    /// `frames` are old commits, read from the offset `start` of the file `part`. Commits once more each value in them
-    /// that is still the latest one of its key, so that the old file can be removed. Returns how many bytes the copies
-    /// have.
+    /// Part of compaction. `frames` are old commits, read from the offset `start` of the append-only data file `part`. Each value in
+    /// them that is still the latest of its key is committed again, to the newest file, so that the old file can be removed later.
+    /// Returns the size of the copies in bytes.
     fn copy_needed(&self, part: &Part, start: u32, frames: &[u8]) -> Result<u64, StorageError> {
         let mut copied = 0;
         let mut changes = changes(frames).ok_or_else(|| part.damaged(start))?;
-        // It is faster to look for neighbours in the tree one after the other.
+        // Lookups in the B-tree of keys are faster in the order of the keys.
         changes.sort_unstable_by(|a, b| a.key.cmp(b.key));
         // The state is locked for a few changes at a time, because batches and reads wait meanwhile.
         for changes in changes.chunks(CHANGES_AT_ONCE) {
             let mut state = self.state_mut();
             let mut copy = Frame::new();
             for change in changes {
+                // The value is live if the key still points to this very position.
                 if state.has_at(change.key, part, start + change.offset) {
                     copy.push(change.key, change.value);
                 }
             }
+            // `seal` finishes the new commit, and returns `None` if it is empty.
             if let Some(copy) = copy.seal()? {
                 copied += copy.len() as u64;
                 state.commit(copy)?;
@@ -655,8 +669,8 @@ impl DurableStateMachine for Stored {
         check_room(&*self.disk, QUICK_ROOM_BYTES).is_ok()
     }
 
-    /// Checks that the disk has room for a batch with so many entries and bytes of commands, by an estimate. If it has
-    /// not, cleans a little of the old files, and checks again.
+    /// Checks by an estimate that the disk has room for a batch of so many log `entries` and `bytes` of commands. If it has not,
+    /// compacts (`clean`) a little of the old data files, and checks again. The error is a message that the disk is full.
     fn room_for(&self, entries: u64, bytes: u64) -> Result<(), String> {
         let entries = entries.saturating_mul(ROOM_PER_ENTRY);
         let bytes = bytes.saturating_mul(ROOM_PER_BYTE);
@@ -664,15 +678,17 @@ impl DurableStateMachine for Stored {
         let Err(full) = check_room(&*self.disk, wanted) else {
             return Ok(());
         };
-        // Files are usually cleaned after a sync, but without room there is no batch and so no sync. If the files are
-        // locked, they are being written or cleaned now, or this call comes from an import.
+        // Compaction normally follows a sync. On a full disk no batch is accepted and so no sync comes, so compact here. Do not wait
+        // for the lock: its holder is writing the files, and may be the import of a snapshot that has called this function.
         let Ok(files) = self.files.try_lock() else {
             return Err(full);
         };
-        // One short step. The daemon sends the batch again, and then the next step follows.
+        // One short step, no more than the oldest file. If that is not enough, the Raft daemon retries the batch, and the next step
+        // follows.
         let step = u64::from(self.parts()[0].end()).min(STEP_BYTES);
         if let Err(error) = write_files(files, |files| self.clean(files, step)) {
-            // A refusal would only delay the batch, for ever. Let it pass: its sync fails, too, and ends the process.
+            // The storage is broken. "No room" would make the daemon retry for ever. Accept the batch: its sync fails, and ends the
+            // process.
             warn!("[STATEMACHINE] {error}");
             return Ok(());
         }
@@ -700,9 +716,11 @@ impl DurableStateMachine for Stored {
         })
     }
 
-    /// Cleans some of the old files, to give disk space back. Each sync adds to `bytes_to_clean`, in proportion to what
-    /// it has written; each call here does a limited share of that, or the size of one file if nothing is due. Returns
-    /// when to call again: at once if more is due, and `None` if not before the next sync.
+    /// Does one limited step of background compaction (`clean`) of the data files. `bytes_to_clean` is the backlog: each sync adds to
+    /// it in proportion to what it has written. With no backlog, a step covers up to the size of one file (`part_bytes`).
+    /// `is_wasteful` says whether there is enough garbage to compact; the less free disk space, the less garbage it tolerates.
+    ///
+    /// Returns after which time to call again; `None` means not before the next sync.
     fn tidy(&self) -> Result<Option<Duration>, StorageError> {
         let tidied = write_files(locked(&self.files), |files| {
             let bytes = match files.bytes_to_clean.min(TIDY_BYTES) {
@@ -715,8 +733,8 @@ impl DurableStateMachine for Stored {
                 files.bytes_to_clean = 0;
             }
             Ok(match files.bytes_to_clean {
-                // Others may fill the disk. Then `raft` sends no batch, and no sync comes after which files are cleaned.
-                // So look again later, if there would be something to clean on a disk with 0 free bytes.
+                // Another process may fill the disk. Then no batch is accepted, and no sync triggers compaction. So check again later
+                // if there is garbage that would be worth compacting with 0 free bytes.
                 0 => (self.state_mut().is_wasteful(0)).then_some(TIDY_INTERVAL),
                 _ => Some(Duration::ZERO),
             })
@@ -739,15 +757,15 @@ impl DurableStateMachine for Stored {
         self.formats
     }
 
-    /// Runs `work` on the state after the latest commit, and then writes that same state to `out` as a snapshot: all
-    /// keys with their values in the order of the keys, and then the timers. The values are in files, and are read in
-    /// groups of limited size.
+    /// Writes the latest committed state to `out` as a snapshot: all keys with their values, in the order of the keys, and then the
+    /// timers of keys. Before that it calls `work` with a view of the same state, so that the caller can read its log index. The keys
+    /// are in memory, but the values are in data files, and are read in groups of limited size.
     fn export(
         &self,
         work: &mut SnapshotWork<'_>,
         out: &mut dyn Write,
     ) -> Result<(), TransferError> {
-        // Tells the cleaning that the old files are still being read.
+        // The reference count tells compaction that a snapshot holds the old files open, so that deleting them frees no space yet.
         let _snapshot = self.snapshots.clone();
         let view = self.view();
         work(&view)?;
@@ -756,12 +774,13 @@ impl DurableStateMachine for Stored {
         let mut keys = keys_in(&state.entries, Bound::Unbounded).peekable();
         while keys.peek().is_some() {
             let mut bytes = 0;
-            let next = std::iter::from_fn(|| {
+            // The next group of keys, each with a placeholder for its value.
+            let group = std::iter::from_fn(|| {
                 let (key, location) = keys.next_if(|_| bytes < EXPORTED_AT_ONCE)?;
                 bytes += MEMORY_PER_KEY + key.len() as u64 + u64::from(location.length);
                 Some((key, location, Bytes::new()))
             });
-            let mut pairs = next.collect::<Vec<_>>();
+            let mut pairs = group.collect::<Vec<_>>();
             // Read the values in the order in which they lie in the files: a slow disk does that much faster.
             pairs.sort_unstable_by_key(|(_, location, _)| (location.part, location.offset));
             for (_, location, value) in &mut pairs {
@@ -801,9 +820,9 @@ impl Stored {
         }
     }
 
-    /// Reads the snapshot in `source` into new files, beside those of the present state. Then runs `work` as a
-    /// transaction on the new state. If that commits, the new state replaces the present one, on the disk and in
-    /// memory. Otherwise the new files are removed.
+    /// Installs the snapshot in `source`: writes its state to new data files, beside those of the present state. Then runs `work` as a
+    /// transaction on the new state; the caller stores the applied index with it. If `work` commits, the new state replaces the
+    /// present one, on disk and in memory. Otherwise dropping `new` removes the new files.
     fn import_into(
         &self,
         files: &mut Files,
@@ -812,9 +831,11 @@ impl Stored {
         work: &mut TransactionWork<'_>,
     ) -> Result<(), TransferError> {
         let before = self.state();
+        // The data files (*parts*) are numbered, and the new ones follow the present ones.
         let unused_number = before.last_part().number + 1;
         let mut new = NewState::begin(files, unused_number, before.part_bytes);
         read_snapshot(&mut new, format, source)?;
+        // The empty frame is the buffer for the transaction's changes.
         let mut open = OpenTransaction::after(new.state.clone(), Frame::new(), &*self.program);
         if work(&mut open)? == Finish::Commit {
             if let (Some(changes), _) = open.finish()? {

@@ -40,18 +40,21 @@ impl<V: Clone> Tree<V> {
         found.filter(|found| found.0 == key).map(|found| found.1)
     }
 
-    /// Sets the value of a key, or removes the key if `value` is `None`. Returns the value that it had. Nodes that a
-    /// clone of this B-tree shares are copied first. If the root becomes full, it is split, and the tree grows by one
-    /// level.
+    /// Sets the value of a key in this copy-on-write B-tree, or removes the key if `value` is `None`. Returns the previous value.
+    /// Nodes that are shared with a clone of the tree are copied first. If the root becomes full, it is split, and the tree grows by
+    /// one level.
     pub fn set(&mut self, key: &[u8], value: Option<V>) -> Option<V> {
         let root = Arc::make_mut(&mut self.0);
         let before = root.set(key, value);
         match root.len() {
+            // A branch without children cannot be searched, so an empty root becomes an empty leaf.
             0 => *self = Self::default(),
             FULL.. => {
                 let (first_key, second_half) = root.split_off_half();
+                // The children of the new root, each with its smallest key.
                 let mut halves = Row::new();
-                // The key of a first child is never looked at.
+                // The old root, now the first half. A first child takes all keys below the second child, so its own key does not
+                // matter.
                 halves.insert(0, &[], std::mem::take(self).0);
                 halves.insert(1, &first_key, Arc::new(second_half));
                 self.0 = Arc::new(Node::Branch(halves));

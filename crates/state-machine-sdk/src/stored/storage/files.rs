@@ -38,7 +38,8 @@ impl Files {
     /// # Errors
     /// When the disk refuses, or the list is damaged or missing.
     pub fn open(disk: Arc<dyn Disk>) -> Result<Self, StorageError> {
-        // A process that was killed may have created or renamed files, and not synced the folder.
+        // A process that was killed may have created or renamed files without syncing the folder. Make that durable before relying on
+        // it.
         sync_folder(&*disk)?;
         // With one byte more, a list that is too long is noticed.
         let list = read_small(&*disk, LIST, LIST_BYTES as u64 + 1).map_err(StorageError::new)?;
@@ -46,6 +47,7 @@ impl Files {
             Some(list) => numbers_in(&list),
             // The list is written before the first part, so it may be missing only if there are no parts.
             None if parts_in(&*disk)?.is_empty() => {
+                // An empty range: the first part will have the number 1.
                 replace(&*disk, LIST, &list_of(&(1..1))).map_err(StorageError::new)?;
                 Some(1..1)
             }
@@ -55,6 +57,7 @@ impl Files {
         let files = Self {
             disk,
             listed,
+            // These three track compaction, which begins at the first commit (*frame*) of the oldest part.
             cleaned_up_to: FIRST_FRAME,
             written: 0,
             bytes_to_clean: 0,
@@ -91,6 +94,7 @@ impl Files {
         let listed = match parts {
             [first, .., last] => first.number..last.number + 1,
             [part] => part.number..part.number + 1,
+            // An empty range at the end, so that file numbers are not used again.
             [] => self.listed.end..self.listed.end,
         };
         if listed == self.listed {
@@ -103,7 +107,7 @@ impl Files {
         let before = std::mem::replace(&mut self.listed, both);
         replace(&*self.disk, LIST, &list_of(&listed)).map_err(StorageError::new)?;
         if before.start != listed.start {
-            // Cleaning works on the first part, and that is another one now.
+            // This is the offset that compaction has reached in the first part. The first part has changed, so start at its beginning.
             self.cleaned_up_to = FIRST_FRAME;
         }
         self.listed = listed;

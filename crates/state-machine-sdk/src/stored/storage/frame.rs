@@ -134,9 +134,9 @@ pub(super) struct Change<'f> {
     pub offset: u32,
 }
 
-/// Decodes frames that follow each other, and returns all their changes in order. A frame is one commit: a head with
-/// its length, and then keys with their new values. Each change also gets the offset of its value in `frames`. `None`:
-/// a head or a length is damaged.
+/// Decodes consecutive *frames* of a data file, and returns all their changes in order. A frame is one commit: a header with its
+/// length, and then keys with their new values (`None` for a deleted key). Each change also gets the offset of its value in `frames`.
+/// Returns `None` if a header or a length is damaged.
 pub(super) fn changes(frames: &[u8]) -> Option<Vec<Change<'_>>> {
     let mut changes = Vec::new();
     let mut later_frames = frames;
@@ -146,7 +146,8 @@ pub(super) fn changes(frames: &[u8]) -> Option<Vec<Change<'_>>> {
         let mut rest = &frame[HEAD_BYTES..];
         while !rest.is_empty() {
             let (key, value) = take_change(&mut rest)?;
-            // A change ends with its value.
+            // A change ends with its value. `end` is the offset of that end in `frames`: the whole length, minus what is not parsed
+            // yet.
             let end = frames.len() - later_frames.len() - rest.len();
             let offset = (end - value.map_or(0, <[u8]>::len)) as u32;
             changes.push(Change { key, value, offset });

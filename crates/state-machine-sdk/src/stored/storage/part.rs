@@ -119,9 +119,9 @@ impl Part {
         self.with_path("read", self.file()?.len())
     }
 
-    /// At the start: reads this file of the store, and calls `each` with its intact frames (commits), many at a time,
-    /// and with their offset. `is_last`: no other file follows this one. Only that file may end in a frame that was
-    /// torn by a crash. It is cut there, and what is kept is synced.
+    /// At startup: reads this append-only data file, and passes its intact *frames* (commits) to `each`, many at a time, with their
+    /// offset. `is_last`: this is the newest data file. Only the newest file may end in a frame that a crash has torn; it is truncated
+    /// before that frame, and synced.
     ///
     /// # Errors
     /// The errors of `each`, and when the file cannot be read or is damaged.
@@ -135,6 +135,7 @@ impl Part {
         let mut end = FIRST_FRAME;
         while u64::from(end) < length {
             let left = (length - u64::from(end)) as usize;
+            // Empty if the next frame is torn or damaged.
             let frames = self.read_frames(end, left.min(READ_BYTES))?;
             if frames.is_empty() {
                 break;
@@ -142,8 +143,9 @@ impl Part {
             each(end, &frames)?;
             end += frames.len() as u32;
         }
-        // The head says up to which offset the file was synced. `None`: the power was cut while the head was written.
+        // The file's header records up to which offset it was synced. `None`: a power cut has torn the header.
         let synced = synced_in(&first_bytes);
+        // A bad frame before the synced offset is damage, not a torn write. An older file must be intact and synced up to its end.
         let is_complete = match is_last {
             true => synced.is_none_or(|synced| synced <= end),
             false => synced == Some(end) && length == u64::from(end),
@@ -230,12 +232,13 @@ impl Part {
         }
     }
 
-    /// Writes the frames (commits) that wait in memory to this file of the store, in pieces, with a sync after each.
-    /// Returns how many bytes they have. Creates the file if this is its first write. `before` is the file before this
-    /// one; it gets no more frames.
+    /// Writes the *frames* (commits) that wait in memory to this append-only data file, and returns their size. It writes in pieces
+    /// with a sync after each, so that the Raft log on the same disk never waits for one long sync. The first call creates the file.
+    /// `before` is the previous data file, if there is one.
     ///
     /// # Errors
-    /// When the disk refuses. Then the file may lack any part of what was written, and nothing may follow (rule: failed sync).
+    /// The disk fails or is full. After a failure, written data may be lost, and nothing more may be written (rule: failed sync).
+    /// Only after the error `no_room` may the call be repeated.
     pub fn write(&self, before: Option<&Self>) -> Result<u64, StorageError> {
         let end = self.end();
         if self.file.get().is_none() {
@@ -258,7 +261,7 @@ impl Part {
             }
             self.sync()?;
             bytes += piece.len() as u64;
-            // From now on they are read from the file.
+            // Remove the written frames from memory: from now on they are read from the file.
             let mut frames = self.frames();
             let later = frames.waiting.split_off(&(offset + piece.len() as u32));
             let written = std::mem::replace(&mut frames.waiting, later);
@@ -267,7 +270,8 @@ impl Part {
             drop(written);
         }
         if bytes > 0 {
-            // The head says how far the file is synced. The next sync brings it to the disk. Until then, damage to the last frames looks like a power cut.
+            // Record in the file's header how far the file is synced, so that a later start can tell damage from a torn write. The
+            // header itself becomes durable with the next sync.
             self.write_head(end)?;
         }
         Ok(bytes)
@@ -289,12 +293,13 @@ impl Part {
         Some((offset, piece.concat()))
     }
 
-    /// At the start: cuts the last file of the store at the offset `end`, behind its last intact frame, and makes it
-    /// durable. The bytes from `synced` on are written once more. The last process may have failed to sync them; then
-    /// they are only in the system's cache, and another sync alone would succeed without storing them (rule: failed
-    /// sync).
+    /// At startup: truncates the newest data file at `end`, the end of its last intact *frame* (commit), and makes it durable.
+    ///
+    /// The file is known to be synced up to the offset `synced`. The bytes after that are read and written again. If the previous
+    /// process failed to sync them, they may be only in the page cache and marked as clean, and a sync alone would not store them
+    /// (rule: failed sync).
     fn repair_tail(&self, synced: u32, end: u32) -> Result<(), StorageError> {
-        // An old frame behind the torn one must not become valid again when new frames fill the gap.
+        // Without the truncation, an old frame after the torn one could become valid again when new frames fill the gap.
         self.with_path("cut", self.file()?.set_len(end.into()))?;
         let mut offset = synced;
         while offset < end {
@@ -307,6 +312,7 @@ impl Part {
             offset += piece.len() as u32;
         }
         self.sync()?;
+        // Records in the file's header that it is synced up to `end`.
         self.write_head(end)
     }
 

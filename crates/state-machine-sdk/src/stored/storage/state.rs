@@ -85,6 +85,7 @@ impl StoredState {
         );
         let mut state = Self::new(parts.clone(), part_bytes);
         for part in &parts {
+            // Only the newest part may end in a commit that a crash has torn.
             let is_last = part.number + 1 == files.listed.end;
             part.load(is_last, &mut |offset, frames| {
                 state.apply(part, offset, frames)
@@ -93,22 +94,22 @@ impl StoredState {
         Ok(Some(state))
     }
 
-    /// Applies commits (`frames`) that are at `offset` in the file `part`. Only keys, timers and the locations of values are
-    /// kept in memory. Also counts for each file how many of its bytes are still needed, so that it can be removed when none is.
-    ///
-    /// This is the only way to change a state: a commit does it, and a start does it again.
+    /// Updates the in-memory index of the key-value storage with the commits (`frames`) at `offset` in the append-only data file
+    /// `part`. It is called for each new commit, and for all old ones at startup. The index has the keys, their timers, and the
+    /// locations of their values; the values stay in the files. It also counts the live bytes of each file, for compaction.
     fn apply(&mut self, part: &Part, offset: u32, frames: &[u8]) -> Result<(), StorageError> {
         let mut changes = frame::changes(frames).ok_or_else(|| part.damaged(offset))?;
-        // A start makes many changes at once. It is much faster to change neighbours in the tree one after the other, because then the
-        // processor has most of the way in its cache. The changes of one key keep their order.
+        // Updates of the B-tree are much faster in the order of the keys, because of the CPU cache. The offset keeps the changes of
+        // one key in their order.
         changes.sort_unstable_by_key(|change| (change.key, change.offset));
         for change in changes {
             let key = change.key;
-            // The first byte of a key says what it is for.
+            // The first byte of a stored key is its kind. For the kind `TIMER`, the value is the time at which the timer is due.
             if let Some((&TIMER, key)) = key.split_first() {
                 let time_ms = change.value.and_then(|bytes| bytes.try_into().ok());
                 self.timers.set(key, time_ms.map(u64::from_be_bytes));
             }
+            // `None` for a deleted key.
             let location = change.value.map(|value| Location {
                 part: part.number,
                 offset: offset + change.offset,
@@ -116,6 +117,7 @@ impl StoredState {
                 checksum: crc32c(value),
             });
             let bytes = |of: Location| CHANGE_BYTES + key.len() as u64 + u64::from(of.length);
+            // The new value is live in this file, and the value that it replaces becomes garbage in its own file.
             part.need(location.map_or(0, bytes));
             if let Some(old) = self.entries.set(key, location) {
                 self.part_of(&old).release(bytes(old));
