@@ -40,8 +40,8 @@ enum Answer {
 }
 
 /// Called by a new node without a certificate before it joins. Polls its introducers (seed nodes from its configuration) until one
-/// says that it belongs to an *open* cluster, which is one without TLS. Only then may the node go on without TLS. `own` is the address
-/// at which this node's Raft daemon will listen. The introducers are called at that same port, not at the ports in `introducers`.
+/// says that it belongs to an *open* cluster, which is one without TLS. `own` is the address at which this node's Raft daemon
+/// will listen. The introducers are called at that same port, not at the ports in `introducers`.
 ///
 /// # Errors
 /// The cluster uses TLS or is switching to it, or the introducers belong to different clusters. The error is the caller's text

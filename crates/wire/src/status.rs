@@ -42,7 +42,7 @@ fn meaning_of(kind: ErrorKind) -> (Code, bool) {
         Overloaded | LogFull => (Code::ResourceExhausted, UNWRITTEN),
         WatchCompacted => (Code::OutOfRange, UNWRITTEN),
         Unsupported => (Code::Unimplemented, UNWRITTEN),
-        // These two come from reads, which are safe to retry. They make no promise about an entry.
+        // These two come from calls that append nothing, such as reads and watches. They make no promise about an entry.
         NoQuorum | StateMachineDown => (Code::Unavailable, UNKNOWN),
         // This attempt was not applied, but an earlier attempt of the same entry may have been.
         SessionExpired | StaleSequence => (Code::FailedPrecondition, UNKNOWN),

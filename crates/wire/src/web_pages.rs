@@ -45,7 +45,6 @@ impl CalledNames {
                  was done",
             );
         }
-        // A caller with a certificate speaks TLS, and has checked the name of the node by itself.
         let call = request.extensions.get::<Arc<Call>>();
         let speaker = call.and_then(|call| call.connection().speaker());
         // A caller with a client certificate speaks TLS, and has verified the node's name itself, so rebinding cannot work.

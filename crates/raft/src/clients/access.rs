@@ -59,7 +59,7 @@ async fn check_call(
     let needs_tls = service == certificates_server::SERVICE_NAME;
     // Plain-text callers are recorded, to show who will need a credential. `Status` is left out: `raft-client` sends it to all nodes.
     let note_caller = call != "Status";
-    // While the cluster still accepts plain text, a caller without a certificate may do everything.
+    // While this node still accepts plain text, a plain-text caller may use all other services.
     if !needs_tls && passes_without_certificate(&shared, request.extensions(), note_caller) {
         return next.run(request).await;
     }

@@ -200,8 +200,8 @@ async fn answer(
 }
 
 /// Executes one put or query from a client's stream, with the same function that answers the unary gRPC call. `patience_ms` gives a
-/// request without a timeout the time that is left until the stream's deadline. `None`: a newer client sent an unknown kind of
-/// request.
+/// request without a timeout the time that is left until the stream's deadline. A `request` of `None` is empty, or of a kind that
+/// this version does not know.
 async fn carry_out(
     clients: &ClientService,
     caller: &Caller,

@@ -307,8 +307,7 @@ impl ClientService {
         if leader == self.shared.id {
             return None;
         }
-        // Writes also need the leader's state machine, so ask for the leader's status. There is only one attempt, and with
-        // `IfBroken::Unknown` it is not cut short when the leader changes.
+        // Writes also need the leader's state machine, so ask for the leader's status. There is only one attempt.
         let asked = self.forwarder.call(leader, deadline, IfBroken::Unknown, {
             |mut client, _| async move { client.status(pb::StatusRequest {}).await }
         });
@@ -387,7 +386,7 @@ impl ClientService {
 
     /// On the leader, before a put. A client numbers the puts of its session (`sequence`), and the session remembers the results of
     /// only [`SESSION_WINDOW`] of them, to detect retries. This refuses a put that is so far ahead that it would push out a sequence
-    /// for which the client still waits (rule: window of a session). `acked_below` is the lowest such sequence.
+    /// that was never applied (rule: window of a session). `acked_below` is the lowest sequence for which the client still waits.
     async fn check_window(
         &self,
         request: &pb::PutEntryRequest,
@@ -608,7 +607,7 @@ impl ClientService {
         let there = |mut raft: Calls, request| async move { raft.put_entry(request).await };
         // The last closure runs if this node leads. Otherwise `there` forwards the request.
         self.at_leader(&admitted, &request, if_broken, there, || async {
-            // Refuses a sequence that is too far ahead of the client's oldest unanswered one.
+            // Refuses a sequence that is too far ahead of one that was not applied yet.
             self.check_window(&request, admitted.deadline).await?;
             let payload = Payload::Command(Command {
                 session: request.session,
@@ -731,8 +730,8 @@ impl ClientService {
         mut request: pb::TokensRequest,
     ) -> Reply<pb::TokensReply> {
         let admitted = self.admit("Tokens", role, &mut request).await?;
-        // The node that the client has called generates the secret, from its certificate (`identity`) and random bytes. The leader
-        // gets only the hash, so a retry creates no second token. If the hash is set already, the secret was generated elsewhere.
+        // The node that the client has called draws the random secret, and the leader gets only its hash. Each retry has the same
+        // hash, and so creates no second token. If the hash is set already, the secret was drawn elsewhere.
         let mut token = String::new();
         if let (Some(made), Some(identity)) = (&mut request.made, self.shared.identity())
             && made.secret_hash.is_empty()
@@ -900,7 +899,7 @@ impl Raft for ClientService {
 
     /// The gRPC call with which an administrator lists the credentials of clients, adds one, or revokes one. The leader executes it:
     /// `there` forwards the request if another node leads. `log_order` runs the request, and writes an audit log: who asked, for what
-    /// (`order`), and the result (`done` prints a success).
+    /// (`order`), and the result (`done` describes a success).
     async fn credentials(
         &self,
         request: Request<pb::CredentialsRequest>,
@@ -922,7 +921,7 @@ impl Raft for ClientService {
     }
 
     /// The gRPC call with which an administrator creates (`made`), revokes or lists join tokens, the secrets with which new nodes
-    /// join. `log_order` runs the request, and writes an audit log: who asked, for what (`order`), and the result (`done` prints a
+    /// join. `log_order` runs the request, and writes an audit log: who asked, for what (`order`), and the result (`done` describes a
     /// success).
     async fn tokens(&self, request: Request<pb::TokensRequest>) -> Reply<pb::TokensReply> {
         let (who, role) = (access::name_of(&request), self.role_of(&request));
@@ -946,7 +945,7 @@ impl Raft for ClientService {
 
     /// The gRPC call that switches a running cluster from plain text to TLS. A request with the public key of a certificate authority
     /// begins the switch. A request without a key finishes it, and forbids plain text. `log_order` runs the request, and writes an
-    /// audit log: who asked, for what (`order`), and the result (`done` prints a success).
+    /// audit log: who asked, for what (`order`), and the result (`done` describes a success).
     async fn secure(&self, request: Request<pb::SecureRequest>) -> Reply<pb::SecureReply> {
         let (who, role) = (access::name_of(&request), self.role_of(&request));
         let is_remote_plain_text = access::is_stranger(&request);

@@ -57,9 +57,9 @@ pub async fn answer(
     })
 }
 
-/// On the leader: checks the `secret` of the join token that a new node shows, and records this use of the token in the agreement
-/// (cluster-wide settings, replicated through the Raft log). Returns when that is committed. `check_new` fails for a node that is or
-/// was a member: a stolen token must not give anybody a member's identity.
+/// On the leader: checks the `secret` of the join token that a new node shows, and, if the token's uses are limited, records this
+/// one in the agreement (cluster-wide settings, replicated through the Raft log). Returns when that is committed. `check_new` fails
+/// for a node that is or was a member: a stolen token must not give anybody a member's identity.
 pub async fn redeem(shared: &DaemonState, node: NodeId, secret: &[u8]) -> Result<(), CallError> {
     let deadline = Instant::now() + CERTIFY_DEADLINE;
     // Without a token the request is always denied; only the message differs. A member has lost its certificate, and gets the advice

@@ -85,8 +85,8 @@ impl Watch {
     /// client, and advances `self.next`, the first log index that the client has not seen. Fails if the index goes back: that is a bug
     /// of the state machine.
     fn pass_on(&mut self, reply: machine::WatchReply) -> Result<pb::WatchReply, String> {
-        // A reply with events must have at least the index `next`. One without events only reports progress, and may repeat `next -
-        // 1`.
+        // A reply with events must have at least the index `next`. One without events only reports progress, and may repeat
+        // `next - 1`.
         let may_repeat = reply.events.is_empty();
         if reply.index.saturating_add(u64::from(may_repeat)) < self.next {
             return Err(format!(

@@ -118,7 +118,7 @@ pub async fn write(data: &Path, name: &'static str, text: String) -> anyhow::Res
             let disk = RealDisk::open(data.join(folder))?;
             return anyhow::Ok(replace(&disk, file, text.as_bytes())?);
         }
-        // A node refuses to start if the folder exists without a certificate in it. So a crash must not leave the folder empty.
+        // A node without a join token refuses to start if the folder exists but is empty. So a crash must not leave it that way.
         let half_made = format!("{folder}.new");
         let disk = RealDisk::open(data.join(&half_made))?;
         replace(&disk, file, text.as_bytes())?;

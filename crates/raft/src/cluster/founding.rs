@@ -211,7 +211,7 @@ fn facts_at_start(shared: &DaemonState, is_ordered: bool) -> FoundingFacts {
     // A join token or a certificate shows that the node is meant for an existing cluster.
     let is_to_join = !config.join_token.is_empty() || config.data_dir.join(NODE_FILE).exists();
     let may_found = is_ordered || !is_to_join;
-    // Only an introducer (a seed node) may found a cluster, or a node that is configured to run alone.
+    // Unless `is_ordered`, only an introducer (a seed node) may found a cluster, or a node that is configured to run alone.
     let mut facts = FoundingFacts::new(
         is_ordered || (may_found && config.introducer),
         may_found && config.found_alone,

@@ -44,8 +44,8 @@ pub async fn run(shared: Arc<DaemonState>, mut view: watch::Receiver<Arc<MemberV
     loop {
         let heard = view.borrow_and_update().strangers.clone();
         let asker = *asked_by.borrow_and_update();
-        // The IP addresses at which gossip has heard nodes of other clusters, and the one from which such a node has last called this
-        // one. Their Raft daemons probably use the same port as this one.
+        // The IP addresses at which gossip has heard nodes of other clusters, and the last one that was suspicious for another
+        // reason (`asker`), such as a call from a non-member. Their Raft daemons probably use the same port as this one.
         let suspects = at_our_port(&shared, heard.into_keys().chain(asker)).collect();
         // `client_entry` is the index of the first entry of a client, or 0.
         let may_give_way = shared.core().client_entry == 0;
@@ -183,7 +183,7 @@ async fn handle_other_clusters(shared: &DaemonState, ours: ClusterId, found: &Fo
         shared.send_to_core(Input::Ended(found.ended.clone())).await;
     }
     // An operator may have replaced our cluster by a new one after the loss of a majority (a recovery). Then `give_way_to` makes this
-    // node stand aside, unless its cluster still works.
+    // node stand aside, unless its cluster has a leader, has had one since this node started, or an operator has chosen to keep it.
     let mut others = found.others.values();
     if !stands_aside(shared)
         && let Some(replaced) = others.find_map(|disk| replaced_by(shared, disk))

@@ -135,8 +135,7 @@ fn is_open(shared: &DaemonState) -> bool {
 }
 
 /// The alarms of this node for `status`, as sentences: those that the tasks of this daemon have raised, those of the gossip daemon
-/// `member` (from `view`), and a warning if other machines can call this node without TLS although the setting `insecure` does not
-/// allow that.
+/// `member` (from `view`), and a warning if other machines can call this node without TLS although `insecure` is not set.
 fn alarms(shared: &DaemonState, configuration: &Configuration, view: &MemberView) -> Vec<String> {
     let mut alarms = shared.alarms();
     if view.member_is_silent() {
@@ -147,7 +146,7 @@ fn alarms(shared: &DaemonState, configuration: &Configuration, view: &MemberView
     if !view.waits_for.is_empty() && (shared.cluster_id().is_none() || !alone) {
         alarms.push(view.waits_for.clone());
     }
-    // `trouble` says that a setting keeps other nodes from reaching this one.
+    // `trouble` says that a setting cuts this node off from other nodes.
     if !view.trouble.is_empty() {
         alarms.push(view.trouble.clone());
     }

@@ -257,7 +257,7 @@ impl Port {
             port: self.clone(),
             serial,
             ends,
-            // Limits are per origin: an IPv4 address, or an IPv6 /64 network.
+            // Connections of one origin (an IPv4 address, or an IPv6 /64 network) count together when one must be closed.
             origin: origin(ends.from.ip()),
             // Who calls is known only after the TLS handshake.
             speaker: OnceLock::new(),

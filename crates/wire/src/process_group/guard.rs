@@ -196,7 +196,7 @@ async fn guard(report: &OsStr, group: i32, words: &[OsString]) -> io::Result<Exi
     for (number, mut signals) in passed_on {
         tokio::spawn(async move {
             while signals.recv().await.is_some() {
-                // This fails if the child leads no group. Then it is in the first guard's group, to which the signal was sent.
+                // This fails if the child leads no group. Then it is in the first guard's group, which `ProcessGroup::signal` reaches.
                 let _ = kill_process_group(child, number);
             }
         });
