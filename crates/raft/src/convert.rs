@@ -497,7 +497,7 @@ fn hand_overs_to_wire(hand_overs: &[HandOver]) -> Vec<pb::HandOver> {
 
 /// Converts the list of past leadership transfers ("hand-overs") in a leader's message from protobuf. A leader transfers its
 /// leadership when it has a `Trouble`: its state machine is stuck (`Program`), its log is full (`Room`), or its disk is slow (`Disk`).
-/// For each kind of trouble, the list says how long ago that last happened, and how often.
+/// For each kind of trouble, the list says how long ago that last happened, and how many times in a row.
 fn hand_overs_from_wire(hand_overs: &[pb::HandOver]) -> Vec<HandOver> {
     let convert = |hand_over: &pb::HandOver| {
         let trouble = match hand_over.trouble() {

@@ -1,7 +1,7 @@
 //! The daemon's log on standard output, as text or as JSON. Its level can be changed while the daemon runs.
 //!
-//! Every line of `say!` has an event name of the Go original, so that people can search for it. Events that happen for
-//! every entry have the level debug or trace.
+//! Every line of `say!` has an event name, so that people can search for it. Events that happen for every entry have the level debug or
+//! trace.
 
 use std::fmt;
 use std::sync::OnceLock;

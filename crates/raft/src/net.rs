@@ -36,9 +36,9 @@ pub async fn dial(address: SocketAddr, bind: IpAddr, deadline: Duration) -> io::
     Ok(stream)
 }
 
-/// Opens a TCP connection to the first of `addresses` that accepts one. They are alternative addresses of one process. The attempts
-/// overlap, so that a dead address does not cost a whole timeout: each begins [`NEXT_ADDRESS`] after the one before it. `bind` is the
-/// local address, and `deadline` the timeout of each attempt.
+/// Opens a TCP connection to the first of `addresses` that accepts one. They should belong to one process, but the caller must check
+/// who answers. The attempts overlap, so that a dead address does not cost a whole timeout: each begins [`NEXT_ADDRESS`] after the one
+/// before it. `bind` is the local address, and `deadline` the timeout of each attempt.
 pub async fn dial_any(
     addresses: &[SocketAddr],
     bind: IpAddr,

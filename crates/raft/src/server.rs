@@ -464,7 +464,7 @@ impl Daemon {
         }
         // A request without a node id means this node.
         let request = pb::LeaveRequest::default();
-        // Uses the handler for an operator's `leave` request, which forwards it to the leader. `None`: no client deadline. The future
+        // Uses the handler for an operator's `leave` request, which forwards it to the leader. `None`: the default timeout. The future
         // is large, and is boxed so that it does not enlarge the futures of all callers.
         let leaving = Box::pin(self.clients.take_out(Role::Admin, request, None));
         match tokio::time::timeout(LEAVE_DEADLINE, leaving).await {

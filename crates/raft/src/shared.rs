@@ -119,7 +119,7 @@ impl CoreView {
             // The durable term and last index, as reported to peers.
             claim: (0, 0),
             snapshot: 0,
-            // The index of the first client entry.
+            // The index of the first entry with client data or security settings.
             client_entry: 0,
             log_bytes: 0,
             log_format: 0,

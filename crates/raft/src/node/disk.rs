@@ -118,7 +118,7 @@ impl Disk {
                 let bind = move || locked(&identity).bind(cluster_id);
                 let written = tokio::task::spawn_blocking(bind).await;
                 match written.map_err(|error| error.to_string())? {
-                    // The disk is full.
+                    // The disk is full, or too many files are open.
                     Err(IdentityError::Disk(failure)) if failure.is_for_want_of_room() => {
                         shared.alarm(FULL_ALARM, Some(failure.to_string()));
                         tokio::time::sleep(ROOM_INTERVAL).await;

@@ -77,7 +77,7 @@ impl DiskSpace {
         self.admit_to_disk(bytes)
     }
 
-    /// Checks that `bytes` more fit on the disk, and counts them as used. A reserve always stays free for votes and configuration
+    /// Checks that `bytes` more fit on the disk, and counts them as used. This leaves a reserve free for votes and configuration
     /// changes. The error is a message for the operator.
     ///
     /// The file system is not asked on every call. `measured.free` is the space above the reserve at the last measurement, and

@@ -261,7 +261,7 @@ impl Driver {
         // Latency metrics: the entries up to the durable index have finished their fsync.
         let stages = &self.parts.shared.metrics.stages;
         stages.passed(Stage::Sync, self.raft.durable_index());
-        // Updates this node's health in the core, so that the heartbeat replies of this round report it.
+        // If a health report is due, gives it to the core, so that the heartbeat replies of this round report it.
         self.raft.begin_round(now, &self.parts);
         self.carry_out_all();
         let mut stop = None;
@@ -414,12 +414,12 @@ impl Driver {
                 );
             }
             Action::Committed { entries, index } => {
-                // The followers may form a majority before the leader's own fsync ends, so this ends both stages.
+                // These entries are committed and durable here, so both stages have ended.
                 metrics.stages.passed(Stage::Sync, index);
                 metrics.stages.passed(Stage::Majority, index);
                 // Queue the entries for the state machine.
                 self.parts.shared.committed.hand_out(entries, index);
-                // Entries arrive again, so no snapshot is needed: clear the alarm about a failed download.
+                // Entries arrive again, so clear the alarm about a failed download of a snapshot.
                 self.parts.shared.alarm(FETCH_ALARM, None);
             }
             // This node is no longer the leader. Requests in a session that wait for an entry after the index `keep_up_to` are told
@@ -631,7 +631,7 @@ impl Driver {
             core.first = raft.base().index + 1;
             core.last = raft.last().index;
             core.snapshot = raft.snapshot().map_or(0, |it| it.position.index);
-            // The index of the first client entry in the log; 0: none.
+            // The index of the first client entry or security settings in the log; 0: none. Compacted entries count as such.
             core.client_entry = raft.client_entry().unwrap_or(0);
             core.log_bytes = log_bytes;
             core.log_format = raft.log_format();

@@ -1,4 +1,4 @@
-//! Writes the core's events and the peers' messages to the log, under the event names of the Go original.
+//! Writes the core's events and the peers' messages to the log, each under an event name.
 
 use raft_core::message::{AppendEntries, AppendOutcome, Heartbeat};
 use raft_core::{Event, Message, NodeId, Trouble};
@@ -46,9 +46,8 @@ pub fn log(shared: &DaemonState, event: &Event) {
     }
 }
 
-/// The tag of an event of the Raft core in the daemon's text log. The tags are kept from the earlier Go version of this daemon,
-/// because operators search for them. That is why their style varies, and why several events share one. A trailing `->` marks
-/// something sent, a leading `<-` something received, and `-X` a failure.
+/// The tag of an event of the Raft core in the daemon's text log. Operators search for these tags, so they should not change. Several
+/// events may share one. A trailing `->` marks something sent, a leading `<-` something received, and `-X` a failure.
 fn name(event: &Event) -> &'static str {
     match event {
         Event::ElectTimeout { .. } | Event::LeaderLost { .. } => "ELECTTIMEOUT",

@@ -113,7 +113,7 @@ impl Links {
     pub fn send(&mut self, to: NodeId, message: Message) {
         events::log_sent(&self.shared, to, &message);
         let kind = StreamKind::of(&message);
-        // Attach a receipt: a signed statement of the term and index that are durable here (`claim`). The peer keeps it, and can later
+        // Some messages carry a receipt: a signed statement that a term and an index are durable here. The peer keeps it, and can later
         // prove with it that this disk has lost data (rule: receipts).
         let claim = self.shared.core.borrow().claim;
         let receipts = self.shared.receipts.secret.of_message(&message, claim);
@@ -377,7 +377,7 @@ fn refusal_of(status: &Status) -> Option<&str> {
 /// accepted in the cluster, and `None` for any other error. `stay_out`: an operator removed this node. Otherwise it may join again
 /// with a new id.
 ///
-/// One peer alone is not believed, so the refusal also lists the voters that can confirm it, as hexadecimal ids.
+/// One peer alone is normally not believed, so the refusal also lists the voters that can confirm it, as hexadecimal ids.
 fn id_refusal_of(status: &Status, may_be_old_version: bool) -> Option<IdRefusal> {
     let stay_out = match refusal_of(status)? {
         TAKE_A_NEW_ID => false,

@@ -205,8 +205,8 @@ impl PeerService {
     }
 
     /// Reads the messages of a peer's stream, and queues them for the task that owns the Raft core, until the stream ends. Returns why
-    /// it ended. `cluster` is the cluster that the peer named in its first message. A malformed message ends the stream. Reading
-    /// pauses while the disk is full, or while too many bytes are queued.
+    /// it ended. `cluster` is the cluster that the peer named in its first message. A malformed message ends the stream. Reading pauses
+    /// while too many bytes are queued, and on the stream for entries also while the disk is full.
     async fn listen(
         &self,
         peer: NodeId,
@@ -653,7 +653,7 @@ impl Peer for PeerService {
             // Includes a cluster that this node is only just creating or joining.
             cluster_id: convert::cluster_bytes(shared.log_cluster()),
             boot: shared.boot,
-            // For older callers: whether the log has more than entry 1, which creates the cluster.
+            // For older callers: whether the log has a client entry, or a configuration after the first one.
             has_entries: core.client_entry != 0 || core.configuration_index > 1,
             term,
             durable_index,

@@ -329,14 +329,14 @@ impl Apply {
         // These two flags (disk full; waiting for a comparison with other nodes) described the old connection.
         self.set_lacks_room(false);
         self.awaits_comparison = false;
-        // The state machine's position if it is ahead of this node's log, which then has lost entries. Otherwise `ZERO`.
+        // The state machine's position if it is ahead of this node's log. Otherwise `ZERO`.
         let beyond_log = self.commits.beyond_log();
         self.shared.machine.send_modify(|machine| {
             machine.queries = None;
             machine.beyond_log = beyond_log;
         });
-        // Its state may be the only copy of those entries. If a disaster recovery waits for a dump of the state, begin it before the
-        // connection is dropped.
+        // Its state may be the only copy of entries that the log has lost. If a disaster recovery waits for a dump of the state, begin
+        // it before the connection is dropped.
         if beyond_log != Position::ZERO && self.connection.is_some() {
             self.write_wanted_state(beyond_log.index).await;
         }

@@ -248,8 +248,8 @@ impl Connection {
     /// Sends one batch of entries to the state machine, and returns its checked reply. The state machine may forget its results up to
     /// the index `results_floor`.
     ///
-    /// After a failure the caller must close the connection. `over_the_entries` in the failure means that the entries themselves may
-    /// have caused it, as when one makes the state machine hang. The caller uses that to find such an entry.
+    /// After a failure the caller must send no more batches on this connection. `over_the_entries` in the failure means that the
+    /// entries themselves may have caused it, as when one makes the state machine hang. The caller uses that to find such an entry.
     pub async fn execute(
         &mut self,
         entries: Vec<pb::Entry>,

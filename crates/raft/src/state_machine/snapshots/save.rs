@@ -250,7 +250,7 @@ fn for_older_clients(meta: &SnapshotMeta) -> Option<SnapshotMeta> {
         ..newer.clone()
     };
     // Remove those two only if that reaches the oldest format. If other fields, such as revoked credentials, need a newer format
-    // anyway, a client that reads that format also reads these two.
+    // anyway, both stay.
     let configuration = match fully_cleared.format() {
         OLDEST_FORMAT => fully_cleared,
         _ => partly_cleared,

@@ -135,7 +135,7 @@ impl Serving {
 
 impl Served {
     /// Records that a peer begins or resumes, at the byte `offset`, a download of the snapshot at `position`. Snapshots in this list
-    /// are not deleted, so that downloads can be resumed.
+    /// are kept during a download and for a while after it, so that it can be resumed.
     ///
     /// Returns true if the caller should check the file for damage: it was sent completely before, and now a download starts at byte 0
     /// again. The peer may have rejected the first copy.
