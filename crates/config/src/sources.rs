@@ -141,8 +141,8 @@ impl Reader {
     fn read_environment(&mut self, environment: impl Iterator<Item = (String, String)>) {
         let mut given: Vec<(String, String)> =
             environment.filter(|(_, value)| !value.is_empty()).collect();
-        // Some keys have an alias, such as `INTRODUCER` for `LEEKY_INTRODUCER`. If both are set, the full name must win. It sorts
-        // after the alias, so it is applied last.
+        // `INTRODUCER` is an alias for `LEEKY_INTRODUCER`. If both are set, the full name must win. It sorts after the alias,
+        // so it is applied last.
         given.sort();
         for (variable, text) in given {
             let is_set_by_variable = |key: &&Key| {

@@ -384,10 +384,10 @@ impl<C: Callers> Entries<C> {
     /// reports and client requests. Appends the waiting entries of clients (`puts`) to the log as one batch, and queues the
     /// messages whose timers have expired.
     pub fn end_round(&mut self, now: Time, node: &impl Surroundings) {
-        // The entries wait while the disk is busy, so that the batch grows. They also wait until a new leader has committed its
-        // first entry, because only then can it correct the wall-clock time that entries get.
+        // The entries wait while the disk is busy, so that the batch grows. They also wait while a new leader would give them a
+        // date that is far from its own clock: it can correct the date only after it has committed its first entry.
         if self.waits_for_disk() || self.raft.waits_for_date() {
-            // Drop the entries of clients that no longer wait. They do not count toward the limit of requests, and would pile up.
+            // Drop the entries of clients that no longer wait, so that they do not pile up.
             self.puts.retain(|(_, caller)| !has_given_up(caller, now));
         } else if !self.puts.is_empty() {
             self.digest_entries(now, node);

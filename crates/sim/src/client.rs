@@ -367,8 +367,8 @@ impl Client {
 
     /// Called when the last try of this client's unanswered ("open") request has brought no result. Tries again at a random
     /// node, or gives the request up. If the try may have been carried out (`maybe_done`), the request is repeated at once, but
-    /// only if a repetition does no harm: for a read, or in a session. If the try was certainly not carried out, the request is
-    /// repeated after a pause.
+    /// only if a repetition does no harm: for a read, for the registration of a session, or in a session. If the try was
+    /// certainly not carried out, the request is repeated after a pause.
     fn try_again(&mut self, maybe_done: bool) {
         let may_repeat = !maybe_done || self.is_repeatable();
         let server = self.any_server();

@@ -67,7 +67,7 @@ impl Coverage {
             Event::DiskHealth { sick: true } => self.event("sick disk"),
             Event::SteppedDown { .. } => self.event("step-down"),
             Event::Transfer { .. } => self.event("transfer"),
-            // The core has received something that no correct node would send.
+            // The core has received something that it takes to be impossible.
             Event::Nonsense { .. } => self.event("nonsense"),
             _ => {}
         }

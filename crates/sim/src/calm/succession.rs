@@ -24,7 +24,7 @@ impl Run<'_> {
     /// campaign without waiting for an election timeout. The second leader dies too early for that fast way, so the ordinary
     /// election timers must elect the third (rules: order of succession; lost leader).
     pub(super) fn leaders_die(&mut self) -> CheckResult {
-        // The fast way is used only for a leader that has led for at least this time.
+        // The fast way is used only for a leader that was followed for a whole election timeout. Wait longer than that.
         self.run_for(LONG_LEADERSHIP)?;
         let (first, first_term) = self.require_leader()?;
         // Without a majority no election is possible, so there is nothing to test.

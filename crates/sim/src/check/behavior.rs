@@ -212,8 +212,9 @@ impl BehaviorChecker {
     /// A newer log format needs the support of every member that has replied recently, and of a majority of the voters (rule:
     /// programs of different versions). So does another version of the state machine (rule: version in force).
     ///
-    /// A node that an operator removes by force must be listed in `expelled`, so that it does not join again. Old log formats
-    /// lack that list, so this is checked only if all nodes read the newest one, `FORMAT` (rule: an order names one node).
+    /// A node that an operator removes by force must be listed in `expelled`, so that it does not join again. The oldest log
+    /// format lacks that list. This is checked only if all nodes read the newest format, `FORMAT` (rule: an order names one
+    /// node).
     pub fn check_versions(
         &self,
         id: NodeId,

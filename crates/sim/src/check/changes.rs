@@ -85,8 +85,9 @@ pub(super) fn check_node(id: NodeId, raft: &Raft, was_stopping: bool) -> CheckRe
 
 /// A check of the simulator: may the leader `id` append the configuration `new` after `old` now? Each comes with its log index.
 ///
-/// `old` must be committed, and so must an entry of the leader's own term (rule: one change at a time). Every node that becomes a
-/// voter must have acknowledged an entry to this leader (rule: promoted learner).
+/// `old` must be committed, and so must an entry of the leader's own term (rule: one change at a time). Every node that becomes
+/// a voter must have acknowledged an entry to this leader (rule: promoted learner). One exception is allowed while there are
+/// fewer than `MIN_VOTERS`.
 pub(super) fn check_timing(
     id: NodeId,
     raft: &Raft,

@@ -133,7 +133,7 @@ impl Ledger {
         let write_was_under_way = self.doubtful.remove(&id);
         let before = self.disks.insert(id, on_disk_now.clone());
         let last_boot = self.boots.insert(id, boot);
-        // The simulator has damaged this disk or rolled it back, so it may have lost anything.
+        // The simulator has rolled this disk back, or damaged a snapshot on it, so it may have lost anything.
         if faults.excused {
             return Ok(());
         }

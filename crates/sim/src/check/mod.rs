@@ -156,7 +156,7 @@ impl Checker {
                 pre_vote: false,
                 granted: true,
                 request_term: vote_term,
-                hears_leader: false, // The voter knew of no live leader.
+                hears_leader: false, // Only a refusal sets this.
             }),
         };
         old_votes.map(|(vote, _)| as_message(*vote)).collect()
@@ -483,8 +483,8 @@ impl Checker {
                 self.campaigns += u64::from(matches!(event, CoreEvent::Election { .. }));
                 self.behavior.event(id, server.raft(), &event)?;
             }
-            // The node reports that the disk of a peer has lost data. That must be a disk which the simulator has damaged
-            // (`excused`).
+            // The node reports that the disk of a peer has lost data. That must be a disk which the simulator has rolled back,
+            // or on which it has damaged a snapshot (`excused`).
             Note::RolledBack(peer) => {
                 coverage.event("rollback detected");
                 trace(format!("{peer} was rolled back"));

@@ -67,9 +67,8 @@ impl Run<'_> {
     }
 
     /// A fault of the simulation: flips a random bit on the disk of a node, at a place where the node must notice it (rule:
-    /// damaged log). Such places are a snapshot, an old file ("segment") of the log, and the newest segment without its last
-    /// batch of entries (the `vouched` part). The last batch is spared, because damage there would look like a write that a
-    /// crash has cut off.
+    /// damaged log). Such places are a snapshot, an old file ("segment") of the log, and the part of the newest segment that a
+    /// later batch proves to be durable (`vouched`). Damage after that part could look like a write that a crash has cut off.
     ///
     /// Returns false if there is no such place, or if the cluster cannot afford to lose this node's data now.
     fn flip_random_bit(&mut self, address: Address) -> bool {

@@ -590,7 +590,7 @@ impl Process {
             env.known.extend(latest.members());
             self.refuse_unusable_ids(env);
         }
-        // `kept` lists the peers whose streams are opened again when they break.
+        // `kept` lists the peers whose bulk streams (those for entries) are opened again when they break.
         if let Some(members) = self.raft.kept_open() {
             for peer in &members {
                 self.open_stream(env, *peer, StreamKind::Bulk);

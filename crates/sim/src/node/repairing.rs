@@ -126,8 +126,8 @@ impl Repairing {
             return false;
         }
         let disk = Arc::new(Power::on(&env.disk));
-        // The folder `member` records how far this node has voted and acknowledged, which the repair must respect. If the
-        // peer's answers were not enough, the result is `RepairError::Invalid`.
+        // The folder `member` records how far this node has voted and acknowledged. A repair that truncates the log resets that
+        // record. If the peer's answers were not enough, the result is `RepairError::Invalid`.
         let repaired = self.damaged_log.repair(disk, &env.member, step);
         match &repaired {
             Ok(what) => {

@@ -79,7 +79,7 @@ impl Process {
             }
             Wire::Probed(leadership, leads) => self.step(env, probed(leadership, leads)),
             // A peer asks what this node's disk holds; `greeting` says that. `told` is what this node has stated about its disk
-            // earlier. If the disk holds less now, `check_receipts` ends the process.
+            // earlier. If that proves a loss of data, `check_receipts` normally ends the process.
             Wire::Challenge { to, question, told } if to == env.id => {
                 let greeting = self.greeting(env);
                 env.host.call(from, Wire::Challenged(question, greeting));
