@@ -56,7 +56,7 @@ impl Member {
         let same_process = record.metadata.boot_nonce == self.me.metadata.boot_nonce;
         if !same_process || (must_refute && needs_new_boot_epoch) {
             // A second process may run under our id, so ping the record's address first. A new boot epoch also waits for that
-            // check, so that forged records cannot cause one disk write after another.
+            // check, which limits how often forged records can cause a disk write.
             self.check_for_duplicate(now, record.metadata.address, claimed);
         } else if must_refute {
             self.counters.refutations += 1;

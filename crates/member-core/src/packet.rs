@@ -90,7 +90,7 @@ pub struct Origin {
     pub stamp: u64,
 }
 
-/// The kinds of packets. JOIN to HEARTBEAT have the codes 0 to 3, as in the Go original.
+/// The kinds of packets.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub enum Body {
     /// "Here I am."

@@ -70,8 +70,8 @@ impl Member {
         }
     }
 
-    /// Handles a gossip packet whose sender belongs to another cluster. If the sender is in our member map, it has moved to
-    /// that cluster. It is marked as `Left`, because otherwise it would soon be reported as dead.
+    /// Handles a gossip packet whose sender belongs to another cluster. If our member map has an older record of the sender, it
+    /// has moved to that cluster. It is marked as `Left`, because otherwise it would soon be reported as dead.
     fn on_packet_of_other_cluster(&mut self, now: Duration, from: SocketAddr, packet: &Packet) {
         // This member is leaving, or a newer process with its id has replaced it.
         if self.is_silent() {
@@ -86,7 +86,7 @@ impl Member {
         if has_moved {
             self.declare(now, header.sender, Liveness::Left);
         }
-        // The sender still monitors us. Answer with an empty packet: its header names our cluster, so the sender stops.
+        // The sender still monitors us. Answer with an empty packet: its header tells the sender our cluster.
         if matches!(packet.body, Body::Ping { .. } | Body::Heartbeat { .. }) {
             self.emit_packet(from, self.delta_for(header));
         }

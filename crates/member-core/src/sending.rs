@@ -36,8 +36,8 @@ impl Member {
     }
 
     /// Begins a gossip packet from this member to `target`, which is `None` if only an address is known. The header has a hash
-    /// of our member list (`view_hash`), by which the receiver notices a difference. The hash covers the members of `cluster`
-    /// and those without a cluster, or all members if `cluster` is `None`.
+    /// of our member list (`view_hash`), by which the receiver notices a difference. The hash covers the live members of
+    /// `cluster` and those without a cluster, or all live members if `cluster` is `None`.
     pub(crate) fn writer(
         &self,
         target: Option<NodeId>,

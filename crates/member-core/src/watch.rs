@@ -282,7 +282,7 @@ impl Member {
     }
 
     /// Called when the member `via` has sent a new record of `node_id`. If the record says suspect or dead, contacts the
-    /// accused member. Every packet to it carries the accusation, so that it can refute it if it is alive.
+    /// accused member. The PING carries the accusation, so that the member can refute it if it is alive.
     pub(crate) fn follow_accusation(&mut self, now: Duration, via: NodeId, node_id: NodeId) {
         let Some(entry) = self.map.get(node_id) else {
             return;

@@ -206,8 +206,8 @@ impl Configuration {
     }
 
     /// Serialises the configuration, for a log entry or a snapshot. The fields of format 1 come first, and each later format
-    /// has added fields at the end. Only the formats that this configuration needs are written, so that older releases can read
-    /// it as long as no newer field is in use.
+    /// has added fields at the end. Fields are written only up to the newest format that this configuration needs, so that
+    /// older releases can read it as long as no newer field is in use.
     pub fn encode(&self, out: &mut impl BufMut) {
         for set in [&self.voters, &self.outgoing, &self.learners, &self.removed] {
             put_ids(out, set.iter().map(|node| node.0));

@@ -225,8 +225,8 @@ impl Raft {
         {
             self.on_probed(leader, boot, term, false);
         }
-        // 2. The leader's process is known to be gone. Then followers take turns to campaign before the election timeout (a
-        // *hinted* election), and it is this node's turn.
+        // 2. Such a probe has failed, so the leader counts as lost. Then followers take turns to campaign before the election
+        // timeout (a *hinted* election), and it is this node's turn.
         if self.now >= self.succession.hinted_at() {
             self.run_hinted_election();
         }
@@ -342,9 +342,9 @@ impl Raft {
         }
     }
 
-    /// Called when the leader's process is known to be gone. Schedules an early (`hinted`) election, which does not wait for
-    /// the election timeout. To avoid a split vote, the followers campaign `TURN_DELAY` apart, in an order that the leader has
-    /// sent with its heartbeats (rule: order of succession).
+    /// Called when the leader counts as lost: a probe was answered with "no", or not in time. Schedules an early (`hinted`)
+    /// election, which does not wait for the election timeout. To avoid a split vote, the followers campaign `TURN_DELAY`
+    /// apart, in an order that the leader has sent with its heartbeats (rule: order of succession).
     fn on_leader_lost(&mut self, leader: NodeId) {
         self.succession.last_loss = Some(self.now);
         // `place` is the number of nodes that campaign before this one. A node that is not in the list comes last.
@@ -364,8 +364,8 @@ impl Raft {
         }
     }
 
-    /// Begins or repeats a *hinted* election: one that does not wait for the election timeout, because the leader's process is
-    /// known to be gone. Gives up when the attempts are used up, or if this node may not campaign.
+    /// Begins or repeats a *hinted* election: one that does not wait for the election timeout, because the leader has failed a
+    /// probe and counts as lost. Gives up when the attempts are used up, or if this node may not campaign.
     fn run_hinted_election(&mut self) {
         let (quiet_until, may_campaign) = (self.succession.quiet_until, self.may_campaign());
         let Some(hinted) = &mut self.succession.hinted else {
@@ -375,7 +375,7 @@ impl Raft {
             self.succession.hinted = None;
             return;
         }
-        // This node has just granted a vote. Give that candidate time to win.
+        // This node has just granted a vote or a pre-vote. Give that candidate time to win.
         if quiet_until > self.now {
             hinted.next_at = quiet_until;
             return;
@@ -429,9 +429,8 @@ impl Raft {
     /// Becomes a candidate, and asks all other voters for their votes (§5.2). With `pre_vote` it only asks whether they would
     /// grant them in the next term (§9.6). For a real vote, the caller has raised the term already.
     ///
-    /// `hinted`: the election began before the timeout, because the leader's process is known to be gone. `transfer_token`: in
-    /// a leadership transfer, the old leader's token, which makes voters grant their votes although they have a leader;
-    /// otherwise 0.
+    /// `hinted`: the election began before the timeout, because the leader counts as lost. `transfer_token`: in a leadership
+    /// transfer, the old leader's token, which makes voters grant their votes although they have a leader; otherwise 0.
     fn request_votes(&mut self, pre_vote: bool, hinted: bool, transfer_token: u64) {
         // A pre-vote is about the next term, which this node has not entered yet.
         let term = self.term() + Term::from(pre_vote);
@@ -496,7 +495,7 @@ impl Raft {
     /// election this node leads. If it cannot win any more, it becomes a follower. The vote of a *suspect*, a node whose disk
     /// may have lost data, does not count (rule: rolled-back disk).
     ///
-    /// A *hinted* campaign began before the election timeout, because the leader's process died. It has a short retry timer of
+    /// A *hinted* campaign began before the election timeout, because the leader counts as lost. It has a short retry timer of
     /// its own. The `transfer_token` marks an election that the old leader has asked for.
     pub(crate) fn decide_campaign(&mut self) {
         let configuration = self.configuration().1;

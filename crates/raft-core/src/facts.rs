@@ -28,7 +28,7 @@ pub struct Facts {
 impl Facts {
     /// Updates this summary of the log for a newly appended entry, so that nobody has to read the entry again.
     pub fn note(&mut self, entry: &Entry) {
-        // Remember the first entry with user data. A cluster that has one must never be dissolved.
+        // Remember the first entry of a client or with an agreement. A cluster that has one must never be dissolved.
         if entry.payload.is_content() {
             self.client_entry.get_or_insert(entry.index);
         }

@@ -161,7 +161,7 @@ impl Raft {
             next_heartbeat: self.now,
             reads: LeaderReads::default(),
             transfer: None,
-            // `now` here and in `next_calendar`: the rate limits on leadership transfers and date corrections do not apply yet.
+            // `now` here and in `next_calendar`: this leader has not tried a transfer or corrected the date yet.
             no_hand_over_before: self.now,
             reconfiguring: Reconfiguring::default(),
             next_calendar: self.now,
@@ -202,8 +202,8 @@ impl Raft {
         index
     }
 
-    /// Appends a batch of client requests to the log, and replicates it while the leader's own disk is still writing
-    /// (`digest_entries` in the Go original). Each request is answered with a refusal, or with the position of its entry.
+    /// Appends a batch of client requests to the log, and replicates it while the leader's own disk is still writing. Each
+    /// request is answered with a refusal, or with the position of its entry.
     pub(crate) fn put_entries(&mut self, proposals: Vec<Proposal>) {
         let mut appended = false;
         for Proposal { request, payload } in proposals {
@@ -263,7 +263,8 @@ impl Raft {
         if leading.transfer.is_some() && !test_injects_bug!(TransferTakesEntries) {
             return Some(Refusal::Transferring);
         }
-        // A newly founded cluster accepts no client entries until its second node has joined.
+        // A newly founded cluster accepts no client entries until its second node has joined, unless it was founded as a
+        // single-node cluster.
         if !self.configuration().1.grown && !test_injects_bug!(AloneTakesEntries) {
             return Some(Refusal::Founding);
         }
@@ -275,8 +276,8 @@ impl Raft {
             return Some(Refusal::TooLarge { bytes, limit });
         }
         if matches!(payload, Payload::Skip { .. }) {
-            // A stuck state machine causes a backlog, and only a Skip can end it (rule: skipped entry). So the limits below do
-            // not apply to it.
+            // A stuck state machine causes a backlog, and a Skip is meant to end it (rule: skipped entry). So the limits below
+            // do not apply to it.
             return None;
         }
         let uncommitted = self.log.last().index - self.commit_index;

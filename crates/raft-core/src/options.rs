@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::formats::{FORMAT, Format};
 
-/// Limits and times. Where the Go original had a setting, the default is the same.
+/// Limits and times.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Options {
     /// Shortest wait for a leader before a campaign (§5.2), and how long a voter that heard a leader

@@ -939,8 +939,8 @@ impl Raft {
 
     /// For the simulator's model checker ([`Raft::canonicalise`]): renumbers the disk writes, so that states which differ only
     /// in the number of past writes become equal. Afterwards the last durable write has the sequence number 0, the *generation*
-    /// (a count of log truncations) is 1, and the measured fsync times are zero. Returns the old numbers, so that the simulated
-    /// disk can do the same.
+    /// (which rises when the log is truncated or replaced) is 1, and the measured fsync times are zero. Returns the old
+    /// numbers, so that the simulated disk can do the same.
     pub(crate) fn renumber_writes(&mut self) -> Renamed {
         let disk = &mut self.disk;
         disk.syncs = [Duration::ZERO; 2];

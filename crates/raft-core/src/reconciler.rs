@@ -289,8 +289,8 @@ pub fn patience_of_stops(view: &View<'_>, waiting: &BTreeSet<NodeId>) -> Duratio
     if voters.any(|voter| stays(voter) && view.hears(*voter)) {
         return Duration::ZERO;
     }
-    // Case 3: no voter remains. Perhaps an operator is replacing all nodes at once. Wait as long as allowed for a node that is
-    // about to join, or for a reachable learner. For any other member, wait as long as a node needs to start.
+    // Case 3: no reachable voter remains. Perhaps an operator is replacing all nodes at once. Wait as long as allowed for a
+    // node that is about to join, or for a reachable learner. For any other member, wait as long as a node needs to start.
     let may_join = |node: &NodeId| stays(node) && !view.configuration.removed.contains(node);
     if view.joinable.iter().any(may_join) {
         return MAX_STOP_GRACE;

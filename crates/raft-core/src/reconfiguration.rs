@@ -412,7 +412,7 @@ impl Raft {
             self.append_configuration(next);
             return;
         }
-        // The rest is costly, so it runs only when a change, a commit or a heartbeat has set `needs_plan`.
+        // The rest runs only when `needs_plan` was set, for example by a request, a commit or a heartbeat.
         let needs_plan = self.changes().map(|it| std::mem::take(&mut it.needs_plan));
         if needs_plan != Some(true) {
             return;
@@ -575,7 +575,8 @@ impl Raft {
         if nodes.max(tombstones) > MAX_CONFIGURATION_NODES as usize {
             return self.event(Event::ConfigurationFull { nodes, tombstones });
         }
-        // `mark_expelled` records which nodes an operator has removed, so that they do not join again by themselves.
+        // `mark_expelled` records which nodes an operator has removed, so that they do not join again by themselves. It does so
+        // only if all members can read that record.
         let next = self.mark_expelled(Configuration {
             // The old voters, C_old. Empty unless the configuration is joint.
             outgoing: match voters_change && !test_injects_bug!(JointLeftOut) {

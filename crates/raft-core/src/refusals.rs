@@ -139,9 +139,9 @@ impl Raft {
         if majority.is_some() || alone_for < self.options.dead_server_timeout {
             return majority;
         }
-        // After so long, the voters may have been replaced without this node's knowledge. Each rejection lists the current
-        // voters, so a majority of such a list is accepted too. Only lists from known members count, because a stranger can
-        // invent ids. `latest` is included because after a restart this node does not know that it is committed.
+        // After so long, the voters may have been replaced without this node's knowledge. A rejection lists the voters as its
+        // sender knows them, so a majority of such a list is accepted too. Only lists from known members count, because a
+        // stranger can invent ids. `latest` is included because after a restart this node does not know that it is committed.
         let (_, latest) = self.configuration();
         let is_member = |node| committed.contains(node) || latest.contains(node);
         let of_members = refusals.by.iter().filter(|(node, _)| is_member(**node));

@@ -20,9 +20,9 @@ impl Raft {
         }
     }
 
-    /// Sends to one peer the entries that it lacks, as far as its limits allow. Entries that are no longer in memory
-    /// are first read from the disk; for those that are no longer in the log, a snapshot is offered. Each answer of the
-    /// peer calls this function again (`appendEntriesUntilSuccess` in the Go original).
+    /// Sends to one peer the entries that it lacks, as far as its limits allow. Entries that are no longer in memory are first
+    /// read from the disk; for those that are no longer in the log, a snapshot is offered. Each answer of the peer calls this
+    /// function again.
     pub(crate) fn append_entries_until_caught_up(&mut self, peer: NodeId) {
         let max_bytes = self.options.max_batch_bytes;
         let max_entries = self.options.max_batch_entries;
