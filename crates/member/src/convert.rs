@@ -54,7 +54,7 @@ pub(crate) fn self_reply(
         view_version: published.version,
         joined: view.joined,
         introducers: introducers.to_vec(),
-        // Whether this node is the first seed node in the list. Only that node may found a cluster.
+        // Whether this node is the first seed node in the list. Only that node may found a cluster by itself.
         first_introducer: published.first_introducer,
         // Two messages for operators, usually empty: which nodes do not answer a join, and which setting is wrong.
         waits_for: published.waits_for.clone(),

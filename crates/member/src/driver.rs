@@ -96,7 +96,7 @@ impl Driver {
         let (request_sender, requests) = mpsc::channel(MAX_WAITING_REQUESTS);
         let (publisher, published) = watch::channel(Published {
             view: Arc::new(member.view(Duration::ZERO)),
-            // Only the first seed node in the list may found a cluster.
+            // Only the first seed node in the list may found a cluster by itself.
             first_introducer: introducers.borrow().first_is(member.me().metadata.address),
             // Messages for operators about a slow join and a wrong setting; none so far.
             waits_for: String::new(),

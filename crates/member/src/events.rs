@@ -102,7 +102,8 @@ impl EventLog {
             Event::LeaveDone { acknowledged } => {
                 info!("[MEMBER] [LEAVE] this node left; {acknowledged} members acknowledged it");
             }
-            // This node was suspected, and has denied that with a higher incarnation number.
+            // Gossip had a wrong record of this node, such as a suspicion. This node has overridden it with a higher
+            // incarnation number.
             Event::Refuted(incarnation) => {
                 info!("[MEMBER] [REFUTED] this node was accused; it is now at {incarnation}");
             }
@@ -110,8 +111,8 @@ impl EventLog {
                 "[MEMBER] [REJOIN] the others remember a later boot of this node, as after a \
                  restored disk image; going on with boot epoch {epoch}"
             ),
-            // A second process at `other` uses this node's id. `superseded`: that process started later, so this one stops
-            // sending.
+            // A second process at `other` uses this node's id. `superseded`: that process started later, so this one must give
+            // way.
             Event::Collision {
                 node_id,
                 other,
@@ -154,7 +155,7 @@ impl EventLog {
     }
 
     /// Logs why the gossip protocol has refused a packet, or a member's record in a packet. The caller limits the rate of these
-    /// lines. `[NOACTION]` and `[COLLISION]` are tags that operators search for.
+    /// lines.
     fn write_refusal(event: &Event) {
         match event {
             Event::Malformed { from, error } => match error {
@@ -173,7 +174,7 @@ impl EventLog {
                 "[MEMBER] [COLLISION] refused a packet from {from}: of an earlier boot of node \
                  {node_id}, late or of a second process under its id"
             ),
-            // The claimed count of starts is so far above the known one that it is probably forged.
+            // The claimed count of starts is so far above the known one that it is probably forged or damaged.
             Event::EpochLeap { node_id, claimed } => warn!(
                 "[MEMBER] refused a claim that node {node_id} is at incarnation {claimed}: that is \
                  too far above what is known of it to be true"

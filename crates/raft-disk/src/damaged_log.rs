@@ -138,8 +138,8 @@ impl DamagedLog {
             format::put_lost_record(&mut buffer, before.last.index + 1, intact);
             count += 1;
         } else if intact.index < before.last.index && !(entries.is_empty() && has_truncated) {
-            // The damaged bytes truncated the log after `intact`, so repeat that. Without `entries`, the lost record below does
-            // it instead.
+            // The damaged bytes truncated the log after `intact`, so repeat that. That is not needed if the lost record below
+            // comes first, because it truncates, too.
             format::put_truncate_record(&mut buffer, intact.index + 1);
             count += 1;
         }

@@ -133,8 +133,9 @@ impl Replay {
             self.catalog.end_run();
             return Ok(());
         }
-        // If the last term is unchanged, or the log was empty, the damaged bytes only appended entries (§5.3), and just these
-        // are lost. Otherwise they may have held a truncation, so every entry since the beginning of the log counts as lost.
+        // If the last term is unchanged, or the log was empty, the entries before the damage are still valid (§5.3), and only
+        // later ones are lost. Otherwise the damaged bytes may have held a truncation, so every entry since the beginning of
+        // the log counts as lost.
         let only_appended = last_before.term == last_after.term || terms_before.runs.is_empty();
         let first_lost = match only_appended && last_before.index < last_after.index {
             true => last_before.index + 1,

@@ -247,7 +247,7 @@ impl Restore {
         cluster_id: ClusterId,
         is_recovery: bool,
     ) -> Result<(), RestoreError> {
-        // The node already has a log or a cluster, for example because this step was done before a crash.
+        // The node already has a log or a cluster, for example because the restored log was created before a crash.
         if !Identity::is_empty_on(&*folder)? {
             return Ok(());
         }

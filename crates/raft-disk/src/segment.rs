@@ -202,7 +202,8 @@ impl Supplier {
         match disk.open(&name) {
             Ok(file) => self.old.push(SpareFile { name, bytes, file }),
             Err(_) => {
-                // Probably too many files are open. Each attempt is slow, so keep no more files until the next segment begins.
+                // For example, too many files are open. Each attempt takes time, so keep no more files until the next segment
+                // begins.
                 self.cannot_open = true;
                 // If this fails, the next opening of the log removes the file.
                 let _ = disk.remove(&name);
@@ -326,8 +327,9 @@ fn spawn(disk: Arc<dyn Disk>, bytes: u64) -> io::Result<Thread> {
     })
 }
 
-/// Creates a future segment file of the log, and fills it with `bytes` zeros: an fsync is faster if the file does not grow.
-/// Runs on a background thread, which gets its requests from the channel `orders`.
+/// Creates a future segment file of the log, and fills it with `bytes` zeros: an fsync is faster after overwriting existing
+/// bytes, because no metadata of the file system must be stored. Runs on a background thread, which gets its requests from the
+/// channel `orders`.
 fn write_zeros(
     disk: &dyn Disk,
     name: &str,

@@ -126,9 +126,9 @@ impl LogStore {
     /// must be consecutive, from 1 after each opening. The result tells the Raft core which write is the last durable one.
     ///
     /// # Errors
-    /// [`WriteError::Full`]: the disk is full; try again. [`WriteError::Invalid`]: the writes do not fit the log.
-    /// [`WriteError::Poisoned`]: an I/O error, now or earlier, has left the disk in an unknown state, and the log must be
-    /// opened again.
+    /// [`WriteError::Full`]: the disk is full, or too many files are open; try again. [`WriteError::Invalid`]: the writes do
+    /// not fit the log. [`WriteError::Poisoned`]: an I/O error, now or earlier, has left the disk in an unknown state, and the
+    /// log must be opened again.
     pub fn write(&mut self, writes: &[Write]) -> Result<Persisted, WriteError> {
         if let Some(first) = &self.poisoned {
             return Err(WriteError::Poisoned(first.clone()));
@@ -399,7 +399,7 @@ impl LogStore {
         let (disk, name) = (&*self.shared.disk, segment_name(header.number));
         let needed = (header_bytes + self.buffer.len() as u64).next_multiple_of(BLOCK_BYTES);
         let spare = self.supplier.take(needed).doing("create", disk, &name);
-        // After a full disk the caller may try again. Any other error stops (poisons) the log.
+        // If the disk is full or too many files are open, the caller may try again. Any other error stops (poisons) the log.
         let spare = spare.map_err(full_or_poisoned)?;
         let file = NamedFile::new(&spare.name, disk.path(&spare.name), spare.file);
         let mut segment =

@@ -266,9 +266,9 @@ impl MemoryLost {
 }
 
 /// Checks at startup, before the log is read, whether a cluster member has lost its Raft data and so must not vote. There are
-/// three cases: its `folder` is empty, the log in it is gone, or the folder is an older copy. The `witness` is a file outside
-/// of that folder, which records the node's id, its cluster, and a lower bound for its count of starts (`boot`). `None` if
-/// nothing is missing, or the node is new.
+/// three cases: its `folder` is empty, the log in it is gone, or the folder is an older copy that has counted too few starts.
+/// The `witness` is a file outside of that folder, which records the node's id, its cluster, and a lower bound for its count of
+/// starts (`boot`). `None` if nothing is missing, or the node is new.
 ///
 /// The length of the log is checked later, when it is opened. `test_injects_bug!` is false except in tests that switch a check
 /// off on purpose.

@@ -27,7 +27,7 @@ const RETIRED_DIGITS: usize = 8;
 /// stored state belongs to the retired id, the folder is renamed first, and an empty one is opened.
 ///
 /// # Errors
-/// The folder is locked by another process, or cannot be created, read or renamed.
+/// The folder is locked by another process, or cannot be created, read or renamed. Or its files are damaged.
 pub fn open(data_dir: &Path) -> anyhow::Result<Stored> {
     let folder = data_dir.join(FOLDER);
     let store = open_folder(data_dir, &folder)?;

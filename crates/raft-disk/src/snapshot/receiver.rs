@@ -144,9 +144,10 @@ impl SnapshotReceiver {
     /// Appends the next bytes of a snapshot that a peer is sending to the temporary (`partial`) file.
     ///
     /// # Errors
-    /// [`SnapshotError::GivenUp`]: a newer transfer has replaced this one. [`SnapshotError::Full`]: the disk is full; try again
-    /// later. [`SnapshotError::NotAsOffered`]: the peer has sent more bytes than it announced, and the file was removed. After
-    /// an I/O error, call [`crate::SnapshotStore::receive`] again, which says at which offset to resume.
+    /// [`SnapshotError::GivenUp`]: a newer transfer has replaced this one, or an earlier error has ended it.
+    /// [`SnapshotError::Full`]: the disk is full; try again later. [`SnapshotError::NotAsOffered`]: the peer has sent more
+    /// bytes than it announced, and the file was removed. After an I/O error, call [`crate::SnapshotStore::receive`] again,
+    /// which says at which offset to resume.
     pub fn append(&mut self, bytes: &[u8]) -> Result<(), SnapshotError> {
         let shared = self.shared.clone();
         let mut receiving = shared.receiving();
@@ -182,8 +183,8 @@ impl SnapshotReceiver {
     ///
     /// # Errors
     /// [`SnapshotError::Incomplete`]: bytes are missing, and the file is kept. [`SnapshotError::NotAsOffered`]: the file is
-    /// damaged, or not the one that the peer announced. [`SnapshotError::Unusable`]: `accept` refused it. Otherwise an I/O
-    /// error.
+    /// damaged, or not the one that the peer announced. [`SnapshotError::Unusable`]: `accept` refused it. After these two, the
+    /// file is removed. [`SnapshotError::GivenUp`]: the transfer was replaced or has failed. Otherwise an I/O error.
     pub fn finish(
         self,
         accept: impl FnOnce(&SnapshotMeta, &Bytes) -> Result<(), String>,

@@ -32,7 +32,7 @@ impl LogStore {
     /// changed (rule: older copy put back).
     ///
     /// # Errors
-    /// The log is damaged, lacks a segment or its snapshot, or is shorter than the witness says. Or an I/O error.
+    /// [`OpenError`]: for example, the log is damaged, lacks a segment or its snapshot, or is shorter than the witness says.
     pub fn open_witnessed(
         disk: Arc<dyn Disk>,
         options: Options,
@@ -41,7 +41,8 @@ impl LogStore {
         // Read all segment files. Damaged entries in the middle are an error.
         let (mut replay, snapshot) = recover(&*disk, WithLost::Refuse, witness)?;
         // If the log lacks the newest snapshot's last entry, a crash has interrupted an install: the snapshot was stored, and
-        // the log not yet replaced. Then the old entries do not count, and the install is completed below.
+        // the log not yet replaced. Then the old entries do not count, and the install is completed below. The same happens
+        // after a restore from a backup, which stores only a snapshot.
         let half_installed = snapshot.as_ref().filter(|snapshot| {
             !replay.holds(snapshot.position) && !test_injects_bug!(HalfInstallLeft)
         });
@@ -62,7 +63,7 @@ impl LogStore {
         if let Some(snapshot) = half_installed {
             store.complete_install(snapshot)?;
         }
-        // A crash may have left segment files that were already compacted.
+        // A crash may have left segment files from before the install of a snapshot.
         store.remove_surplus();
         let (reader, last) = (store.reader(), store.last());
         // The newest entries, for the core's cache.

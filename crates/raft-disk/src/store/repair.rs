@@ -69,7 +69,7 @@ impl DamagedLog {
             return Err(RepairError::Invalid("they do not fit the log before them"));
         }
         let write = Write {
-            // The log is opened for this one write, so both counters are at their start.
+            // The log is opened for this one write, so it is the first one.
             sequence: 1,
             generation: 1,
             truncate_from: Some(intact.index + 1),
@@ -80,8 +80,8 @@ impl DamagedLog {
         // crash in between is harmless: the damage is still there, and the repair starts again. The first is the witness file
         // (rule: older copy put back).
         Witness::forget_end(witness)?;
-        // The second: peers keep signed receipts of what this node has acknowledged. Erasing the signing key makes them invalid
-        // (rule: receipts).
+        // The second: peers keep receipts of what this node has acknowledged, each with a keyed hash. Erasing the key makes
+        // them invalid (rule: receipts).
         receipts::disclaim(&*disk)?;
         write_to_damaged(disk, write).map_err(|error| RepairError::Log(error.to_string()))
     }
