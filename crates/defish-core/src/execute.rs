@@ -71,7 +71,8 @@ impl Transaction<'_> {
     /// Dispatches one command of the Raft log (`order`) to the function that applies it to the file index.
     ///
     /// `ticket` is the command's idempotency key. It is unique, so it is also the id of what the command creates: a file, a part, a
-    /// multipart upload or a bucket. A *store* is the folder of file bytes on one node. `check_most` refuses a number above a limit.
+    /// multipart upload or a bucket. But a file that is made of a multipart upload keeps the id of that upload. A *store* is the
+    /// folder of file bytes on one node. `check_most` refuses a number above a limit.
     fn perform(&mut self, ticket: u64, order: Order) -> IndexResult {
         match order {
             Order::StoreStarted(started) => self.store_started(started),
@@ -85,7 +86,7 @@ impl Transaction<'_> {
                 }
                 Ok(DONE)
             }
-            // Cancels a command with an unknown outcome: the caller marks the ticket as used, so that a late command does nothing.
+            // Cancels a command with an unknown outcome: `execute` marks the ticket as used, so that a late command does nothing.
             Order::CloseTicket(()) => Ok(DONE),
             Order::PutFile(put) => self.put_file(ticket, put),
             Order::ReplaceHeaders(new) => self.replace_headers(new),

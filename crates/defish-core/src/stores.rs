@@ -123,7 +123,7 @@ impl Transaction<'_> {
         if report.turn <= store.turn && !test_removes_rule!(ReportsInOrder) {
             return refuse!(Outdated, "a later report of this store has come before");
         }
-        // Limits the work of one log entry: `RECORDS` for each of the two lists.
+        // Limits the work of one log entry: the two lists together may have twice `RECORDS` parts.
         let parts = report.takes.len() + report.lacks.len();
         check_most("parts in a report", parts as u64, 2 * RECORDS as u64)?;
         store.turn = report.turn;

@@ -252,7 +252,6 @@ impl Disk {
         }
         // Only a large part has a file by now. Sync it here, so that it does not delay the small parts in the background thread.
         if part.file.is_some() {
-            // A large part is synced here, so that small ones need not wait for that in the storing thread.
             let last = std::mem::take(&mut unwritten);
             let synced = spawn_blocking(move || {
                 part.write(&last)?;

@@ -214,7 +214,7 @@ async fn answer(
 ) -> Response {
     let call = request.extensions().get::<Arc<Call>>();
     let speaker = call.and_then(|call| call.connection().speaker());
-    // Over TLS, the caller must also have a node's certificate. A `Newcomer` uses TLS without any certificate.
+    // Even with the secret, a caller is refused if it uses TLS with a client's certificate, or with none (`Newcomer`).
     let is_client = matches!(speaker, Some(Speaker::Newcomer | Speaker::Client(..)));
     if is_client || !store.secret.is_shown(&request) {
         let sentence = "only stores of this cluster may ask for parts";

@@ -261,7 +261,7 @@ const PLAIN_TEXT: &str = "<Error><Code>InvalidRequest</Code><Message>this cluste
 /// Middleware that sees each request to the S3 port first. It refuses plain text if TLS is required, answers `/metrics` for
 /// Prometheus, and passes all other requests on.
 async fn screen(State(screening): State<Arc<Screening>>, request: Request, next: Next) -> Response {
-    // The `speaker` is the peer of the connection. `Local` (this machine) and `Stranger` (any other) are peers without TLS.
+    // The `speaker` is the peer of the connection. A peer without TLS is `Local` (this machine) or `Stranger` (any other).
     let call = request.extensions().get::<Arc<Call>>();
     let speaker = call.and_then(|call| call.connection().speaker());
     let is_plain_text = matches!(speaker, None | Some(Speaker::Local | Speaker::Stranger));

@@ -270,7 +270,7 @@ impl Watcher {
         let why = loop {
             let piece = match self.read_piece() {
                 Ok(piece) => piece,
-                // The history has dropped the next changes. This error has the index already.
+                // The history has dropped the next changes, or a snapshot has replaced the state. This error has the index already.
                 Err(refusal) => return refusal,
             };
             if let Err(refusal) = self.send_and_wait(piece).await {

@@ -44,7 +44,7 @@ impl Node {
         let Some(credentials) = &request.credentials else {
             return Err(s3_error!(AccessDenied, "the request is not signed"));
         };
-        // Refuses an old signature, against replay.
+        // Refuses an old signature of version 2, against replay. The library checks the age of version 4.
         check_age(&request.headers)?;
         let key = self.key(&credentials.access_key).await?;
         if key.role() < needed || !bucket.is_empty() && !is_for(&key, bucket) {

@@ -82,7 +82,7 @@ async fn complete_error(response: Response) -> Response {
     if text.contains("Policy condition") || text.contains("missing presigned url") {
         head.status = StatusCode::FORBIDDEN;
     }
-    // The client s3cmd first signs for the region "US", and retries with the region that this error code names.
+    // The client s3cmd first signs for the region "US", and retries with the region that an error with this code names.
     if text.contains("invalid credential region") {
         text = text.replace("InvalidRequest", "AuthorizationHeaderMalformed");
         text = text.replace("</Error>", "<Region>us-east-1</Region></Error>");

@@ -180,7 +180,7 @@ impl Node {
             let body = axum::body::Body::from_stream(pieces);
             self.peers.store(&to.address, id, size, body).await
         };
-        // For a while, reads and writes try a store that has failed last.
+        // After a failure, reads and writes prefer other stores for a while.
         let start = start.inspect_err(|_| self.note_failure(store))?;
         Ok(Holder { store, start })
     }
@@ -273,9 +273,9 @@ impl Spreading {
         Ok((self.label.sums, holders))
     }
 
-    /// Ends the streams of an upload to the *stores* (one folder of file bytes on each node), and waits up to `patience` for their
-    /// acknowledgements. Returns the stores that have the bytes. If they are fewer than `self.needed`, returns an error with the
-    /// failures of the other stores.
+    /// Ends the streams of an upload to the *stores* (one folder of file bytes on each node), and waits up to `patience` for
+    /// `self.needed` acknowledgements, and then a while for the others. Returns the stores that have the bytes. If they are too few,
+    /// returns an error with the failures of the other stores.
     async fn await_holders(&mut self, patience: Duration) -> S3Result<Vec<Holder>> {
         self.senders.clear();
         let (mut holders, mut reasons, begun) = (Vec::new(), Vec::new(), Instant::now());

@@ -92,7 +92,7 @@ async fn print_held(
 ) -> Result<()> {
     let mut ids_by_name = Vec::new();
     for Listed { key, file } in files {
-        // `parts` is 0 unless the file came by a multipart upload. Then its only part has the id of the file.
+        // `parts` is 0 for a file from a single PUT. Such a file has at most one part, with the id of the file.
         let ids = match file.parts {
             0 => vec![file.id],
             _ => part_ids(index, bucket, &key).await?.unwrap_or_default(),

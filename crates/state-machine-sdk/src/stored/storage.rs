@@ -224,8 +224,8 @@ impl Stored {
         Self { _lock, ..self }
     }
 
-    /// Opens the stored state of the state machine `program` in a node's data folder. The Raft daemon passes that folder in the
-    /// variable `LEEKY_DATA_DIR` when it starts the state machine's process.
+    /// Opens the stored state of the state machine `program` in a node's data folder. That folder is in the variable
+    /// `LEEKY_DATA_DIR` when the node starts the state machine's process.
     ///
     /// A node that was removed from its cluster retires its id, and starts again under a new one. If the stored state belongs to the
     /// retired id, it is moved to another folder, and an empty state begins.
@@ -238,7 +238,7 @@ impl Stored {
         let (disk, lock) = lock(&home)?;
         let open = |program| {
             let disk = RealDisk::open(home.join(STATE)).map_err(StorageError::new)?;
-            // `PART_BYTES` is the size of a data file. `None`: there is no other storage to copy the state from.
+            // `PART_BYTES` is the size of a full data file while the state is small. `None`: there is no other storage to copy from.
             Self::with(Arc::new(disk), program, PART_BYTES, None)
         };
         let mut opened = open(Box::new(program))?;
@@ -283,8 +283,9 @@ impl Stored {
     }
 
     /// Opens the key-value storage of the state machine `program` on `disk`. The state is in numbered, append-only data files, which
-    /// are full at `part_bytes`. There are three cases: with a `source` (another storage, to migrate from), its state replaces the one
-    /// on disk; otherwise the existing files are loaded; and if there are none, an empty state is written.
+    /// are full at `part_bytes`, or later if the state is large. There are three cases: with a `source` (another storage, to migrate
+    /// from), its state replaces the one on disk; otherwise the existing files are loaded; and if there are none, an empty state is
+    /// written.
     fn with(
         disk: Arc<dyn Disk>,
         program: Box<dyn Program>,
