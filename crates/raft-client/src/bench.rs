@@ -61,7 +61,7 @@ impl Client {
         // `findings` collects facts and notes for the report.
         let (mut plan, mut findings) = (plan.clone(), Findings::default());
         if plan.calls == Calls::Etcd {
-            // The target is an etcd cluster, for comparison. We cannot ask etcd for its leader, so all endpoints get calls.
+            // The target is an etcd cluster, for comparison. We do not ask etcd for its leader, so all endpoints get calls.
             plan.through = Through::Any;
         } else {
             // Checks that the cluster answers, and remembers its id.
@@ -196,8 +196,8 @@ impl Client {
     }
 
     /// Runs one phase of a benchmark, such as the warm-up, and returns how long it lasted. Each caller (a worker that sends one
-    /// request after another) runs in its own task, and is put back into `callers` afterwards, for the next phase. With
-    /// `--progress`, the user gets a notice with the current rate every second.
+    /// request after another) runs in its own task, and is put back into `callers` afterwards, for the next phase. If the plan
+    /// asks for progress, the user gets a notice with the current rate every second.
     async fn run_phase<C: Caller>(&mut self, phase: &Arc<Phase>, callers: &mut Vec<C>) -> Duration {
         let work = |caller| load::work(caller, phase.clone());
         let mut working: JoinSet<C> = callers.drain(..).map(work).collect();

@@ -364,7 +364,8 @@ impl Client {
             }
             let wait = back_off(&mut pause).max(std::mem::take(&mut attempts.retry_after));
             let next_attempt = Instant::now() + wait + self.shortest_attempt();
-            // Gives up early if, for about a second, every address has only refused this client or has not been a Raft daemon.
+            // Gives up after about a second if no Raft daemon has taken a call, and in this round every address has refused the
+            // connection, denied access, or is no Raft daemon.
             let is_hopeless = !attempts.answered && attempts.round.is_hopeless(begun, next_attempt);
             if is_hopeless || next_attempt >= deadline {
                 return Err(self.give_up(attempts, None));
@@ -494,7 +495,8 @@ impl Client {
         candidates: usize,
     ) -> Result<Reply, CallFailure> {
         let cluster_id = self.cluster_id();
-        // `Via::Stream`: entries and queries travel on one gRPC stream that all users of the connection share.
+        // `Via::Stream`: entries and queries normally travel on one gRPC stream that all users of the connection share. Large
+        // ones get a call of their own.
         let call = |connection, left| exchange(connection, request, cluster_id, left, Via::Stream);
         let answer = self.call(address, deadline, candidates, request.time_limit(), call);
         let reply = answer.await?;

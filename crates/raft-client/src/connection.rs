@@ -87,8 +87,8 @@ impl Connections {
     }
 
     /// Starts to connect to `address`, the leader's, in a background task, so that no request has to wait for the connection.
-    /// Does nothing if the connection exists or is being opened. There is only one such task: a new address cancels the attempt
-    /// for the previous one.
+    /// Does nothing if the connection exists, or if that task is opening it already. There is only one such task: a new address
+    /// cancels the attempt for the previous one.
     pub fn connect_in_background(&self, address: SocketAddr) {
         let mut background = locked(&self.background);
         let (connecting_to, task) = &mut *background;

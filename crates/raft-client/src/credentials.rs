@@ -35,7 +35,7 @@ impl Credentials {
     /// [`ClientError::Io`] when there is no such file, or it is damaged.
     pub fn read(path: &Path) -> Result<Self, ClientError> {
         if path.is_dir() {
-            // The empty string is the join token. Only a new node that wants to join a cluster needs one.
+            // The empty string is the join token. Only a node that has yet to get its secrets from the cluster needs one.
             let secrets = Secrets::read(path, "").map_err(tls_error)?;
             let credential = secrets.map(|secrets| secrets.credential(LIFE)).transpose();
             return Ok(Self(credential.map_err(tls_error)?.map(Arc::new)));

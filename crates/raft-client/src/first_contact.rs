@@ -142,7 +142,8 @@ impl Client {
     }
 
     /// `answers` has the cluster id that each address has reported. If all ids are the same, the client remembers (*pins*) that
-    /// id, and from then on refuses answers of other clusters. An empty id comes from a node without a cluster, and is ignored.
+    /// id, and from then on refuses answers of other clusters. An empty id comes from a node that serves no cluster, and is
+    /// ignored.
     ///
     /// # Errors
     /// [`ClientError::OtherCluster`] when there are several clusters, or another one than before; the error lists the

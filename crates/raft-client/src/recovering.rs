@@ -221,7 +221,7 @@ impl Client {
             let logs = answers.iter().map(|(_, (_, log))| log);
             logs.flat_map(NodeLog::known_addresses).collect()
         };
-        // Enough time to connect and to get an answer in each round of asking.
+        // No further round of asking begins after this time.
         let deadline = Instant::now() + (REACH_DEADLINE + ANSWER_DEADLINE) * ROUNDS_MAX as u32;
         let (answers, unanswered) =
             ask_around(first_round, ROUNDS_MAX, deadline, ask, member_addresses).await;
@@ -518,8 +518,8 @@ impl Survivors {
         if checked.is_err() {
             // Releases the nodes again. If that fails, a node keeps its promise, and its status shows that.
             let is_ours = |log: &&NodeLog| log.reply.successor == self.successor;
-            // A stopped source cannot start the new cluster meanwhile, so the nodes need not ask it before they drop their
-            // promise.
+            // A stopped source cannot start the new cluster meanwhile, so the nodes may drop their promise although it does not
+            // answer them.
             let source_is_gone = self.stopped.is_some();
             let _ = self.take_back(is_ours, source_is_gone).await;
         }

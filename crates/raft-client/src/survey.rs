@@ -158,8 +158,9 @@ impl Client {
     }
 
     /// Waits until the key-value store of this cluster supports keys that expire (SETEX, TTL, locks). They need version 2 of the
-    /// store. The cluster activates a version only when every node can run it (rule: version in force). A new cluster needs a
-    /// moment for that. During a rolling upgrade it happens after the last node is upgraded.
+    /// store. The cluster activates a version only when a majority of the voters, and every member that has answered lately, can
+    /// run it (rule: version in force). A new cluster needs a moment for that. During a rolling upgrade it normally happens after
+    /// the last node is upgraded.
     ///
     /// # Errors
     /// [`ClientError::Rejected`] when version 2 is not active in time; the errors of [`Client::status`].
@@ -378,7 +379,7 @@ impl Client {
             answers,
             unanswered,
             unresolved: resolved.unresolved,
-            // The voters that store no entries. `find_idle_voters` fills this in later.
+            // The voters that store no entries. Only `status` fills this in, by `find_idle_voters`.
             idle: BTreeSet::new(),
         })
     }
@@ -680,7 +681,7 @@ fn absent_row(node: &NodeReference, view: Option<&StatusReply>, found: &Answers)
     let health = [printable(&status.health), row.health];
     let health = health.into_iter().filter(|part| !part.is_empty());
     row.health = health.collect::<Vec<_>>().join(", ");
-    // `standing` is voter or learner. The match index stands in for the node's last log index.
+    // `standing` is voter, learner or none. The match index stands in for the node's last log index.
     (row.standing, row.last) = (printable(&status.standing), status.match_index);
     // A node that denied access, for example because this client has no certificate, does run. So its role and indexes are
     // estimated from `view`.

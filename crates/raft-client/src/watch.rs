@@ -178,8 +178,8 @@ impl Watch<'_> {
             compacted = least_compacted(&round).or(compacted);
             let wait = back_off(&mut pause);
             let next_attempt = Instant::now() + wait;
-            // Gives up early if no node has ever served this watch, and for about a second all addresses have refused this
-            // client.
+            // Gives up after about a second if no node has ever served this watch, and in this round every address has refused
+            // the connection, denied access, or is no Raft daemon.
             let is_hopeless = self.last_node.is_none() && round.is_hopeless(begun, next_attempt);
             if all_compacted(&round) || is_hopeless || next_attempt >= deadline {
                 // "Compacted" is the failure that the caller can act on, so it comes before all others.

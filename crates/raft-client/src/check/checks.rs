@@ -391,8 +391,8 @@ async fn old_epoch(trial: &mut Trial) -> Result<(), End> {
 /// Checks a race in the state machine under test. A handshake begins a new connection of the Raft daemon, with a higher number
 /// (*epoch*). Once the handshake is answered, a batch of entries from the old connection must not run any more.
 ///
-/// Each round sends a batch, and a few milliseconds later a handshake. Either may win. But the applied index in the reply to the
-/// handshake must not change afterwards: a second handshake must report the same index.
+/// Each round sends a batch, and a handshake at once or a few milliseconds later. Either may win. But the applied index in the
+/// reply to the handshake must not change afterwards: a second handshake must report the same index.
 async fn overtaken(trial: &mut Trial) -> Result<(), End> {
     let mut machine = trial.machine().await?;
     for round in 0..ROUNDS {
@@ -473,7 +473,7 @@ async fn streamed(trial: &mut Trial) -> Result<(), End> {
 
 /// Checks that the state machine under test survives `kill -9` between two batches of entries. It may lose entries that it has
 /// not synced to disk. So after the restart its applied index must lie between the index that it had reported as durable and the
-/// last index it applied.
+/// last index it applied. One that keeps its state only in memory must begin at 0.
 async fn killed(trial: &mut Trial) -> Result<(), End> {
     let mut machine = trial.new_machine(Environment::Usual).await?;
     for round in 0..KILLS {

@@ -179,9 +179,9 @@ impl Log {
         expect_same(first, &answer, &described(entry), step)
     }
 
-    /// Checks that the state machine under test is deterministic. The first result for each log index is recorded, and every
-    /// later result for that index, from any process, must be equal. The same holds for the timer in the `reply`: the time at
-    /// which the state machine wants to be called next. `step` describes the test step, for the failure report.
+    /// Checks that the state machine under test is deterministic. The first result of the command at each log index is recorded,
+    /// and every later result for that index, from any process, must be equal. The same holds for the timer in the `reply`: the
+    /// time at which the state machine wants to be called next. `step` describes the test step, for the failure report.
     pub fn compare_batch(
         &self,
         entries: &[Entry],

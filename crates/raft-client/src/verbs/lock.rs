@@ -127,7 +127,7 @@ impl Lock {
         let succeeded = ran.as_ref().is_ok_and(ExitStatus::success);
         match self.once_in {
             Some(time) if succeeded => self.keep_after_success(client, &held, time).await?,
-            // A lost lock cannot be given back.
+            // A lock that counts as lost is not given back.
             _ if matches!(ran, Err(ClientError::LockLost(_))) => {}
             // An error is ignored, because the lock expires by itself.
             _ => drop(self.send(client, "UNLOCK", &[held.token.into()]).await),
@@ -223,7 +223,7 @@ impl Lock {
         }
     }
 
-    /// For `raft-client lock --once-in`: after the user's command has succeeded, extends the lock by `time` from now, so that no
+    /// For `raft-client lock --once-in`: after the user's command has succeeded, lets the lock expire `time` from now, so that no
     /// machine runs the command again within that time. Retries after an error, unless the lock is lost or may have expired:
     /// `held.age()` is the time since its last confirmed renewal, and `self.ttl` is its lifetime.
     async fn keep_after_success(

@@ -156,7 +156,7 @@ pub(super) fn output_of(
     match kind {
         ResultKind::Ok => Ok(show(data)),
         ResultKind::Rejected | ResultKind::NotFound => Ok(Output::refusal(data)),
-        // The entry was sent again, and the state machine has forgotten the result of its first execution.
+        // The entry was applied earlier, and the node does not have its result.
         ResultKind::AlreadyApplied => Err(ClientError::OutcomeUnknown(
             "the entry was applied, once, but its result is no longer known".to_owned(),
         )),
