@@ -357,6 +357,8 @@ fn die_beyond(cluster: &Cluster, blocks: u32) {
 #[test]
 fn a_node_that_is_killed_while_it_restores_begins_again() {
     let (mut cluster, file) = saved_alone();
+    // Larger than 4000 blocks, so that the node can die while it lays out its first segment.
+    cluster.set("LEEKY_SEGMENT_BYTES", &(16 << 20).to_string());
     lose(&mut cluster);
     let data = cluster.node(1).data.clone();
     cluster.says(&["snapshot", "restore", text(&file), "--data", text(&data)]);

@@ -173,7 +173,7 @@ mod tests {
                 .into()
         };
         let error = write(&target, &parts([2, 6])).unwrap_err().to_string();
-        assert!(error.contains("missing: 1, 3 to 5."), "{error}");
+        assert!(error.contains("never written: 1, 3 to 5."), "{error}");
         assert!(!target.exists() && target.with_extension("unfinished").exists());
         write(&target, &parts([1, 2])).unwrap();
         assert!(target.exists());

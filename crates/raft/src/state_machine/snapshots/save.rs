@@ -247,7 +247,7 @@ fn for_older_clients(meta: &SnapshotMeta) -> Option<SnapshotMeta> {
     let fully_cleared = Configuration {
         newer_version: 0,
         calendar: Calendar::default(),
-        ..newer.clone()
+        ..partly_cleared.clone()
     };
     // Remove those two only if that reaches the oldest format. If other fields, such as revoked credentials, need a newer format
     // anyway, both stay.
