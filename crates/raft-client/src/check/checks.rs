@@ -524,7 +524,7 @@ async fn cut_off(trial: &mut Trial) -> Result<(), End> {
     }
     // A process that is not killed gives the correct results, and shows how many entries a large batch needs and how long it
     // takes.
-    let (count, took) = time_large_batches(&mut reference).await?;
+    let (count, mut took) = time_large_batches(&mut reference).await?;
     let mut machine = trial.new_machine(Environment::Usual).await?;
     machine.apply_next(FEW, "sent some entries").await?;
     for round in 0..KILLS {
@@ -537,9 +537,11 @@ async fn cut_off(trial: &mut Trial) -> Result<(), End> {
         );
         let mut client = machine.client();
         let batch = machine.batch(entries, 0);
-        // Lets the batch run for a part of its expected time.
+        // Lets the batch run for a part of its expected time. If it ends sooner, the machine was busier when that time was
+        // measured. Later rounds then expect the new time, or else all their kills would come too late.
+        let begun = Instant::now();
         tokio::select! {
-            _ = client.execute(batch) => {}
+            _ = client.execute(batch) => took = begun.elapsed(),
             () = sleep(took * round / KILLS) => {}
         }
         let durable = machine.durable;
