@@ -52,7 +52,7 @@ struct SharedStream {
     /// The way into the stream, and its task, which ends when this is dropped.
     stream: Mutex<Option<(mpsc::Sender<QueuedRequest>, JoinSet<()>)>>,
     /// The node does not know `CallMany`.
-    is_unary: Arc<AtomicBool>,
+    needs_unary_calls: Arc<AtomicBool>,
 }
 
 /// Somebody waits for a reply, or for the error of the stream. `None`: the node was not asked.
@@ -133,7 +133,7 @@ impl Calls {
     /// queued again for a new stream. `None`: the node is too old for such streams (`CallMany`), so the caller must make a unary call.
     async fn ask(&self, request: Request) -> Option<Result<Reply, Status>> {
         let since = Instant::now();
-        while !self.shared.is_unary.load(Relaxed) {
+        while !self.shared.needs_unary_calls.load(Relaxed) {
             let (caller, reply) = oneshot::channel();
             let queued = QueuedRequest {
                 request: request.clone(),
@@ -147,6 +147,7 @@ impl Calls {
                 // The node has not executed the request, so it is safe to send it again.
                 Ok(None) => {}
                 Ok(Some(reply)) => return Some(reply),
+                // The stream's task is gone without a word. The request may have been sent, so it is not repeated.
                 Err(_) => return Some(Err(Status::unavailable("the stream has ended"))),
             }
         }
@@ -163,9 +164,9 @@ impl Calls {
             return requests.clone();
         }
         let (requests, queue) = mpsc::channel(REQUESTS_MAX);
-        let (raft, is_unary) = (self.raft.clone(), self.shared.is_unary.clone());
+        let (raft, needs_unary_calls) = (self.raft.clone(), self.shared.needs_unary_calls.clone());
         let mut task = JoinSet::new();
-        task.spawn(run_stream(raft, queue, is_unary));
+        task.spawn(run_stream(raft, queue, needs_unary_calls));
         *stream = Some((requests.clone(), task));
         requests
     }
@@ -180,7 +181,7 @@ fn mixed_up() -> Status {
 #[derive(Default)]
 struct Unanswered {
     /// The number of the last request that was sent.
-    number: u64,
+    last_number: u64,
     callers: HashMap<u64, Caller>,
 }
 
@@ -207,10 +208,10 @@ impl Unanswered {
             }
             if !queued.caller.is_closed() {
                 bytes += length;
-                self.number += 1;
-                self.callers.insert(self.number, queued.caller);
+                self.last_number += 1;
+                self.callers.insert(self.last_number, queued.caller);
                 requests.push(NumberedRequest {
-                    number: self.number,
+                    number: self.last_number,
                     request: Some(queued.request),
                 });
             }
@@ -225,11 +226,11 @@ impl Unanswered {
 /// waits for it. Ends when the stream fails, or when nobody has waited for a reply for [`IDLE`].
 ///
 /// Then every caller that still waits gets the error, or `None` if it may safely send its request again. If the node does not know
-/// such streams, sets `is_unary`, so that each request becomes a call of its own.
+/// such streams, sets `needs_unary_calls`, so that each request becomes a call of its own.
 async fn run_stream(
     mut raft: RaftClient<Channel>,
     mut queue: mpsc::Receiver<QueuedRequest>,
-    is_unary: Arc<AtomicBool>,
+    needs_unary_calls: Arc<AtomicBool>,
 ) {
     let (messages, outgoing) = mpsc::channel(1);
     // Whether the node has accepted the stream. After a failure, this tells an old or unreachable node from a stream that broke later.
@@ -268,7 +269,7 @@ async fn run_stream(
     };
     let was_opened = was_opened.load(Relaxed);
     let is_unsupported = !was_opened && end_status.code() == Code::Unimplemented;
-    is_unary.store(is_unsupported, Relaxed);
+    needs_unary_calls.store(is_unsupported, Relaxed);
     // These requests were sent, and may have been carried out, unless the node does not know the call.
     for caller in unanswered.callers.into_values() {
         let _ = caller.send((!is_unsupported).then(|| Err(end_status.clone())));

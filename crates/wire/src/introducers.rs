@@ -40,7 +40,7 @@ enum Answer {
 }
 
 /// Called by a new node without a certificate before it joins. Polls its introducers (seed nodes from its configuration) until one
-/// says that it belongs to an *open* cluster, which is one without TLS. `own` is the address at which this node's Raft daemon
+/// says that it belongs to an *open* cluster, which is one without TLS. `own_address` is the address at which this node's Raft daemon
 /// will listen. The introducers are called at that same port, not at the ports in `introducers`.
 ///
 /// # Errors
@@ -48,7 +48,7 @@ enum Answer {
 /// `refusal` if this node is the only introducer, or if none belongs to a cluster within half a minute.
 pub async fn find_open_cluster(
     introducers: &[(String, u16)],
-    own: SocketAddr,
+    own_address: SocketAddr,
     refusal: String,
 ) -> Result<(), String> {
     let deadline = Instant::now() + PATIENCE;
@@ -56,7 +56,7 @@ pub async fn find_open_cluster(
     let names = names.join(", ");
     for round in 0.. {
         // Resolves the host names anew in each round. `None`: there is no introducer but this node.
-        let Some(addresses) = addresses_of(introducers, own).await else {
+        let Some(addresses) = addresses_of(introducers, own_address).await else {
             return Err(refusal);
         };
         if round == 0 {
@@ -64,7 +64,7 @@ pub async fn find_open_cluster(
                 "this node is new and has no certificate: it asks {names} whether their cluster is open"
             );
         }
-        if let Some(cluster) = open_cluster_in(&ask(addresses, own.ip()).await)? {
+        if let Some(cluster) = open_cluster_in(&ask(addresses, own_address.ip()).await)? {
             tracing::warn!(
                 "this new node joins the open cluster {cluster}: whoever reaches the node may do everything"
             );

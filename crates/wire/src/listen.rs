@@ -58,7 +58,7 @@ use body::{AnswerBody, RequestBody};
 pub use connections::{Call, Connection, Ends, Held, Port, exposition};
 use connections::{Reason, Slot};
 pub use opening::Socket;
-use opening::{Opened, may_speak, open, socket, without_certificate};
+use opening::{Opened, certificate_time_left, open, socket, without_certificate};
 pub use settings::*;
 
 /// The largest header of a request over HTTP/1, in bytes.
@@ -128,7 +128,7 @@ const NOWHERE: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
 /// When the connection is closed already.
 pub fn prepare(stream: &TcpStream) -> io::Result<()> {
     stream.set_nodelay(true)?;
-    give_up_after(stream, UNACKNOWLEDGED);
+    set_user_timeout(stream, UNACKNOWLEDGED);
     // Otherwise the system would take megabytes, and on a slow link all later messages would be late by
     // seconds, even the question whether the other end still lives.
     #[cfg(target_os = "linux")]
@@ -137,7 +137,7 @@ pub fn prepare(stream: &TcpStream) -> io::Result<()> {
 }
 
 /// The kernel closes the connection when the other end has taken none of its data for this time.
-fn give_up_after(stream: &impl AsFd, time: Duration) {
+fn set_user_timeout(stream: &impl AsFd, time: Duration) {
     // If the system does not support this, keep-alive still ends such a connection, only later. A Unix socket needs no
     // such time.
     #[cfg(target_os = "linux")]
@@ -165,15 +165,14 @@ impl Port {
             };
             match accepted {
                 Ok((stream, ends)) => {
-                    // `ends` are the two addresses. If the port is full, `enter` closes another connection; `None`: the new one is
-                    // refused.
+                    // If the port is full, `enter` closes another connection, or refuses this one (`None`).
                     if let Some(slot) = self.enter(ends).await {
                         spawn_connection(Box::new(stream), slot, &routers, &closing_seen);
                     }
                 }
                 Err(error) => {
                     // If the process is out of file descriptors, this closes a connection. The pause avoids a busy loop.
-                    self.not_accepted(&error);
+                    self.handle_accept_error(&error);
                     sleep(ACCEPT_RETRY).await;
                 }
             }
@@ -188,15 +187,17 @@ impl Port {
     /// The settings with which hyper serves one connection of this port: its HTTP versions, limits and deadlines.
     fn http_settings(&self) -> Builder<TokioExecutor> {
         let limits = self.limits;
+        let (stream_window, connection_window) = limits.windows;
+        let (ping_interval, ping_timeout) = KEEP_ALIVE;
         let mut builder = Builder::new(TokioExecutor::new());
         builder
             .http2()
             .timer(TokioTimer::new())
-            .initial_stream_window_size(limits.windows.0)
-            .initial_connection_window_size(limits.windows.1)
+            .initial_stream_window_size(stream_window)
+            .initial_connection_window_size(connection_window)
             .max_concurrent_streams(limits.streams)
-            .keep_alive_interval(KEEP_ALIVE.0)
-            .keep_alive_timeout(KEEP_ALIVE.1);
+            .keep_alive_interval(ping_interval)
+            .keep_alive_timeout(ping_timeout);
         builder
             .http1()
             .timer(TokioTimer::new())
@@ -237,7 +238,7 @@ async fn serve_connection(
     let (io, first) = match port.identity() {
         None => {
             // Records who calls: without a certificate, only whether the caller is on this machine.
-            connection.introduce(without_certificate(connection.ends));
+            connection.set_speaker(without_certificate(connection.ends));
             (Either::Left(io), None)
         }
         Some(identity) => tokio::select! {
@@ -250,8 +251,8 @@ async fn serve_connection(
             _ = closing.changed() => return,
         },
     };
-    // The time until the caller's certificate expires; `None` without a certificate.
-    let certificate_life = may_speak(&io);
+    // `None`: the caller has shown no certificate that can expire. Then the timer is never polled.
+    let certificate_life = certificate_time_left(&io);
     let mut certificate_timer = pin!(sleep(certificate_life.unwrap_or_default()));
     // `Gather` joins small writes. `CallerSocket` replays `first`, and enforces the `greeting` deadline.
     let io = TokioIo::new(Gather::new(CallerSocket {
@@ -264,11 +265,12 @@ async fn serve_connection(
     let for_requests = connection.clone();
     let service = tower::service_fn(move |request| route(request, &for_requests, &mut routers));
     let settings = port.http_settings();
-    let mut served = pin!(settings.serve_connection(io, TowerToHyperService::new(service)));
+    let mut http_connection =
+        pin!(settings.serve_connection(io, TowerToHyperService::new(service)));
     let (mut is_finishing, mut has_expired) = (false, false);
     loop {
         tokio::select! {
-            ended = &mut served => {
+            ended = &mut http_connection => {
                 if let Err(error) = ended {
                     tracing::debug!("the connection of {from} ended: {error}");
                 }
@@ -286,8 +288,9 @@ async fn serve_connection(
             // This also resolves when `serve` was dropped.
             _ = closing.changed(), if !is_finishing => {}
         }
+        // Only two cases get here: the certificate has expired, or the port closes.
         is_finishing = true;
-        served.as_mut().graceful_shutdown();
+        http_connection.as_mut().graceful_shutdown();
     }
 }
 
@@ -348,7 +351,7 @@ impl AsyncRead for CallerSocket {
         // If the first bytes are not the HTTP/2 preface, the caller speaks HTTP/1. Such a caller may stop reading for a while (a slow
         // terminal), so its socket gets a longer TCP user timeout than the usual few seconds.
         if self.received == 0 && !HTTP_2.starts_with(&new[..new.len().min(HTTP_2.len())]) {
-            give_up_after(&socket(&self.io), self.connection.port.limits.reading_pause);
+            set_user_timeout(&socket(&self.io), self.connection.port.limits.reading_pause);
         }
         self.received = self.received.saturating_add(new.len());
         match read {
@@ -414,9 +417,8 @@ where
     B: Body<Data = Bytes, Error: Into<StdError>> + Send + Unpin + 'static,
 {
     let call = Call::begin(connection.clone());
-    // gRPC libraries expect the details of an error in different formats. `reader` is the caller's, chosen by its `User-Agent`;
-    // `translate` below converts to it.
-    let reader = Reader::of(request.headers());
+    // gRPC libraries expect the details of an error in different formats. The caller's is chosen by its `User-Agent`.
+    let error_format = Reader::of(request.headers());
     let is_grpc = is_grpc(&request, connection.port.protocol);
     let mut request = request.map(|body| RequestBody::new(body, call.clone(), is_grpc));
     let Ends { from, to } = connection.ends;
@@ -434,8 +436,8 @@ where
     };
     Box::pin(async move {
         let mut response = answered.await?;
-        reader.translate(response.headers_mut());
-        Ok(response.map(|body| AnswerBody::new(body, call, reader)))
+        error_format.translate(response.headers_mut());
+        Ok(response.map(|body| AnswerBody::new(body, call, error_format)))
     })
 }
 

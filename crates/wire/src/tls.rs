@@ -342,21 +342,21 @@ impl Authority {
         &self.gossip_keys
     }
 
-    /// Makes a certificate for this public key, signed by the authority. It has these DNS names or IP addresses, and is valid until `end`,
-    /// which counts from 1970; `None`: for ever. It is valid from 1970 on, because the clocks of two machines differ.
+    /// Makes a certificate for this public key, signed by the authority. It has these DNS names or IP addresses, and is valid until
+    /// `expiry`, which counts from 1970; `None`: for ever. It is valid from 1970 on, because the clocks of two machines differ.
     fn sign(
         &self,
         key: &impl PublicKeyData,
         names: Vec<String>,
         usages: Vec<ExtendedKeyUsagePurpose>,
-        end: Option<Duration>,
+        expiry: Option<Duration>,
     ) -> Result<rcgen::Certificate, TlsError> {
         let mut params = CertificateParams::new(names)?;
         let subject = &mut params.distinguished_name;
         subject.push(DnType::CommonName, "Leeky Raft");
         params.not_before = date_time_ymd(1970, 1, 1);
-        if let Some(end) = end {
-            params.not_after = params.not_before + end;
+        if let Some(expiry) = expiry {
+            params.not_after = params.not_before + expiry;
         }
         params.extended_key_usages = usages;
         // Strict libraries want to read by which key it was signed, such as `ssl` since Python 3.13.
@@ -526,9 +526,9 @@ pub struct Credential {
 
 impl Credential {
     /// The TLS settings of a caller that trusts only nodes with a certificate of this `authority`. `own_certificate` is what the caller shows
-    /// to them; a new node has none yet. `is_endless`: that certificate never expires.
+    /// to them; a new node has none yet.
     ///
-    /// For such a certificate, `connect` does not wait for the node to accept it.
+    /// If that certificate never expires (`is_endless`), `connect` does not wait for the node to accept it.
     fn new(
         authority: &CertificateDer<'_>,
         own_certificate: Option<Arc<OwnCertificate>>,

@@ -38,8 +38,8 @@ impl CalledNames {
     pub fn refusal(&self, request: &Parts) -> Option<&'static str> {
         let headers = &request.headers;
         // "same-site" also means another origin, such as another port or subdomain.
-        let is_elsewhere = |site: &HeaderValue| site == "cross-site" || site == "same-site";
-        if headers.contains_key(ORIGIN) || headers.get(SITE_HEADER).is_some_and(is_elsewhere) {
+        let is_other_origin = |site: &HeaderValue| site == "cross-site" || site == "same-site";
+        if headers.contains_key(ORIGIN) || headers.get(SITE_HEADER).is_some_and(is_other_origin) {
             return Some(
                 "a web page has sent this request, as the header Origin or Sec-Fetch-Site says, and may not: nothing \
                  was done",
@@ -52,14 +52,14 @@ impl CalledNames {
             return None;
         }
         // HTTP/2 has the name in the address instead of a header.
-        let called = headers.get(HOST).map(|it| it.to_str().unwrap_or_default());
-        let called = called.or_else(|| request.uri.authority().map(Authority::as_str))?;
+        let host_name = headers.get(HOST).map(|it| it.to_str().unwrap_or_default());
+        let host_name = host_name.or_else(|| request.uri.authority().map(Authority::as_str))?;
         let tcp_info = request.extensions.get::<TcpConnectInfo>();
         let to = tcp_info.and_then(|tcp_info| tcp_info.local_addr);
         // Private names (without a dot, or such as `.local`) are accepted, but not on a loopback address: no real node has such a name
         // there.
         let is_loopback = to.is_none_or(|to| to.ip().to_canonical().is_loopback());
-        (!self.contains(called, is_loopback)).then_some(
+        (!self.contains(host_name, is_loopback)).then_some(
             "this node does not know the name that it was called by: nothing was done. Use its IP address, or add the \
              name to HTTPHosts",
         )

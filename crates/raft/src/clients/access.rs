@@ -16,7 +16,7 @@
 //! of requests are checked again where they are carried out ([`check`]): those of a stream with many (`CallMany`), and those
 //! that another node has forwarded. That node says which role its client has.
 //!
-//! Orders of administrators are written to the log ([`log_order`]).
+//! Orders of administrators are written to the log ([`with_audit_log`]).
 
 use std::sync::Arc;
 
@@ -163,7 +163,7 @@ fn check_forwarder(shared: &DaemonState, node: NodeId) -> Result<(), Status> {
 ///
 /// # Errors
 /// See [`check_forwarder`].
-pub fn check_again(shared: &DaemonState, call: Option<&Call>) -> Result<(), Status> {
+pub fn recheck_forwarder(shared: &DaemonState, call: Option<&Call>) -> Result<(), Status> {
     match call.and_then(|call| call.connection().speaker()) {
         Some(Speaker::Node(id)) => check_forwarder(shared, NodeId(*id)),
         _ => Ok(()),
@@ -237,7 +237,7 @@ fn check_client_call(speaker: Option<&Speaker>, role: Role, path: &str) -> Resul
 
 /// Checks a caller's `role` against the one that a request needs. `None`: it is enough. Otherwise a sentence that says what to do.
 fn refusal(role: Role, needed: Role) -> Option<String> {
-    let (has, takes) = (role.name(), needed.name());
+    let (held, required) = (role.name(), needed.name());
     match role {
         _ if role.includes(needed) => None,
         Role::Unspecified => Some(
@@ -246,8 +246,8 @@ fn refusal(role: Role, needed: Role) -> Option<String> {
                 .to_owned(),
         ),
         _ => Some(format!(
-            "this takes the role {takes}, and you have the role {has}: nothing was done. Make a credential with that role on \
-             the machine of a node (raft-client credentials create NAME --role {takes} --credentials DATADIR), and name it \
+            "this takes the role {required}, and you have the role {held}: nothing was done. Make a credential with that role on \
+             the machine of a node (raft-client credentials create NAME --role {required} --credentials DATADIR), and name it \
              here: --credentials NAME.pem"
         )),
     }
@@ -294,7 +294,7 @@ pub fn name_of<T>(request: &tonic::Request<T>) -> String {
 
 /// Carries out an order of an administrator. The log says who has given it, and what became of it. If the caller breaks off,
 /// only the first of these lines is there.
-pub async fn log_order<T>(
+pub async fn with_audit_log<T>(
     who: String,
     order: &str,
     carried_out: impl Future<Output = Result<Response<T>, Status>>,

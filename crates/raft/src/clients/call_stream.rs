@@ -43,15 +43,15 @@ struct Caller {
     role: Role,
     call: Option<Arc<Call>>,
     /// The end of the stream, if the caller has given its library a deadline.
-    until: Option<Instant>,
+    deadline: Option<Instant>,
 }
 
 impl Caller {
     /// How long a request may take, in milliseconds. If it does not say that, it has as long as the stream.
-    fn patience_ms(&self, timeout_ms: u32) -> u32 {
-        match self.until {
-            Some(until) if timeout_ms == 0 => {
-                let left = until.saturating_duration_since(Instant::now());
+    fn effective_timeout_ms(&self, timeout_ms: u32) -> u32 {
+        match self.deadline {
+            Some(deadline) if timeout_ms == 0 => {
+                let left = deadline.saturating_duration_since(Instant::now());
                 convert::millis_u32(left).max(1)
             }
             _ => timeout_ms,
@@ -75,7 +75,7 @@ pub fn serve(
         // The port's handle for this call, with which the stream's memory is counted against the port's limit.
         call: requests.extensions().get::<Arc<Call>>().cloned(),
         // The client's gRPC deadline, if it has set one.
-        until: wire::patience(requests.metadata()).map(|it| Instant::now() + it),
+        deadline: wire::patience(requests.metadata()).map(|it| Instant::now() + it),
     };
     let requests = requests.into_inner();
     tokio::spawn(answer_all(clients, caller, requests, sender));
@@ -133,6 +133,7 @@ async fn answer_all(
                     let sentence = format!(
                         "a message has more than {REQUESTS_MAX} requests: none of them was carried out"
                     );
+                    // `refuse` returns an `Err`.
                     input_end = Some(clients.refuse(ErrorKind::Invalid, &sentence));
                 }
                 Ok(Some(message)) => waiting.extend(message.requests.into_iter().map(|request| {
@@ -199,9 +200,9 @@ async fn answer(
     (reply, bytes, held)
 }
 
-/// Executes one put or query from a client's stream, with the same function that answers the unary gRPC call. `patience_ms` gives a
-/// request without a timeout the time that is left until the stream's deadline. A `request` of `None` is empty, or of a kind that
-/// this version does not know.
+/// Executes one put or query from a client's stream, with the same function that answers the unary gRPC call. A request without a
+/// timeout gets the time that is left until the stream's deadline. A `request` of `None` is empty, or of a kind that this version does
+/// not know.
 async fn carry_out(
     clients: &ClientService,
     caller: &Caller,
@@ -209,16 +210,16 @@ async fn carry_out(
 ) -> Result<Reply, Status> {
     match request {
         Some(Body::PutEntry(mut request)) => {
-            request.timeout_ms = caller.patience_ms(request.timeout_ms);
-            // If the caller is a node that forwards for clients, it must know the latest list of revoked clients. That was checked
-            // when the stream was opened, but the list may have changed since.
-            access::check_again(&clients.shared, caller.call.as_deref())?;
+            request.timeout_ms = caller.effective_timeout_ms(request.timeout_ms);
+            // If the caller is a node that forwards for clients, it must know the latest list of revoked clients. That list may have
+            // changed since the stream was opened. Queries need no such check, because nodes do not forward them.
+            access::recheck_forwarder(&clients.shared, caller.call.as_deref())?;
             // The future of a put is large. Without the box, the future of every query would be as large.
             let reply = Box::pin(clients.put(caller.role, request)).await?;
             Ok(Reply::PutEntry(reply.into_inner()))
         }
         Some(Body::Query(mut request)) => {
-            request.timeout_ms = caller.patience_ms(request.timeout_ms);
+            request.timeout_ms = caller.effective_timeout_ms(request.timeout_ms);
             let reply = clients.query(Request::new(request)).await?;
             Ok(Reply::Query(reply.into_inner()))
         }

@@ -54,15 +54,15 @@ impl Certificates for CertificateService {
 }
 
 /// Another node may be able to answer.
-fn behind() -> CallError {
+fn log_is_behind() -> CallError {
     let sentence = "this node does not know yet what all have agreed on: ask again";
     (ErrorKind::NotLeader, sentence.to_owned())
 }
 
 impl CertificateService {
-    /// Signs a TLS certificate for another node, if that node proves its right to one in one of the four ways in the `match` below.
-    /// `speaker` is the caller's identity from the TLS handshake, and `from` its IP address. Only a node that has the private key of
-    /// the cluster's certificate authority (CA) can answer.
+    /// Signs a TLS certificate for another node, if that node proves its right to one. `speaker` is the caller's identity from the TLS
+    /// handshake, and `from` its IP address. Only a node that has the private key of the cluster's certificate authority (CA) can
+    /// answer.
     async fn answer(
         &self,
         speaker: Option<Speaker>,
@@ -81,31 +81,16 @@ impl CertificateService {
         if speaker == Some(Speaker::Node(node.0)) {
             return self.give_keys(authority, node, &request.secret).await;
         }
-        // The request may hold an earlier certificate of the node.
+        // The request may hold an earlier certificate of the node. Then the new one is for the same key, and so is of no use to
+        // somebody who has only copied the old certificate.
         let (earlier_id, public_key) = match authority.node_in(&request.certificate) {
             Some((id, public_key)) => (Some(NodeId(id)), public_key),
             None => (None, request.public_key.to_vec()),
         };
         // The certificate of a node that an operator has removed proves nothing.
         let earlier_id = earlier_id.filter(|earlier| !shared.is_taken_out(*earlier));
-        let lacks_tls = || shared.members_without_tls().contains(&node);
-        match earlier_id {
-            // It renews its certificate.
-            Some(earlier) if earlier == node => {}
-            // The same machine has a new node id. That id must not belong to a node that the cluster knows.
-            Some(_) => self.check_new(node).await?,
-            // It is a member of a running cluster that is switching from plain text to TLS. It is called back to confirm its key.
-            None if request.secret.is_empty() && lacks_tls() => {
-                // After a restart, this node may not know yet that the switch is over. So confirm that its log is current, and check
-                // again.
-                if !self.is_up_to_date().await || !lacks_tls() {
-                    return Err(behind());
-                }
-                securing::check_member(shared, node, &public_key).await?;
-            }
-            // It is new, and must show the secret of a join token.
-            None => tokens::redeem(shared, node, &request.secret).await?,
-        }
+        self.check_right_to_certificate(node, earlier_id, &request.secret, &public_key)
+            .await?;
         // The certificate names the node's address, so that clients can call it there.
         let hosts: Vec<String> = from.iter().map(IpAddr::to_string).collect();
         let certificate = authority.certify(node.0, &public_key, &hosts);
@@ -119,6 +104,37 @@ impl CertificateService {
             Some(_) => reply.with_gossip_keys(&GossipKeys::new()),
             None => reply.with_gossip_keys(authority.gossip_keys()),
         })
+    }
+
+    /// Checks that `node` may get a TLS certificate for `public_key`, in one of four ways. `earlier_id` is the node id in an earlier
+    /// certificate that the caller has shown, and `secret` is that of its join token, or empty. A use of the token is counted.
+    async fn check_right_to_certificate(
+        &self,
+        node: NodeId,
+        earlier_id: Option<NodeId>,
+        secret: &[u8],
+        public_key: &[u8],
+    ) -> Result<(), CallError> {
+        let shared = &self.shared;
+        let lacks_tls = || shared.members_without_tls().contains(&node);
+        match earlier_id {
+            // It renews its certificate.
+            Some(earlier) if earlier == node => {}
+            // The same machine has a new node id. That id must not belong to a node that the cluster knows.
+            Some(_) => self.check_new(node).await?,
+            // It is a member of a running cluster that is switching from plain text to TLS. It is called back to confirm its key.
+            None if secret.is_empty() && lacks_tls() => {
+                // After a restart, this node may not know yet that the switch is over. So confirm that its log is current, and check
+                // again.
+                if !self.is_up_to_date().await || !lacks_tls() {
+                    return Err(log_is_behind());
+                }
+                securing::check_member(shared, node, public_key).await?;
+            }
+            // It is new, and must show the secret of a join token.
+            None => tokens::redeem(shared, node, secret).await?,
+        }
+        Ok(())
     }
 
     /// Answers a `node` that has authenticated with its certificate, and asks for keys. A voter gets the private key of the
@@ -136,10 +152,11 @@ impl CertificateService {
         // Keys are replaced to lock out a removed node. If this node's keys are newer than its log, the log may still show that node
         // as a member. So give out nothing unless the log is confirmed to be current.
         if is_newer(&numbers(keys), &agreement.gossip_keys) && !self.is_up_to_date().await {
-            return Err(behind());
+            return Err(log_is_behind());
         }
         let core = shared.core();
         let mut reply = CertifyReply::default();
+        // The CA key cannot be taken back, so it needs a committed configuration in which the node votes.
         if core.latest.contains(node) {
             if core.committed.is_voter(node) {
                 reply.authority = authority.text();
@@ -220,6 +237,6 @@ mod tests {
         let newer = secrets.gossip_keys_with(&[1, 5]).unwrap();
         let newer = secrets.with_gossip_keys(&newer).unwrap();
         *crate::locked(&shared.secrets) = Some(newer.into());
-        assert_eq!(ask(2).await, Err(behind()));
+        assert_eq!(ask(2).await, Err(log_is_behind()));
     }
 }

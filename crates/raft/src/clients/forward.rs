@@ -56,7 +56,7 @@ pub enum IfBroken {
     /// Try again. A second arrival does no harm.
     Retry,
     /// Do not try again, because the call must not arrive twice. The client is told that the outcome is unknown.
-    Unknown,
+    NoRetry,
 }
 
 /// Why a call is to be repeated.
@@ -167,7 +167,7 @@ impl Forwarder {
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
-        // `another_leader` resolves when this node learns that a different node leads.
+        // Stop connecting as soon as this node learns that a different node leads.
         let connected = tokio::select! {
             connected = self.connect(leader, deadline) => connected,
             () = self.another_leader(leader) => Err("another node leads now".to_owned()),
@@ -182,8 +182,8 @@ impl Forwarder {
                         answer.unwrap_or_else(|_| Err(Status::deadline_exceeded("the leader did not answer")))
                     }
                     // If the leader hangs, another is elected long before the deadline, so stop waiting then. But a call that must not
-                    // be repeated (`Unknown`) keeps waiting: only this leader can answer it.
-                    () = self.another_leader(leader), if if_broken != IfBroken::Unknown => {
+                    // be repeated keeps waiting: only this leader can answer it.
+                    () = self.another_leader(leader), if if_broken != IfBroken::NoRetry => {
                         Err(Status::unavailable("another node leads now"))
                     }
                 };
@@ -206,9 +206,9 @@ impl Forwarder {
     }
 
     /// A call that was forwarded to `leader` has failed with `status`. Decides whether to retry: `Untouched` means that the leader did
-    /// nothing, `MaybeSent` that it may have executed the call. [`IfBroken::Unknown`] marks a call that must not be executed twice.
+    /// nothing, `MaybeSent` that it may have executed the call.
     ///
-    /// A status with an [`ErrorKind`] is the leader's own answer. A status without one means that the connection (`calls`) broke.
+    /// A status with an [`ErrorKind`] is the leader's own answer. A status without one means that the `connection` broke.
     ///
     /// # Errors
     ///
@@ -216,7 +216,7 @@ impl Forwarder {
     fn decide_retry(
         &self,
         leader: NodeId,
-        calls: &Calls,
+        connection: &Calls,
         deadline: Instant,
         if_broken: IfBroken,
         status: Status,
@@ -226,7 +226,7 @@ impl Forwarder {
             // Retry only if that is safe, and there is time for the pause before it. Otherwise the next arm returns the leader's
             // error.
             Some(ErrorKind::OutcomeUnknown)
-                if if_broken != IfBroken::Unknown && Instant::now() + FORWARD_RETRY < deadline =>
+                if if_broken != IfBroken::NoRetry && Instant::now() + FORWARD_RETRY < deadline =>
             {
                 return Ok(Retry::MaybeSent);
             }
@@ -241,14 +241,14 @@ impl Forwarder {
         }
         // Remove the broken connection from the cache, unless another task has already replaced it with a new one.
         self.forget(leader, |open| {
-            open.as_ref().is_ok_and(|open| open.is(calls))
+            open.as_ref().is_ok_and(|open| open.is(connection))
         });
         let reason = net::status_line(&status);
         let sentence = format!("the call to the leader {leader} broke: {reason}");
         say!(debug, "CONNERROR", "{sentence}");
         match if_broken {
             IfBroken::Harmless | IfBroken::Retry => Ok(Retry::MaybeSent),
-            IfBroken::Unknown => Err(self.status(
+            IfBroken::NoRetry => Err(self.status(
                 ErrorKind::OutcomeUnknown,
                 "the connection to the leader broke after the request had been sent: it may or may not have been carried out",
             )),

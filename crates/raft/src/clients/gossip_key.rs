@@ -32,6 +32,7 @@ pub async fn run(shared: Arc<DaemonState>) {
         let keys = agreement.borrow_and_update().gossip_keys.clone();
         let changed = agreement.wait_for(|it| it.gossip_keys != keys);
         match timeout(GOSSIP_KEY_PAUSE, changed).await {
+            // The list has changed, so the pause begins again.
             Ok(Ok(_)) => {
                 last_change = Instant::now();
                 continue;

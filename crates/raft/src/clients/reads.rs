@@ -60,7 +60,9 @@ impl Reads {
             let asked = match self.wait_until_applied(index, deadline).await? {
                 Some(queries) => {
                     let asked = queries.ask(query.clone(), index);
-                    timeout_at(deadline, asked).await.map_err(|_| late())?
+                    timeout_at(deadline, asked)
+                        .await
+                        .map_err(|_| machine_timeout())?
                 }
                 None => Err(Status::unavailable("the epoch is over")),
             };
@@ -70,6 +72,7 @@ impl Reads {
                 Ok(reply) if self.shared.machine.borrow().quarantine.is_none() => {
                     return Ok(reply);
                 }
+                // In quarantine: drop the reply.
                 Ok(_) => {}
                 Err(status) if status.code() == Code::InvalidArgument => {
                     return Err((ErrorKind::Invalid, net::status_line(&status)));
@@ -80,7 +83,7 @@ impl Reads {
             }
             // No usable reply. Pause and retry, if there is time for that.
             if Instant::now() + QUERY_RETRY >= deadline {
-                return Err(late());
+                return Err(machine_timeout());
             }
             tokio::time::sleep(QUERY_RETRY).await;
         }
@@ -141,7 +144,9 @@ impl Reads {
         index: Index,
         deadline: Instant,
     ) -> Result<Option<Queries>, CallError> {
+        // First wait briefly for a state machine that is just restarting. Then `machine` is a watch channel with its status.
         let mut machine = machine_in_use(&self.shared, deadline).await?;
+        // Stop waiting, too, if it disconnects (no `queries`), or if its disk is full (`lacks_room`).
         let ready = machine.wait_for(|m| m.queries.is_none() || m.applied >= index || m.lacks_room);
         let sentence = match timeout_at(deadline, ready).await {
             Ok(Ok(machine)) if machine.lacks_room && machine.applied < index => format!(
@@ -155,7 +160,7 @@ impl Reads {
     }
 }
 
-fn late() -> CallError {
+fn machine_timeout() -> CallError {
     let sentence = "the state machine did not answer in time";
     (ErrorKind::StateMachineDown, sentence.to_owned())
 }

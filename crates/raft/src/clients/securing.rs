@@ -68,8 +68,10 @@ async fn begin(
     if shared.identity().is_some() || !is_open(&shared.agreement.borrow()) {
         return Ok(()); // Begun already, by another request or by an earlier attempt of this one.
     }
-    // Call the holder back: it must be a member, and confirm the key. Otherwise any caller could install its own authority for good.
+    // Call the holder back: it must be a member, and confirm the hash of the key (`holder_proof`). Otherwise any caller could install
+    // its own authority for good.
     check_member(shared, holder, &holder_proof(&key)).await?;
+    // The ordinary `agreement::change` refuses to work without TLS. Check `is_open` again: another request may have been faster.
     agreement::change_also_if_open(shared, deadline, |agreement| {
         if is_open(agreement) {
             agreement.authority = authority.clone();
@@ -89,29 +91,30 @@ async fn close(
     without_absent: bool,
     deadline: Instant,
 ) -> Result<(), CallError> {
-    // `authority_key` is set only during the switch. If it is empty, the switch has not begun (this node has no certificate,
-    // `identity`), or it is over (`is_closed`). If the end is not committed yet, go on, and wait for the commit below.
+    // `authority_key` is set only during the switch. So here the switch has not begun, or it has ended.
     if shared.agreement.borrow().authority_key.is_empty() {
+        // Not begun: this node has no certificate.
         if shared.identity().is_none() {
             let sentence = "this cluster is open: nothing was changed. If you have just said `raft-client secure init`, wait until \
                             `raft-client status` says that the cluster becomes secure. If not, see raft-client secure init --help";
             return Err((ErrorKind::Unsupported, sentence.to_owned()));
         }
+        // Ended and committed. If the end is not committed yet, go on, and wait for the commit below.
         if is_closed(shared) {
             return Ok(());
         }
     }
     let without_tls = shared.members_without_tls();
-    let running = &without_tls & &running_nodes(shared).await;
+    let running_without_tls = &without_tls & &running_nodes(shared).await;
     let refuse = |why: String| {
         let sentence = format!("{why}. Nothing was changed");
         Err((ErrorKind::Unsupported, sentence))
     };
-    if !running.is_empty() {
+    if !running_without_tls.is_empty() {
         return refuse(format!(
             "these nodes run, and would be cut off, because they do not speak TLS yet: {}. `raft-client status` says what they \
              wait for. If their programs are older, start the present ones",
-            shared.names_of(&running)
+            shared.names_of(&running_without_tls)
         ));
     }
     if !without_tls.is_empty() && !without_absent {

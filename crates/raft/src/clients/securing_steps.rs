@@ -42,11 +42,11 @@ pub async fn run(shared: Arc<DaemonState>, clients: Arc<ClientService>) {
 
 /// Called regularly: takes this node's next step, if any, in switching a running cluster from plain text to TLS. The step depends on
 /// whether the node has a certificate (`identity`), and on the agreement (cluster-wide settings, replicated through the Raft log).
-/// `began` is when this daemon started. An error says what the node waits for.
+/// `started_at` is when this daemon started. An error says what the node waits for.
 async fn step(
     shared: &Arc<DaemonState>,
     clients: &ClientService,
-    began: Instant,
+    started_at: Instant,
 ) -> anyhow::Result<()> {
     let agreement = shared.agreement.borrow().clone();
     // `authority_key` is set only during the switch.
@@ -60,12 +60,13 @@ async fn step(
             Ok(())
         }
         // If an operator has put the key of a certificate authority on this node, ask the leader to begin the switch.
-        None => begin_if_ordered(shared, clients).await,
+        None => begin_if_requested(shared, clients).await,
         // The leader records which members speak TLS already.
         Some(_) if becomes_secure && shared.leads() => note_tls_nodes(shared).await,
-        // The switch is over, but this node still accepts plain text. Open calls get a grace period, at most the time since `began`.
+        // The switch is over, but this node still accepts plain text. Open calls get a grace period. A daemon that has just started
+        // has no old calls, so its grace period is shorter.
         Some(_) if agreement.closed && *shared.hears_plain_text.borrow() => {
-            end_plain_text(shared, began).await;
+            end_plain_text(shared, started_at).await;
             Ok(())
         }
         Some(_) => Ok(()),
@@ -73,7 +74,7 @@ async fn step(
 }
 
 /// If a person has put the key of an authority here, asks the leader to begin.
-async fn begin_if_ordered(shared: &DaemonState, clients: &ClientService) -> anyhow::Result<()> {
+async fn begin_if_requested(shared: &DaemonState, clients: &ClientService) -> anyhow::Result<()> {
     if let Some(authority) = Authority::read_new(&shared.config.data_dir)? {
         let authority_key = authority.public_key();
         *locked(&shared.key_hash) = hash(&holder_proof(&authority_key));
@@ -194,6 +195,7 @@ pub async fn make_first_token(shared: Arc<DaemonState>, clients: Arc<ClientServi
         return;
     };
     let request = pb::TokensRequest {
+        // The token to create. If the file is damaged there is none: the request then only lists tokens, and the file is removed.
         made: JoinToken::decode(&*encoded).ok(),
         ..pb::TokensRequest::default()
     };

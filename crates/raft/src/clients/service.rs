@@ -14,7 +14,7 @@ use wire::raft::raft_server::Raft;
 use wire::raft::{self as pb, ErrorKind, RecoverStep, Role};
 use wire::state_machine::OutcomeKind as Kind;
 
-use crate::clients::access::{self, log_order};
+use crate::clients::access::{self, with_audit_log};
 use crate::clients::call_stream::{self, ManyReplies};
 use crate::clients::forward::{Forwarder, IfBroken, Retry, Route};
 use crate::clients::reads::Reads;
@@ -227,7 +227,8 @@ impl ClientService {
             // `None`: the driver has dropped the request without an answer.
             Ok(answer) => self.outcome_of(answer.map_or(Answer::Unknown, |(answer, _)| answer)),
             Err(_) => {
-                // Lets the list of waiting requests clean out those that have timed out.
+                // The abandoned request stays in the list of waiters. This counts it, so that the list is cleaned when many are
+                // abandoned.
                 self.shared.waiters.gave_up();
                 let reason = Box::pin(self.why_no_answer()).await;
                 say!(info, "PUTENTRY-X", "timed out: {reason}");
@@ -244,20 +245,20 @@ impl ClientService {
     /// entry. Only the entry on which this node's state machine keeps failing may be skipped. Runs on the leader, or on the node that
     /// rebuilds a cluster after the loss of its majority.
     async fn skip_here(&self, index: Index, deadline: Instant) -> Reply<pb::SkipReply> {
-        // The index of the entry on which the state machine fails; 0: none.
-        let poison = self.shared.machine.borrow().poison;
-        if poison == 0 {
+        // 0: the state machine fails on no entry.
+        let failing_index = self.shared.machine.borrow().poison;
+        if failing_index == 0 {
             let sentence = "the leader's state machine fails at no entry: there is nothing to skip";
             return self.refuse(ErrorKind::Invalid, sentence);
         }
-        if poison != index {
+        if failing_index != index {
             let sentence = format!(
-                "only the entry at which the leader's state machine fails can be skipped, and that is entry {poison}"
+                "only the entry at which the leader's state machine fails can be skipped, and that is entry {failing_index}"
             );
             return self.refuse(ErrorKind::Invalid, &sentence);
         }
         let (position, _) = self.append(Payload::Skip { index }, deadline).await?;
-        let index = position.index;
+        let index = position.index; // That of the `Skip` entry, not of the skipped one.
         Ok(Response::new(pb::SkipReply { index }))
     }
 
@@ -308,7 +309,7 @@ impl ClientService {
             return None;
         }
         // Writes also need the leader's state machine, so ask for the leader's status. There is only one attempt.
-        let asked = self.forwarder.call(leader, deadline, IfBroken::Unknown, {
+        let asked = self.forwarder.call(leader, deadline, IfBroken::NoRetry, {
             |mut client, _| async move { client.status(pb::StatusRequest {}).await }
         });
         let name = self.shared.name_of(leader);
@@ -441,17 +442,17 @@ impl ClientService {
         }
     }
 
-    /// Gets a request executed by the leader. If this node leads, it calls `here`. Otherwise `there` sends a copy of the request to
-    /// the leader, with the client's role and the remaining time. Forwarding is retried, perhaps with another leader, until there is
-    /// an answer or the deadline passes. `if_broken` says whether a retry is allowed when the leader may already have received the
+    /// Gets a request executed by the leader. If this node leads, it calls `run_here`. Otherwise `forward` sends a copy of the request
+    /// to the leader, with the client's role and the remaining time. Forwarding is retried, perhaps with another leader, until there
+    /// is an answer or the deadline passes. `if_broken` says whether a retry is allowed when the leader may already have received the
     /// request.
     async fn at_leader<Q, T, F, G>(
         &self,
         admitted: &Admitted,
         request: &Q,
         if_broken: IfBroken,
-        there: impl Fn(Calls, Q) -> F,
-        here: impl FnOnce() -> G,
+        forward: impl Fn(Calls, Q) -> F,
+        run_here: impl FnOnce() -> G,
     ) -> Reply<T>
     where
         Q: Fields,
@@ -461,15 +462,16 @@ impl ClientService {
         let (forwarder, deadline) = (&self.forwarder, admitted.deadline);
         // Whether an attempt without an answer may have taken effect. That does not matter for a `Harmless` request.
         let mut maybe_sent = false;
-        let last = loop {
+        let last_result = loop {
             let leader = match forwarder.route(admitted.is_forwarded, deadline).await {
-                Ok(Route::Here) => break here().await,
+                Ok(Route::Here) => break run_here().await,
                 Ok(Route::There(leader)) => leader,
                 Err(status) => break Err(status),
             };
-            let name = || in_log(admitted.call);
+            let name = || snake_case(admitted.call);
             say!(debug, "PUTENTRY->", "REDIRECTING {} to {leader}", name());
             let mut request = request.clone();
+            // Not every type of request has this field, or the timeout below. It tells the leader which role the client has.
             if let Some(forwarded) = request.forwarded() {
                 *forwarded = admitted.role.into();
             }
@@ -477,7 +479,7 @@ impl ClientService {
                 if let Some(timeout_ms) = request.timeout_ms() {
                     *timeout_ms = left_ms;
                 }
-                there(raft, request)
+                forward(raft, request)
             };
             let called = forwarder.call(leader, deadline, if_broken, call);
             // In a box, so that the future of a request that is answered here stays small.
@@ -493,12 +495,12 @@ impl ClientService {
             }
         };
         // With `maybe_sent`, any error becomes "outcome unknown": the client must not believe that nothing was done.
-        forwarder.final_answer(last, maybe_sent)
+        forwarder.final_answer(last_result, maybe_sent)
     }
 }
 
 /// The name of a call in the log: `put_entry` for `PutEntry`.
-fn in_log(call: &str) -> String {
+fn snake_case(call: &str) -> String {
     let mut name = String::new();
     for letter in call.chars() {
         if letter.is_ascii_uppercase() && !name.is_empty() {
@@ -596,7 +598,7 @@ impl ClientService {
         self.check_entry(&request.entry)?;
         // What to do if the connection to the leader breaks. Without a session a retry could apply the entry twice, so the client is
         // told "outcome unknown". With a session a retry is safe.
-        let mut if_broken = IfBroken::Unknown;
+        let mut if_broken = IfBroken::NoRetry;
         if request.session != 0 {
             self.require_cluster_id("a session", &request.cluster_id)?;
             if request.sequence == 0 {
@@ -604,9 +606,9 @@ impl ClientService {
             }
             if_broken = IfBroken::Retry;
         }
-        let there = |mut raft: Calls, request| async move { raft.put_entry(request).await };
-        // The last closure runs if this node leads. Otherwise `there` forwards the request.
-        self.at_leader(&admitted, &request, if_broken, there, || async {
+        let forward = |mut raft: Calls, request| async move { raft.put_entry(request).await };
+        // The last closure runs if this node leads. Otherwise the request is forwarded.
+        self.at_leader(&admitted, &request, if_broken, forward, || async {
             // Refuses a sequence that is too far ahead of one that was not applied yet.
             self.check_window(&request, admitted.deadline).await?;
             let payload = Payload::Command(Command {
@@ -629,7 +631,7 @@ impl ClientService {
         .await
     }
 
-    /// Has the leader hand its leadership over to the voter `request.to`, or to any other one if that is empty. `there` forwards the
+    /// Has the leader hand its leadership over to the voter `request.to`, or to any other one if that is empty. `forward` sends the
     /// request if another node leads. Answers when another node has taken over, or at once if `to` leads already.
     async fn transfer(
         &self,
@@ -654,11 +656,11 @@ impl ClientService {
         // would hand over, too. Then the client is told "outcome unknown".
         let if_broken = match to {
             Some(_) => IfBroken::Retry,
-            None => IfBroken::Unknown,
+            None => IfBroken::NoRetry,
         };
-        let there =
+        let forward =
             |mut raft: Calls, request| async move { raft.transfer_leadership(request).await };
-        self.at_leader(&admitted, &request, if_broken, there, || async {
+        self.at_leader(&admitted, &request, if_broken, forward, || async {
             if to != Some(self.shared.id) {
                 self.shared.send_to_core(Input::Transfer { to }).await;
                 self.wait_for_other_leader(deadline).await?;
@@ -688,9 +690,9 @@ impl ClientService {
         let node = node.map_or(self.shared.id, NodeId);
         // Name the node before forwarding. Otherwise the leader would take an empty id to mean itself.
         request.node_id = wire::id_bytes(node.0);
-        let there = |mut raft: Calls, request| async move { raft.leave(request).await };
-        // The last closure runs if this node leads. Otherwise `there` forwards the request.
-        self.at_leader(&admitted, &request, IfBroken::Retry, there, || async {
+        let forward = |mut raft: Calls, request| async move { raft.leave(request).await };
+        // The last closure runs if this node leads. Otherwise the request is forwarded.
+        self.at_leader(&admitted, &request, IfBroken::Retry, forward, || async {
             let stay_out = request.stay_out;
             let is_voter = self.shared.core().latest.is_voter(node);
             // The driver is the task that runs the Raft core. It answers whether the node was removed, with a text for the operator.
@@ -723,7 +725,7 @@ impl ClientService {
     }
 
     /// Has the leader create or revoke a join token, or list them. A join token is a secret with which a new node joins a cluster that
-    /// uses TLS. `request.made` describes a token to create. `there` forwards the request if another node leads.
+    /// uses TLS. `request.made` describes a token to create. `forward` sends the request if another node leads.
     pub async fn tokens_for(
         &self,
         role: Role,
@@ -733,16 +735,16 @@ impl ClientService {
         // The node that the client has called draws the random secret, and the leader gets only its hash. Each retry has the same
         // hash, and so creates no second token. If the hash is set already, the secret was drawn elsewhere.
         let mut token = String::new();
-        if let (Some(made), Some(identity)) = (&mut request.made, self.shared.identity())
-            && made.secret_hash.is_empty()
+        if let (Some(to_create), Some(identity)) = (&mut request.made, self.shared.identity())
+            && to_create.secret_hash.is_empty()
         {
             let new = identity.token();
             let new = new.map_err(|error| Status::internal(error.to_string()))?;
-            made.secret_hash = new.hash().into();
+            to_create.secret_hash = new.hash().into();
             token = new.to_string();
         }
-        let there = |mut raft: Calls, request| async move { raft.tokens(request).await };
-        let answered = self.at_leader(&admitted, &request, IfBroken::Retry, there, || async {
+        let forward = |mut raft: Calls, request| async move { raft.tokens(request).await };
+        let answered = self.at_leader(&admitted, &request, IfBroken::Retry, forward, || async {
             let answer = tokens::answer(&self.shared, request.clone(), admitted.deadline);
             self.answered(answer.await)
         });
@@ -759,8 +761,8 @@ impl ClientService {
         mut request: pb::SecureRequest,
     ) -> Reply<pb::SecureReply> {
         let admitted = self.admit("Secure", role, &mut request).await?;
-        let there = |mut raft: Calls, request| async move { raft.secure(request).await };
-        self.at_leader(&admitted, &request, IfBroken::Retry, there, || async {
+        let forward = |mut raft: Calls, request| async move { raft.secure(request).await };
+        self.at_leader(&admitted, &request, IfBroken::Retry, forward, || async {
             let answer = securing::answer(&self.shared, request.clone(), admitted.deadline);
             self.answered(answer.await)
         })
@@ -810,7 +812,7 @@ impl Raft for ClientService {
         Ok(Response::new(call_stream::serve(this, role, requests)))
     }
 
-    /// Opens a session for a client, by an entry in the leader's log. The session's id is the index of that entry. `there` forwards the
+    /// Opens a session for a client, by an entry in the leader's log. The session's id is the index of that entry. `forward` sends the
     /// request if another node leads.
     ///
     /// A session lets the cluster detect a client's retries, so that each entry is applied only once.
@@ -822,8 +824,9 @@ impl Raft for ClientService {
         let admitted = self.admit("RegisterSession", role, &mut request).await?;
         // `IfBroken::Harmless`: a retry may open a second session. The first then stays unused, and is dropped when there are too
         // many.
-        let there = |mut raft: Calls, request| async move { raft.register_session(request).await };
-        self.at_leader(&admitted, &request, IfBroken::Harmless, there, || async {
+        let forward =
+            |mut raft: Calls, request| async move { raft.register_session(request).await };
+        self.at_leader(&admitted, &request, IfBroken::Harmless, forward, || async {
             let opened = self.append(Payload::RegisterSession, admitted.deadline);
             Ok(Response::new(pb::RegisterSessionReply {
                 session: opened.await?.0.index,
@@ -844,9 +847,9 @@ impl Raft for ClientService {
         let admitted = self.admit("KeepAlive", role, &mut request).await?;
         // A session's id is a log index, which means something else in another cluster.
         self.require_cluster_id("a session", &request.cluster_id)?;
-        // `there` forwards the request if another node leads. A retry after a broken connection is harmless.
-        let there = |mut raft: Calls, request| async move { raft.keep_alive(request).await };
-        self.at_leader(&admitted, &request, IfBroken::Harmless, there, || async {
+        // `forward` sends the request if another node leads. A retry after a broken connection is harmless.
+        let forward = |mut raft: Calls, request| async move { raft.keep_alive(request).await };
+        self.at_leader(&admitted, &request, IfBroken::Harmless, forward, || async {
             let payload = Payload::KeepAlive {
                 session: request.session,
                 acked_below: request.acked_below,
@@ -859,28 +862,27 @@ impl Raft for ClientService {
     }
 
     /// The gRPC call with which an operator makes all nodes skip the log entry on which the state machine keeps failing. The leader
-    /// appends a `Skip` entry: `here` does that if this node leads, and `there` forwards the request otherwise. `log_order` runs the
-    /// future `skipped`, and writes an audit log of who asked and of the result.
+    /// appends a `Skip` entry for that. Who asked, and the result, go to the audit log.
     async fn skip(&self, request: Request<pb::SkipRequest>) -> Reply<pb::SkipReply> {
         let (who, role) = (access::name_of(&request), self.role_of(&request));
         let mut request = message_of(request);
-        let order = format!("skip entry {}", request.index);
+        let action = format!("skip entry {}", request.index);
         let skipped = async {
             let admitted = self.admit("Skip", role, &mut request).await?;
             // The same index is another entry in another cluster.
             self.require_cluster_id("an index", &request.cluster_id)?;
-            let here = || self.skip_here(request.index, admitted.deadline);
+            let run_here = || self.skip_here(request.index, admitted.deadline);
             // A cluster that has lost its majority is being rebuilt from this node's log. There is no leader, so this node appends the
             // entry.
             if recovery::has_begun(&self.shared) {
-                return here().await;
+                return run_here().await;
             }
-            let there = |mut raft: Calls, request| async move { raft.skip(request).await };
-            self.at_leader(&admitted, &request, IfBroken::Retry, there, here)
+            let forward = |mut raft: Calls, request| async move { raft.skip(request).await };
+            self.at_leader(&admitted, &request, IfBroken::Retry, forward, run_here)
                 .await
         };
         let describe = |reply: &pb::SkipReply| format!("the log has it at {}", reply.index);
-        log_order(who, &order, skipped, describe).await
+        with_audit_log(who, &action, skipped, describe).await
     }
 
     async fn set_date(&self, request: Request<pb::SetDateRequest>) -> Reply<pb::SetDateReply> {
@@ -888,49 +890,50 @@ impl Raft for ClientService {
         let mut request = message_of(request);
         let set = async {
             let admitted = self.admit("SetDate", role, &mut request).await?;
-            let there = |mut raft: Calls, request| async move { raft.set_date(request).await };
-            let here = || self.set_date_here(admitted.deadline);
-            self.at_leader(&admitted, &request, IfBroken::Retry, there, here)
+            let forward = |mut raft: Calls, request| async move { raft.set_date(request).await };
+            let run_here = || self.set_date_here(admitted.deadline);
+            self.at_leader(&admitted, &request, IfBroken::Retry, forward, run_here)
                 .await
         };
         let describe = |reply: &pb::SetDateReply| format!("it is {}", wire::date(reply.now_ms));
-        log_order(who, "set the date", set, describe).await
+        with_audit_log(who, "set the date", set, describe).await
     }
 
     /// The gRPC call with which an administrator lists the credentials of clients, adds one, or revokes one. The leader executes it:
-    /// `there` forwards the request if another node leads. `log_order` runs the request, and writes an audit log: who asked, for what
-    /// (`order`), and the result (`done` describes a success).
+    /// the last closure if this node leads, and `forward` otherwise. Who asked, and the result, go to the audit log.
     async fn credentials(
         &self,
         request: Request<pb::CredentialsRequest>,
     ) -> Reply<pb::CredentialsReply> {
         let (who, role) = (access::name_of(&request), self.role_of(&request));
         let mut request = message_of(request);
-        let order = credentials::order(request.changed.as_ref());
+        // The request in words.
+        let action = credentials::order(request.changed.as_ref());
         let execution = async {
             let admitted = self.admit("Credentials", role, &mut request).await?;
-            let there = |mut raft: Calls, request| async move { raft.credentials(request).await };
-            self.at_leader(&admitted, &request, IfBroken::Retry, there, || async {
+            let forward = |mut raft: Calls, request| async move { raft.credentials(request).await };
+            self.at_leader(&admitted, &request, IfBroken::Retry, forward, || async {
                 let (changed, deadline) = (request.changed.clone(), admitted.deadline);
                 let answer = credentials::answer(&self.shared, changed, deadline);
                 self.answered(answer.await)
             })
             .await
         };
-        log_order(who, &order, execution, done).await
+        with_audit_log(who, &action, execution, say_done).await
     }
 
-    /// The gRPC call with which an administrator creates (`made`), revokes or lists join tokens, the secrets with which new nodes
-    /// join. `log_order` runs the request, and writes an audit log: who asked, for what (`order`), and the result (`done` describes a
-    /// success).
+    /// The gRPC call with which an administrator creates, revokes or lists join tokens, the secrets with which new nodes join.
+    /// `tokens_for` has the leader execute it. Who asked, and the result, go to the audit log.
     async fn tokens(&self, request: Request<pb::TokensRequest>) -> Reply<pb::TokensReply> {
         let (who, role) = (access::name_of(&request), self.role_of(&request));
         // This node has a certificate (`identity`), but the caller has shown none. Such a caller must not get a token.
         let is_unauthenticated = access::is_plain(&request) && self.shared.identity().is_some();
         let request = message_of(request);
-        let order = tokens::order(&request);
+        // The request in words.
+        let action = tokens::order(&request);
         let carried_out = async {
-            if is_unauthenticated && request.made.is_some() {
+            let creates_token = request.made.is_some();
+            if is_unauthenticated && creates_token {
                 let sentence = format!(
                     "whoever has a join token gets all data of the cluster, so show that you may read those of this node: run \
                      this as its user, with --credentials {}. No token was made",
@@ -940,17 +943,16 @@ impl Raft for ClientService {
             }
             self.tokens_for(role, request).await
         };
-        log_order(who, &order, carried_out, done).await
+        with_audit_log(who, &action, carried_out, say_done).await
     }
 
     /// The gRPC call that switches a running cluster from plain text to TLS. A request with the public key of a certificate authority
-    /// begins the switch. A request without a key finishes it, and forbids plain text. `log_order` runs the request, and writes an
-    /// audit log: who asked, for what (`order`), and the result (`done` describes a success).
+    /// begins the switch. A request without a key finishes it, and forbids plain text. Who asked, and the result, go to the audit log.
     async fn secure(&self, request: Request<pb::SecureRequest>) -> Reply<pb::SecureReply> {
         let (who, role) = (access::name_of(&request), self.role_of(&request));
         let is_remote_plain_text = access::is_stranger(&request);
         let request = message_of(request);
-        let order = match request.authority_key.is_empty() {
+        let action = match request.authority_key.is_empty() {
             true => "end plain text",
             false => "make the cluster secure",
         };
@@ -964,25 +966,25 @@ impl Raft for ClientService {
             // Executes the request on the leader.
             self.secure_for(role, request).await
         };
-        log_order(who, order, carried_out, done).await
+        with_audit_log(who, action, carried_out, say_done).await
     }
 
-    /// An administrator orders a new key for encrypting gossip. The leader carries it out: `there` forwards the request if that is another
-    /// node. The daemon's log says who has ordered it, and the result.
+    /// An administrator orders a new key for encrypting gossip. The leader carries it out: `forward` sends the request if that is
+    /// another node. The daemon's log says who has ordered it, and the result.
     async fn new_gossip_key(&self, request: Request<pb::SecureRequest>) -> Reply<pb::SecureReply> {
         let (who, role) = (access::name_of(&request), self.role_of(&request));
         let mut request = message_of(request);
         let carried_out = async {
             let admitted = self.admit("NewGossipKey", role, &mut request).await?;
-            let there =
+            let forward =
                 |mut raft: Calls, request| async move { raft.new_gossip_key(request).await };
-            self.at_leader(&admitted, &request, IfBroken::Retry, there, || async {
+            self.at_leader(&admitted, &request, IfBroken::Retry, forward, || async {
                 let answer = gossip_key::answer(&self.shared, admitted.deadline);
                 self.answered(answer.await)
             })
             .await
         };
-        log_order(who, "take another key for gossip", carried_out, done).await
+        with_audit_log(who, "take another key for gossip", carried_out, say_done).await
     }
 
     async fn status(&self, _: Request<pb::StatusRequest>) -> Reply<pb::StatusReply> {
@@ -994,31 +996,31 @@ impl Raft for ClientService {
     type SaveSnapshotStream = SavedParts;
 
     /// Streams a snapshot of this node's state to a client. It contains everything that was committed before the request (ReadIndex).
-    /// With `stale` it is just the present state of this node. `log_order` writes an audit log of who asked, and of the result.
+    /// With `stale` it is just the present state of this node. Who asked, and the result, go to the audit log.
     async fn save_snapshot(&self, request: Request<pb::SaveSnapshotRequest>) -> Reply<SavedParts> {
         let (who, client) = (access::name_of(&request), Saver::of(&request));
         let request = message_of(request);
         let deadline = self.deadline(request.timeout_ms, MAX_SAVE_WAIT);
         // Saving may take long, but the leader must confirm the index quickly. If it does not, the client can soon try another node.
         let confirm_by = deadline.min(Instant::now() + SAVE_CONFIRM);
-        // This future only runs inside `sent`, after the check of the cluster's id.
-        let saved = async {
+        // This future only runs inside `check_and_save`, after the check of the cluster's id.
+        let save = async {
             if request.stale {
                 return self.snapshots.save_stale(deadline).await;
             }
             let index = self.reads.read_index(confirm_by).await?;
             self.snapshots.save(client, index, deadline).await
         };
-        let sent = async {
+        let check_and_save = async {
             self.check_cluster(&request.cluster_id, confirm_by).await?;
-            self.answered(saved.await)
+            self.answered(save.await)
         };
         let describe = |_: &SavedParts| "it is being sent".to_owned();
-        log_order(who, "save a snapshot", sent, describe).await
+        with_audit_log(who, "save a snapshot", check_and_save, describe).await
     }
 
     /// The gRPC call with which an administrator makes the leader hand over to the node `to`, or to any voter. Answers when another
-    /// node leads. `log_order` runs the transfer, and writes an audit log: who asked, for what (`order`), and the result (`describe`).
+    /// node leads. Who asked, and the result, go to the audit log.
     async fn transfer_leadership(
         &self,
         request: Request<pb::TransferLeadershipRequest>,
@@ -1028,13 +1030,13 @@ impl Raft for ClientService {
         let wait = wire::patience(request.metadata());
         let wait = wait.map_or(TRANSFER_DEADLINE, |it| it.min(TRANSFER_DEADLINE));
         let request = request.into_inner();
-        let order = format!("transfer the leadership to {}", self.named(&request.to));
+        let action = format!("transfer the leadership to {}", self.named(&request.to));
         let transferred = self.transfer(role, request, Instant::now() + wait);
         let describe = |reply: &pb::TransferLeadershipReply| {
             let leader = reply.leader.as_ref();
             format!("{} leads", leader.map_or("nobody", |leader| &leader.name))
         };
-        log_order(who, &order, transferred, describe).await
+        with_audit_log(who, &action, transferred, describe).await
     }
 
     async fn leave(&self, request: Request<pb::LeaveRequest>) -> Reply<pb::LeaveReply> {
@@ -1044,9 +1046,9 @@ impl Raft for ClientService {
         if request.node_id.is_empty() {
             request.node_id = wire::id_bytes(self.shared.id.0);
         }
-        let order = format!("leave {}", self.named(&request.node_id));
+        let action = format!("leave {}", self.named(&request.node_id));
         let left = self.take_out(role, request, wait);
-        log_order(who, &order, left, |reply| reply.sentence.clone()).await
+        with_audit_log(who, &action, left, |reply| reply.sentence.clone()).await
     }
 
     async fn recover(&self, request: Request<pb::RecoverRequest>) -> Reply<pb::RecoverReply> {
@@ -1060,8 +1062,8 @@ impl Raft for ClientService {
         if matches!(step, RecoverStep::Look | RecoverStep::Unspecified) {
             return answered.await;
         }
-        let order = format!("recover: {}", step.as_str_name());
-        log_order(who, &order, answered, done).await
+        let action = format!("recover: {}", step.as_str_name());
+        with_audit_log(who, &action, answered, say_done).await
     }
 
     type WatchStream = Replies;
@@ -1077,6 +1079,6 @@ impl Raft for ClientService {
 }
 
 /// What became of an order, if there is no more to say.
-fn done<T>(_: &T) -> String {
+fn say_done<T>(_: &T) -> String {
     "done".to_owned()
 }

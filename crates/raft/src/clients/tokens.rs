@@ -24,9 +24,9 @@ pub fn order(request: &pb::TokensRequest) -> String {
     }
 }
 
-/// On the leader: answers an administrator's request about join tokens, the secrets with which new nodes join. Adds the token `made`,
-/// or revokes the one named `revoked`, or does neither. Then lists all tokens. They are stored in the agreement (cluster-wide
-/// settings, replicated through the Raft log).
+/// On the leader: answers an administrator's request about join tokens, the secrets with which new nodes join. Adds the token
+/// `request.made`, or revokes the one named `request.revoked`, or does neither. Then lists all tokens. They are stored in the
+/// agreement (cluster-wide settings, replicated through the Raft log).
 pub async fn answer(
     shared: &DaemonState,
     request: pb::TokensRequest,
@@ -34,14 +34,14 @@ pub async fn answer(
 ) -> Result<pb::TokensReply, CallError> {
     // Tokens expire by the clock that the leader keeps in the log, so a wrong system clock cannot end them early.
     let now_ms = log_time_ms(shared).await?;
-    let present = match (&request.made, request.revoked.as_str()) {
+    let current = match (&request.made, request.revoked.as_str()) {
         // Only a list is wanted. It is the committed one: a change of leader could undo a newer one.
         (None, "") => shared.committed_agreement()?,
-        (made, revoked) => {
+        (to_add, to_revoke) => {
             agreement::change(shared, deadline, |agreement| {
-                let changed = match made {
-                    Some(made) => add(&mut agreement.tokens, made.clone(), now_ms),
-                    None => revoke(&mut agreement.tokens, revoked),
+                let changed = match to_add {
+                    Some(to_add) => add(&mut agreement.tokens, to_add.clone(), now_ms),
+                    None => revoke(&mut agreement.tokens, to_revoke),
                 };
                 changed.map_err(invalid)?;
                 Ok(agreement.clone())
@@ -49,7 +49,7 @@ pub async fn answer(
             .await?
         }
     };
-    let known = present.tokens.iter();
+    let known = current.tokens.iter();
     let known = known.map(|token| describe(token, now_ms, &users(shared, token)));
     Ok(pb::TokensReply {
         known: known.collect(),
@@ -63,7 +63,8 @@ pub async fn answer(
 pub async fn redeem(shared: &DaemonState, node: NodeId, secret: &[u8]) -> Result<(), CallError> {
     let deadline = Instant::now() + CERTIFY_DEADLINE;
     // Without a token the request is always denied; only the message differs. A member has lost its certificate, and gets the advice
-    // of `check_new`. Any other node is told that it was removed.
+    // of `check_new`. A new node would have brought a token, so any other is taken to be one whose certificate is void, because it was
+    // removed.
     if secret.is_empty() {
         if shared.core().latest.contains(node) {
             check_new(shared, node)?;
@@ -116,7 +117,7 @@ fn users(shared: &DaemonState, token: &JoinToken) -> String {
     names.join(", ")
 }
 
-fn has_ended(token: &JoinToken, now_ms: u64) -> bool {
+fn has_expired(token: &JoinToken, now_ms: u64) -> bool {
     token.ends_ms != 0 && token.ends_ms <= now_ms
 }
 
@@ -124,17 +125,17 @@ fn is_used_up(token: &JoinToken) -> bool {
     token.uses != 0 && token.used_by.len() >= token.uses as usize
 }
 
-/// Adds the join token `made` to the list. In `made`, `ends_ms` is a duration: how long the token is valid. In the list it is the time
+/// Adds a new join `token` to the list. In `token`, `ends_ms` is a duration: how long the token is valid. In the list it is the time
 /// at which the token expires. In both, 0 means that it never expires.
-fn add(tokens: &mut Vec<JoinToken>, made: JoinToken, now_ms: u64) -> Result<(), String> {
+fn add(tokens: &mut Vec<JoinToken>, token: JoinToken, now_ms: u64) -> Result<(), String> {
     // The same request may arrive twice.
-    if tokens.iter().any(|it| it.secret_hash == made.secret_hash) {
+    if tokens.iter().any(|it| it.secret_hash == token.secret_hash) {
         return Ok(());
     }
     if tokens.len() >= MAX_TOKENS {
         // Expired and used-up tokens are removed only now that the list is full. While they are listed, a node that shows one can be
         // told exactly why it is refused.
-        tokens.retain(|it| !has_ended(it, now_ms) && !is_used_up(it));
+        tokens.retain(|it| !has_expired(it, now_ms) && !is_used_up(it));
     }
     if tokens.len() >= MAX_TOKENS {
         return Err(format!(
@@ -142,11 +143,11 @@ fn add(tokens: &mut Vec<JoinToken>, made: JoinToken, now_ms: u64) -> Result<(), 
         ));
     }
     tokens.push(JoinToken {
-        ends_ms: match made.ends_ms {
+        ends_ms: match token.ends_ms {
             0 => 0,
             life_ms => now_ms.saturating_add(life_ms),
         },
-        ..made
+        ..token
     });
     Ok(())
 }
@@ -162,33 +163,33 @@ fn revoke(tokens: &mut Vec<JoinToken>, revoked: &str) -> Result<(), String> {
     }
 }
 
-/// Counts that the node `by` joins with the token whose secret has this `hash`, or says why it may not. A token with `uses` 0 is for any
-/// number of nodes, and they are not counted. `users` gives the names of the nodes that have used a token, for the error.
+/// Counts that `node` joins with the token whose secret has this `hash`, or says why it may not. A token with `uses` 0 is for any
+/// number of nodes, and they are not counted.
 fn spend(
     tokens: &mut [JoinToken],
     hash: &[u8],
-    by: NodeId,
+    node: NodeId,
     now_ms: u64,
-    users: impl Fn(&JoinToken) -> String,
+    names_of_users: impl Fn(&JoinToken) -> String,
 ) -> Result<(), String> {
     let Some(token) = tokens.iter_mut().find(|token| token.secret_hash == hash) else {
         return Err(format!("the join token was revoked. {MAKE_ONE}"));
     };
-    let by = wire::id_bytes(by.0);
-    if token.used_by.contains(&by) {
+    let node = wire::id_bytes(node.0);
+    if token.used_by.contains(&node) {
         return Ok(()); // It asks again, because the answer was lost.
     }
-    if has_ended(token, now_ms) {
+    if has_expired(token, now_ms) {
         return Err(format!("the join token has ended. {MAKE_ONE}"));
     }
     if is_used_up(token) {
-        let users = users(token);
+        let users = names_of_users(token);
         return Err(format!(
             "the join token is used up: {users} joined with it. {MAKE_ONE}"
         ));
     }
     if token.uses != 0 {
-        token.used_by.push(by);
+        token.used_by.push(node);
     }
     Ok(())
 }

@@ -37,6 +37,9 @@ use crate::state_machine::connection::{MACHINE_PATIENCE, connect_beside, machine
 const REASON_HEADER: &str = "leeky-reason";
 const INDEX_HEADER: &str = "leeky-index";
 
+/// For an error that names no log index.
+const NO_INDEX: Index = 0;
+
 /// Why the watch of a client that takes nothing ends.
 const TOO_SLOW: &str = "its reader is too slow";
 
@@ -44,7 +47,7 @@ pub struct Watches {
     shared: Arc<DaemonState>,
     reads: Arc<Reads>,
     /// Every watch needs a file descriptor for its connection to the state machine.
-    most: usize,
+    capacity: usize,
     permits: Arc<Semaphore>,
     /// An epoch, and why its watches must end. One task finds that out for all of them.
     epoch_end: Mutex<(u64, EndReason)>,
@@ -67,8 +70,8 @@ struct Watch {
     /// The replies of the state machine. None: the watch has ended.
     source: Option<Streaming<machine::WatchReply>>,
     /// The client has received everything before this index.
-    next: Index,
-    why: String,
+    next_index: Index,
+    end_reason: String,
     is_end_sent: bool,
     permit: Option<OwnedSemaphorePermit>,
 }
@@ -76,26 +79,27 @@ struct Watch {
 impl Watch {
     fn end(&mut self, why: String) {
         if self.source.take().is_some() {
-            say!(debug, "WATCH-X", "before {}: {why}", self.next);
-            self.why = why;
+            say!(debug, "WATCH-X", "before {}: {why}", self.next_index);
+            self.end_reason = why;
         }
     }
 
     /// A watch streams changes from the state machine to a client. This converts one reply of the state machine into one for the
-    /// client, and advances `self.next`, the first log index that the client has not seen. Fails if the index goes back: that is a bug
-    /// of the state machine.
-    fn pass_on(&mut self, reply: machine::WatchReply) -> Result<pb::WatchReply, String> {
-        // A reply with events must have at least the index `next`. One without events only reports progress, and may repeat
-        // `next - 1`.
+    /// client, and advances `self.next_index`, the first log index that the client has not seen. Fails if the index goes back: that is
+    /// a bug of the state machine.
+    fn check_and_convert(&mut self, reply: machine::WatchReply) -> Result<pb::WatchReply, String> {
+        // A reply with events must have at least `next_index`. One without events only reports progress, and may repeat the index
+        // before.
         let may_repeat = reply.events.is_empty();
-        if reply.index.saturating_add(u64::from(may_repeat)) < self.next {
+        let allowance = u64::from(may_repeat);
+        if reply.index.saturating_add(allowance) < self.next_index {
             return Err(format!(
                 "the state machine told of index {} after index {}, and its indices must rise",
                 reply.index,
-                self.next.saturating_sub(1)
+                self.next_index.saturating_sub(1)
             ));
         }
-        self.next = reply.index.saturating_add(1);
+        self.next_index = reply.index.saturating_add(1);
         Ok(pb::WatchReply {
             index: reply.index,
             events: reply.events,
@@ -112,7 +116,7 @@ impl Stream for Replies {
     /// (`source`). When the watch ends, the client gets one error with the reason and the index at which it can resume, and then the
     /// stream ends.
     ///
-    /// `watch.end` drops `source` and stores the reason in `watch.why`.
+    /// `watch.end` drops `source` and stores the reason in `watch.end_reason`.
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let this = &mut *self;
         let mut watch = locked(&this.watch);
@@ -127,7 +131,8 @@ impl Stream for Replies {
         }
         if let Some(source) = &mut watch.source {
             let why = match ready!(Pin::new(source).poll_next(cx)) {
-                Some(Ok(reply)) => match watch.pass_on(reply) {
+                // This fails if the state machine's index goes back.
+                Some(Ok(reply)) => match watch.check_and_convert(reply) {
                     Ok(reply) => return Poll::Ready(Some(Ok(reply))),
                     Err(why) => why,
                 },
@@ -143,7 +148,7 @@ impl Stream for Replies {
         if std::mem::replace(&mut watch.is_end_sent, true) {
             return Poll::Ready(None);
         }
-        let (why, next) = (&watch.why, watch.next);
+        let (why, next) = (&watch.end_reason, watch.next_index);
         let sentence = format!(
             "the watch has ended at this node: {why}. Everything before index {next} was told, and it can go on \
              from there"
@@ -170,12 +175,12 @@ async fn end_if_unread(watch: Weak<Mutex<Watch>>, call: Arc<Call>) {
 impl Watches {
     /// `reads` asks the leader how far its log is.
     pub fn new(shared: Arc<DaemonState>, reads: Arc<Reads>) -> Watches {
-        let most = MAX_WATCHES.min(descriptors::own() / 2);
+        let capacity = MAX_WATCHES.min(descriptors::own() / 2);
         Watches {
             shared,
             reads,
-            most,
-            permits: Arc::new(Semaphore::new(most)),
+            capacity,
+            permits: Arc::new(Semaphore::new(capacity)),
             epoch_end: Mutex::new((0, watch::channel(Some(String::new())).1)),
         }
     }
@@ -206,9 +211,7 @@ impl Watches {
     /// reply is there when this returns. With `call`, the client's connection, the watch ends if the client stops reading.
     ///
     /// # Errors
-    /// WATCH_COMPACTED, with the first index that can be watched. UNSUPPORTED: the state machine has no watches. INVALID: it does not
-    /// understand the query, or `from_index` is beyond the log. TOO_LARGE: the query is over MaxEntryBytes. Also OVERLOADED, NO_LEADER
-    /// and STATE_MACHINE_DOWN. (In `self.status`, a last argument of 0 means that the error names no index.)
+    /// A limit is exceeded, there is no leader, `from_index` is beyond the log, or the state machine is down or refuses the watch.
     pub async fn open(
         &self,
         mut request: pb::WatchRequest,
@@ -219,17 +222,17 @@ impl Watches {
         let (length, limit) = (request.query.len(), self.shared.config.max_entry_bytes);
         if length > limit {
             let sentence = format!("the query has {length} bytes, and MaxEntryBytes is {limit}");
-            return Err(self.status(ErrorKind::TooLarge, &sentence, 0));
+            return Err(self.status(ErrorKind::TooLarge, &sentence, NO_INDEX));
         }
         let permit = self.permits.clone().try_acquire_owned().map_err(|_| {
-            let sentence = format!("{} watches are open here: ask another node", self.most);
-            self.status(ErrorKind::Overloaded, &sentence, 0)
+            let sentence = format!("{} watches are open here: ask another node", self.capacity);
+            self.status(ErrorKind::Overloaded, &sentence, NO_INDEX)
         })?;
         // Wait only briefly for a leader and for the state machine. Without a leader this node may be cut off, and would miss changes.
         let short_deadline = (Instant::now() + MACHINE_PATIENCE).min(deadline);
         self.wait_for_leader(short_deadline).await?;
         let machine = machine_in_use(&self.shared, short_deadline).await;
-        let machine = machine.map_err(|(kind, sentence)| self.status(kind, &sentence, 0))?;
+        let machine = machine.map_err(|(kind, sentence)| self.status(kind, &sentence, NO_INDEX))?;
         let machine = machine.borrow().clone();
         // `from_index` 0 means: only what is committed from now on.
         let first_new_index = self.next_unknown_index(&machine);
@@ -241,10 +244,10 @@ impl Watches {
             self.check_log_reaches(request.from_index, deadline).await?;
         }
         let next = request.from_index;
-        let opened = timeout_at(deadline, self.open_source(&machine, request)).await;
+        let opened = timeout_at(deadline, self.open_at_machine(&machine, request)).await;
         let (first, source) = opened.unwrap_or_else(|_| {
             let sentence = "the state machine did not answer in time";
-            Err(self.status(ErrorKind::StateMachineDown, sentence, 0))
+            Err(self.status(ErrorKind::StateMachineDown, sentence, NO_INDEX))
         })?;
         // The first reply must be a marker: no events, the index just before the watch, and the `nonce` (the id of one run of the
         // state machine's process) that this node knows. Otherwise another process has answered, or it starts at a wrong index.
@@ -252,7 +255,7 @@ impl Watches {
         if !is_marker || first.index.saturating_add(1) != next {
             let sentence = "the state machine began the watch with something else than a mark of this \
                             instance and of the index before the first one";
-            return Err(self.status(ErrorKind::StateMachineDown, sentence, 0));
+            return Err(self.status(ErrorKind::StateMachineDown, sentence, NO_INDEX));
         }
         say!(debug, "WATCH", "from {next} on");
         let first = pb::WatchReply {
@@ -263,8 +266,8 @@ impl Watches {
         let watch = Arc::new(Mutex::new(Watch {
             first: Some(first),
             source: Some(source),
-            next,
-            why: String::new(),
+            next_index: next,
+            end_reason: String::new(),
             is_end_sent: false,
             permit: Some(permit),
         }));
@@ -281,7 +284,7 @@ impl Watches {
 
     /// Waits a moment until every watch has ended and its client was told.
     pub async fn drained(&self) {
-        let all = u32::try_from(self.most).unwrap_or(u32::MAX);
+        let all = u32::try_from(self.capacity).unwrap_or(u32::MAX);
         // After this time, clients learn of the end when their connections close.
         let _ = timeout(FAREWELL, self.permits.acquire_many(all)).await;
     }
@@ -298,7 +301,7 @@ impl Watches {
             Ok(Ok(_)) => Ok(()),
             _ => {
                 let sentence = "no leader is known here, and news may be missing: ask another node";
-                Err(self.status(ErrorKind::NoLeader, sentence, 0))
+                Err(self.status(ErrorKind::NoLeader, sentence, NO_INDEX))
             }
         }
     }
@@ -307,7 +310,8 @@ impl Watches {
     /// log. Perhaps it came from another cluster, or was mistyped, and the watch would miss all changes before it.
     async fn check_log_reaches(&self, from: Index, deadline: Instant) -> Result<(), Status> {
         let committed = self.reads.read_index(deadline).await;
-        let committed = committed.map_err(|(kind, sentence)| self.status(kind, &sentence, 0))?;
+        let committed =
+            committed.map_err(|(kind, sentence)| self.status(kind, &sentence, NO_INDEX))?;
         let next = committed.saturating_add(1);
         if from <= next {
             return Ok(());
@@ -328,13 +332,12 @@ impl Watches {
 
     /// Opens a watch (a stream of changes) at the state machine, which is a separate process. Returns the first reply, and the stream
     /// of the later ones. Each watch has its own connection, so that a slow client does not delay the applying of entries.
-    async fn open_source(
+    async fn open_at_machine(
         &self,
         machine: &MachineView,
         request: pb::WatchRequest,
     ) -> Result<(machine::WatchReply, Streaming<machine::WatchReply>), Status> {
-        // The 0 means that the error names no log index.
-        let down = |sentence: &str| self.status(ErrorKind::StateMachineDown, sentence, 0);
+        let down = |sentence: &str| self.status(ErrorKind::StateMachineDown, sentence, NO_INDEX);
         let client = connect_beside(&self.shared).await;
         let mut client = client.map_err(|reason| down(&reason))?;
         let request = machine::WatchRequest {

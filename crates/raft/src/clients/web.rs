@@ -248,23 +248,29 @@ async fn watch<R: Raft>(State(web): WebState<R>, caller: Caller, request: Reques
         }
     };
     let mut cluster = String::new();
-    let events = replies.into_inner().map(move |reply| {
-        let reply = match reply {
-            Ok(reply) => reply,
-            Err(status) => return end_of_watch(&of_read(status)),
-        };
-        // Only the first reply names the cluster.
-        if !reply.cluster_id.is_empty() {
-            cluster = hex(&reply.cluster_id);
-        }
-        let event = Event::default().id(format!("{}-{cluster}", reply.index));
-        // A reply without changes only reports progress. Clients remember the id of an event without data, for resuming.
-        match reply.events.is_empty() {
-            true => event,
-            false => event.data(reply.events.iter().map(text).collect::<Value>().to_string()),
-        }
-    });
+    let events = replies
+        .into_inner()
+        .map(move |reply| event_of(reply, &mut cluster));
     Ok(event_stream(events))
+}
+
+/// Turns one item of a watch into a server-sent event, whose id is its index, `-`, and the cluster. `cluster` keeps the cluster's id,
+/// in hexadecimal, from one call to the next. An error becomes the last event.
+fn event_of(reply: Result<pb::WatchReply, Status>, cluster: &mut String) -> Event {
+    let reply = match reply {
+        Ok(reply) => reply,
+        Err(status) => return end_of_watch(&of_read(status)),
+    };
+    // Only the first reply names the cluster.
+    if !reply.cluster_id.is_empty() {
+        *cluster = hex(&reply.cluster_id);
+    }
+    let event = Event::default().id(format!("{}-{cluster}", reply.index));
+    // A reply without changes only reports progress. Clients remember the id of an event without data, for resuming.
+    match reply.events.is_empty() {
+        true => event,
+        false => event.data(reply.events.iter().map(text).collect::<Value>().to_string()),
+    }
 }
 
 /// The event that says why a watch has ended, or did not begin.
@@ -491,7 +497,7 @@ fn code_of(kind: ErrorKind, effect: Effect) -> StatusCode {
         | ErrorKind::Founding
         | ErrorKind::WatchEnded
         | ErrorKind::NoSnapshot => StatusCode::SERVICE_UNAVAILABLE,
-        // After these, the entry may have been appended.
+        // These do not promise that nothing was appended.
         ErrorKind::NoQuorum
         | ErrorKind::StateMachineDown
         | ErrorKind::OutcomeUnknown

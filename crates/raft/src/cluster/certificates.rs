@@ -32,7 +32,7 @@ use crate::shared::DaemonState;
 /// Name of the alarm while this node gets no new certificate, or no keys.
 const ALARM: &str = "no new certificate";
 
-/// Asks other nodes for a certificate or keys: sends `request` to one node after the other, until `read` accepts a reply. The order is
+/// Asks other nodes for a certificate or keys: sends `request` to one node after the other, until `accept` takes a reply. The order is
 /// the leader, the introducers (seed nodes from the configuration), then all known nodes. `credential` has this node's TLS client
 /// settings. After any failure the next node is tried, so one faulty node cannot block this one.
 ///
@@ -42,14 +42,14 @@ async fn ask<T>(
     shared: &DaemonState,
     credential: &Credential,
     mut request: CertifyRequest,
-    read: impl Fn(&CertifyReply) -> Result<T, TlsError>,
+    accept: impl Fn(&CertifyReply) -> Result<T, TlsError>,
 ) -> anyhow::Result<T> {
     request.node_id = wire::id_bytes(shared.id.0);
     let mut addresses = signer_addresses(shared).await;
     let mut asked = BTreeSet::new();
     let mut last_failure =
         "no other node is known here: Introducers names where to look".to_owned();
-    let mut denial = None;
+    let mut first_denial = None;
     while let Some(address) = addresses.pop_front() {
         // Ask each address once, and only a limited number of them.
         if asked.len() >= MAX_DISCOVERED || !asked.insert(address) {
@@ -66,7 +66,7 @@ async fn ask<T>(
             }
         };
         match timeout(CERTIFY_DEADLINE, client.certify(request.clone())).await {
-            Ok(Ok(reply)) => match read(reply.get_ref()) {
+            Ok(Ok(reply)) => match accept(reply.get_ref()) {
                 Ok(accepted) => return Ok(accepted),
                 Err(error) => last_failure = format!("{address} is of no use: {error}"),
             },
@@ -74,7 +74,7 @@ async fn ask<T>(
                 last_failure = format!("{address} says: {}", status_line(&status));
                 let detail = detail_of(&status).unwrap_or_default();
                 if detail.kind() == ErrorKind::Denied {
-                    denial.get_or_insert(last_failure.clone());
+                    first_denial.get_or_insert(last_failure.clone());
                 }
                 // Only the leader can let a new node in, and the error may say where it is.
                 let leader = detail.leader.map(|it| it.address.parse::<SocketAddr>());
@@ -83,7 +83,7 @@ async fn ask<T>(
             Err(_) => last_failure = format!("{address} does not answer in time"),
         }
     }
-    Err(anyhow::Error::msg(denial.unwrap_or(last_failure)))
+    Err(anyhow::Error::msg(first_denial.unwrap_or(last_failure)))
 }
 
 /// Where a node may be that signs certificates, with the likeliest first.
@@ -154,7 +154,7 @@ pub async fn keep(shared: Arc<DaemonState>) {
         let mut renewed = renew(&shared, &identity, is_voter, is_due).await;
         if !matches!(renewed, Ok(true)) {
             // Also after a failed renewal: this node may need newer gossip keys to find the other nodes at all.
-            let taken = take_gossip_keys(&shared, &identity, is_cut_off).await;
+            let taken = update_gossip_keys(&shared, &identity, is_cut_off).await;
             renewed = taken.and(renewed);
         }
         if let Err(reason) = &renewed {
@@ -173,14 +173,14 @@ pub async fn keep(shared: Arc<DaemonState>) {
         }
         // Check again soon without a leader, or while the settings are not committed. Otherwise after an hour at the latest: timers
         // stand still while a machine is suspended, but the certificate still ages.
-        let longest = match has_leader && shared.settled_agreement().is_some() {
+        let max_sleep = match has_leader && shared.settled_agreement().is_some() {
             true => Duration::from_secs(3600),
             false => CERTIFY_PAUSE,
         };
         tokio::select! {
             _ = core.changed() => {}
             _ = agreement.changed() => {}
-            () = sleep(identity.left().saturating_sub(renew_when_left).min(longest)) => {}
+            () = sleep(identity.left().saturating_sub(renew_when_left).min(max_sleep)) => {}
         }
         // Restart the leaderless timer if there was a leader, or if the other nodes were just asked for keys: do not ask in every
         // round.
@@ -205,7 +205,7 @@ fn not_renewed(identity: &Identity, reason: &anyhow::Error) -> String {
 ///
 /// `is_cut_off`: the node has had no leader for a while, so its log may be old. Then it asks the other nodes for newer keys in any
 /// case.
-async fn take_gossip_keys(
+async fn update_gossip_keys(
     shared: &DaemonState,
     identity: &Identity,
     is_cut_off: bool,
@@ -219,6 +219,7 @@ async fn take_gossip_keys(
     // `Some`: this node has the agreed keys, or can derive them from the key of the certificate authority.
     let keys = match secrets.gossip_keys_with(&agreed) {
         Some(keys) if is_outdated => keys,
+        // It must ask the other nodes.
         _ if is_outdated || is_cut_off => {
             // `to_signers`: trust only nodes that have the key of the certificate authority.
             let (credential, request) =
@@ -241,6 +242,7 @@ async fn take_gossip_keys(
                 Err(reason) => return Err(reason),
             }
         }
+        // Its keys are up to date.
         _ => return Ok(()),
     };
     let newer = secrets.with_gossip_keys(&keys)?;

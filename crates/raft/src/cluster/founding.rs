@@ -148,12 +148,12 @@ impl FoundingFacts {
 /// operator removes the node while it waits to join.
 pub async fn run(shared: Arc<DaemonState>, mut view: watch::Receiver<Arc<MemberView>>) {
     // With this file, `raft-client secure init` tells this node to found a cluster.
-    let is_ordered = shared.config.data_dir.join(FIRST_FILE).exists();
-    let mut facts = facts_at_start(&shared, is_ordered);
+    let is_told_to_found = shared.config.data_dir.join(FIRST_FILE).exists();
+    let mut facts = facts_at_start(&shared, is_told_to_found);
     let began = Instant::now();
     let mut cluster = shared.cluster.subscribe();
-    let mut founded = false;
-    // `show` puts the reason for waiting into `status`, and logs it if it differs from this one.
+    let mut has_founded = false;
+    // A reason for waiting is shown in `status`, and logged if it is new.
     let mut logged = String::new();
     // While gossip finds nobody, this future calls the seed nodes directly, so that an alarm can say why they refuse this node. It
     // ends only when `view` is closed.
@@ -161,34 +161,35 @@ pub async fn run(shared: Arc<DaemonState>, mut view: watch::Receiver<Arc<MemberV
     tokio::pin!(asks_introducers);
     while cluster.borrow().is_none() {
         let members = view.borrow_and_update().clone();
-        note_gossip(&mut facts, shared.id, &members, is_ordered);
+        note_gossip(&mut facts, shared.id, &members, is_told_to_found);
         // `asks`: this node is the one that may found a cluster, and has not heard of an existing one.
-        if facts.asks() && !founded {
-            ask_everyone(&mut facts, &shared, &members, began).await;
+        if facts.asks() && !has_founded {
+            ask_about_disks(&mut facts, &shared, &members, began).await;
         }
         let step = facts.decide(began.elapsed());
         match step {
-            FoundingStep::Found { alone } if !founded => {
-                founded = true;
+            FoundingStep::Found { alone } if !has_founded => {
+                has_founded = true;
                 let cluster_id = ClusterId(rand::random());
                 say!(info, "SELF", "founding cluster {cluster_id}");
                 let found = Input::Found { cluster_id, alone };
                 shared.send_to_core(found).await;
             }
+            // The core was told already. Wait until `cluster` changes.
             FoundingStep::Found { .. } => {}
             FoundingStep::Joining => {
-                show(&shared, "joining", "waiting to be taken in", &mut logged)
+                show_waiting(&shared, "joining", "waiting to be taken in", &mut logged)
             }
-            FoundingStep::Wait(why) => show(&shared, "lobby", why, &mut logged),
+            FoundingStep::Wait(why) => show_waiting(&shared, "lobby", why, &mut logged),
         }
         // Whether to poll: new answers may change the decision, and so may time alone, if a single node waits for the cluster that has
         // replaced its previous one (`gave_way`).
-        let may_change = facts.asks() || (facts.may_found_alone && facts.gave_way);
+        let must_poll = facts.asks() || (facts.may_found_alone && facts.gave_way);
         // `is_taken_out` sleeps before it asks the other nodes, so this is no busy loop.
-        let taken_out = async { while !is_taken_out(&shared, &members).await {} };
+        let removed_by_operator = async { while !is_taken_out(&shared, &members).await {} };
         tokio::select! {
             _ = cluster.changed() => {}
-            () = taken_out, if step == FoundingStep::Joining => {
+            () = removed_by_operator, if step == FoundingStep::Joining => {
                 let sentence = format!("a person took node {} out of the cluster", shared.id);
                 return shared.end(Ending::TakenOut(sentence));
             }
@@ -198,26 +199,27 @@ pub async fn run(shared: Arc<DaemonState>, mut view: watch::Receiver<Arc<MemberV
                 }
             }
             () = &mut asks_introducers => return,
-            () = tokio::time::sleep(DISCOVER_INTERVAL), if may_change && !founded => {}
+            () = tokio::time::sleep(DISCOVER_INTERVAL), if must_poll && !has_founded => {}
         }
     }
+    // `status` no longer shows a reason for waiting.
     locked(&shared.founding).clear();
 }
 
 /// Collects, from the configuration and the data directory, the facts by which a node without a cluster decides whether to found one.
-/// `is_ordered`: an operator has told this node to found a cluster with TLS (`raft-client secure init`).
-fn facts_at_start(shared: &DaemonState, is_ordered: bool) -> FoundingFacts {
+/// `is_told_to_found`: an operator has told this node to found a cluster with TLS (`raft-client secure init`).
+fn facts_at_start(shared: &DaemonState, is_told_to_found: bool) -> FoundingFacts {
     let config = &shared.config;
     // A join token or a certificate shows that the node is meant for an existing cluster.
     let is_to_join = !config.join_token.is_empty() || config.data_dir.join(NODE_FILE).exists();
-    let may_found = is_ordered || !is_to_join;
-    // Unless `is_ordered`, only an introducer (a seed node) may found a cluster, or a node that is configured to run alone.
+    let may_found = is_told_to_found || !is_to_join;
+    // Unless `is_told_to_found`, only an introducer (a seed node) may found a cluster, or a node that is configured to run alone.
     let mut facts = FoundingFacts::new(
-        is_ordered || (may_found && config.introducer),
+        is_told_to_found || (may_found && config.introducer),
         may_found && config.found_alone,
         config.discovery_window,
     );
-    if is_ordered {
+    if is_told_to_found {
         // A founder normally waits until it has seen a second empty node. Pretend that it has: the other nodes get their certificates
         // only when the cluster exists.
         facts.see_empty(Duration::ZERO);
@@ -271,7 +273,7 @@ async fn is_taken_out(shared: &DaemonState, view: &MemberView) -> bool {
 }
 
 /// Shows in `status` what this node waits for, and logs it if it differs from what was `logged` last.
-fn show(shared: &DaemonState, standing: &str, why: &str, logged: &mut String) {
+fn show_waiting(shared: &DaemonState, standing: &str, why: &str, logged: &mut String) {
     *locked(&shared.founding) = format!("{standing}: {why}");
     if logged != why {
         say!(info, "SELF", "{standing}: {why}");
@@ -279,15 +281,15 @@ fn show(shared: &DaemonState, standing: &str, why: &str, logged: &mut String) {
     }
 }
 
-fn note_gossip(facts: &mut FoundingFacts, own: NodeId, view: &MemberView, is_ordered: bool) {
+fn note_gossip(facts: &mut FoundingFacts, own: NodeId, view: &MemberView, is_told_to_found: bool) {
     let others = || view.nodes.iter().filter(|(node, _)| **node != own);
     facts.see_members(
-        view.first_introducer || is_ordered,
+        view.first_introducer || is_told_to_found,
         others().any(|(_, member)| member.alive && !member.announced),
     );
     // A node without a cluster believes gossip in plain text, so anybody could stop the founding that a person has ordered. What
     // other nodes answer still counts, because they show certificates of the same authority.
-    if !is_ordered {
+    if !is_told_to_found {
         for cluster in others().filter_map(|(_, member)| member.cluster) {
             facts.see_cluster(cluster);
         }
@@ -297,7 +299,7 @@ fn note_gossip(facts: &mut FoundingFacts, own: NodeId, view: &MemberView, is_ord
 /// Before this node founds a cluster: asks the other live nodes whether their disks hold a cluster or are empty, and records the
 /// answers in `facts`. Only nodes whose Raft daemon has `announced` itself in gossip (`view`) can be asked. Times in `facts` count
 /// from `began`.
-async fn ask_everyone(
+async fn ask_about_disks(
     facts: &mut FoundingFacts,
     shared: &DaemonState,
     view: &MemberView,

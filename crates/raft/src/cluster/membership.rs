@@ -247,7 +247,7 @@ impl Subscriber {
             )));
             return Err("it is another node's".to_owned());
         }
-        let mut next = MemberView {
+        let mut new_view = MemberView {
             first_introducer: reply.first_introducer,
             waits_for: reply.waits_for,
             trouble: reply.trouble,
@@ -267,15 +267,16 @@ impl Subscriber {
                     // `learn` records the address, and returns whether the file of addresses must be written again.
                     must_save |= self.shared.addresses.learn(id, address, &members);
                 }
+                // This node itself: remember under which IP address gossip knows it.
                 Some(address) => self.shared.addresses.set_own_ip(address.address.ip()),
                 None => {}
             }
-            next.nodes.insert(id, member);
+            new_view.nodes.insert(id, member);
         }
         self.view.send_if_modified(|view| {
-            let changed = **view != next;
+            let changed = **view != new_view;
             if changed {
-                *view = Arc::new(next);
+                *view = Arc::new(new_view);
             }
             changed
         });

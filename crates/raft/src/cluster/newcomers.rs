@@ -19,9 +19,9 @@ use crate::shared::DaemonState;
 #[derive(Default)]
 struct Newcomers {
     /// They have said that their disk is empty, or of this cluster.
-    answered: BTreeSet<NodeId>,
+    confirmed: BTreeSet<NodeId>,
     /// How often the others were asked in vain.
-    attempts: BTreeMap<NodeId, u32>,
+    unconfirmed: BTreeMap<NodeId, u32>,
 }
 
 /// Background task. While this node leads, it sends the Raft core `hints`: the live nodes that are members or could be added. Gossip
@@ -30,7 +30,6 @@ struct Newcomers {
 pub async fn run(shared: Arc<DaemonState>, mut view: watch::Receiver<Arc<MemberView>>) {
     let mut core = shared.core.subscribe();
     let mut cluster = shared.cluster.subscribe();
-    // `attempts` has the new nodes that must still be asked, and `answered` those that may join.
     let mut newcomers = Newcomers::default();
     let mut last_sent = None;
     loop {
@@ -40,7 +39,7 @@ pub async fn run(shared: Arc<DaemonState>, mut view: watch::Receiver<Arc<MemberV
         if leads && let Some(ours) = ours {
             newcomers.note_gossip(&shared, &members, ours);
             newcomers.ask(&shared, ours).await;
-            let hints = hints(&shared, &members, ours, &newcomers.answered);
+            let hints = hints(&shared, &members, ours, &newcomers.confirmed);
             if last_sent.as_ref() != Some(&hints) {
                 last_sent = Some(hints.clone());
                 shared.send_to_core(Input::Members(hints)).await;
@@ -55,7 +54,7 @@ pub async fn run(shared: Arc<DaemonState>, mut view: watch::Receiver<Arc<MemberV
             changed = core.changed() => changed.is_err(),
             changed = cluster.changed() => changed.is_err(),
             // Nodes that did not answer are asked again soon.
-            () = tokio::time::sleep(DISCOVER_INTERVAL), if !newcomers.attempts.is_empty() => false,
+            () = tokio::time::sleep(DISCOVER_INTERVAL), if !newcomers.unconfirmed.is_empty() => false,
         };
         if ended {
             return;
@@ -78,29 +77,30 @@ impl Newcomers {
             **node != shared.id && is_new(node) && could_join(member, ours)
         });
         let shown: BTreeSet<NodeId> = shown.map(|(node, _)| *node).collect();
-        self.answered.retain(|node| shown.contains(node));
-        self.attempts.retain(|node, _| shown.contains(node));
-        for node in shown.difference(&self.answered) {
-            self.attempts.entry(*node).or_default();
+        self.confirmed.retain(|node| shown.contains(node));
+        self.unconfirmed.retain(|node, _| shown.contains(node));
+        for node in shown.difference(&self.confirmed) {
+            self.unconfirmed.entry(*node).or_default();
         }
     }
 
     /// On the leader: asks a limited number of the nodes that want to join which cluster their disks belong to. A node whose disk is
-    /// empty (`None`), or of the cluster `ours`, moves from `attempts` to `answered`, and may then be added. For any other node, its
-    /// count of failed attempts rises. Nodes with the lowest counts are asked first, so that many dead nodes cannot starve a good one.
+    /// empty (`None`), or of the cluster `ours`, moves from `unconfirmed` to `confirmed`, and may then be added. For any other node,
+    /// its count of failed attempts rises. Nodes with the lowest counts are asked first, so that many dead nodes cannot starve a good
+    /// one.
     async fn ask(&mut self, shared: &DaemonState, ours: ClusterId) {
-        let attempts = self.attempts.iter();
-        let mut next: Vec<_> = attempts.map(|(node, count)| (*count, *node)).collect();
-        next.sort_unstable();
-        next.truncate(MAX_DISCOVERED);
-        let answers = next.iter().map(|(_, node)| discover(shared, *node));
+        let unconfirmed = self.unconfirmed.iter();
+        let mut to_ask: Vec<_> = unconfirmed.map(|(node, count)| (*count, *node)).collect();
+        to_ask.sort_unstable();
+        to_ask.truncate(MAX_DISCOVERED);
+        let answers = to_ask.iter().map(|(_, node)| discover(shared, *node));
         let answers = futures_util::future::join_all(answers).await;
-        for ((_, node), disk) in next.into_iter().zip(answers) {
+        for ((_, node), answer) in to_ask.into_iter().zip(answers) {
             let may_join = |theirs: Option<ClusterId>| theirs.is_none_or(|theirs| theirs == ours);
-            if disk.is_some_and(|disk| may_join(disk.cluster)) {
-                self.attempts.remove(&node);
-                self.answered.insert(node);
-            } else if let Some(count) = self.attempts.get_mut(&node) {
+            if answer.is_some_and(|answer| may_join(answer.cluster)) {
+                self.unconfirmed.remove(&node);
+                self.confirmed.insert(node);
+            } else if let Some(count) = self.unconfirmed.get_mut(&node) {
                 *count = count.saturating_add(1);
             }
         }
@@ -108,22 +108,23 @@ impl Newcomers {
 }
 
 /// The live nodes that the leader's Raft core may keep or add as members: nodes in the configuration, and new nodes that have
-/// `answered` directly that their disk is empty or of the cluster `ours`. Other nodes in gossip (`view`) are left out, because an
+/// `confirmed` directly that their disk is empty or of the cluster `ours`. Other nodes in gossip (`view`) are left out, because an
 /// attacker can invent thousands of them. `could_join`: the node is alive, its Raft daemon is known, and it is not in another cluster.
 fn hints(
     shared: &DaemonState,
     view: &MemberView,
     ours: ClusterId,
-    answered: &BTreeSet<NodeId>,
+    confirmed: &BTreeSet<NodeId>,
 ) -> Vec<MemberHint> {
     let configuration = shared.core().latest;
     let others = view.nodes.iter().filter(|(node, _)| **node != shared.id);
     others
         .filter(|(node, member)| {
-            could_join(member, ours) && (configuration.contains(**node) || answered.contains(node))
+            could_join(member, ours) && (configuration.contains(**node) || confirmed.contains(node))
         })
         .map(|(node, _)| MemberHint {
             node: *node,
+            // Nodes that cannot join were left out above.
             joinable: true,
         })
         .collect()

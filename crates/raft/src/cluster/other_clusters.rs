@@ -33,8 +33,8 @@ use crate::shared::DaemonState;
 const ALARM: &str = "other-cluster";
 
 /// Background task that detects a second cluster among nodes that should form only one. Each round asks some nodes to which cluster
-/// they belong. Then `handle_other_clusters` raises an alarm, or makes this cluster "give way": dissolve, so that its nodes join the
-/// other one. A cluster may give way only while its log has no entry of a client.
+/// they belong. Then `handle_other_clusters` raises an alarm, or dissolves this cluster, so that its nodes join the other one. A
+/// cluster may dissolve only while its log has no entry of a client.
 pub async fn run(shared: Arc<DaemonState>, mut view: watch::Receiver<Arc<MemberView>>) {
     let Some(ours) = shared.wait_for_cluster().await else {
         return;
@@ -42,23 +42,24 @@ pub async fn run(shared: Arc<DaemonState>, mut view: watch::Receiver<Arc<MemberV
     let mut asked_by = shared.others.asked_by.subscribe();
     let mut pause = SEARCH_PAUSE_MIN;
     loop {
-        let heard = view.borrow_and_update().strangers.clone();
-        let asker = *asked_by.borrow_and_update();
-        // The IP addresses at which gossip has heard nodes of other clusters, and the last one that was suspicious for another
-        // reason (`asker`), such as a call from a non-member. Their Raft daemons probably use the same port as this one.
-        let suspects = at_our_port(&shared, heard.into_keys().chain(asker)).collect();
+        let heard_by_gossip = view.borrow_and_update().strangers.clone();
+        let other_suspect = *asked_by.borrow_and_update();
+        // The IP addresses at which gossip has heard nodes of other clusters, and the last one that was suspicious for another reason,
+        // such as a call from a non-member. Their Raft daemons probably use the same port as this one.
+        let suspects =
+            at_our_port(&shared, heard_by_gossip.into_keys().chain(other_suspect)).collect();
         // `client_entry` is the index of the first entry of a client, or 0.
-        let may_give_way = shared.core().client_entry == 0;
-        let is_led = shared.leader().is_some();
-        // Ask all known nodes, not only the suspects, if this node leads a cluster that may have to give way. Do so without a leader,
+        let may_dissolve = shared.core().client_entry == 0;
+        let has_leader = shared.leader().is_some();
+        // Ask all known nodes, not only the suspects, if this node leads a cluster that may have to dissolve. Do so without a leader,
         // too: this node's cluster may have dissolved while the node was down.
-        let ask_all = !is_led || (may_give_way && shared.leads());
+        let ask_all = !has_leader || (may_dissolve && shared.leads());
         let found = search(&shared, ours, suspects, ask_all).await;
         let found_other = handle_other_clusters(&shared, ours, &found).await;
         // A minimum pause, so that frequent changes of gossip cannot cause a flood of searches.
         tokio::time::sleep(SEARCH_PAUSE_MIN).await;
         // Look again soon if something is to be decided, and otherwise more and more rarely.
-        pause = match found_other || !is_led {
+        pause = match found_other || !has_leader {
             true => SEARCH_PAUSE_MIN,
             false => (pause * 2).min(SEARCH_PAUSE_MAX),
         };
@@ -70,7 +71,7 @@ pub async fn run(shared: Arc<DaemonState>, mut view: watch::Receiver<Arc<MemberV
         };
         // A cluster with a leader and with entries of clients searches again only after a change. Any other also does so after
         // `pause`. `false`: a channel is closed, because the daemon stops.
-        let goes_on = match may_give_way || found_other || !is_led {
+        let goes_on = match may_dissolve || found_other || !has_leader {
             true => timeout(pause, changed).await.unwrap_or(true),
             false => changed.await,
         };
@@ -100,36 +101,36 @@ async fn search(
 ) -> Found {
     let mut found = Found::default();
     let mut asked = BTreeSet::new();
-    let mut next: Vec<SocketAddr> = suspects.into_iter().collect();
+    let mut to_ask: Vec<SocketAddr> = suspects.into_iter().collect();
     if ask_all {
-        next.extend(introducers(shared).await);
+        to_ask.extend(introducers(shared).await);
         let known = shared.addresses.nodes().into_iter();
-        next.extend(known.filter_map(|node| Some(shared.addresses.get(node)?.address)));
+        to_ask.extend(known.filter_map(|node| Some(shared.addresses.get(node)?.address)));
     }
     // Two rounds. In the first, members of `ours` may report IP addresses at which they have heard other clusters (`strangers`). The
     // second round asks those addresses.
     for _ in 0..2 {
         // Ask each address once, and limit the total. The chunks limit how many calls run at the same time.
-        next.retain(|address| asked.len() < MAX_LOOKED_AT && asked.insert(*address));
-        let mut reported = Vec::new();
-        for chunk in next.chunks(MAX_DISCOVERED) {
+        to_ask.retain(|address| asked.len() < MAX_LOOKED_AT && asked.insert(*address));
+        let mut heard_by_members = Vec::new();
+        for chunk in to_ask.chunks(MAX_DISCOVERED) {
             let answers = chunk.iter().map(|address| async {
-                let disk = discover_at(shared, *address).await?;
-                Some((*address, disk))
+                let report = discover_at(shared, *address).await?;
+                Some((*address, report))
             });
             let answers = futures_util::future::join_all(answers).await;
-            for (address, disk) in answers.into_iter().flatten() {
-                // `disk.ended` lists the dissolved clusters to which that node has belonged. One report for each node is enough.
-                let newest_of_ours = disk.ended.iter().rfind(|ended| ended.cluster == ours);
+            for (address, report) in answers.into_iter().flatten() {
+                // `report.ended` lists the dissolved clusters to which that node has belonged. One report for each node is enough.
+                let newest_of_ours = report.ended.iter().rfind(|ended| ended.cluster == ours);
                 found.ended.extend(newest_of_ours);
-                if disk.cluster.is_some_and(|theirs| theirs != ours) {
-                    found.others.insert(address, disk);
-                } else if ask_all && disk.cluster.is_some() {
-                    reported.extend(at_our_port(shared, disk.strangers));
+                if report.cluster.is_some_and(|theirs| theirs != ours) {
+                    found.others.insert(address, report);
+                } else if ask_all && report.cluster.is_some() {
+                    heard_by_members.extend(at_our_port(shared, report.strangers));
                 }
             }
         }
-        next = reported;
+        to_ask = heard_by_members;
     }
     found
 }
@@ -156,11 +157,11 @@ const AFTER_RECOVERY: &str = "which took the place of this one in a recovery: wh
 async fn handle_other_clusters(shared: &DaemonState, ours: ClusterId, found: &Found) -> bool {
     // `client_entry` is the index of the first entry of a client, or 0.
     let holds_entries = shared.core().client_entry != 0;
-    let meetings = found.others.iter().filter_map(|(address, disk)| {
+    let meetings = found.others.iter().filter_map(|(address, report)| {
         let stranger = Stranger {
-            cluster: disk.cluster?,
-            led: disk.is_led,
-            has_client_entries: disk.has_client_entries,
+            cluster: report.cluster?,
+            led: report.is_led,
+            has_client_entries: report.has_client_entries,
         };
         let meeting = meet(ours, holds_entries, &stranger);
         Some((meeting, *address, stranger.cluster))
@@ -186,19 +187,32 @@ async fn handle_other_clusters(shared: &DaemonState, ours: ClusterId, found: &Fo
     // node stand aside, unless its cluster has a leader, has had one since this node started, or an operator has chosen to keep it.
     let mut others = found.others.values();
     if !stands_aside(shared)
-        && let Some(replaced) = others.find_map(|disk| replaced_by(shared, disk))
+        && let Some(replaced) = others.find_map(|report| replaced_by(shared, report))
     {
         give_way_to(shared, replaced).await;
     }
-    // A node that stands aside has an alarm of its own, which says what to do.
+    update_alarm(shared, ours, found, &meetings, is_led)
+}
+
+/// Raises the alarm about the most serious of the other clusters that were `found`, or clears it. Returns whether there is an alarm.
+/// `meetings` has, for each node of another cluster: how that cluster compares with `ours`, the node's address, and the cluster's id.
+/// `is_led`: our cluster has a leader.
+fn update_alarm(
+    shared: &DaemonState,
+    ours: ClusterId,
+    found: &Found,
+    meetings: &[(Meeting, SocketAddr, ClusterId)],
+    is_led: bool,
+) -> bool {
+    // A node that has left its cluster for a recovery ("stands aside") has an alarm of its own, which says what to do.
     let meetings = meetings.iter().filter(|_| !stands_aside(shared));
     let worst = meetings.max_by_key(|(meeting, ..)| *meeting);
     let sentence = worst.map(|(meeting, address, theirs)| {
         let here = format!(
             "this node belongs to cluster {ours}, and the one at {address} to cluster {theirs}"
         );
-        let disk = found.others.get(address);
-        let has_replaced_us = disk.is_some_and(|disk| replaced_by(shared, disk).is_some());
+        let report = found.others.get(address);
+        let has_replaced_us = report.is_some_and(|report| replaced_by(shared, report).is_some());
         match has_replaced_us {
             true => format!("{here}, {AFTER_RECOVERY}"),
             false => format!("{here}: {}", advice(*meeting, is_led)),

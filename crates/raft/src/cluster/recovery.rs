@@ -93,7 +93,7 @@ pub async fn drive(shared: Arc<DaemonState>, mut driver: Driver) {
     if let Some(recovery) = shared.recovery_promise() {
         driver.stand_aside();
         show(&shared, Some(&recovery));
-    } else if let Some((address, replaced)) = successor(&shared).await {
+    } else if let Some((address, replaced)) = find_successor(&shared).await {
         if note_successor(&shared, replaced).await {
             driver.stand_aside();
         } else {
@@ -166,7 +166,7 @@ async fn others_are_led(shared: &DaemonState) -> bool {
 
 /// Asks the nodes at the addresses of this cluster's other members, and the introducers, whether they belong to a cluster
 /// that took the place of this node's own (rule: old nodes after a recovery). Older programs do not answer that.
-async fn successor(shared: &DaemonState) -> Option<(SocketAddr, Recovery)> {
+async fn find_successor(shared: &DaemonState) -> Option<(SocketAddr, Recovery)> {
     shared.cluster_id()?;
     // A machine may have a new address under its old name.
     let named = async {
@@ -283,7 +283,21 @@ pub async fn answer(
     {
         return Err((ErrorKind::NoRecovery, describe_promise(shared, promised)));
     }
-    match (step, promised) {
+    execute_step(shared, snapshots, &request, asked, promised).await?;
+    describe(shared, cluster_id).await
+}
+
+/// Executes one step of a recovery, which replaces a cluster that has lost its majority by a new one, begun from the log of the node
+/// `source`. `asked` is the recovery that the request names. `promised` is this node's stored record of the same recovery, if it has
+/// agreed to it already. A node that has agreed stands aside: it takes no more part in the old cluster.
+async fn execute_step(
+    shared: &Arc<DaemonState>,
+    snapshots: &Snapshots,
+    request: &pb::RecoverRequest,
+    asked: Recovery,
+    promised: Option<Recovery>,
+) -> Result<(), CallError> {
+    match (request.step(), promised) {
         (RecoverStep::Promise, None) => {
             // If a majority still follows a leader, there is nothing to recover.
             refuse_if_led(shared).await?;
@@ -304,7 +318,7 @@ pub async fn answer(
             return Err((ErrorKind::NoRecovery, sentence.to_owned()));
         }
         (RecoverStep::Withdraw, Some(promised)) => {
-            refuse_if_it_exists(shared, &promised, request.source_is_gone).await?;
+            refuse_if_successor_may_exist(shared, &promised, request.source_is_gone).await?;
             // Normally the stored promise is deleted. If the operator only asserts that the source is gone, the new cluster may exist.
             // Then a record is stored that keeps this node in the old cluster even if the new one appears.
             let withdrawn = request.source_is_gone.then(|| withdrawn(shared, &promised));
@@ -315,7 +329,7 @@ pub async fn answer(
         // A repeated `Promise` or `Withdraw`.
         _ => {}
     }
-    describe(shared, cluster_id).await
+    Ok(())
 }
 
 /// In a recovery, a cluster that has lost its majority is replaced by a new one (`successor`), which starts from the log of one
@@ -370,15 +384,15 @@ async fn refuse_if_led(shared: &DaemonState) -> Result<(), CallError> {
 /// still start, because two clusters would then run.
 ///
 /// The source answers nobody while it starts the new cluster, perhaps for minutes. So it must answer, and must have withdrawn first,
-/// unless the operator asserts that it `is_gone` for good.
-async fn refuse_if_it_exists(
+/// unless the operator asserts that the `source_is_gone` for good.
+async fn refuse_if_successor_may_exist(
     shared: &DaemonState,
     promised: &Recovery,
-    is_gone: bool,
+    source_is_gone: bool,
 ) -> Result<(), CallError> {
     let refuse = |sentence: String| Err((ErrorKind::NoRecovery, sentence));
     // Asks the other members and the seed nodes whether they belong to a cluster that has replaced this one.
-    if let Some((address, Recovery { successor, .. })) = successor(shared).await {
+    if let Some((address, Recovery { successor, .. })) = find_successor(shared).await {
         return refuse(format!(
             "the new cluster, {successor}, exists: {address} belongs to it"
         ));
@@ -392,7 +406,7 @@ async fn refuse_if_it_exists(
         Some(source) if source.successor == wire::id_bytes(successor.0) => refuse(format!(
             "{name} still has promised to begin cluster {successor}: it must take that back first"
         )),
-        None if !is_gone => refuse(format!(
+        None if !source_is_gone => refuse(format!(
             "cluster {successor} may have begun, or begin at this moment: {name} ({}), on which that depends, is not \
              seen in the old one. Wait until it answers. If it is switched off for good, say so: raft-client recover \
              --withdraw --yes",
@@ -471,13 +485,13 @@ async fn describe(
         let term = raft.term_at(index).unwrap_or_default();
         Position { index, term }
     });
-    let last = stored.await.ok_or_else(stopping)?;
+    let last_durable = stored.await.ok_or_else(stopping)?;
     let beyond_log = shared.machine.borrow().beyond_log;
     // The state machine may have applied entries that this log has lost; `beyond_log` is then the last of them. Report the later
     // position.
-    let ends = match beyond_log.is_up_to_date(last) {
+    let ends = match beyond_log.is_up_to_date(last_durable) {
         true => beyond_log,
-        false => last,
+        false => last_durable,
     };
     let latest = shared.core().latest;
     let mut configuration = BytesMut::with_capacity(latest.encoded_len());

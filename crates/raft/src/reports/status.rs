@@ -169,9 +169,9 @@ fn newer_version(shared: &DaemonState, inspection: &Inspection) -> Option<String
     let in_force = shared.machine.borrow().version.max(FIRST_VERSION);
     // Version 0 means that a node has not reported one. A new leader waits a while for reports. After that, such a node is assumed to
     // run old software.
-    let may_be_old = shared.core().led_since.elapsed() >= REPORTS_PATIENCE;
-    let holds_up = |version: Version| version < newest && (version > 0 || may_be_old);
-    let nodes = highest.iter().filter(|(_, version)| holds_up(*version));
+    let is_overdue = shared.core().led_since.elapsed() >= REPORTS_PATIENCE;
+    let blocks = |version: Version| version < newest && (version > 0 || is_overdue);
+    let nodes = highest.iter().filter(|(_, version)| blocks(*version));
     let names: Vec<_> = nodes.map(|(it, _)| shared.reference(*it).name).collect();
     (newest > in_force && !names.is_empty()).then(|| {
         let names = names.join(", ");
@@ -182,33 +182,34 @@ fn newer_version(shared: &DaemonState, inspection: &Inspection) -> Option<String
     })
 }
 
-/// The leader's warnings about wrong clocks, for `status` (rule: dates). `by_clocks_ms` is the time that the clocks of most voters
-/// agree on. `date_ms` is the date that the leader stamps on new entries: it follows `by_clocks_ms`, but never goes back. There is one
-/// warning for each voter whose clock is far from `by_clocks_ms`, and one if `date_ms` is far ahead, because the clocks were set back.
+/// The leader's warnings about wrong clocks, for `status` (rule: dates). The date that the leader stamps on new entries follows the
+/// clocks of most voters, but never goes back. There is one warning for each voter whose clock is far from that of the majority, and
+/// one if the date of entries is far ahead, because the clocks were set back.
 fn wrong_dates(shared: &DaemonState, inspection: &Inspection) -> Vec<String> {
-    let Some((date_ms, by_clocks_ms)) = inspection.date_ms else {
+    let Some((entry_date_ms, majority_clock_ms)) = inspection.date_ms else {
         return Vec::new();
     };
     // 0 means that the voter has not reported its clock.
-    let is_off = |shown_ms: u64| shown_ms != 0 && shown_ms.abs_diff(by_clocks_ms) > CLOCK_OFF_MS;
+    let is_off =
+        |shown_ms: u64| shown_ms != 0 && shown_ms.abs_diff(majority_clock_ms) > CLOCK_OFF_MS;
     let clocks = inspection.clocks_ms.iter();
     let wrong = clocks.filter(|(_, shown_ms)| is_off(**shown_ms));
     let mut sentences: Vec<String> = wrong
         .map(|(node, shown_ms)| {
             let (name, shown) = (shared.reference(*node).name, wire::date(*shown_ms));
-            let log = wire::date(by_clocks_ms);
+            let log = wire::date(majority_clock_ms);
             format!(
                 "the clock of {name} shows {shown}, and by the log it is {log}. Set the clock right. If the log is wrong, set \
                  the clocks of the other nodes right"
             )
         })
         .collect();
-    if date_ms.saturating_sub(by_clocks_ms) > CLOCK_OFF_MS {
+    if entry_date_ms.saturating_sub(majority_clock_ms) > CLOCK_OFF_MS {
         sentences.push(format!(
             "the date of new entries stands still at {}, because the clocks of most voters show {}. When the clocks are \
              right, `raft-client set-date` sets the date back",
-            wire::date(date_ms),
-            wire::date(by_clocks_ms)
+            wire::date(entry_date_ms),
+            wire::date(majority_clock_ms)
         ));
     }
     sentences

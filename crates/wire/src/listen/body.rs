@@ -41,23 +41,23 @@ pub(super) struct RequestBody<B> {
     complete: VecDeque<Bytes>,
     /// Parts of the incomplete message, which wait for its end.
     incomplete: Vec<Bytes>,
-    incomplete_bytes: usize,
+    held_bytes: usize,
     head: Head,
     /// The missing bytes of the incomplete message, as they were reported to [`Connection::announce`].
     ///
     /// [`Connection::announce`]: super::connections::Connection::announce
     announced: usize,
     /// All bytes are passed on at once: this is no gRPC, or the decoder will refuse the message for its length.
-    is_unchecked: bool,
+    is_unbuffered: bool,
     /// One message was complete. So the next one may begin at any time, and has no deadline before that.
     had_message: bool,
     /// The first message did not come with the call, so [`AWAITED_BYTES`] are counted.
-    is_awaited: bool,
+    awaits_first_message: bool,
     /// How many bytes have come since the deadline was last put off. After [`BODY_PIECE`] bytes it is put off again.
-    recent_bytes: usize,
+    bytes_since_deadline_reset: usize,
     deadline: Option<Pin<Box<Sleep>>>,
     /// Nothing more is read from `inner`.
-    is_over: bool,
+    has_ended: bool,
 }
 
 /// The head of the present message, and how much of the message is missing.
@@ -66,15 +66,15 @@ struct Head {
     bytes: [u8; HEAD_BYTES],
     filled: usize,
     /// The missing bytes of the message, once its head is complete.
-    left: usize,
+    missing: usize,
 }
 
 impl Head {
     /// Reads bytes of the head or of the message. Returns how many it used.
     fn take(&mut self, data: &[u8]) -> usize {
         if self.filled == HEAD_BYTES {
-            let taken = self.left.min(data.len());
-            self.left -= taken;
+            let taken = self.missing.min(data.len());
+            self.missing -= taken;
             return taken;
         }
         let taken = data.len().min(HEAD_BYTES - self.filled);
@@ -82,7 +82,7 @@ impl Head {
         self.filled += taken;
         if self.filled == HEAD_BYTES {
             let [_, length @ ..] = self.bytes;
-            self.left = usize::try_from(u32::from_be_bytes(length)).unwrap_or(usize::MAX);
+            self.missing = usize::try_from(u32::from_be_bytes(length)).unwrap_or(usize::MAX);
         }
         taken
     }
@@ -95,22 +95,23 @@ impl Head {
 impl<B> RequestBody<B> {
     /// Wraps the body (`inner`) of a new request, to count its memory for `call` and to enforce a read timeout. If the request
     /// `is_grpc`, each message is buffered until it is complete, so that the decoder reserves no memory for a message that never
-    /// arrives. Other bodies are passed through (`is_unchecked`). All buffers and counters start empty.
+    /// arrives. Other bodies are passed through. All buffers and counters start empty.
     pub(super) fn new(inner: B, call: Arc<Call>, is_grpc: bool) -> RequestBody<B> {
         RequestBody {
             inner,
             call,
             complete: VecDeque::new(),
             incomplete: Vec::new(),
-            incomplete_bytes: 0,
+            held_bytes: 0,
+            // The five bytes before the current gRPC message, and the length that they announce.
             head: Head::default(),
             announced: 0,
-            is_unchecked: !is_grpc,
+            is_unbuffered: !is_grpc,
             had_message: false,
-            is_awaited: false,
-            recent_bytes: 0,
+            awaits_first_message: false,
+            bytes_since_deadline_reset: 0,
             deadline: None,
-            is_over: false,
+            has_ended: false,
         }
     }
 
@@ -127,57 +128,61 @@ impl<B> RequestBody<B> {
     fn split_messages(&mut self, data: Bytes) -> Result<(), Status> {
         let max_message_bytes = self.call.connection.port.limits.message_bytes;
         // How many bytes of `data` were looked at, and how many of them belong to complete messages.
-        let (mut seen, mut complete) = (0, 0);
+        let (mut seen, mut complete_end) = (0, 0);
         while seen < data.len() {
             let was_in_head = self.head.filled < HEAD_BYTES;
-            // `take` consumes bytes of the head, or else of the message. `head.left` is how many bytes the message still lacks.
+            // `take` consumes bytes of the head, or else of the message.
             seen += self.head.take(&data[seen..]);
             if self.head.filled < HEAD_BYTES {
                 break;
             }
-            // With `was_in_head`, the head has just become complete, so `left` is the length of the whole message.
-            if was_in_head && self.head.left > max_message_bytes {
+            // With `was_in_head`, the head has just become complete, so `missing` is the length of the whole message.
+            if was_in_head && self.head.missing > max_message_bytes {
                 // Too large. Stop buffering and pass everything on: the decoder refuses the message as soon as it sees this length.
-                self.is_unchecked = true;
-                self.pass_on_incomplete();
+                self.is_unbuffered = true;
+                self.flush_incomplete();
                 self.complete.push_back(data);
                 return Ok(());
             }
-            if was_in_head && self.head.left > data.len() - seen {
+            if was_in_head && self.head.missing > data.len() - seen {
                 // The message does not end in `data`. Add its length to the connection's sum of announced bytes; `false`: over the
                 // limit.
-                self.announced = self.head.left;
+                self.announced = self.head.missing;
                 if !self.call.connection.announce(self.announced) {
-                    return Err(self.refuse(Reason::Announced));
+                    return Err(self.refuse(Reason::TooMuchAnnounced));
                 }
             }
             // The message is complete. Its length is taken off that sum again.
-            if self.head.left == 0 {
-                complete = seen;
+            if self.head.missing == 0 {
+                complete_end = seen;
                 self.head = Head::default();
                 self.end_announcement();
             }
         }
-        if complete > 0 {
-            self.pass_on_incomplete();
+        if complete_end > 0 {
+            self.flush_incomplete();
             // The buffered start of the first message was queued just above, so the order is kept.
-            self.complete.push_back(data.slice(..complete));
+            self.complete.push_back(data.slice(..complete_end));
         }
-        let rest = data.slice(complete..);
+        self.buffer_incomplete(data.slice(complete_end..));
+        Ok(())
+    }
+
+    /// Keeps `rest`, a part of a message whose end has not come yet, and counts it as memory of the connection.
+    fn buffer_incomplete(&mut self, rest: Bytes) {
         if !rest.is_empty() {
             self.call.connection.hold(rest.len());
-            self.incomplete_bytes += rest.len();
+            self.held_bytes += rest.len();
             self.incomplete.push(match rest.len() {
                 // Copy a short rest: a slice would keep the whole receive buffer in memory.
                 short if short < COPIED_BYTES => Bytes::copy_from_slice(&rest),
                 _ => rest,
             });
         }
-        Ok(())
     }
 
     /// Passes on the parts that have waited, because the rest of their message follows now, or never comes.
-    fn pass_on_incomplete(&mut self) {
+    fn flush_incomplete(&mut self) {
         self.had_message = true;
         self.deadline = None;
         self.complete.extend(self.incomplete.drain(..));
@@ -187,8 +192,8 @@ impl<B> RequestBody<B> {
 
     /// The parts of the incomplete message no longer count as memory in use.
     fn release_memory(&mut self) {
-        let mut bytes = std::mem::take(&mut self.incomplete_bytes);
-        if std::mem::take(&mut self.is_awaited) {
+        let mut bytes = std::mem::take(&mut self.held_bytes);
+        if std::mem::take(&mut self.awaits_first_message) {
             bytes += AWAITED_BYTES;
         }
         self.call.connection.release(bytes);
@@ -199,15 +204,15 @@ impl<B> RequestBody<B> {
         self.call.connection.end_announced(announced);
     }
 
-    /// Stops reading a gRPC or HTTP request, and returns the error for the caller. `Reason::Announced`: the incomplete messages on
-    /// this connection announce too many bytes together. Otherwise the caller has stopped sending in the middle of a message (a
+    /// Stops reading a gRPC or HTTP request, and returns the error for the caller. `Reason::TooMuchAnnounced`: the incomplete messages
+    /// on this connection announce too many bytes together. Otherwise the caller has stopped sending in the middle of a message (a
     /// timeout). The port logs and counts the event. Nothing was executed, because the message was never complete.
     fn refuse(&mut self, reason: Reason) -> Status {
-        self.is_over = true;
+        self.has_ended = true;
         let connection = &self.call.connection;
         connection.port.report(connection, reason);
         let (kind, sentence) = match reason {
-            Reason::Announced => (
+            Reason::TooMuchAnnounced => (
                 ErrorKind::Overloaded,
                 "too much is on its way on this connection: nothing was done. Send fewer large requests at the same \
                  time, or try again shortly",
@@ -229,14 +234,14 @@ impl<B> RequestBody<B> {
         if self.had_message && !self.head.has_begun() {
             return Poll::Pending;
         }
-        if !self.had_message && !self.is_awaited {
-            self.is_awaited = true;
+        if !self.had_message && !self.awaits_first_message {
+            self.awaits_first_message = true;
             self.call.connection.hold(AWAITED_BYTES);
         }
         let body = self.call.connection.port.limits.body;
         let deadline = self.deadline.get_or_insert_with(|| Box::pin(sleep(body)));
         ready!(deadline.as_mut().poll(cx));
-        Poll::Ready(self.refuse(Reason::Body))
+        Poll::Ready(self.refuse(Reason::BodyTimeout))
     }
 }
 
@@ -258,7 +263,7 @@ where
             if let Some(bytes) = self.complete.pop_front() {
                 return Poll::Ready(Some(Ok(Frame::data(bytes))));
             }
-            if self.is_over {
+            if self.has_ended {
                 return Poll::Ready(None);
             }
             let Poll::Ready(frame) = Pin::new(&mut self.inner).poll_frame(cx) else {
@@ -274,23 +279,23 @@ where
                 Some(Err(error)) => return Poll::Ready(Some(Err(error.into()))),
                 None => {
                     // If a message is incomplete, the decoder reports that.
-                    self.is_over = true;
-                    self.pass_on_incomplete();
+                    self.has_ended = true;
+                    self.flush_incomplete();
                     continue;
                 }
             };
             // Each `BODY_PIECE` bytes restart the timeout. So a slow caller may take long in total, but one that sends a trickle is
             // cut off.
-            self.recent_bytes += data.len();
-            if self.recent_bytes >= BODY_PIECE {
-                self.recent_bytes = 0;
+            self.bytes_since_deadline_reset += data.len();
+            if self.bytes_since_deadline_reset >= BODY_PIECE {
+                self.bytes_since_deadline_reset = 0;
                 self.deadline = None;
             }
             // Not gRPC, or a message so large that the decoder will refuse it: pass the bytes on at once. The handler collects them,
             // so they still count against the port's memory limit (`hold`).
-            if self.is_unchecked {
+            if self.is_unbuffered {
                 self.call.connection.hold(data.len());
-                self.incomplete_bytes += data.len();
+                self.held_bytes += data.len();
                 return Poll::Ready(Some(Ok(Frame::data(data))));
             }
             // Moves complete messages to `self.complete`, and buffers the rest.
@@ -302,11 +307,11 @@ where
 
     fn is_end_stream(&self) -> bool {
         let nothing_waits = self.complete.is_empty() && self.incomplete.is_empty();
-        nothing_waits && (self.is_over || self.inner.is_end_stream())
+        nothing_waits && (self.has_ended || self.inner.is_end_stream())
     }
 
     fn size_hint(&self) -> SizeHint {
-        match self.is_unchecked {
+        match self.is_unbuffered {
             true => self.inner.size_hint(),
             false => SizeHint::default(),
         }
@@ -327,7 +332,7 @@ pub(super) struct AnswerBody {
     reader: Reader,
     rest: Bytes,
     /// The size of the last piece, until the caller has taken it.
-    given: usize,
+    last_piece_bytes: usize,
 }
 
 impl AnswerBody {
@@ -337,7 +342,7 @@ impl AnswerBody {
             call,
             reader,
             rest: Bytes::new(),
-            given: 0,
+            last_piece_bytes: 0,
         }
     }
 
@@ -347,7 +352,7 @@ impl AnswerBody {
             last if last <= LAST_BYTES => last,
             more => PIECE_BYTES.min(more - LAST_BYTES),
         };
-        self.given = length;
+        self.last_piece_bytes = length;
         self.call.piece_was_given();
         Frame::data(self.rest.split_to(length))
     }
@@ -364,10 +369,11 @@ impl Body for AnswerBody {
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
-        // `given` is the size of the previous piece. The connection asks for more, so that piece was sent.
-        let given = std::mem::take(&mut self.given);
-        if given > 0 {
-            self.call.connection.release(given);
+        // The connection asks for more, so the previous piece was sent.
+        let sent_bytes = std::mem::take(&mut self.last_piece_bytes);
+        if sent_bytes > 0 {
+            self.call.connection.release(sent_bytes);
+            // Notes that the caller is still reading, so that it does not count as idle or slow.
             self.call.piece_was_taken();
         }
         if self.rest.is_empty() {
@@ -404,7 +410,7 @@ impl Body for AnswerBody {
 
 impl Drop for AnswerBody {
     fn drop(&mut self) {
-        let held = self.rest.len() + self.given;
+        let held = self.rest.len() + self.last_piece_bytes;
         self.call.connection.release(held);
     }
 }

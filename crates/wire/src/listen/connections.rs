@@ -29,17 +29,17 @@ pub(super) enum Reason {
     /// The connection did not begin to speak in time.
     Silent,
     /// A new connection took its slot.
-    Places,
+    NoFreeSlot,
     /// All connections together used too much memory, and this one had a share in it.
-    Bytes,
+    MemoryLimit,
     /// The process had no free file descriptor.
     Descriptors,
     /// All slots belong to connections that must be kept, so the newcomer was refused.
-    Kept,
+    AllProtected,
     /// A message stopped in its middle.
-    Body,
+    BodyTimeout,
     /// Too many bytes of incomplete messages on one connection.
-    Announced,
+    TooMuchAnnounced,
     /// The handshake of TLS has failed.
     Untrusted,
 }
@@ -48,18 +48,21 @@ impl Reason {
     /// Every reason with its label in the metrics, in the order of the enum.
     const ALL: [(Reason, &str); 8] = [
         (Reason::Silent, "silent"),
-        (Reason::Places, "places"),
-        (Reason::Bytes, "bytes"),
+        (Reason::NoFreeSlot, "places"),
+        (Reason::MemoryLimit, "bytes"),
         (Reason::Descriptors, "descriptors"),
-        (Reason::Kept, "kept"),
-        (Reason::Body, "body"),
-        (Reason::Announced, "announced"),
+        (Reason::AllProtected, "kept"),
+        (Reason::BodyTimeout, "body"),
+        (Reason::TooMuchAnnounced, "announced"),
         (Reason::Untrusted, "untrusted"),
     ];
 
     /// Whether there is too little room for clients, so that a person should do something.
     fn is_shortage(self) -> bool {
-        !matches!(self, Reason::Silent | Reason::Body | Reason::Untrusted)
+        !matches!(
+            self,
+            Reason::Silent | Reason::BodyTimeout | Reason::Untrusted
+        )
     }
 }
 
@@ -75,9 +78,9 @@ pub struct Port {
     slots: Arc<Semaphore>,
     open: Mutex<OpenConnections>,
     /// How many connections were closed or refused, by reason.
-    ended: [AtomicU64; Reason::ALL.len()],
+    reason_counts: [AtomicU64; Reason::ALL.len()],
     /// When each reason was last logged for each address.
-    logged: Mutex<HashMap<(IpAddr, Reason), Instant>>,
+    last_logged: Mutex<HashMap<(IpAddr, Reason), Instant>>,
     /// When there was last too little room, and the sentence about it.
     shortage: Mutex<Option<(Instant, String)>>,
 }
@@ -88,8 +91,8 @@ struct OpenConnections {
     connections: BTreeMap<u64, Arc<Connection>>,
     /// The number of the last connection.
     last_serial: u64,
-    /// The sum of their `charged`.
-    held: usize,
+    /// The sum of their `charged_bytes`.
+    total_bytes: usize,
 }
 
 /// The two addresses of an accepted connection.
@@ -110,20 +113,20 @@ pub struct Connection {
     origin: IpAddr,
     speaker: OnceLock<Speaker>,
     /// When the last request was complete, or the last answer read: milliseconds since the port was made.
-    used: AtomicU64,
+    last_used: AtomicU64,
     /// How many bytes of memory it uses.
-    held: AtomicUsize,
-    /// The part of `held` that is in the port's sum.
-    charged: AtomicUsize,
+    used_bytes: AtomicUsize,
+    /// The part of `used_bytes` that is in the port's sum.
+    charged_bytes: AtomicUsize,
     /// Total length of the messages that are not complete.
     announced: AtomicUsize,
     /// The node needs this connection ([`Connection::keep`]).
-    kept: AtomicBool,
+    is_protected: AtomicBool,
     /// See [`Connection::note_caller`].
     is_caller: AtomicBool,
     /// It is being closed, to make room or because it is silent.
-    lost: AtomicBool,
-    given_up: Notify,
+    is_closing: AtomicBool,
+    close_signal: Notify,
 }
 
 /// A port has a limited number of slots, one for each open connection. The slot is free again when this value is dropped.
@@ -166,9 +169,10 @@ fn choose_to_close(
     connections: &BTreeMap<u64, Arc<Connection>>,
     share: impl Fn(&Connection) -> usize,
 ) -> Option<Arc<Connection>> {
-    // Never a connection that the node needs (`kept`, such as a peer's), or one that is already being closed (`lost`).
-    let may_close =
-        |it: &&Arc<Connection>| !it.kept.load(Relaxed) && !it.lost.load(Relaxed) && share(it) > 0;
+    // The node protects connections that it needs, such as those of its peers.
+    let may_close = |it: &&Arc<Connection>| {
+        !it.is_protected.load(Relaxed) && !it.is_closing.load(Relaxed) && share(it) > 0
+    };
     let candidates = connections.values().filter(may_close);
     let mut sums: HashMap<IpAddr, usize> = HashMap::new();
     for connection in candidates.clone() {
@@ -176,8 +180,8 @@ fn choose_to_close(
     }
     let most = sums.values().max()?;
     let of_greediest = candidates.filter(|it| sums.get(&it.origin) == Some(most));
-    // `used` is the time of the last use. In a tie, the older connection has the lower `serial`.
-    let idlest = of_greediest.min_by_key(|it| (it.used.load(Relaxed), it.serial));
+    // In a tie, the older connection has the lower `serial`.
+    let idlest = of_greediest.min_by_key(|it| (it.last_used.load(Relaxed), it.serial));
     idlest.cloned()
 }
 
@@ -204,10 +208,10 @@ impl Port {
             // One permit for each open connection.
             slots: Arc::new(Semaphore::new(limits.connections)),
             open: Mutex::default(),
-            // Counters of closed and refused connections, by reason.
-            ended: Default::default(),
+            // For the metrics: closed and refused connections, by reason.
+            reason_counts: Default::default(),
             // When each warning was last logged, to limit repeats.
-            logged: Mutex::default(),
+            last_logged: Mutex::default(),
             // The last warning about a lack of slots or memory.
             shortage: Mutex::default(),
         })
@@ -261,17 +265,19 @@ impl Port {
             origin: origin(ends.from.ip()),
             // Who calls is known only after the TLS handshake.
             speaker: OnceLock::new(),
-            used: AtomicU64::new(self.now()),
-            // Three counts of bytes: memory in use, the part of it that is in the port's sum, and the lengths of incomplete messages.
-            held: AtomicUsize::new(0),
-            charged: AtomicUsize::new(0),
+            last_used: AtomicU64::new(self.now()),
+            used_bytes: AtomicUsize::new(0),
+            // The part of `used_bytes` that was added to the port's total so far.
+            charged_bytes: AtomicUsize::new(0),
+            // The sum of the lengths that its incomplete gRPC messages have announced.
             announced: AtomicUsize::new(0),
-            // Three flags: protected from being closed for room; has made a call in plain text; is being closed.
-            kept: AtomicBool::new(false),
+            // A protected connection is not closed to make room for another.
+            is_protected: AtomicBool::new(false),
+            // Set when it makes a call without a certificate, so that `status` can list such callers.
             is_caller: AtomicBool::new(false),
-            lost: AtomicBool::new(false),
+            is_closing: AtomicBool::new(false),
             // Wakes the connection's task when the port closes the connection.
-            given_up: Notify::new(),
+            close_signal: Notify::new(),
         });
         open.connections.insert(serial, connection.clone());
         Slot {
@@ -287,14 +293,14 @@ impl Port {
         slot.permit = self.slots.clone().try_acquire_owned().ok();
         if slot.permit.is_none() {
             // Picks the longest-idle connection of the IP address with the most connections (each counts 1). If it picks the new one,
-            // no other may be closed: the node needs them (`Kept`), as it does those of its peers.
-            let loser = choose_to_close(&locked(&self.open).connections, |_| 1);
-            let Some(loser) = loser.filter(|it| it.serial != slot.connection.serial) else {
-                self.close(&slot.connection, Reason::Kept);
+            // no other may be closed: they are protected, as those of peers are, or are closing already.
+            let victim = choose_to_close(&locked(&self.open).connections, |_| 1);
+            let Some(victim) = victim.filter(|it| it.serial != slot.connection.serial) else {
+                self.close(&slot.connection, Reason::AllProtected);
                 return None;
             };
-            // `Places` is the reason "all slots are taken". The permit is free only when the task of the closed connection has ended.
-            self.close(&loser, Reason::Places);
+            self.close(&victim, Reason::NoFreeSlot);
+            // The permit is free only when the victim's task has ended. `GIVING_WAY` is the time limit for that.
             let permit = tokio::time::timeout(GIVING_WAY, self.slots.clone().acquire_owned());
             slot.permit = Some(permit.await.ok()?.ok()?);
         }
@@ -302,14 +308,14 @@ impl Port {
     }
 
     /// The system could not accept a connection. If too many files are open, closes one.
-    pub(super) fn not_accepted(&self, error: &io::Error) {
+    pub(super) fn handle_accept_error(&self, error: &io::Error) {
         if !descriptors::are_short(error) {
             tracing::debug!("a connection could not be accepted: {error}");
             return;
         }
-        let loser = choose_to_close(&locked(&self.open).connections, |_| 1);
-        if let Some(loser) = loser {
-            self.close(&loser, Reason::Descriptors);
+        let victim = choose_to_close(&locked(&self.open).connections, |_| 1);
+        if let Some(victim) = victim {
+            self.close(&victim, Reason::Descriptors);
         }
     }
 
@@ -317,16 +323,18 @@ impl Port {
     /// them from now on.
     pub fn turn_out(&self, is_meant: impl Fn(&Speaker) -> bool) {
         for connection in locked(&self.open).connections.values() {
-            if connection.speaker().is_some_and(&is_meant) && !connection.lost.swap(true, Relaxed) {
-                connection.given_up.notify_one();
+            if connection.speaker().is_some_and(&is_meant)
+                && !connection.is_closing.swap(true, Relaxed)
+            {
+                connection.close_signal.notify_one();
             }
         }
     }
 
     /// Closes a connection, and reports why. Its slot is free when its task has ended.
     pub(super) fn close(&self, connection: &Connection, reason: Reason) {
-        if !connection.lost.swap(true, Relaxed) {
-            connection.given_up.notify_one();
+        if !connection.is_closing.swap(true, Relaxed) {
+            connection.close_signal.notify_one();
             self.report(connection, reason);
         }
     }
@@ -335,10 +343,10 @@ impl Port {
     /// logged only once in [`LOG_REPEAT_INTERVAL`], so that a client cannot flood the log. If the reason is a lack of slots, memory or
     /// files (a shortage), the sentence and its time are also stored, so that [`Port::shortage`] can show a current warning.
     pub(super) fn report(&self, connection: &Connection, reason: Reason) {
-        self.ended[reason as usize].fetch_add(1, Relaxed);
+        self.reason_counts[reason as usize].fetch_add(1, Relaxed);
         let event = (connection.origin, reason);
         let is_recent = |time: &Instant| time.elapsed() < LOG_REPEAT_INTERVAL;
-        let mut logged = locked(&self.logged);
+        let mut logged = locked(&self.last_logged);
         if logged.get(&event).is_some_and(is_recent) {
             // Not logged again, but the stored warning must stay current.
             if reason.is_shortage()
@@ -382,14 +390,14 @@ impl Port {
                 "a connection of {from} to {key} was closed: it said nothing that makes sense for {} s",
                 limits.greeting.as_secs_f32()
             ),
-            Reason::Places => format!(
+            Reason::NoFreeSlot => format!(
                 "all {} places for connections to {key} are taken, {} of them by {from}: whoever comes now takes \
                  the place of a connection that was idle for longest. Close connections that are not used, or \
                  raise the limit of open files (ulimit -n), which is {files_max}",
                 limits.connections,
                 connections_of_caller()
             ),
-            Reason::Bytes => format!(
+            Reason::MemoryLimit => format!(
                 "clients have begun to send, or do not read, more than {} MiB on {key}, and {from} has most of it: \
                  its connection that was idle for longest was closed. Let clients read the answers that they ask \
                  for, and have fewer large calls under way at the same time",
@@ -399,20 +407,20 @@ impl Port {
                 "no more files can be opened: a connection of {from} to {key} was closed. Raise the limit of open \
                  files (ulimit -n), which is {files_max}, or that of the whole system (fs.file-max)"
             ),
-            Reason::Kept => format!(
+            Reason::AllProtected => format!(
                 "a connection of {from} to {key} was refused: all {} places belong to this node's own peers. Raise \
                  the limit of open files (ulimit -n), which is {files_max}",
                 limits.connections
             ),
-            Reason::Body => format!(
+            Reason::BodyTimeout => format!(
                 "a request of {from} to {key} was ended: it stopped in its middle for {} s",
                 limits.body.as_secs_f32()
             ),
             // The incomplete gRPC messages of one connection announce too many bytes together.
-            Reason::Announced => format!(
+            Reason::TooMuchAnnounced => format!(
                 "a request of {from} to {key} was refused: more than {} MiB are on their way on its connection. Have \
                  fewer large calls under way at the same time",
-                self.most_announced() >> 20
+                self.max_announced_bytes() >> 20
             ),
             Reason::Untrusted => format!(
                 "a connection of {from} to {key} was refused: its certificate is of another authority or has ended, or \
@@ -422,37 +430,39 @@ impl Port {
     }
 
     /// How many bytes of incomplete messages one connection may have, besides one message of any size.
-    pub(super) fn most_announced(&self) -> usize {
+    pub(super) fn max_announced_bytes(&self) -> usize {
         self.limits.held_bytes / 2
     }
 
-    /// Enforces the port's memory limit after the memory use of `connection` has changed. `connection.held` is what it uses now, and
-    /// `connection.charged` is the amount that was last added to the port's total, `open.held`. This updates the total. While the
-    /// total is over the limit, it closes connections (`losers`) of the IP addresses that use most.
+    /// Enforces the port's memory limit after the memory use of `connection` has changed. Updates the port's total, in which
+    /// `charged_bytes` is this connection's share so far. While the total is over the limit, closes connections of the IP addresses
+    /// that use most.
     fn charge(&self, connection: &Connection) {
         let mut open = locked(&self.open);
-        // A call may outlive its connection. A connection that is closed, or being closed (`lost`), no longer counts.
+        // A call may outlive its connection. A connection that is closed, or being closed, no longer counts.
         let gone = !open.connections.contains_key(&connection.serial);
-        if gone || connection.lost.load(Relaxed) {
+        if gone || connection.is_closing.load(Relaxed) {
             return;
         }
-        let held = connection.held.load(Relaxed);
-        let before = connection.charged.swap(held, Relaxed);
-        open.held = (open.held + held).saturating_sub(before);
-        let mut losers = Vec::new();
-        while open.held > self.limits.held_bytes
-            && let Some(loser) = choose_to_close(&open.connections, |it| it.charged.load(Relaxed))
+        let held = connection.used_bytes.load(Relaxed);
+        let before = connection.charged_bytes.swap(held, Relaxed);
+        open.total_bytes = (open.total_bytes + held).saturating_sub(before);
+        let mut victims = Vec::new();
+        while open.total_bytes > self.limits.held_bytes
+            && let Some(victim) =
+                choose_to_close(&open.connections, |it| it.charged_bytes.load(Relaxed))
         {
-            open.held = open.held.saturating_sub(loser.charged.swap(0, Relaxed));
-            loser.lost.store(true, Relaxed);
-            losers.push(loser);
+            open.total_bytes = open
+                .total_bytes
+                .saturating_sub(victim.charged_bytes.swap(0, Relaxed));
+            victim.is_closing.store(true, Relaxed);
+            victims.push(victim);
         }
         // `report` takes this lock, too.
         drop(open);
-        for loser in losers {
-            // Wakes the connection's task, which then ends.
-            loser.given_up.notify_one();
-            self.report(&loser, Reason::Bytes);
+        for victim in victims {
+            victim.close_signal.notify_one();
+            self.report(&victim, Reason::MemoryLimit);
         }
     }
 }
@@ -461,8 +471,8 @@ impl Drop for Slot {
     fn drop(&mut self) {
         let mut open = locked(&self.connection.port.open);
         open.connections.remove(&self.connection.serial);
-        let charged = self.connection.charged.swap(0, Relaxed);
-        open.held = open.held.saturating_sub(charged);
+        let charged = self.connection.charged_bytes.swap(0, Relaxed);
+        open.total_bytes = open.total_bytes.saturating_sub(charged);
     }
 }
 
@@ -478,9 +488,9 @@ impl Connection {
     pub fn keep(&self) {
         let open = locked(&self.port.open);
         let all = open.connections.values();
-        let kept = all.filter(|other| other.kept.load(Relaxed)).count();
+        let kept = all.filter(|other| other.is_protected.load(Relaxed)).count();
         if kept < self.port.limits.connections / 2 {
-            self.kept.store(true, Relaxed);
+            self.is_protected.store(true, Relaxed);
         }
     }
 
@@ -490,43 +500,43 @@ impl Connection {
     }
 
     /// The port has found out who has called.
-    pub(super) fn introduce(&self, speaker: Speaker) {
+    pub(super) fn set_speaker(&self, speaker: Speaker) {
         // This happens once, when the connection begins.
         let _ = self.speaker.set(speaker);
     }
 
     /// Resolves when the connection must end.
     pub(super) async fn given_up(&self) {
-        self.given_up.notified().await;
+        self.close_signal.notified().await;
     }
 
     #[cfg(test)]
     pub(super) fn is_lost(&self) -> bool {
-        self.lost.load(Relaxed)
+        self.is_closing.load(Relaxed)
     }
 
     #[cfg(test)]
     pub(super) fn is_holding(&self) -> usize {
-        self.held.load(Relaxed)
+        self.used_bytes.load(Relaxed)
     }
 
     /// The caller has just used the connection, so another one is closed first if there is too little room.
     pub(super) fn note_use(&self) {
-        self.used.store(self.port.now(), Relaxed);
+        self.last_used.store(self.port.now(), Relaxed);
     }
 
     /// This connection uses so many bytes more.
     pub(super) fn hold(&self, bytes: usize) {
-        let held = self.held.fetch_add(bytes, Relaxed) + bytes;
-        if held >= self.charged.load(Relaxed) + STEP_BYTES {
+        let held = self.used_bytes.fetch_add(bytes, Relaxed) + bytes;
+        if held >= self.charged_bytes.load(Relaxed) + STEP_BYTES {
             self.port.charge(self);
         }
     }
 
     /// This connection uses so many bytes less.
     pub(super) fn release(&self, bytes: usize) {
-        let held = self.held.fetch_sub(bytes, Relaxed) - bytes;
-        if held + STEP_BYTES <= self.charged.load(Relaxed) {
+        let held = self.used_bytes.fetch_sub(bytes, Relaxed) - bytes;
+        if held + STEP_BYTES <= self.charged_bytes.load(Relaxed) {
             self.port.charge(self);
         }
     }
@@ -535,7 +545,7 @@ impl Connection {
     /// always is.
     pub(super) fn announce(&self, bytes: usize) -> bool {
         let before = self.announced.fetch_add(bytes, Relaxed);
-        before == 0 || before + bytes <= self.port.most_announced()
+        before == 0 || before + bytes <= self.port.max_announced_bytes()
     }
 
     /// A message is complete, or was given up.
@@ -625,8 +635,8 @@ pub fn exposition(prefix: &str, ports: &[&Port]) -> String {
          # TYPE {prefix}_refused counter\n"
     );
     for port in ports {
-        // `port.ended` has one counter for each reason, in the order of `Reason::ALL`.
-        for ((_, reason), count) in Reason::ALL.iter().zip(&port.ended) {
+        // The counters are in the order of `Reason::ALL`, whose second field is the label.
+        for ((_, reason), count) in Reason::ALL.iter().zip(&port.reason_counts) {
             let (key, count) = (port.key, count.load(Relaxed));
             text +=
                 &format!("{prefix}_refused_total{{port=\"{key}\",reason=\"{reason}\"}} {count}\n");

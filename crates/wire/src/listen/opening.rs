@@ -39,7 +39,7 @@ pub(super) fn socket(opened: &Opened) -> BorrowedFd<'_> {
 }
 
 /// How long the caller may speak on this connection. `None`: it has shown no certificate that could end.
-pub(super) fn may_speak(opened: &Opened) -> Option<Duration> {
+pub(super) fn certificate_time_left(opened: &Opened) -> Option<Duration> {
     match opened {
         Either::Left(_) => None,
         Either::Right(tls) => tls::may_speak(tls.get_ref().1),
@@ -55,7 +55,7 @@ pub(super) fn without_certificate(Ends { from, to }: Ends) -> Speaker {
 }
 
 /// Begins an accepted connection on a port that has a certificate (`identity`). The first byte shows whether the caller speaks TLS or
-/// plain text. For TLS, does the server's handshake. In both cases, `introduce` records who the caller is.
+/// plain text. For TLS, does the server's handshake. In both cases, `set_speaker` records who the caller is.
 ///
 /// Returns the stream, and for plain text also that first byte, which belongs to the request. The calling function must apply a
 /// timeout.
@@ -66,7 +66,7 @@ pub(super) async fn open(
 ) -> io::Result<(Opened, Option<u8>)> {
     let first = io.read_u8().await?;
     if first != HANDSHAKE {
-        connection.introduce(without_certificate(connection.ends));
+        connection.set_speaker(without_certificate(connection.ends));
         return Ok((Either::Left(io), Some(first)));
     }
     // Count the handshake's buffers against the port's memory limit. If this future is dropped before `release`, the connection ends,
@@ -76,7 +76,7 @@ pub(super) async fn open(
     connection.release(HANDSHAKE_BYTES);
     match accepted {
         Ok((tls, speaker)) => {
-            connection.introduce(speaker);
+            connection.set_speaker(speaker);
             Ok((Either::Right(Box::new(tls)), None))
         }
         Err((error, io)) => {

@@ -37,7 +37,7 @@ use tokio::signal::unix::{self, SignalKind, signal};
 use super::command;
 
 /// The first argument of a guard.
-const WORD: &str = "--guard-of-a-program";
+const GUARD_FLAG: &str = "--guard-of-a-program";
 
 /// The process group that the first guard is told: the program has none yet.
 pub(super) const NO_GROUP: i32 = 0;
@@ -52,7 +52,7 @@ const PAUSE: Duration = Duration::from_millis(1);
 const PAUSE_MAX: Duration = Duration::from_millis(100);
 
 /// They do not end or stop a guard. A program that leads another group than the first guard's gets them from the second one.
-const PASSED_ON: [Signal; 11] = [
+const FORWARDED_SIGNALS: [Signal; 11] = [
     Signal::HUP,
     Signal::INT,
     Signal::QUIT,
@@ -67,28 +67,28 @@ const PASSED_ON: [Signal; 11] = [
 ];
 
 /// Whether `main` of this process begins with [`begin_if_asked`].
-static IS_OFFERED: AtomicBool = AtomicBool::new(false);
+static CAN_BE_GUARD: AtomicBool = AtomicBool::new(false);
 
 /// Called at the beginning of `main`. This executable can start a copy of itself as a *guard*: a process that runs a child program,
-/// and kills it when the guard's parent ends. If this process was started as a guard, this does that work, and exits as the child did
-/// (`end_like`). Otherwise it returns, and `IS_OFFERED` records that this executable can be used as a guard.
+/// and kills it when the guard's parent ends. If this process was started as a guard, this does that work, and exits as the child did.
+/// Otherwise it returns.
 ///
-/// The arguments of a guard are the flag [`WORD`], the path of a pipe to its parent (`report`), a process group id, and the child's
-/// command line.
+/// The arguments of a guard are [`GUARD_FLAG`], the path of a pipe to its parent, a process group id, and the child's command line.
 pub(super) fn begin_if_asked() {
-    IS_OFFERED.store(true, Ordering::Relaxed);
-    let mut words = env::args_os().skip(1);
-    if words.next().is_none_or(|word| word != WORD) {
+    // This `main` understands the flag, so this process may start copies of itself as guards.
+    CAN_BE_GUARD.store(true, Ordering::Relaxed);
+    let mut args = env::args_os().skip(1);
+    if args.next().is_none_or(|word| word != GUARD_FLAG) {
         return;
     }
-    let (report, group) = (words.next(), words.next());
+    let (report_path, group) = (args.next(), args.next());
     let group = group.and_then(|number| number.to_str()?.parse().ok());
-    let words: Vec<OsString> = words.collect();
-    let report = report.unwrap_or_default();
-    match guard(&report, group.unwrap_or(NO_GROUP), &words) {
-        Ok(status) => end_like(status),
+    let argv: Vec<OsString> = args.collect();
+    let report_path = report_path.unwrap_or_default();
+    match guard(&report_path, group.unwrap_or(NO_GROUP), &argv) {
+        Ok(status) => exit_like(status),
         Err(error) => {
-            let _ = writeln!(io::stderr(), "the guard of {words:?} cannot work: {error}");
+            let _ = writeln!(io::stderr(), "the guard of {argv:?} cannot work: {error}");
             process::exit(1);
         }
     }
@@ -98,10 +98,10 @@ pub(super) fn begin_if_asked() {
 pub(super) fn is_possible() -> bool {
     let own = process::id().to_string();
     let is_shown = || fs::read_link("/proc/self").is_ok_and(|shown| *shown == *own);
-    IS_OFFERED.load(Ordering::Relaxed) && is_shown()
+    CAN_BE_GUARD.load(Ordering::Relaxed) && is_shown()
 }
 
-/// Starts a copy of our own executable as a *guard*: a process that runs the command line `words` as its child, exits as the child
+/// Starts a copy of our own executable as a *guard*: a process that runs the command line `argv` as its child, exits as the child
 /// does, and kills all its descendants when the returned pipe (`lifeline`) is closed. `set_up` sets directory, environment and
 /// standard streams. `group` is the process group for the child. With [`NO_GROUP`], the guard starts a second guard in between, in
 /// case one is killed.
@@ -109,21 +109,27 @@ pub(super) fn is_possible() -> bool {
 /// Waits until the guard reports through the pipe whether the child could be started: 0, or an `errno`.
 pub(super) fn start(
     group: i32,
-    words: &[impl AsRef<OsStr>],
+    argv: &[impl AsRef<OsStr>],
     set_up: impl FnOnce(&mut Command),
 ) -> io::Result<(Child, PipeReader)> {
-    let (mut lifeline, report) = io::pipe()?;
+    let (lifeline, report) = io::pipe()?;
     // The guard opens the writing end by this path, so the program does not inherit it.
     let report_path = format!("/proc/{}/fd/{}", process::id(), report.as_raw_fd());
-    // The flag `WORD` makes `main` act as a guard. `arg0` keeps our name in `ps`.
+    // The flag `GUARD_FLAG` makes `main` act as a guard. `arg0` keeps our name in `ps`.
     let mut command = Command::new(THIS_PROGRAM);
     command
         .arg0(env::args_os().next().unwrap_or_default())
-        .args([WORD, &report_path, &group.to_string()])
-        .args(words)
+        .args([GUARD_FLAG, &report_path, &group.to_string()])
+        .args(argv)
         .process_group(0);
     set_up(&mut command);
-    let mut guard = command.spawn()?;
+    let guard = command.spawn()?;
+    wait_for_report(guard, lifeline)
+}
+
+/// Waits until a `guard` process that was just spawned reports through the pipe `lifeline` whether it could start its child program:
+/// 0, or an `errno`. If it could, gives both arguments back.
+fn wait_for_report(mut guard: Child, mut lifeline: PipeReader) -> io::Result<(Child, PipeReader)> {
     // Poll, because a blocking read would hang if the guard died: this process still has the writing end open. NOWAIT does not reap
     // the guard.
     let options = WaitIdOptions::EXITED | WaitIdOptions::NOWAIT | WaitIdOptions::NOHANG;
@@ -155,35 +161,36 @@ pub(super) fn start(
     }
 }
 
-/// The main function of a *guard*, a process that keeps a child program from outliving the guard's parent. Starts the child (`words`),
+/// The main function of a *guard*, a process that keeps a child program from outliving the guard's parent. Starts the child (`argv`),
 /// forwards signals to it, and waits until the child ends or the parent closes its pipe. Then kills all remaining descendants, and
 /// returns the child's exit status.
 ///
 /// There are two guards, in case one is killed: the first, with [`NO_GROUP`], starts the second, which starts the program in `group`,
 /// the process group of the first. `report` is the path of the pipe to the parent, which gets the `errno` of the start, or 0.
 #[tokio::main(flavor = "current_thread")]
-async fn guard(report: &OsStr, group: i32, words: &[OsString]) -> io::Result<ExitStatus> {
-    let mut caller = pipe::OpenOptions::new().open_sender(report)?;
+async fn guard(report: &OsStr, group: i32, argv: &[OsString]) -> io::Result<ExitStatus> {
+    let mut to_parent = pipe::OpenOptions::new().open_sender(report)?;
     let dev_null = File::options().read(true).write(true).open("/dev/null")?;
     // A process below this one whose parent ends becomes a child of this one, so none can escape.
     set_child_subreaper(Some(getpid()))?;
     let child_ended = signal(SignalKind::child())?;
     // Install the handlers before the child starts, so that these signals cannot end the guard.
-    let mut passed_on = Vec::new();
-    for number in PASSED_ON {
-        passed_on.push((number, signal(SignalKind::from_raw(number.as_raw()))?));
+    let mut handlers = Vec::new();
+    for number in FORWARDED_SIGNALS {
+        handlers.push((number, signal(SignalKind::from_raw(number.as_raw()))?));
     }
     let own_pid = getpid().as_raw_nonzero().get();
     let started = match group {
-        NO_GROUP => start(own_pid, words, |_| ()).map(|(guard, lifeline)| (guard, Some(lifeline))),
-        group => command(words)
+        NO_GROUP => start(own_pid, argv, |_| ()).map(|(guard, lifeline)| (guard, Some(lifeline))),
+        group => command(argv)
             .and_then(|mut command| command.process_group(group).spawn())
             .map(|program| (program, None)),
     };
-    let code = |error: &io::Error| error.raw_os_error().unwrap_or(Errno::INVAL.raw_os_error());
-    let code = started.as_ref().err().map_or(0, code);
+    let errno_of = |error: &io::Error| error.raw_os_error().unwrap_or(Errno::INVAL.raw_os_error());
+    let code = started.as_ref().err().map_or(0, errno_of);
     // If the parent has ended, this fails, and `wait_for_child` notices that below.
-    let _ = caller.write_all(&code.to_ne_bytes()).await;
+    let _ = to_parent.write_all(&code.to_ne_bytes()).await;
+    // `_lifeline` must stay open: the second guard kills the program when it closes.
     let Ok((child, _lifeline)) = started else {
         // The parent reports the error. This is the status of exit code 1.
         return Ok(ExitStatus::from_raw(1 << 8));
@@ -193,7 +200,17 @@ async fn guard(report: &OsStr, group: i32, words: &[OsString]) -> io::Result<Exi
     let _ = dup2_stdout(&dev_null);
     let _ = dup2_stderr(&dev_null);
     let child = Pid::from_child(&child);
-    for (number, mut signals) in passed_on {
+    forward_signals(handlers, child);
+    let status = wait_for_child(child, child_ended, &to_parent).await;
+    let status_if_killed = kill_all_children(child);
+    // If the child's status was never seen, report it as killed.
+    let killed = || ExitStatus::from_raw(Signal::KILL.as_raw());
+    Ok(status.or(status_if_killed).unwrap_or_else(killed))
+}
+
+/// Starts tasks that send each signal that these `handlers` receive on to the process group of `child`.
+fn forward_signals(handlers: Vec<(Signal, unix::Signal)>, child: Pid) {
+    for (number, mut signals) in handlers {
         tokio::spawn(async move {
             while signals.recv().await.is_some() {
                 // This fails if the child leads no group. Then it is in the first guard's group, which `ProcessGroup::signal` reaches.
@@ -201,11 +218,6 @@ async fn guard(report: &OsStr, group: i32, words: &[OsString]) -> io::Result<Exi
             }
         });
     }
-    let status = wait_for_child(child, child_ended, &caller).await;
-    let status_if_killed = kill_all_children(child);
-    // If the child's status was never seen, report it as killed.
-    let killed = || ExitStatus::from_raw(Signal::KILL.as_raw());
-    Ok(status.or(status_if_killed).unwrap_or_else(killed))
 }
 
 /// Waits in a guard process until its `child` has ended, and returns how. `child_ended` is SIGCHLD, which also comes for orphans that the
@@ -259,9 +271,9 @@ fn status_of(child: Pid, ended: &[(Pid, ExitStatus)]) -> Option<ExitStatus> {
     found.map(|(_, status)| *status)
 }
 
-/// Sends SIGKILL to every process in `/proc` whose parent is this process; `own` is our process id. Each is killed as soon as it is found,
-/// and not after a list was made: a child that only starts another one and ends lives for just a moment.
-fn kill_children(own: &str) {
+/// Sends SIGKILL to every process in `/proc` whose parent is this process; `own_pid` is our process id. Each is killed as soon as it
+/// is found, and not after a list was made: a child that only starts another one and ends lives for just a moment.
+fn kill_children(own_pid: &str) {
     for entry in fs::read_dir("/proc").into_iter().flatten().flatten() {
         let name = entry.file_name();
         let pid = name.to_str().and_then(|name| name.parse().ok());
@@ -272,14 +284,14 @@ fn kill_children(own: &str) {
         let line = String::from_utf8_lossy(&line);
         // The line is "PID (NAME) STATE PARENT ...". The name may contain anything, also brackets.
         let after_name = line.rsplit(')').next().unwrap_or_default();
-        if after_name.split_whitespace().nth(1) == Some(own) {
+        if after_name.split_whitespace().nth(1) == Some(own_pid) {
             let _ = kill_process(pid, Signal::KILL);
         }
     }
 }
 
 /// Ends this process with the same code, or by the same signal.
-fn end_like(status: ExitStatus) -> ! {
+fn exit_like(status: ExitStatus) -> ! {
     let Some(signal) = status.signal() else {
         process::exit(status.code().unwrap_or(1));
     };

@@ -198,9 +198,11 @@ fn node_in(
     let public_key = PublicKey::of(certificate)?;
     let verifier = WebPkiClientVerifier::builder_with_provider(roots(authority).ok()?, provider());
     // All our certificates are valid from 1970 on. So verifying at that time checks the signature, and ignores the expiry.
-    let then = UnixTime::since_unix_epoch(Duration::ZERO);
+    let in_1970 = UnixTime::since_unix_epoch(Duration::ZERO);
     let verifier = verifier.build().ok()?;
-    verifier.verify_client_cert(certificate, &[], then).ok()?;
+    verifier
+        .verify_client_cert(certificate, &[], in_1970)
+        .ok()?;
     Some((id, public_key.0.to_vec()))
 }
 
