@@ -33,8 +33,8 @@ const TAKEN_OUT: u8 = 76;
 fn main() -> ExitCode {
     // If the closure returns `Err((code, sentence))`, `output::run` prints the sentence, and returns that exit code.
     output::run(|| {
-        // Whoever sets `CLIENT` expects a client, which is another program. Name the right command, and exit with the code for a usage
-        // error (2).
+        // `CLIENT` once made this program a client, which is now another program. Name the right command, and exit with the code for a
+        // usage error (2).
         if std::env::var_os("CLIENT").is_some_and(|client| client != "0" && !client.is_empty()) {
             let words: Vec<_> = std::env::args().skip(1).collect();
             let words = words.join(" ");

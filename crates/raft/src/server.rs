@@ -129,11 +129,11 @@ async fn run_until(
     if Secrets::read(&config.data_dir, &config.join_token)?.is_none()
         && let Err(refusal) = config::may_be_open(&config)
     {
-        let own = SocketAddr::new(config.bind_ip, config.rpc_port);
-        // The configured seed nodes.
-        let introducers = config.introducer_addresses();
+        // Look for such a cluster at the seed nodes. If the search fails, so does the start.
+        let own_address = SocketAddr::new(config.bind_ip, config.rpc_port);
+        let seed_nodes = config.introducer_addresses();
         tokio::select! {
-            found = find_open_cluster(&introducers, own, refusal) => found.map_err(anyhow::Error::msg)?,
+            found = find_open_cluster(&seed_nodes, own_address, refusal) => found.map_err(anyhow::Error::msg)?,
             () = shutdown.as_mut() => return Ok(Ending::Stopped),
         }
         // This node may only join: it must not create a new cluster if the one just found disappears.
@@ -180,13 +180,14 @@ async fn prepare(
         () = wire::await_address(config.bind_ip, |sentence| say!(warn, "SELF", "{sentence}")) => {}
         () = shutdown.as_mut() => return Ok(Break(Ending::Stopped)),
     }
-    // Has an operator removed this node?
+    // Has an operator removed this node from its cluster? A marker file records that.
     match taken_out::read(config)? {
         Standing::In => {}
         // Yes, but has since deleted the marker file. The node gives up its id, and restarts as a new one.
         Standing::WantedBack(node) => {
             return taken_out::come_back(config.clone(), node).await.map(Break);
         }
+        // Yes. The node only answers `status` requests, until the marker file is deleted.
         Standing::Out { node, marker } => {
             let rpc = listen(config, config.rpc_port, "RPCPort").await?;
             let ending = taken_out::wait(node, &marker, config, &rpc, shutdown).await;
@@ -194,7 +195,7 @@ async fn prepare(
         }
     }
     // A lost log is handled only after the ports are bound, because such a node must still answer `status` requests.
-    let directory = match lost_log::detect(config)? {
+    let directory_or_lost_log = match lost_log::detect(config)? {
         Some(lost) => Err(lost),
         None => Ok(Directory::open(config)?),
     };
@@ -203,7 +204,7 @@ async fn prepare(
         web: listen(config, config.http_port, "HTTPPort").await?,
         level,
     };
-    let directory = match directory {
+    let directory = match directory_or_lost_log {
         Ok(directory) => directory,
         Err(lost) => {
             return Ok(Break(
@@ -297,10 +298,11 @@ impl Daemon {
         // `boot` is the restart counter.
         let (id, boot) = (identity.node_id(), identity.boot());
         // The queue of requests for the driver, the event loop that owns the Raft core.
-        let (sender, inbox) = mpsc::channel(INBOX);
+        let (inbox_sender, inbox) = mpsc::channel(INBOX);
         let mut shared = load_state(&config, &identity, &recovered)?;
-        (shared.inbox, shared.receipts) = (sender, opened.receipts);
+        (shared.inbox, shared.receipts) = (inbox_sender, opened.receipts);
         let shared = Arc::new(shared);
+        // Starts the thread that writes the log. `durable` receives its reports.
         let (disk, durable) = Disk::start(identity, opened.store, opened.witness, shared.clone())?;
         // These two tasks keep the files up to date by which lost data is detected: the witness for this node's own log, and the
         // receipts for the logs of its peers.
@@ -319,6 +321,7 @@ impl Daemon {
         );
         let snapshots = Snapshots::new(opened.snapshots, shared.clone(), disk.clone());
         let fetcher = snapshots.clone();
+        // What the driver needs besides the core.
         let parts = Parts {
             started: Instant::now(),
             shared: shared.clone(),
@@ -357,12 +360,7 @@ impl Daemon {
         let (shared, clients) = (&self.shared, &self.clients);
         let (rpc, web) = (TcpListener::from_std(rpc)?, TcpListener::from_std(web)?);
         let server = self.serve(rpc).await;
-        // Security tasks: renew the TLS certificate, rotate the gossip key, register a new cluster's first join token, and carry out a
-        // switch to TLS.
-        tokio::spawn(certificates::keep(shared.clone()));
-        tokio::spawn(gossip_key::run(shared.clone()));
-        tokio::spawn(make_first_token(shared.clone(), clients.clone()));
-        tokio::spawn(securing_steps::run(shared.clone(), clients.clone()));
+        self.spawn_security_tasks();
         // For the readiness endpoint: says why the node cannot serve, if it cannot.
         let checker = clients.clone();
         let not_ready = move || {
@@ -378,6 +376,7 @@ impl Daemon {
         };
         let ending = match ended_by_itself {
             Some(ending) => ending,
+            // A signal has come: shut down gracefully.
             None => self.stop().await,
         };
         // Update the witness, the file that records how far this node has voted and acknowledged, so that the next start notices a
@@ -397,6 +396,16 @@ impl Daemon {
         server.abort();
         web.abort();
         Ok(ending)
+    }
+
+    /// Starts the tasks that renew the TLS certificate, rotate the gossip key, register a new cluster's first join token, and carry
+    /// out a switch to TLS.
+    fn spawn_security_tasks(&self) {
+        let (shared, clients) = (&self.shared, &self.clients);
+        tokio::spawn(certificates::keep(shared.clone()));
+        tokio::spawn(gossip_key::run(shared.clone()));
+        tokio::spawn(make_first_token(shared.clone(), clients.clone()));
+        tokio::spawn(securing_steps::run(shared.clone(), clients.clone()));
     }
 
     /// Starts the task that serves all gRPC services on `listener`, for clients and peers, and returns the task. The standard health
@@ -430,23 +439,25 @@ impl Daemon {
         say!(info, "SELF", "stopping");
         // From now on no leader transfers its leadership to this node (rule: graceful leave).
         self.shared.send_to_core(Input::Stopping).await;
-        let mut left = self.shared.config.leave_on_terminate && self.leave().await;
+        let mut has_left = self.shared.config.leave_on_terminate && self.leave().await;
         // A leader may learn of its own removal from its log instead of from the reply. `ending` is then `Retired`.
-        left |= matches!(*self.shared.ending.borrow(), Some(Ending::Retired(_)));
-        if !left && self.shared.cluster_id().is_some() {
+        has_left |= matches!(*self.shared.ending.borrow(), Some(Ending::Retired(_)));
+        // The node stays a member. Announce the stop, and wait until the cluster is ready for it.
+        if !has_left && self.shared.cluster_id().is_some() {
             let sentence = stopping::tell_leader(&self.shared).await;
             say!(info, "SELF", "stop: {sentence}");
         }
+        // Tells the other tasks to finish.
         self.shared.stopping.send_replace(true);
         // The driver is the task that owns the core. It takes up to `FAREWELL` to close the streams to the peers, so wait longer.
-        let asked = self.shared.ask_driver(|done| Ask::Stop { done });
-        let _ = tokio::time::timeout(FAREWELL * 2, asked).await;
+        let driver_stopped = self.shared.ask_driver(|done| Ask::Stop { done });
+        let _ = tokio::time::timeout(FAREWELL * 2, driver_stopped).await;
         self.clients.tell_waiting_clients().await;
         // Gives the clients' watch streams time to end.
         self.clients.wait_for_watches().await;
         // A node that has left takes a new id at its next start.
         let (config, id) = (&self.shared.config, self.shared.id);
-        if left && let Err(error) = directory::retire_async(config.clone(), id).await {
+        if has_left && let Err(error) = directory::retire_async(config.clone(), id).await {
             return Ending::Failed(format!("{error:#}"));
         }
         // An operator has removed this node meanwhile. That is reported instead of a normal stop.
@@ -571,9 +582,9 @@ fn end_on_panic(name: &'static str, task: JoinHandle<()>, shared: Arc<DaemonStat
 fn core_options(shared: &DaemonState) -> Options {
     let config = &shared.config;
     Options {
-        // Not a setting. Normally several voters must confirm that this node's id is no longer valid. The leader alone is believed if
-        // the node ran before it got its present key for signing receipts (`is_late`), since peers may then have no proof of lost
-        // data.
+        // Not a setting. Normally several voters must confirm that this node's id is no longer valid. With `trusts_one`, the leader
+        // alone is believed. That is needed for a while if the node ran before it got its key for signing receipts (`is_late`), as
+        // after an upgrade: its peers may have no receipts with which to prove that it has lost data.
         trusts_one: shared.receipts.is_late(),
         elect_timeout_min: config.elect_timeout_min,
         elect_timeout_max: config.elect_timeout_max,

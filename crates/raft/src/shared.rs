@@ -258,7 +258,7 @@ pub struct DaemonState {
     /// The ports, and who is connected to them.
     pub ports: Ports,
     /// Makes the secret words of this process: see [`DaemonState::word_for`].
-    words: RandomState,
+    token_hasher: RandomState,
     alarms: Mutex<BTreeMap<Cow<'static, str>, Alarm>>,
 }
 
@@ -358,7 +358,7 @@ impl DaemonState {
             key_hash: Mutex::default(),
             plain_callers: Mutex::default(),
             // A random hash key, from which the tokens that authenticate this node to its peers are derived.
-            words: RandomState::new(),
+            token_hasher: RandomState::new(),
             alarms: Mutex::default(),
         })
     }
@@ -453,13 +453,14 @@ impl DaemonState {
         if is_becoming_secure {
             self.hears_plain_text.send_replace(true);
         } else if encoded.number > 0 && !agreement.closed {
-            // An agreement exists (`number` is its version), and the switch was never finished (`closed`), yet there is no key. So the
-            // CA was replaced during the switch, and `decode_agreement` has dropped the old key. A node with a certificate now
-            // requires TLS.
+            // A switch to TLS was begun (`number` is the agreement's version) and not finished (`closed`), yet the key is missing.
+            // That happens if the CA was replaced during the switch: `decode_agreement` then drops the old key. A node with a
+            // certificate now requires TLS.
             let has_no_certificate = self.identity().is_none();
             self.hears_plain_text.send_replace(has_no_certificate);
         }
-        // Publish first, so that a revoked client cannot call again after `turn_out` has closed its connection.
+        // `turn_out` closes the connections of the matching callers. Publish first, so that a revoked client cannot call again after
+        // that.
         self.agreement.send_replace(agreement.clone());
         self.ports.rpc.turn_out(
             |speaker| matches!(speaker, Speaker::Client(name, _) if is_revoked(&agreement, name)),
@@ -497,7 +498,7 @@ impl DaemonState {
     /// This process' secret word for another node, which proves to that node who speaks (rule: asked back). It is never
     /// 0. A node that knows its own word cannot tell those for others from it.
     pub fn word_for(&self, node: NodeId) -> u64 {
-        self.words.hash_one(node.0) | 1
+        self.token_hasher.hash_one(node.0) | 1
     }
 
     /// The cluster of the log. Unlike [`DaemonState::cluster_id`], this may not be on the disk yet. Nodes of other clusters
@@ -580,6 +581,7 @@ impl DaemonState {
             }
             return;
         };
+        // The alarm is new, or its text has changed.
         if alarms.get(&name).map(|alarm| &alarm.sentence) != Some(&sentence) {
             if alarms.len() >= MAX_ALARMS {
                 return;

@@ -62,26 +62,27 @@ pub async fn change_also_if_open<T>(
         }
         // Start from the committed agreement. An uncommitted one could be replaced by another with the same version number, and the
         // compare-and-swap would not notice that.
-        let present =
+        let committed =
             shared.read_core(|raft, _| raft.committed_configuration().1.agreement.clone());
-        let present = present.await.unwrap_or_default();
-        let mut next = shared.decode_agreement(&present)?;
+        let committed = committed.await.unwrap_or_default();
+        let mut next = shared.decode_agreement(&committed)?;
         let result = change(&mut next)?;
         // `closed` means that the cluster refuses connections without TLS for good. `authority_key`, the public key of the CA, is set
         // only during the switch to TLS, while both kinds of connections are allowed.
         next.closed = next.authority_key.is_empty();
         // The log format that all daemons must know, so that none drops a field of this agreement. 0: no special demand.
-        let format = match next.gossip_keys.is_empty() {
+        let required_format = match next.gossip_keys.is_empty() {
             true => 0,
             false => FORMAT_WITH_GOSSIP_KEYS,
         };
         // The driver is the task that owns the Raft core.
-        let asked = shared.ask_driver(|reply| Ask::Agree {
-            after: present.number,
-            content: (next.encode_to_vec().into(), format),
+        let appended = shared.ask_driver(|reply| Ask::Agree {
+            // The "compare": the version number that the agreement must still have.
+            after: committed.number,
+            content: (next.encode_to_vec().into(), required_format),
             reply,
         });
-        let refusal = match asked.await {
+        let refusal = match appended.await {
             Some(Ok(position)) => {
                 return match is_committed(shared, position, deadline).await {
                     true => Ok(result),
@@ -91,6 +92,7 @@ pub async fn change_also_if_open<T>(
                     ),
                 };
             }
+            // An agreement has a size limit, and the revoked credential names in it are never dropped.
             Some(Err(Refusal::TooLarge { .. })) => {
                 return failed(
                     ErrorKind::Unsupported,
@@ -104,7 +106,8 @@ pub async fn change_also_if_open<T>(
         let is_temporary = match refusal {
             // For example, the configuration is changing, or another agreement was appended first.
             Refusal::NotNow | Refusal::Overtaken => true,
-            // Some daemon may be too old for `format`. A new leader does not know the versions of the others yet, so wait a little.
+            // Some daemon may be too old for `required_format`. A new leader does not know the versions of the others yet, so wait a
+            // little.
             Refusal::NotRead => began.elapsed() < shared.config.elect_timeout_max,
             _ => false,
         };

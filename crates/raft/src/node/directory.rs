@@ -47,6 +47,7 @@ impl Directory {
         let Some(id) = id.filter(|id| directory.retired == Some(*id)) else {
             return Ok(directory);
         };
+        // From here on, the folder belongs to a retired id.
         let is_empty = Identity::is_empty_on(&*directory.disk)?;
         let name = format!("{FOLDER}-retired-{id}");
         // Renames the folder to `name`, and returns its new path.
@@ -119,8 +120,8 @@ pub struct Opened {
 }
 
 /// At the start of the daemon, opens the identity file (node id, cluster id, restart counter), the log and the snapshots in the locked
-/// `directory`. `member` is this node's id according to the gossip daemon `member`; both daemons of a node use the same id. If a saved
-/// snapshot was put into the data directory, a new cluster is created from it, and its file is removed.
+/// `directory`. `gossip_id` is this node's id according to the gossip daemon; both daemons of a node use the same id. If a saved
+/// snapshot was put into the data directory, a new cluster is created from it.
 ///
 /// The witness is a small file in another folder that records how far this node has voted and acknowledged. The log is checked against
 /// it, so that a lost or outdated log is noticed.
@@ -131,26 +132,21 @@ pub struct Opened {
 pub fn open(
     directory: &Directory,
     config: &Config,
-    member: Option<NodeId>,
+    gossip_id: Option<NodeId>,
 ) -> anyhow::Result<Opened> {
     let (folder, old_witness) = (directory.disk(), witness(config)?);
+    // Fail before anything is created if the witness shows that a log was here, and it is gone.
     if let Some(lost) = witness::missing(&*folder, old_witness.as_ref())? {
         return Err(lost.into());
     }
-    // Without an id from the caller, read it from the file of the gossip daemon.
-    let member = member.or_else(|| id_of_member(config));
-    let mut identity = Identity::open_or_create(folder.clone(), member)?;
-    // The snapshot comes from an operator, or from a recovery (the procedure that replaces a cluster which has lost its majority). A
-    // recovery has already chosen the id of the new cluster. Otherwise the id is random.
+    // Without an id from the caller, read it from the file of the gossip daemon. A new identity file takes this id, and an existing
+    // one is checked against it.
+    let gossip_id = gossip_id.or_else(|| id_of_member(config));
+    let mut identity = Identity::open_or_create(folder.clone(), gossip_id)?;
     let restore = waiting_snapshot(config)?;
     let mut recovery = None;
     if let Some(restore) = &restore {
-        recovery = recovery_of(config, restore)?;
-        let chosen = recovery.as_ref().map(|recovery| recovery.successor);
-        let cluster = chosen.unwrap_or_else(|| ClusterId(rand::random()));
-        let (options, is_recovery) = (SnapshotOptions::default(), recovery.is_some());
-        // Writes the first snapshot and the log of the new cluster.
-        restore.begin_anew(&identity, folder.clone(), options, cluster, is_recovery)?;
+        recovery = create_cluster_from(restore, config, &identity, folder.clone())?;
     }
     let options = raft_disk::Options {
         segment_bytes: config.segment_bytes,
@@ -163,11 +159,13 @@ pub fn open(
     let snapshots = SnapshotStore::open(folder.clone(), SnapshotOptions::default())?;
     // The identity file and the log must name the same cluster.
     identity.settle(recovered.cluster_id)?;
+    // The new cluster exists now. If a disaster recovery has provided the snapshot, record that it is finished.
     if let Some(recovery) = &mut recovery {
         recovery.stage = Stage::Done;
         recovery.write(&RealDisk::open(&config.data_dir)?)?;
     }
     if let Some(restore) = restore {
+        // Removes the file of the saved snapshot.
         let old = restore.finish(&recovered)?.meta;
         let (cluster, Position { index, term }) = (old.cluster_id, old.position);
         say!(
@@ -176,6 +174,7 @@ pub fn open(
             "a new cluster begins with the state of cluster {cluster} as of {index} [TERM={term}]"
         );
     }
+    // Increments the restart counter.
     let boot = identity.next_boot()?;
     let witness_folder = Arc::new(RealDisk::open(config.data_dir.join(WITNESS_FOLDER))?);
     let witness = WitnessKeeper::new(witness_folder, identity.node_id(), &store, old_witness);
@@ -191,6 +190,23 @@ pub fn open(
         witness,
         receipts: ReceiptBook::new(secret, receipts::read(&*folder)?),
     })
+}
+
+/// Writes the first snapshot and the log of a new cluster into `folder`, from the saved snapshot `restore`. That snapshot comes from
+/// an operator, or from a disaster recovery, whose record is then returned.
+fn create_cluster_from(
+    restore: &Restore,
+    config: &Config,
+    identity: &Identity,
+    folder: Arc<RealDisk>,
+) -> anyhow::Result<Option<Recovery>> {
+    let recovery = recovery_of(config, restore)?;
+    // A recovery has already chosen the id of the new cluster.
+    let chosen = recovery.as_ref().map(|recovery| recovery.successor);
+    let cluster = chosen.unwrap_or_else(|| ClusterId(rand::random()));
+    let (options, is_recovery) = (SnapshotOptions::default(), recovery.is_some());
+    restore.begin_anew(identity, folder, options, cluster, is_recovery)?;
+    Ok(recovery)
 }
 
 /// The witness of this node: a file in the folder of `member` that says how far this node has voted and acknowledged.

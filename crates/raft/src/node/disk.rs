@@ -43,7 +43,7 @@ impl Disk {
         witness: WitnessKeeper,
         shared: Arc<DaemonState>,
     ) -> anyhow::Result<(Disk, watch::Receiver<Persisted>)> {
-        let (sender, receiver) = watch::channel(Persisted {
+        let (durable_sender, durable) = watch::channel(Persisted {
             sequence: 0,
             generation: 0,
             last: Position::ZERO,
@@ -52,27 +52,28 @@ impl Disk {
         let (folder, usage) = (config.data_dir.join(FOLDER), store.usage());
         let space = DiskSpace::new(folder, config.max_log_bytes, config.segment_bytes, usage);
         let witness = Arc::new(witness);
-        let (daemon, keeper) = (shared.clone(), witness.clone());
+        let (daemon, witness_file) = (shared.clone(), witness.clone());
         // The disk thread calls this with the result of its writes.
-        let report = move |report: Result<Persisted, WriteError>| match report {
+        let on_written = move |result: Result<Persisted, WriteError>| match result {
             Ok(persisted) => {
                 // `None` clears the alarm.
                 daemon.alarm(FULL_ALARM, None);
                 // The witness is a file in another folder, by which a later start notices a lost log. `begin` creates it if necessary.
                 // It must exist before this report lets the node vote or acknowledge, so wait here while the disk is full.
-                while let Err(failure) = keeper.begin() {
+                while let Err(failure) = witness_file.begin() {
                     if !failure.is_for_want_of_room() || *daemon.stopping.borrow() {
                         return daemon.end(Ending::Failed(failure.to_string()));
                     }
                     daemon.alarm(FULL_ALARM, Some(failure.to_string()));
                     std::thread::sleep(ROOM_INTERVAL);
                 }
-                sender.send_replace(persisted);
+                durable_sender.send_replace(persisted);
             }
             Err(full @ WriteError::Full(_)) => daemon.alarm(FULL_ALARM, Some(full.to_string())),
             Err(error) => daemon.end(Ending::Failed(error.to_string())),
         };
-        let thread = DiskThread::spawn(store, report).context("cannot start the disk's thread")?;
+        let thread =
+            DiskThread::spawn(store, on_written).context("cannot start the disk's thread")?;
         let disk = Disk {
             thread: Arc::new(thread),
             reader,
@@ -81,7 +82,7 @@ impl Disk {
             shared,
             space: Arc::new(space),
         };
-        Ok((disk, receiver))
+        Ok((disk, durable))
     }
 
     /// Queues a write, without waiting.

@@ -161,16 +161,16 @@ pub struct Driver {
     parts: Parts,
     links: Links,
     /// Whether this node belongs to a cluster, or is writing that down.
-    bound: bool,
+    is_bound_to_cluster: bool,
     /// The orders to skip entries, as they were last published.
-    skips: BTreeMap<Index, Index>,
+    published_skips: BTreeMap<Index, Index>,
     /// Who refuses this node, as an alarm says (rule: word of one peer).
     refused_by: Vec<NodeId>,
     readers: Readers,
     /// For [`MAX_WAITING_READS`] readers.
     read_permits: Arc<Semaphore>,
     /// Entries of clients that the log has just taken: when the first of them arrived, and the index of the last.
-    batch: Option<(Instant, Index)>,
+    batch_timing: Option<(Instant, Index)>,
 }
 
 impl Driver {
@@ -185,14 +185,14 @@ impl Driver {
             raft: Entries::new(raft, max_batch_bytes, now),
             links: Links::new(parts.shared.clone()),
             // Whether the identity file already names this node's cluster.
-            bound: parts.shared.cluster_id().is_some(),
+            is_bound_to_cluster: parts.shared.cluster_id().is_some(),
             // The entries that an operator has ordered to skip.
-            skips: BTreeMap::new(),
+            published_skips: BTreeMap::new(),
             // The peers that reject this node's id.
             refused_by: Vec::new(),
             readers: Readers::default(),
             read_permits: Arc::new(Semaphore::new(MAX_WAITING_READS)),
-            batch: None,
+            batch_timing: None,
             parts,
         };
         driver.carry_out_all();
@@ -209,7 +209,7 @@ impl Driver {
     /// timer fires. Then handles everything that is pending in one [`Driver::round`]. Returns when the daemon ends.
     pub async fn run(mut self) {
         let mut ending = self.parts.shared.ending.subscribe();
-        let mut waiting = Vec::with_capacity(INBOX_BATCH);
+        let mut requests = Vec::with_capacity(INBOX_BATCH);
         let timer = tokio::time::sleep_until(self.wake_at());
         tokio::pin!(timer);
         loop {
@@ -220,12 +220,13 @@ impl Driver {
             tokio::select! {
                 biased;
                 _ = ending.wait_for(Option::is_some) => return,
+                // `round` below reads the new report.
                 changed = self.parts.durable.changed() => {
                     if changed.is_err() {
                         return; // The disk's thread has ended, and has said why.
                     }
                 }
-                count = self.parts.inbox.recv_many(&mut waiting, INBOX_BATCH) => {
+                count = self.parts.inbox.recv_many(&mut requests, INBOX_BATCH) => {
                     // 0 means that the channel is closed.
                     if count == 0 {
                         return;
@@ -237,7 +238,7 @@ impl Driver {
             // become a batch of its own.
             tokio::task::yield_now().await;
             // `Some`: a request has told the daemon to stop. Tell the peers, so that they do not suspect a crash, and then confirm.
-            if let Some(done) = self.round(&mut waiting) {
+            if let Some(done) = self.round(&mut requests) {
                 self.links.goodbye().await;
                 let _ = done.send(());
                 return;
@@ -246,15 +247,16 @@ impl Driver {
     }
 
     /// One iteration of the event loop: gives the Raft core the disk's latest report and the pending requests, carries out the
-    /// resulting actions, and publishes the core's state. `waiting` has the requests that were already received. All client entries of
-    /// a round become one batch, and all its reads share one ReadIndex.
+    /// resulting actions, and publishes the core's state. `requests` has the requests that were already received. All client entries
+    /// of a round become one batch, and all its reads share one ReadIndex.
     ///
     /// If a request tells the daemon to stop, returns its reply channel. The caller answers it after closing the streams to the peers.
-    fn round(&mut self, waiting: &mut Vec<Ask>) -> Option<oneshot::Sender<()>> {
-        while waiting.len() < INBOX_BATCH
+    fn round(&mut self, requests: &mut Vec<Ask>) -> Option<oneshot::Sender<()>> {
+        // Add the requests that have arrived since, up to the limit of a round.
+        while requests.len() < INBOX_BATCH
             && let Ok(ask) = self.parts.inbox.try_recv()
         {
-            waiting.push(ask);
+            requests.push(ask);
         }
         let (now, report) = (self.now(), *self.parts.durable.borrow_and_update());
         self.raft.step(now, Input::Persisted(report));
@@ -264,10 +266,11 @@ impl Driver {
         // If a health report is due, gives it to the core, so that the heartbeat replies of this round report it.
         self.raft.begin_round(now, &self.parts);
         self.carry_out_all();
-        let mut stop = None;
-        for ask in waiting.drain(..) {
-            stop = self.handle(ask).or(stop);
+        let mut stop_reply = None;
+        for ask in requests.drain(..) {
+            stop_reply = self.handle(ask).or(stop_reply);
         }
+        // `handle` has collected the reads of this round. Start one ReadIndex for all of them.
         if !self.readers.replies.is_empty() {
             let readers = std::mem::take(&mut self.readers);
             self.raft.read(self.now(), readers.deadline, readers);
@@ -278,7 +281,7 @@ impl Driver {
         self.publish();
         // Drops the entries that were cached in encoded form for the peers.
         self.links.end_round();
-        stop
+        stop_reply
     }
 
     /// Hands one input to the core, and carries out what comes back.
@@ -345,12 +348,14 @@ impl Driver {
                     self.raft.step(now, input);
                 }
             }
+            // A client's read joins the reads of this round. It is refused if no permit is free.
             Ask::ReadIndex { deadline, reply } => {
                 let deadline = self.parts.time(deadline);
                 self.readers.add(&self.read_permits, deadline, Reply(reply));
                 return None;
             }
-            // The state machine has connected, disconnected, or changed its timer.
+            // The state machine has connected, disconnected, or changed the time at which it wants to be called. Read its status
+            // again.
             Ask::MachineChanged => self.raft.look_at_machine(now, &self.parts),
             // `node` is to be removed from the cluster for good.
             Ask::Leave {
@@ -387,8 +392,8 @@ impl Driver {
             } => {
                 metrics.entries_accepted.inc();
                 // For the metrics: the arrival time of the batch's first entry, and the index of its last one.
-                let first = self.batch.map_or(caller.arrived, |(first, _)| first);
-                self.batch = Some((first, position.index));
+                let first = self.batch_timing.map_or(caller.arrived, |(first, _)| first);
+                self.batch_timing = Some((first, position.index));
                 waiters.wait(position, in_session, caller.reply);
             }
             // The entry was not appended, or its outcome is unknown.
@@ -402,8 +407,8 @@ impl Driver {
             // A batch of `entries` client entries is complete.
             Action::Digested(entries) => {
                 metrics.digest_entries_batch.observe(entries as f64);
-                // `batch` is `None` if all of them were refused.
-                if let Some((arrived, last)) = self.batch.take() {
+                // `batch_timing` is `None` if all of them were refused.
+                if let Some((arrived, last)) = self.batch_timing.take() {
                     metrics.stages.appended(last, arrived);
                 }
                 say!(
@@ -422,8 +427,8 @@ impl Driver {
                 // Entries arrive again, so clear the alarm about a failed download of a snapshot.
                 self.parts.shared.alarm(FETCH_ALARM, None);
             }
-            // This node is no longer the leader. Requests in a session that wait for an entry after the index `keep_up_to` are told
-            // "outcome unknown", and can retry. If it is `None`, the last applied index is used.
+            // This node is no longer the leader. Requests that have a client session can be retried safely, so those that wait for an
+            // entry after `keep_up_to` (default: the last applied index) are told "outcome unknown" now.
             Action::SteppedDown(keep_up_to) => {
                 metrics.stages.forget();
                 waiters.stepped_down(keep_up_to.unwrap_or(self.parts.recorded()));
@@ -452,18 +457,21 @@ impl Driver {
                     caller.send(sentence);
                 }
             }
-            // Check whether this node is still a member, by opening a stream to each member. If some peer has already rejected this
-            // node's id, also ask the voters that it named and other known nodes, because one peer alone may be wrong.
-            Action::Knock => {
-                let mut asked = self.raft.configuration().1.members();
-                if !self.refused_by.is_empty() {
-                    let known = self.parts.shared.addresses.nodes();
-                    asked.extend(self.raft.named_by_refusals().take(MAX_DISCOVERED));
-                    asked.extend(known.into_iter().take(MAX_DISCOVERED));
-                }
-                self.links.knock(&asked);
-            }
+            Action::Knock => self.check_own_membership(),
         }
+    }
+
+    /// Checks whether this node is still a member, by opening a stream to each member: a peer refuses the stream of a removed node. If
+    /// some peer has already rejected this node's id, also asks the voters that it named and other known nodes, because one peer alone
+    /// may be wrong.
+    fn check_own_membership(&mut self) {
+        let mut asked = self.raft.configuration().1.members();
+        if !self.refused_by.is_empty() {
+            let known = self.parts.shared.addresses.nodes();
+            asked.extend(self.raft.named_by_refusals().take(MAX_DISCOVERED));
+            asked.extend(known.into_iter().take(MAX_DISCOVERED));
+        }
+        self.links.knock(&asked);
     }
 
     /// Carries out one effect of the Raft core: a write, a message, a read from the disk, a question to a peer, or the end of the
@@ -550,19 +558,19 @@ impl Driver {
             let sentence = format!("a person took node {id} out of the cluster");
             return shared.end(Ending::TakenOut(sentence));
         }
-        // `ended` is the record of the dissolution, if there was one.
-        let Some(ended) = self.raft.ended() else {
+        // Without a record of a dissolution, only this node has left.
+        let Some(dissolution) = self.raft.ended() else {
             let sentence = format!("this node's id {id} has left the cluster for good");
             return shared.end(Ending::Retired(sentence));
         };
-        let cluster = ended.cluster;
+        let cluster = dissolution.cluster;
         say!(warn, "SELF", "cluster {cluster} has given way to another");
         // Keep the record in memory and on the disk, to tell nodes that are down now and ask later.
-        locked(&shared.others.ended).push(ended);
+        locked(&shared.others.ended).push(dissolution);
         tokio::spawn(async move {
             let data = shared.config.data_dir.clone();
-            let kept = tokio::task::spawn_blocking(move || ended::keep(&data, ended)).await;
-            if let Ok(Err(error)) = kept {
+            let saved = tokio::task::spawn_blocking(move || ended::keep(&data, dissolution)).await;
+            if let Ok(Err(error)) = saved {
                 tracing::warn!(
                     "nodes that are switched off now will not learn from this one that the cluster has ended: {error}"
                 );
@@ -583,15 +591,15 @@ impl Driver {
     /// skipped entry).
     fn publish_before_effects(&mut self) {
         let skips = self.raft.skips();
-        let new_skips = (*skips != self.skips).then(|| {
-            self.skips.clone_from(skips);
+        let new_skips = (*skips != self.published_skips).then(|| {
+            self.published_skips.clone_from(skips);
             // A skip command is itself a log entry. The core maps the command's index to the skipped index, and readers need the
             // inverse map. In `collect` the last value wins, so `rev` keeps the first of several commands for one entry.
-            let by_entry = skips
+            let command_by_skipped_index = skips
                 .iter()
                 .rev()
                 .map(|(command, skipped)| (*skipped, *command));
-            Arc::new(by_entry.collect())
+            Arc::new(command_by_skipped_index.collect())
         });
         self.parts.shared.core.send_if_modified(|core| {
             core.durable = self.raft.durable_index();
@@ -610,7 +618,7 @@ impl Driver {
     fn publish_view(&self) {
         let raft = &self.raft;
         let log_bytes = self.parts.disk.space.log_bytes();
-        let (index, latest) = raft.configuration();
+        let (latest_index, latest) = raft.configuration();
         let (_, committed) = raft.committed_configuration();
         // On a leader: the nodes that have not yet acknowledged the newest security settings.
         let uninformed = raft.uninformed();
@@ -619,7 +627,7 @@ impl Driver {
             self.parts.shared.adopt_agreement(&latest.agreement);
         }
         self.parts.shared.core.send_if_modified(|core| {
-            let before @ (_, old_term, old_leader) = (core.role, core.term, core.leader);
+            let (old_role, old_term, old_leader) = (core.role, core.term, core.leader);
             (core.role, core.term, core.leader) = (raft.role(), raft.term(), raft.leader());
             if (old_term, old_leader) != (core.term, core.leader) {
                 core.led_since = Instant::now();
@@ -641,9 +649,11 @@ impl Driver {
             if *core.uninformed != uninformed {
                 core.uninformed = Arc::new(uninformed);
             }
-            (core.configuration_index, core.latest) = (index, latest);
-            let old = std::mem::replace(&mut core.committed, committed);
-            old != core.committed || before != (core.role, core.term, core.leader)
+            (core.configuration_index, core.latest) = (latest_index, latest);
+            let old_committed = std::mem::replace(&mut core.committed, committed);
+            // Whether to wake the readers.
+            old_committed != core.committed
+                || (old_role, old_term, old_leader) != (core.role, core.term, core.leader)
         });
     }
 
@@ -651,8 +661,9 @@ impl Driver {
     /// depends on that state: the streams to the peers, two files on the disk, and an alarm.
     fn publish(&mut self) {
         self.publish_view();
-        // `trusts_one` is a temporary mode, for example after an upgrade, in which the leader alone can reject this node's id. Once
-        // the mode has ended, have that saved, so that the next start does not enter it again.
+        // Normally several voters must confirm that this node's id is rejected. `trusts_one` is a temporary mode, for example after an
+        // upgrade, in which the leader alone is believed. `accepted` has the end of that mode saved, so that the next start does not
+        // enter it again. Repeated calls do nothing.
         if !self.raft.trusts_one() {
             self.parts.shared.receipts.accepted();
         }
@@ -667,7 +678,7 @@ impl Driver {
             }
         }
         // Entry 1 creates the cluster. Once it is durable, write the cluster id into the identity file.
-        if !self.bound && self.raft.durable_index() >= 1 {
+        if !self.is_bound_to_cluster && self.raft.durable_index() >= 1 {
             self.bind();
         }
         // The peers that reject this node's id. Update the alarm if they have changed, unless the daemon is ending anyway.
@@ -707,7 +718,7 @@ impl Driver {
             return;
         };
         // Set before the write has finished, so that this is not called a second time.
-        self.bound = true;
+        self.is_bound_to_cluster = true;
         let shared = self.parts.shared.clone();
         let written = self.parts.disk.bind(cluster_id);
         tokio::spawn(async move {

@@ -54,7 +54,7 @@ struct Outgoing {
     sender: mpsc::Sender<pb::PeerMessage>,
     serial: u64,
     /// A bulk message was dropped because the queue was full.
-    lost: bool,
+    has_dropped_message: bool,
 }
 
 /// All streams out of this node. Owned by the driver.
@@ -113,23 +113,23 @@ impl Links {
     pub fn send(&mut self, to: NodeId, message: Message) {
         events::log_sent(&self.shared, to, &message);
         let kind = StreamKind::of(&message);
-        // Some messages carry a receipt: a signed statement that a term and an index are durable here. The peer keeps it, and can later
-        // prove with it that this disk has lost data (rule: receipts).
-        let claim = self.shared.core.borrow().claim;
-        let receipts = self.shared.receipts.secret.of_message(&message, claim);
+        // Some messages carry a receipt: a signed statement that a term and an index are durable here. The peer keeps it, and can
+        // later prove with it that this disk has lost data (rule: receipts).
+        let durable = self.shared.core.borrow().claim;
+        let receipts = self.shared.receipts.secret.of_message(&message, durable);
         let mut message = convert::to_wire(message, &mut self.encoded);
         if let Some(field) = convert::receipts_field(&mut message) {
             *field = convert::receipts(receipts);
         }
-        // `open` is false if no stream to this peer is possible.
-        let is_dropped = !self.open(to, kind)
+        let has_stream = self.open(to, kind);
+        let is_dropped = !has_stream
             || match self.streams.send(to, kind, message) {
-                // The stream is open.
+                // The stream is open, and the message is handed back to be put into its channel.
                 Delivery::Sent(stream, message) => {
                     let sent = stream.sender.try_send(message);
                     let is_full = matches!(sent, Err(mpsc::error::TrySendError::Full(_)));
-                    // Remember the loss, so that `recovered` has the entries sent again when the queue has room.
-                    stream.lost |= is_full && kind == StreamKind::Bulk;
+                    // Remember the loss, so that the core is told to resend the entries when the queue has room.
+                    stream.has_dropped_message |= is_full && kind == StreamKind::Bulk;
                     is_full
                 }
                 // The stream is still opening. The message is queued, or the core will send it again.
@@ -171,8 +171,7 @@ impl Links {
                 task,
                 sender,
                 serial: self.serial,
-                // No message was dropped on this stream yet.
-                lost: false,
+                has_dropped_message: false,
             }
         };
         peer != self.shared.id && self.streams.open((peer, kind), &members, start_connecting)
@@ -232,8 +231,8 @@ impl Links {
         };
         let mut recovered = Vec::new();
         for (peer, _, stream) in self.streams.all_open() {
-            if stream.lost && has_room(stream) {
-                stream.lost = false;
+            if stream.has_dropped_message && has_room(stream) {
+                stream.has_dropped_message = false;
                 recovered.push(peer);
             }
         }
@@ -336,7 +335,8 @@ impl Attempt {
                     // claim.
                     self.shared.others.asked_by.send_replace(Some(address.ip()));
                 }
-                // Old daemons send no receipts (signed statements about their disk), and their refusals have fewer headers.
+                // Old daemons put fewer headers into a refusal. They also send no receipts (signed statements about their disk), so a
+                // peer from which none has come may be old.
                 let may_be_old_version = !self.shared.receipts.are_kept_by(self.peer);
                 (reason, id_refusal_of(&status, may_be_old_version))
             }
@@ -347,7 +347,7 @@ impl Attempt {
     /// last index, so that the peer notices if this disk has lost data.
     fn hello(&self) -> pb::Hello {
         let shared = &self.shared;
-        let claim @ (term, durable_index) = shared.core().claim;
+        let durable @ (term, durable_index) = shared.core().claim;
         pb::Hello {
             cluster_id: shared.cluster_bytes(),
             from: wire::id_bytes(shared.id.0),
@@ -362,8 +362,8 @@ impl Attempt {
             // A secret token for this peer. The peer calls this node back and asks whether the token is ours, to authenticate the
             // stream (rule: asked back).
             word: shared.word_for(self.peer),
-            // `boot` and `claim`, signed. The peer keeps this, and shows it later as proof if this disk loses data (rule: receipts).
-            receipts: convert::receipts(shared.receipts.secret.of_start(shared.boot, claim)),
+            // `boot` and `durable`, signed. The peer keeps this, and shows it later as proof if this disk loses data (rule: receipts).
+            receipts: convert::receipts(shared.receipts.secret.of_start(shared.boot, durable)),
         }
     }
 }

@@ -107,7 +107,7 @@ impl Waiting<'_> {
         let folder = config.data_dir.join(FOLDER);
         let began = Instant::now();
         let files_at_start = files(&folder).await?;
-        let mut files_before = files_at_start.clone();
+        let mut files_last_time = files_at_start.clone();
         loop {
             let answers = self.ask_others().await;
             let of_our_cluster: Vec<_> =
@@ -119,7 +119,7 @@ impl Waiting<'_> {
             let files_now = files(&folder).await?;
             if files_now != files_at_start {
                 // Restart to read the folder, but only when it has stopped changing: somebody may still be copying files.
-                if files_now == files_before {
+                if files_now == files_last_time {
                     let what = format!("there is something else in {} now", folder.display());
                     return Ok(Ending::Again(what));
                 }
@@ -135,12 +135,10 @@ impl Waiting<'_> {
                 return Ok(Ending::Retired(sentence));
             }
             // Keep waiting, and update the text of `status`. It names any other cluster whose nodes report a leader.
-            let led_elsewhere = answers.iter().filter(|it| it.is_led && !others_have_leader);
-            self.say(
-                others_have_leader,
-                led_elsewhere.filter_map(|it| it.cluster_id).next(),
-            );
-            files_before = files_now;
+            let with_leader = answers.iter().filter(|it| it.is_led && !others_have_leader);
+            let other_cluster = with_leader.filter_map(|it| it.cluster_id).next();
+            self.show_status(others_have_leader, other_cluster);
+            files_last_time = files_now;
             tokio::time::sleep(MEMORY_PAUSE).await;
         }
     }
@@ -148,14 +146,14 @@ impl Waiting<'_> {
     /// Sets the text that `status` and the log show while this node waits because its Raft log is lost: what is missing, and what the
     /// operator can do.
     ///
-    /// `others_have_leader`: this node's cluster has a leader without it. `other`: the id of a different cluster whose nodes have
-    /// answered that they have a leader.
-    fn say(&self, others_have_leader: bool, other: Option<ClusterId>) {
-        let so_far = match (others_have_leader, other) {
+    /// `others_have_leader`: this node's cluster has a leader without it. `other_cluster`: the id of a different cluster whose nodes
+    /// have answered that they have a leader.
+    fn show_status(&self, others_have_leader: bool, other_cluster: Option<ClusterId>) {
+        let outlook = match (others_have_leader, other_cluster) {
             (true, _) => "the others have a leader, so this happens soon".to_owned(),
             (false, None) => "no other node says that there is a leader".to_owned(),
-            (false, Some(other)) => format!(
-                "the nodes that answer belong to cluster {other}, and this one to {}. If that cluster took the place of \
+            (false, Some(other_cluster)) => format!(
+                "the nodes that answer belong to cluster {other_cluster}, and this one to {}. If that cluster took the place of \
                  this one, stop this node, remove its data directory {}, and start it: it joins as a new node",
                 self.lost.cluster_id,
                 self.service.shared.config.data_dir.display()
@@ -164,7 +162,7 @@ impl Waiting<'_> {
         self.service.say(format!(
             "{}. Without it this node neither votes nor stores entries. Put the folder back, or mount its volume. If \
              the folder is lost for good, wait: once the other nodes have a leader, this node joins them as a new one \
-             ({so_far})",
+             ({outlook})",
             self.lost
         ));
     }

@@ -111,21 +111,23 @@ impl Damage {
             let nodes = shared.addresses.nodes().into_iter();
             for node in nodes.filter(|node| *node != shared.id) {
                 let name = shared.name_of(node);
-                let fetched = match self.ask(node).await {
-                    Ok(fetched) => fetched,
+                // The answer has the missing entries, or says that this node cannot help. `repair` below tells the two apart.
+                let answer = match self.ask(node).await {
+                    Ok(answer) => answer,
                     Err(why) => {
                         failures.push(format!("{name}: {why}"));
                         continue;
                     }
                 };
-                let (damaged_log, log) = (self.damaged_log.clone(), self.folder.clone());
+                let (damaged_log, log_folder) = (self.damaged_log.clone(), self.folder.clone());
                 // The repair also needs the witness: the file that records how far this node had voted and acknowledged.
-                let witness = shared.config.data_dir.join(WITNESS_FOLDER);
-                let repair = move || damaged_log.repair(log, &RealDisk::open(witness)?, fetched);
+                let witness_folder = shared.config.data_dir.join(WITNESS_FOLDER);
+                let repair = move || {
+                    damaged_log.repair(log_folder, &RealDisk::open(witness_folder)?, answer)
+                };
                 match tokio::task::spawn_blocking(repair).await? {
-                    // `what` describes the repair, for the log.
-                    Ok(what) => {
-                        say!(warn, "REPAIR", "{name} {what}");
+                    Ok(description) => {
+                        say!(warn, "REPAIR", "{name} {description}");
                         return Ok(());
                     }
                     // This node's answer cannot be used, so try the next node. Any other error ends the repair.

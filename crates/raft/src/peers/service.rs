@@ -120,7 +120,7 @@ impl PeerService {
             .inspect_err(|status| self.log_refusal(remote, status))?;
         let boot = hello.boot;
         // Tells the core the peer's restart counter (`boot`) and what is on its disk.
-        let input = Input::Hello {
+        let hello_for_core = Input::Hello {
             peer,
             boot,
             term: hello.term,
@@ -128,27 +128,28 @@ impl PeerService {
             // This Hello is not the answer to a question of the core.
             challenged: None,
         };
-        // `speaker` is the caller according to its certificate. `is_plain`: it was accepted without TLS.
+        // `speaker` is the caller according to its certificate.
         let speaker = call.as_ref().and_then(|call| call.connection().speaker());
-        let is_plain = self.shared.trusts_without_certificate(speaker);
+        let is_without_tls = self.shared.trusts_without_certificate(speaker);
         if let Some(call) = call {
             // When there are too many connections, the server must not close this one to make room for a client.
             call.connection().keep();
         }
+        // A voter's stream is accepted even if there are too many streams.
         let is_voter = self.shared.core().latest.is_voter(peer);
         let inbound = &self.shared.inbound;
         // Each peer has one stream of each kind. `replaced` resolves when it opens a newer one.
         let (serial, mut replaced) = inbound.register(peer, kind, boot, cluster, is_voter)?;
-        self.shared.send_to_core(input).await;
+        self.shared.send_to_core(hello_for_core).await;
         let mut stopping = self.shared.stopping.subscribe();
-        let mut plain_text = self.shared.hears_plain_text.subscribe();
+        let mut allows_plain_text = self.shared.hears_plain_text.subscribe();
         let end = tokio::select! {
             // The peer has closed the stream, or has sent a bad message.
             end = self.listen(peer, kind, cluster, &mut messages) => end,
             // The peer was removed from the cluster, or its disk has lost data.
             status = self.wait_until_disowned(peer), if cluster.is_some() => StreamEnd::Refused(status),
             // The cluster now requires TLS.
-            _ = plain_text.wait_for(|heard| !heard), if is_plain => {
+            _ = allows_plain_text.wait_for(|is_allowed| !is_allowed), if is_without_tls => {
                 StreamEnd::Refused(Status::unauthenticated("plain text has ended in this cluster"))
             }
             Ok(replaced) = &mut replaced => StreamEnd::Replaced(replaced),
@@ -205,8 +206,8 @@ impl PeerService {
     }
 
     /// Reads the messages of a peer's stream, and queues them for the task that owns the Raft core, until the stream ends. Returns why
-    /// it ended. `cluster` is the cluster that the peer named in its first message. A malformed message ends the stream. Reading pauses
-    /// while too many bytes are queued, and on the stream for entries also while the disk is full.
+    /// it ended. `cluster` is the cluster that the peer named in its first message. A malformed message ends the stream. Reading
+    /// pauses while too many bytes are queued, and on the stream for entries also while the disk is full.
     async fn listen(
         &self,
         peer: NodeId,
@@ -285,16 +286,7 @@ impl PeerService {
         let to = convert::node_id("Hello.to", &hello.to).map_err(invalid)?;
         let cluster = wire::optional_id_from_bytes("Hello.cluster_id", &hello.cluster_id);
         let cluster = cluster.map_err(invalid)?.map(ClusterId);
-        // `predecessors` are the clusters that ours has replaced in a disaster recovery. The peer still runs in one of them.
-        if let (Some(theirs), Some(ours)) = (cluster, self.shared.cluster_id())
-            && self.shared.core().latest.predecessors.contains(&theirs)
-        {
-            let sentence = format!(
-                "cluster {theirs} was given up for lost, and cluster {ours} took its place: what is written to the old \
-                 one now is missing in the new one. Stop one of them"
-            );
-            return Err(refusal(&sentence, RECOVERED));
-        }
+        self.check_not_replaced_cluster(cluster)?;
         if to != self.shared.id {
             return Err(Status::failed_precondition(format!(
                 "this node is {}, not {to}: the address belongs to another node now",
@@ -323,6 +315,39 @@ impl PeerService {
         // Raises an alarm if the peer is too old to read this cluster's log format. Old daemons send 0.
         self.check_format(peer, hello.format.max(OLDEST_FORMAT));
         Ok((peer, cluster, hello))
+    }
+
+    /// Refuses a peer that still runs in a `cluster` which ours has replaced in a disaster recovery.
+    fn check_not_replaced_cluster(&self, cluster: Option<ClusterId>) -> Result<(), Status> {
+        if let (Some(theirs), Some(ours)) = (cluster, self.shared.cluster_id())
+            && self.shared.core().latest.predecessors.contains(&theirs)
+        {
+            let sentence = format!(
+                "cluster {theirs} was given up for lost, and cluster {ours} took its place: what is written to the old \
+                 one now is missing in the new one. Stop one of them"
+            );
+            return Err(refusal(&sentence, RECOVERED));
+        }
+        Ok(())
+    }
+
+    /// While the cluster switches to TLS, its members may still call without a certificate, but other nodes may not. `from` is the
+    /// node that the caller claims to be.
+    fn check_caller_without_tls(
+        &self,
+        call: Option<&Arc<Call>>,
+        from: Option<NodeId>,
+    ) -> Result<(), Status> {
+        let shared = &self.shared;
+        // The caller according to its TLS certificate, if it has one.
+        let speaker = call.and_then(|call| call.connection().speaker());
+        if shared.identity().is_some()
+            && shared.trusts_without_certificate(speaker)
+            && from.is_none_or(|from| shared.is_outside(from))
+        {
+            return Err(no_node(speaker));
+        }
+        Ok(())
     }
 
     /// In a secure cluster, a node may speak only in its own name, which is in its certificate.
@@ -491,8 +516,8 @@ impl Peer for PeerService {
         self.serve(StreamKind::Small, request).await
     }
 
-    /// Answers a follower's question "do you still lead this term?" (rule: lost leader). The answer is no if another node was meant, or if
-    /// this daemon is stopping.
+    /// Answers a follower's question "do you still lead this term?" (rule: lost leader). The answer is no if another node was meant,
+    /// or if this daemon is stopping.
     async fn probe(&self, request: Request<pb::ProbeRequest>) -> Answer<pb::ProbeReply> {
         let request = request.into_inner();
         let node = self.addressee_of(&request.node_id, &request.cluster_id)?;
@@ -509,8 +534,8 @@ impl Peer for PeerService {
         }))
     }
 
-    /// Another node tells this leader that it is about to stop. Checks that the request really comes from that node, by its certificate and
-    /// by calling it back. Answers when the core has decided that the cluster is ready for the stop.
+    /// Another node tells this leader that it is about to stop. Checks that the request really comes from that node, by its
+    /// certificate and by calling it back. Answers when the core has decided that the cluster is ready for the stop.
     async fn stop(&self, request: Request<pb::StopRequest>) -> Answer<pb::StopReply> {
         let remote = request.remote_addr();
         let call = request.extensions().get::<Arc<Call>>().cloned();
@@ -554,17 +579,21 @@ impl Peer for PeerService {
 
     type PullSnapshotStream = ReceiverStream<Result<pb::SnapshotPart, Status>>;
 
-    /// Sends a snapshot to a peer, part by part, from the offset that the peer names.
+    /// RPC by which a peer downloads the snapshot that `offer_snapshot` has described. Returns a stream with the parts of the file,
+    /// from the byte `request.offset` on, so that a download can be resumed. `request.checksum` makes sure that it is still the same
+    /// file.
     async fn pull_snapshot(
         &self,
         request: Request<pb::SnapshotRequest>,
     ) -> Answer<Self::PullSnapshotStream> {
         let request = request.into_inner();
+        // The request must be meant for this node and this cluster.
         self.check_addressee(&request.node_id, &request.cluster_id)?;
         let Some(position) = request.position.map(convert::from_position) else {
             return Err(Status::invalid_argument("a pull names its position"));
         };
         let snapshots = self.snapshots.clone();
+        // `parts` opens the file, which may block.
         let parts = tokio::task::spawn_blocking(move || {
             snapshots.parts(position, request.checksum, request.offset)
         });
@@ -572,8 +601,8 @@ impl Peer for PeerService {
         Ok(Response::new(parts))
     }
 
-    /// Answers a peer whose log is damaged (rule: damaged log). It asks for the entries behind `previous`, up to `anchor`. They are read
-    /// from the disk, and the core adds whether this log has those two entries.
+    /// Answers a peer whose log is damaged (rule: damaged log). It asks for the entries behind `previous`, up to `anchor`. They are
+    /// read from the disk, and the core adds whether this log has those two entries.
     async fn read_log(&self, request: Request<pb::ReadLogRequest>) -> Answer<pb::ReadLogReply> {
         let request = request.into_inner();
         self.check_addressee(&request.node_id, &request.cluster_id)?;
@@ -609,15 +638,7 @@ impl Peer for PeerService {
         let call = request.extensions().get::<Arc<Call>>().cloned();
         let request = request.into_inner();
         let from = convert::node_id("from", &request.from).ok();
-        // The caller according to its TLS certificate, if it has one.
-        let speaker = call.as_ref().and_then(|call| call.connection().speaker());
-        if shared.identity().is_some()
-            && shared.trusts_without_certificate(speaker)
-            && from.is_none_or(|from| shared.is_outside(from))
-        {
-            // The cluster is switching to TLS. Members may still call without a certificate, but other nodes may not.
-            return Err(no_node(speaker));
-        }
+        self.check_caller_without_tls(call.as_ref(), from)?;
         if from.is_some_and(|from| !shared.core().latest.contains(from)) {
             // The caller may belong to another cluster. Pass its address to the task that looks for other clusters.
             shared.others.asked_by.send_replace(address);
@@ -625,10 +646,11 @@ impl Peer for PeerService {
         let is_taken_out = from.is_some_and(|from| shared.is_taken_out(from));
         // If asked, confirm by a ReadIndex that a majority follows a leader now. A cluster that is dissolving answers no, so that
         // nobody joins it (rule: to whom a cluster gives way).
-        let is_led =
+        let is_leader_confirmed =
             request.is_led && !shared.core().is_dissolving && shared.is_led(CONFIRM_DEADLINE).await;
         // Read the state only now: the ReadIndex took a while.
         let core = shared.core();
+        // What is durable on this disk.
         let (term, durable_index) = core.claim;
         // Ends the daemon if this disk holds less than this node once told the caller.
         shared.check_receipts(request.told.as_ref());
@@ -639,7 +661,7 @@ impl Peer for PeerService {
             node_id: wire::id_bytes(shared.id.0),
             // Dissolved clusters to which this node belonged.
             ended: ended.into_iter().map(convert::ended).collect(),
-            is_led: is_led && !core.is_dissolving,
+            is_led: is_leader_confirmed && !core.is_dissolving,
             // An operator has removed the caller from the cluster.
             is_taken_out,
             // Whether this node has requested a certificate for the key with that hash.

@@ -23,24 +23,25 @@ use crate::shared::inbox::Ask;
 /// but no longer than [`STOP_GRACE`]. After an error or a change of the leader it asks again. Returns a text for the log: the leader's
 /// decision, or why there is none.
 pub async fn tell_leader(shared: &DaemonState) -> String {
-    let until = Instant::now() + STOP_GRACE;
+    let deadline = Instant::now() + STOP_GRACE;
     // Long enough for a running election to finish. If there is no leader after that, give up.
     let election_wait = shared.config.elect_timeout_max * 2;
     let mut core = shared.core.subscribe();
-    let mut reason = "nobody leads".to_owned();
+    let mut last_failure = "nobody leads".to_owned();
     loop {
         let leader_known = core.wait_for(|view| view.leader.is_some());
         let leader_known =
-            tokio::time::timeout_at(until.min(Instant::now() + election_wait), leader_known);
+            tokio::time::timeout_at(deadline.min(Instant::now() + election_wait), leader_known);
+        // Copy the core's state at the moment when it knows a leader. `None`: the wait has timed out, or the core is gone.
         let Some(view) = leader_known
             .await
             .ok()
             .and_then(Result::ok)
             .map(|view| view.clone())
         else {
-            return format!("not told to any leader: {reason}");
+            return format!("not told to any leader: {last_failure}");
         };
-        let grace = until.saturating_duration_since(Instant::now());
+        let grace = deadline.saturating_duration_since(Instant::now());
         let decision = async {
             match view.leader {
                 Some(leader) if view.role != RoleName::Leader => {
@@ -54,14 +55,14 @@ pub async fn tell_leader(shared: &DaemonState) -> String {
             let mut core = shared.core.subscribe();
             let _ = core.wait_for(|later| later.leader != view.leader).await;
         };
-        reason = tokio::select! {
+        last_failure = tokio::select! {
             decision = decision => match decision {
                 Ok(sentence) => return sentence,
                 Err(reason) => reason,
             },
             // The old leader may never answer.
             () = leader_changed => "the leader changed".to_owned(),
-            () = tokio::time::sleep_until(until) => return "not decided in time".to_owned(),
+            () = tokio::time::sleep_until(deadline) => return "not decided in time".to_owned(),
         };
         tokio::time::sleep(FORWARD_RETRY).await;
     }

@@ -147,8 +147,8 @@ impl AddressBook {
         }
     }
 
-    /// Saves all addresses as JSON, unless the book has no path. Writes another file and renames it, so that no reader sees half a file.
-    /// Blocks the thread.
+    /// Saves all addresses as JSON, unless the book has no path. Writes another file and renames it, so that no reader sees half a
+    /// file. Blocks the thread.
     pub fn save(&self) -> io::Result<()> {
         let Some(path) = &self.path else {
             return Ok(());
@@ -161,9 +161,9 @@ impl AddressBook {
                 name: known.address.name.clone(),
             })
             .collect();
-        let next = path.with_extension("next");
-        std::fs::write(&next, serde_json::to_vec_pretty(&lines)?)?;
-        std::fs::rename(&next, path)
+        let temp_path = path.with_extension("next");
+        std::fs::write(&temp_path, serde_json::to_vec_pretty(&lines)?)?;
+        std::fs::rename(&temp_path, path)
     }
 }
 

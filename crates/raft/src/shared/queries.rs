@@ -116,23 +116,23 @@ impl Epoch {
     /// Sends a batch of client queries to the state machine in one call. Each query names the log index that must be applied before it
     /// is answered (`min_index`), so the call asks for the highest of them. The call is cancelled when no client waits any more.
     async fn ask(mut self, batch: Vec<Query>) {
-        let min_index = batch.iter().map(|asked| asked.min_index).max();
+        let min_index = batch.iter().map(|item| item.min_index).max();
         let min_index = min_index.unwrap_or_default();
         let parts = batch.into_iter();
         // `call` takes a client's reply channel out of its `Option` when it delivers the reply.
-        let parts = parts.map(|asked| (asked.query, Some(asked.caller)));
+        let parts = parts.map(|item| (item.query, Some(item.caller)));
         let (queries, callers) = parts.unzip();
         let callers = Mutex::new(callers);
-        let ended = tokio::select! {
+        let result = tokio::select! {
             biased;
-            ended = self.call(min_index, queries, &callers) => ended,
+            result = self.call(min_index, queries, &callers) => result,
             () = nobody_waits(&callers) => return,
         };
         // Clients whose channel is still there have got no reply. Send them the call's error, or a general one.
-        let why = ended.err();
-        let why = why.unwrap_or_else(|| Status::unavailable("it gave no answer"));
+        let error = result.err();
+        let error = error.unwrap_or_else(|| Status::unavailable("it gave no answer"));
         for caller in locked(&callers).drain(..).flatten() {
-            let _ = caller.send(Err(why.clone()));
+            let _ = caller.send(Err(error.clone()));
         }
     }
 

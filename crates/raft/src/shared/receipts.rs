@@ -72,11 +72,11 @@ impl ReceiptBook {
 /// Background task that saves the receipts to `folder` whenever they change. A receipt is a peer's signed statement of what is on its
 /// disk. With it, this node can later prove that the peer has lost data. A failed write raises an alarm, and is retried.
 ///
-/// The task also saves the end of `is_late`. That flag is set if this node ran before it got its own signing secret, for example
-/// before an upgrade. It ends once a leader has accepted the node for a while.
+/// The task also saves that the flag `is_late` was cleared, so that the next start does not set it again. The flag means that this
+/// node ran before it got its own signing secret, as before an upgrade, and that no leader has accepted it since.
 pub async fn write(shared: Arc<DaemonState>, folder: Arc<RealDisk>) {
     let receipts = &shared.receipts;
-    let mut was_late = receipts.is_late();
+    let mut is_late_on_disk = receipts.is_late();
     let mut saved_text = None;
     loop {
         receipts.changed.notified().await;
@@ -88,15 +88,15 @@ pub async fn write(shared: Arc<DaemonState>, folder: Arc<RealDisk>) {
             book.keep_only(|node| members.voters.is_empty() || members.contains(node));
             book.clone()
         };
-        // `Some` if `is_late` has ended and that is not saved yet. The flag is stored in the file of the secret.
-        let accepted_secret = (was_late && !receipts.is_late()).then_some(receipts.secret);
+        // The flag is stored in the file of the secret, so that file must be rewritten once the flag is cleared.
+        let secret_to_rewrite = (is_late_on_disk && !receipts.is_late()).then_some(receipts.secret);
         let new_text = Some(book.to_text());
-        if new_text == saved_text && accepted_secret.is_none() {
+        if new_text == saved_text && secret_to_rewrite.is_none() {
             continue;
         }
         let folder = folder.clone();
         let write = move || {
-            if let Some(secret) = accepted_secret {
+            if let Some(secret) = secret_to_rewrite {
                 raft_disk::receipts::accepted(&*folder, secret)?;
             }
             raft_disk::receipts::write(&*folder, &book)
@@ -115,7 +115,8 @@ pub async fn write(shared: Arc<DaemonState>, folder: Arc<RealDisk>) {
             tokio::time::sleep(WITNESS_INTERVAL).await;
             receipts.changed.notify_one();
         } else {
-            (saved_text, was_late) = (new_text, was_late && accepted_secret.is_none());
+            saved_text = new_text;
+            is_late_on_disk &= secret_to_rewrite.is_none();
         }
     }
 }

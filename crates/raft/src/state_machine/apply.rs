@@ -52,9 +52,9 @@ pub struct Apply {
     /// Questions about the sessions.
     session_reads: mpsc::Receiver<LookAtSessions>,
     /// The disk of the state machine was full at the last batch.
-    lacks_room: bool,
+    is_machine_disk_full: bool,
     /// [`MachineView::deviations`], as far as this task has acted on it.
-    deviations: u64,
+    handled_deviations: u64,
     /// The state machine gets entries, and no queries before a comparison has shown that its state is right (rule:
     /// deviating state).
     awaits_comparison: bool,
@@ -77,10 +77,9 @@ impl Apply {
             connection: None,
             session_expiry: None,
             session_reads: receiver,
-            // The state machine's disk is not known to be full.
-            lacks_room: false,
+            is_machine_disk_full: false,
             // How often its state was found to differ from that of the other nodes.
-            deviations: 0,
+            handled_deviations: 0,
             // While this is set, it gets no queries until a comparison with the other nodes has passed.
             awaits_comparison: false,
         }
@@ -94,12 +93,12 @@ impl Apply {
             return;
         };
         // A state machine is in quarantine if its state differs from that of the majority. That lasts across restarts.
-        if let Some(index) = quarantine::continue_at_start(&self.shared, cluster).await {
-            self.commits.was_astray(index);
+        if let Some(wrong_up_to) = quarantine::continue_at_start(&self.shared, cluster).await {
+            self.commits.was_astray(wrong_up_to);
         }
-        let mut index = self.shared.committed.index.subscribe();
+        let mut commit_index = self.shared.committed.index.subscribe();
         let mut machine = self.shared.machine.subscribe();
-        let mut sweep = sessions::sweeps(&self.shared);
+        let mut session_timer = sessions::sweeps(&self.shared);
         loop {
             let (entry, until) = match self.commits.next(self.snapshots.now(), &self.snapshots) {
                 Next::Wait { entry, until } => (entry, until),
@@ -112,20 +111,24 @@ impl Apply {
             if let Some(applied) = self.commits.acknowledged() {
                 self.write_wanted_state(applied).await;
             }
-            let (deviations, awaits_comparison) = (self.deviations, self.awaits_comparison);
+            let (handled_deviations, awaits_comparison) =
+                (self.handled_deviations, self.awaits_comparison);
             tokio::select! {
                 biased;
+                // The connection to the state machine has ended. `commits` decides when to connect again.
                 () = ended(&mut self.connection) => {
                     self.connection = None;
                     self.commits.over(Over::Ended("the connection ended".to_owned()));
                 }
                 // The task that compares the nodes has found a new difference, or has ended the quarantine.
                 () = async {
-                    let is_news = |it: &MachineView| it.deviations != deviations || (awaits_comparison && it.quarantine.is_none());
-                    drop(machine.wait_for(is_news).await);
+                    let has_changed = |it: &MachineView| {
+                        it.deviations != handled_deviations || (awaits_comparison && it.quarantine.is_none())
+                    };
+                    drop(machine.wait_for(has_changed).await);
                 } => self.act_on_comparison(cluster).await,
                 // Timer: expire idle client sessions. `look` makes `commits` check again whether a snapshot is due.
-                _ = sweep.tick() => {
+                _ = session_timer.tick() => {
                     if self.connection.is_some() {
                         self.end_sessions().await;
                     }
@@ -134,7 +137,8 @@ impl Apply {
                 () = self.snapshots.may_be_due() => self.commits.look(),
                 // Another task reads the session table.
                 Some(read) = self.session_reads.recv() => read(&self.commits.apply_state.table),
-                committed = async { index.wait_for(|index| *index >= entry).await.map(|index| *index) } => match committed {
+                // The awaited entry is committed.
+                committed = async { commit_index.wait_for(|index| *index >= entry).await.map(|index| *index) } => match committed {
                     Ok(committed) => self.commits.committed(committed),
                     Err(_) => return, // The daemon stops.
                 },
@@ -148,7 +152,7 @@ impl Apply {
     /// clients are answered.
     async fn act_on_comparison(&mut self, cluster: ClusterId) {
         let deviations = self.shared.machine.borrow().deviations;
-        if std::mem::replace(&mut self.deviations, deviations) != deviations {
+        if std::mem::replace(&mut self.handled_deviations, deviations) != deviations {
             locked(&self.shared.history).forget();
             let index = self.commits.went_astray(self.snapshots.now());
             return quarantine::write(&self.shared, cluster, index).await;
@@ -166,22 +170,7 @@ impl Apply {
         match next {
             // The caller does the waiting.
             Next::Wait { .. } => {}
-            // Continue after the snapshot at `position`: load the table of client sessions from it.
-            Next::TakeUp(position) => match self.snapshots.apply_state_behind(position).await {
-                Ok(apply_state) => {
-                    // The recent results, kept for comparing nodes, now have a gap.
-                    locked(&self.shared.history).forget();
-                    self.commits.take_up(apply_state);
-                    // Clients that wait for an entry inside the snapshot are told "outcome unknown".
-                    self.shared.waiters.passed(position.index);
-                    // Publishes the new position and sessions, with no further change.
-                    self.publish(|_| ());
-                }
-                Err(reason) => {
-                    let sentence = format!("the newest snapshot cannot be used: {reason}");
-                    self.commits.over(Over::Unusable(sentence));
-                }
-            },
+            Next::TakeUp(position) => self.load_sessions_from_snapshot(position).await,
             // Connect to the state machine. `epoch` is the number of the new connection.
             Next::Open(epoch) => match connection::open(&self.shared, cluster, epoch).await {
                 Ok(connection) => {
@@ -190,8 +179,8 @@ impl Apply {
                 }
                 Err(over) => self.commits.over(over),
             },
-            // Read the term of the entry at `index`, to check that the state machine has followed this log. The limit of 1 byte still
-            // gives one entry.
+            // Read the term of the entry at `index`, to check that the state machine has followed this log. A read with a limit of 1
+            // byte still gives one entry.
             Next::Compare(index) => {
                 let read = self.disk.read(index, index, 1).await.unwrap_or_default();
                 self.commits.compared(read.first().map(|entry| entry.term));
@@ -210,12 +199,33 @@ impl Apply {
                 if self.snapshots.begin_if_due(applied) {
                     match self.begin_snapshot(applied).await {
                         Ok(taken) => self.snapshots.write(taken),
-                        Err(reason) => self.snapshots.not_taken(&reason),
+                        Err(reason) => self.snapshots.note_failed_attempt(&reason),
                     }
                 }
             }
+            // Send committed entries to the state machine.
             Next::Execute(batch) => self.execute(&batch).await,
+            // Stop sending entries, for the reason `over`.
             Next::Close(over) => self.close(over).await,
+        }
+    }
+
+    /// Makes this task continue after the snapshot at `position`: loads the table of client sessions from it.
+    async fn load_sessions_from_snapshot(&mut self, position: Position) {
+        match self.snapshots.apply_state_behind(position).await {
+            Ok(apply_state) => {
+                // The recent results, kept for comparing nodes, now have a gap.
+                locked(&self.shared.history).forget();
+                self.commits.take_up(apply_state);
+                // Clients that wait for an entry inside the snapshot are told "outcome unknown".
+                self.shared.waiters.passed(position.index);
+                // Publishes the new position and sessions, with no further change.
+                self.publish(|_| ());
+            }
+            Err(reason) => {
+                let sentence = format!("the newest snapshot cannot be used: {reason}");
+                self.commits.over(Over::Unusable(sentence));
+            }
         }
     }
 
@@ -293,7 +303,7 @@ impl Apply {
             connection.epoch
         );
         // Clear the alarm about the state machine, and tell the Raft core, unless the state machine's disk is still full.
-        if !self.lacks_room {
+        if !self.is_machine_disk_full {
             self.shared.alarm(ALARM, None);
             self.notify_driver().await;
         }
@@ -305,7 +315,7 @@ impl Apply {
     async fn close(&mut self, over: Over) {
         let sentence = match over {
             Over::NoRoom(reason) => {
-                self.set_lacks_room(true);
+                self.set_machine_disk_full(true);
                 let sentence =
                     format!("the state machine applies nothing, and answers reads: {reason}");
                 self.shared.alarm(ALARM, Some(sentence));
@@ -327,7 +337,7 @@ impl Apply {
     /// reason, unless the daemon is stopping anyway.
     async fn disconnect(&mut self, sentence: String) {
         // These two flags (disk full; waiting for a comparison with other nodes) described the old connection.
-        self.set_lacks_room(false);
+        self.set_machine_disk_full(false);
         self.awaits_comparison = false;
         // The state machine's position if it is ahead of this node's log. Otherwise `ZERO`.
         let beyond_log = self.commits.beyond_log();
@@ -347,8 +357,8 @@ impl Apply {
         self.notify_driver().await;
     }
 
-    fn set_lacks_room(&mut self, lacks_room: bool) {
-        self.lacks_room = lacks_room;
+    fn set_machine_disk_full(&mut self, lacks_room: bool) {
+        self.is_machine_disk_full = lacks_room;
         let machine = &self.shared.machine;
         machine.send_modify(|machine| machine.lacks_room = lacks_room);
     }
@@ -365,13 +375,14 @@ impl Apply {
     /// names the entry, and says how to skip it.
     async fn execute(&mut self, batch: &Batch) {
         let Some(entries) = self.entries(batch).await else {
-            // The entries cannot be read now.
+            // The entries cannot be read now. `commits` retries later, or ends the connection if the log no longer has them.
             return self.commits.unread(self.snapshots.now(), &self.snapshots);
         };
         let Some(connection) = &mut self.connection else {
             return;
         };
         let from = batch.from;
+        // An operator has ordered to skip the first entry of this batch. That is only logged here.
         if batch.skips {
             say!(
                 warn,
@@ -381,18 +392,18 @@ impl Apply {
         }
         // `admit` checks the entries against the client sessions, so that retried commands do not run twice. It may end the batch
         // early, for example before an entry that needs the result of an earlier one. The rest goes back into the queue.
-        let (sent, later) = self.commits.admit(entries);
-        self.shared.committed.put_back(later);
-        let sent: Vec<pb::Entry> = sent.into_iter().map(to_wire).collect();
-        let count = sent.len();
+        let (to_send, postponed) = self.commits.admit(entries);
+        self.shared.committed.put_back(postponed);
+        let to_send: Vec<pb::Entry> = to_send.into_iter().map(to_wire).collect();
+        let count = to_send.len();
         let metrics = &self.shared.metrics;
         metrics.digest_commits_batch.observe(count as f64);
-        let last = sent.last().map_or(0, |entry| entry.index);
+        let last = to_send.last().map_or(0, |entry| entry.index);
         // Latency metrics: these entries have finished waiting for the state machine.
         metrics.stages.passed(Stage::Queue, last);
         say!(debug, "DIGESTCOMMITS", "{count} entries from {from}");
         // The state machine may forget its results up to the index `floor`, because a snapshot covers them.
-        match connection.execute(sent, batch.floor).await {
+        match connection.execute(to_send, batch.floor).await {
             Ok(reply) => self.applied(reply).await,
             Err(failure) => {
                 self.commits.failed(&failure);
@@ -431,12 +442,11 @@ impl Apply {
     }
 
     /// Handles the state machine's reply to a batch of entries: records the results, answers the waiting clients, publishes the new
-    /// applied index, and clears the alarms that no longer hold. `notify_driver` tells the Raft core that the state machine's status
-    /// has changed.
+    /// applied index, and clears the alarms that no longer hold. The driver is the task that owns the Raft core.
     async fn applied(&mut self, reply: pb::ExecuteReply) {
         // Its disk was full. It has applied this batch, so there is room again.
-        if self.lacks_room {
-            self.set_lacks_room(false);
+        if self.is_machine_disk_full {
+            self.set_machine_disk_full(false);
             self.shared.alarm(ALARM, None);
             self.notify_driver().await;
         }
@@ -541,8 +551,8 @@ impl Apply {
 
     // ---- snapshots ----
 
-    /// Begins a snapshot as of the entry `applied`, the last one that the state machine has run. Collects the configuration from the core,
-    /// and the session table, and asks the state machine for its state. Waits only for the first chunk of that.
+    /// Begins a snapshot as of the entry `applied`, the last one that the state machine has run. Collects the configuration from the
+    /// core, and the session table, and asks the state machine for its state. Waits only for the first chunk of that.
     async fn begin_snapshot(&mut self, applied: Index) -> Result<Taken, String> {
         let log_time_ms = self.commits.apply_state.log_time_ms;
         let meta = move |raft: &Raft, _| raft.snapshot_meta(applied, log_time_ms);
@@ -565,7 +575,7 @@ impl Apply {
         let Some(wanted) = self.snapshots.wants_state(applied) else {
             return;
         };
-        match self.begin_state().await {
+        match self.begin_state_dump().await {
             Ok(taken) => self.snapshots.write_state(taken, wanted),
             Err(reason) => wanted.refuse(reason),
         }
@@ -573,7 +583,7 @@ impl Apply {
 
     /// Asks the state machine for a dump of its current state, for a disaster recovery or for a client's backup without a majority.
     /// Returns as soon as the first chunk has arrived, which names the log position of the state. The caller reads the `rest`.
-    async fn begin_state(&mut self) -> Result<Taken, String> {
+    async fn begin_state_dump(&mut self) -> Result<Taken, String> {
         let (format, first, rest) = request_snapshot(self.connection.as_mut()).await?;
         let position = Position {
             index: first.index,
@@ -616,14 +626,14 @@ async fn request_snapshot(
         epoch: connection.epoch,
         format: format.clone(),
     };
-    let begun = async {
+    let first_chunk = async {
         let mut rest = connection.client.snapshot(request).await?.into_inner();
         let first = rest.message().await?;
         Ok::<_, tonic::Status>((first, rest))
     };
-    let begun = tokio::time::timeout(SNAPSHOT_BEGIN_DEADLINE, begun).await;
-    let begun = begun.map_err(|_| "the state machine did not begin in time")?;
-    let (first, rest) = begun.map_err(|status| crate::net::status_line(&status))?;
+    let first_chunk = tokio::time::timeout(SNAPSHOT_BEGIN_DEADLINE, first_chunk).await;
+    let first_chunk = first_chunk.map_err(|_| "the state machine did not begin in time")?;
+    let (first, rest) = first_chunk.map_err(|status| crate::net::status_line(&status))?;
     let first = first.ok_or("the state machine sent nothing")?;
     Ok((format, first, rest))
 }

@@ -96,13 +96,13 @@ pub struct Comparison {
     disk: Disk,
     /// Everything up to this entry was compared, in this generation of the history. A new generation begins whenever the history
     /// begins anew, as after a snapshot.
-    compared: (u64, Index),
+    compared_up_to: (u64, Index),
     /// The generation in which the state was found to be wrong. Nothing is compared before the next one.
     found_wrong_in: Option<u64>,
     /// So often in a row, this node has differed from another one and there was no majority.
-    undecided: u32,
+    ties_in_a_row: u32,
     /// At the last comparison without a majority, entries differed that had not been compared before.
-    differed: bool,
+    entries_differed: bool,
 }
 
 impl Comparison {
@@ -111,10 +111,10 @@ impl Comparison {
         Comparison {
             shared,
             disk,
-            compared: (0, 0),
+            compared_up_to: (0, 0),
             found_wrong_in: None,
-            undecided: 0,
-            differed: false,
+            ties_in_a_row: 0,
+            entries_differed: false,
         }
     }
 
@@ -133,15 +133,19 @@ impl Comparison {
 
     /// The last entry that was compared in this generation of the history; 0: there is none.
     fn compared_since(&self, generation: u64) -> Index {
-        let (then, compared) = self.compared;
-        if then == generation { compared } else { 0 }
+        let (then, compared_up_to) = self.compared_up_to;
+        if then == generation {
+            compared_up_to
+        } else {
+            0
+        }
     }
 
     /// Whether the nodes are to be compared as of the entry at `index`. While they differ without a majority, this is so again
     /// and again, because a node that comes back may decide.
     fn is_due(&self, generation: u64, index: Index) -> bool {
-        let compared = self.compared_since(generation);
-        index > compared || (self.undecided > 0 && index == compared)
+        let compared_up_to = self.compared_since(generation);
+        index > compared_up_to || (self.ties_in_a_row > 0 && index == compared_up_to)
     }
 
     /// Chooses the log index at which this node's state machine is next compared with those of the other nodes. Returns `(generation,
@@ -159,14 +163,14 @@ impl Comparison {
         }
         // The other nodes may lag a little, so give them time to apply the same entries.
         tokio::time::sleep(COMPARE_DELAY).await;
-        let (later_generation, still_newest, milestone) = read_history()?;
+        let (generation_after_delay, newest_after_delay, milestone) = read_history()?;
         // State hashes exist only at the ends of batches. In an idle cluster all nodes stop at the newest entry. Under load their
         // batches differ, so use the last milestone: an index at which every node ends a batch.
-        let index = match still_newest == newest {
+        let index = match newest_after_delay == newest {
             true => newest,
             false => milestone?,
         };
-        let is_due = later_generation == generation && self.is_due(generation, index);
+        let is_due = generation_after_delay == generation && self.is_due(generation, index);
         is_due.then_some((generation, index))
     }
 
@@ -174,10 +178,9 @@ impl Comparison {
     /// voters. If a majority has other hashes, the state machine goes into quarantine: it answers no clients. If a majority agrees, a
     /// quarantine ends.
     ///
-    /// `generation` counts the resets of this node's history of results. `self.undecided` counts the comparisons in a row that found a
-    /// difference but no majority.
+    /// `generation` counts the resets of this node's history of results. A tie is a difference in which no side has a majority.
     async fn compare(&mut self, generation: u64, index: Index) {
-        let (after, own) = {
+        let (after, own_mark) = {
             let history = locked(&self.shared.history);
             // The history has dropped this entry. Return here, because its empty mark would wrongly end a quarantine below.
             if !history.has(index, generation) {
@@ -187,19 +190,21 @@ impl Comparison {
             let after = self.compared_since(generation).max(history.first());
             (after, history.mark(after, index))
         };
-        if own.is_empty() {
+        if own_mark.is_empty() {
             // No hashes exist yet, as just after a snapshot was loaded. A wrong state has then been replaced, so its quarantine ends.
-            self.compared = (generation, index);
+            self.compared_up_to = (generation, index);
             return quarantine::end(&self.shared, index);
         }
         let configuration = self.shared.core().latest;
         let mut marks = self.ask_voters(&configuration, after, index).await;
-        marks.insert(self.shared.id, own.clone());
-        let undecided = std::mem::take(&mut self.undecided);
+        marks.insert(self.shared.id, own_mark.clone());
+        // This resets the counter. The arms in which the series of ties goes on set it again.
+        let earlier_ties = std::mem::take(&mut self.ties_in_a_row);
         match StateComparison::of(&configuration, self.shared.id, &marks) {
+            // A majority agrees with this node. Clear the alarm about a tie.
             StateComparison::Alike => {
-                self.compared = (generation, index);
-                self.differed = false;
+                self.compared_up_to = (generation, index);
+                self.entries_differed = false;
                 self.shared.alarm(TORN_ALARM, None);
                 quarantine::end(&self.shared, index);
             }
@@ -210,25 +215,26 @@ impl Comparison {
                 let difference = Box::pin(self.describe(&history, other, after, index));
                 quarantine::begin(&self.shared, other, difference).await;
             }
-            // Nodes differ, and no side has a majority. Unless that `is_final`, the voters that have not answered get one more round.
-            StateComparison::Torn { is_final, .. } if !is_final && undecided == 0 => {
-                self.undecided = 1
+            // A first tie that the missing answers could still decide (`!is_final`): give those voters one more round.
+            StateComparison::Torn { is_final, .. } if !is_final && earlier_ties == 0 => {
+                self.ties_in_a_row = 1
             }
+            // A tie with `other` that has lasted, or that no further answer can decide.
             StateComparison::Torn { other, is_final } => {
-                self.undecided = undecided + 1;
+                self.ties_in_a_row = earlier_ties + 1;
                 // The next comparison covers only the entries after `index`.
-                self.compared = (generation, index);
+                self.compared_up_to = (generation, index);
                 if is_final {
                     // No majority can show that this state is wrong, so it may serve clients like the others.
                     quarantine::end(&self.shared, index);
                 }
-                let theirs = marks.get(&other);
-                let differs = theirs.is_some_and(|it| it.entries != own.entries);
-                // On the leader, this raises an alarm.
-                self.warn_of_tie(other, after, index, differs).await;
+                let their_mark = marks.get(&other);
+                let entries_differ = their_mark.is_some_and(|it| it.entries != own_mark.entries);
+                // On the leader, this raises an alarm. It is renewed if the compared entries differ now, and did not the last time.
+                self.warn_of_tie(other, after, index, entries_differ).await;
             }
             // Too few have answered.
-            StateComparison::Open => self.undecided = undecided,
+            StateComparison::Open => self.ties_in_a_row = earlier_ties,
         }
     }
 
@@ -265,8 +271,8 @@ impl Comparison {
     /// This node and `other` differ as of the entry at `index`, and no majority decides. The leader raises an alarm that says where
     /// they part. It renews the alarm if the entries behind `after` differ (`differs`), and those of the last comparison did not.
     async fn warn_of_tie(&mut self, other: NodeId, after: Index, index: Index, differs: bool) {
-        let is_news = differs && !self.differed;
-        self.differed = differs;
+        let is_news = differs && !self.entries_differed;
+        self.entries_differed = differs;
         if self.shared.leads() && (is_news || !self.shared.has_alarm(TORN_ALARM)) {
             let history = locked(&self.shared.history).clone();
             let difference = self.describe(&history, other, after, index).await;
@@ -297,24 +303,24 @@ impl Comparison {
         .await
     }
 
-    /// Builds the text of the alarm about diverged state machines: where this node and a peer first differ (`first`), and the probable
-    /// cause. `program` is the name and version of the peer's state machine. Commands and results may be private, so `write_details`
-    /// puts them into a file, and the text only names that file.
+    /// Builds the text of the alarm about diverged state machines: where this node and a peer first differ (`difference`), and the
+    /// probable cause. `their_program` is the name and version of the peer's state machine. Commands and results may be private, so
+    /// `write_details` puts them into a file, and the text only names that file.
     async fn explain(
         &self,
         history: &OutcomeHistory,
-        first: FirstDifference,
-        program: &str,
+        difference: FirstDifference,
+        their_program: &str,
     ) -> String {
-        let text = match first {
+        let location = match difference {
             // The results of the entry at `index` differ.
             FirstDifference::Entry { index, own, theirs } => {
-                let answers = format!(
+                let summary = format!(
                     "answer here: {}\nanswer of the others: {}",
                     in_full(&own),
                     in_full(&theirs)
                 );
-                let details = self.write_details(index, index, &answers).await;
+                let details = self.write_details(index, index, &summary).await;
                 // `entry` is a hash of the log entry itself.
                 let what = match own.entry == theirs.entry {
                     true => format!(
@@ -333,7 +339,7 @@ impl Comparison {
                 differs,
                 timers,
             } => {
-                let answers = match timers {
+                let summary = match timers {
                     None => "the answers were the same, and the states are not".to_owned(),
                     Some([own, theirs]) => format!(
                         "the answers were the same, and the timers are not: {} here, {} there",
@@ -341,11 +347,11 @@ impl Comparison {
                         timer(theirs)
                     ),
                 };
-                let details = self.write_details(equal + 1, differs, &answers).await;
+                let details = self.write_details(equal + 1, differs, &summary).await;
                 match equal + 1 == differs {
-                    true => format!("from entry {differs} on: {answers}{details}"),
+                    true => format!("from entry {differs} on: {summary}{details}"),
                     false => format!(
-                        "from one of the entries {} to {differs} on: {answers}{details}",
+                        "from one of the entries {} to {differs} on: {summary}{details}",
                         equal + 1
                     ),
                 }
@@ -353,14 +359,16 @@ impl Comparison {
             // The difference is older than what both nodes remember.
             FirstDifference::Before(index) => format!("from an entry before {index} on"),
         };
-        let own = history.program();
+        let own_program = history.program();
         // The same code gave different results, so it is probably not deterministic.
-        if program == own {
+        if their_program == own_program {
             return format!(
-                "{text}. Look for what the program uses besides the entries, such as clock or chance"
+                "{location}. Look for what the program uses besides the entries, such as clock or chance"
             );
         }
-        format!("{text}. The cause is probably that {own:?} runs here and {program:?} there")
+        format!(
+            "{location}. The cause is probably that {own_program:?} runs here and {their_program:?} there"
+        )
     }
 
     /// After the state machines of two nodes have diverged, writes a file for the operator into the data directory. It has the
@@ -462,23 +470,32 @@ impl Peer<'_> {
         index: Index,
     ) -> Result<(FirstDifference, String), String> {
         let theirs = self.ask(after, index).await?;
+        // `answered` is the peer's result of the entry `index`. Without it, its history cannot be searched.
         if theirs.answered.is_none() {
             return Err("it does not know what was answered".to_owned());
         }
         let program = mark_of(&theirs).program;
-        // Search only the range that both nodes still remember: the entries after `first`.
-        let first = after.max(theirs.first).max(history.first()).min(index);
+        // Search only the range that both nodes still remember: the entries after `search_after`.
+        let search_after = after.max(theirs.first).max(history.first()).min(index);
         // Binary search for the first entry with a different result. `mark.entries` is a hash of the entries with their results.
-        let outcomes = |mark: &Mark| mark.entries;
-        let all = (first + 1..=index).collect();
-        let Some((_, index)) = self.search(history, first, all, outcomes).await? else {
+        let results_hash = |mark: &Mark| mark.entries;
+        let candidates = (search_after + 1..=index).collect();
+        let Some((_, first_differing)) = self
+            .search(history, search_after, candidates, results_hash)
+            .await?
+        else {
             // All results are the same, so the difference must be in the hashes of the states, or in the timers.
-            return Ok((self.find_in_states(history, first, index).await?, program));
+            return Ok((
+                self.find_in_states(history, search_after, index).await?,
+                program,
+            ));
         };
-        // `index` is now the first entry that differs. Get both results for it, for the report.
+        // Get both results of that entry, for the report.
+        let index = first_differing;
         let theirs = self.ask(index - 1, index).await?.answered;
         let both = history.answered(index).zip(theirs);
         let (own, theirs) = both.ok_or("the entry is forgotten")?;
+        // Convert the peer's result from protobuf.
         let kind = u8::try_from(theirs.kind).ok();
         let theirs = Answered {
             entry: theirs.entry,
@@ -489,49 +506,53 @@ impl Peer<'_> {
         Ok((FirstDifference::Entry { index, own, theirs }, program))
     }
 
-    /// This node and the peer have the same results for the entries `first + 1..=index`, yet their state machines differ. Finds the
+    /// This node and the peer have the same results for the entries `after + 1..=index`, yet their state machines differ. Finds the
     /// last index at which they are known to be `equal`, and the first at which one `differs`. The first pass compares the hashes of
     /// their states, and the second the timers that they have set. Both values exist only at the ends of batches.
     async fn find_in_states(
         &mut self,
         history: &OutcomeHistory,
-        first: Index,
+        after: Index,
         index: Index,
     ) -> Result<FirstDifference, String> {
-        for is_timer in [false, true] {
-            let value = |mark: &Mark| {
+        for compares_timers in [false, true] {
+            let compared_value = |mark: &Mark| {
                 // Both are `None` if the mark comes from another version of the state machine, whose values cannot be compared.
                 let [state_hash, timer] = mark.said_as(history.program());
-                if is_timer { timer } else { state_hash }
+                if compares_timers { timer } else { state_hash }
             };
-            if value(&history.mark(first, index)).is_none() {
+            if compared_value(&history.mark(after, index)).is_none() {
                 continue; // The state machine does not report this value.
             }
             // Coarse search among the milestones: the indexes at which every node ends a batch.
-            let [milestones, _] = history.states(first, index);
-            let Some((equal, differs)) = self.search(history, first, milestones, value).await?
+            let [milestones, _] = history.states(after, index);
+            let Some((equal, differs)) = self
+                .search(history, after, milestones, compared_value)
+                .await?
             else {
                 continue;
             };
             // Fine search in that range, among all ends of this node's batches.
-            let [_, all] = history.states(equal, differs);
-            let closer = self.search(history, equal, all, value).await?;
-            let (equal, differs) = closer.unwrap_or((equal, differs));
+            let [_, batch_ends] = history.states(equal, differs);
+            let narrower = self
+                .search(history, equal, batch_ends, compared_value)
+                .await?;
+            let (equal, differs) = narrower.unwrap_or((equal, differs));
             // Get both timers, for the report.
             let theirs = mark_of(&self.ask(equal, differs).await?);
             let timers = history.mark(equal, differs).timer_ms.zip(theirs.timer_ms);
             return Ok(FirstDifference::State {
                 equal,
                 differs,
-                timers: timers.filter(|_| is_timer).map(Into::into),
+                timers: timers.filter(|_| compares_timers).map(Into::into),
             });
         }
         // Nothing was found, so the difference is older than this range.
-        Ok(FirstDifference::Before(first + 1))
+        Ok(FirstDifference::Before(after + 1))
     }
 
-    /// Binary search for the first of the log indexes in `entries` at which this node's state machine and the peer's differ. They are
-    /// known to agree at `after`. Each step asks the peer for its hashes (a `Mark`) at one index, and `value` picks the hash to
+    /// Binary search for the first of the log indexes in `candidates` at which this node's state machine and the peer's differ. They
+    /// are known to agree at `after`. Each step asks the peer for its hashes (a `Mark`) at one index, and `hash_of` picks the hash to
     /// compare.
     ///
     /// Returns the last index that agrees, and the first that differs. Returns `None` if no difference was found.
@@ -539,35 +560,35 @@ impl Peer<'_> {
         &mut self,
         history: &OutcomeHistory,
         after: Index,
-        mut entries: Vec<Index>,
-        value: impl Fn(&Mark) -> Option<u64>,
+        mut candidates: Vec<Index>,
+        hash_of: impl Fn(&Mark) -> Option<u64>,
     ) -> Result<Option<(Index, Index)>, String> {
-        let mut equal = after;
-        // The nodes agree at `entries[..low]`, and differ at `entries[high]`, if that exists.
-        let (mut low, mut high) = (0, entries.len());
+        let mut last_equal = after;
+        // The nodes agree at `candidates[..low]`, and differ at `candidates[high]`, if that exists.
+        let (mut low, mut high) = (0, candidates.len());
         // Limits the number of requests to the peer.
         for _ in 0..COMPARE_QUESTIONS {
             if low >= high {
                 break;
             }
             // Until a difference is found, test the last index: if the nodes agree there, the search is over.
-            let middle = match high == entries.len() {
+            let tested = match high == candidates.len() {
                 true => high - 1,
                 false => (low + high) / 2,
             };
-            let index = entries[middle];
+            let index = candidates[tested];
             let theirs = mark_of(&self.ask(after, index).await?);
-            match value(&history.mark(after, index)).zip(value(&theirs)) {
-                Some((own, theirs)) if own == theirs => (low, equal) = (middle + 1, index),
-                Some(_) => high = middle,
+            match hash_of(&history.mark(after, index)).zip(hash_of(&theirs)) {
+                Some((own, theirs)) if own == theirs => (low, last_equal) = (tested + 1, index),
+                Some(_) => high = tested,
                 // One of the nodes has no hash for this index, so it cannot be tested.
                 None => {
-                    entries.remove(middle);
+                    candidates.remove(tested);
                     high -= 1;
                 }
             }
         }
-        Ok(entries.get(high).map(|differs| (equal, *differs)))
+        Ok(candidates.get(high).map(|differs| (last_equal, *differs)))
     }
 }
 

@@ -109,6 +109,7 @@ pub async fn open(
         .await
         .map_err(|_| Over::Unreachable("it did not answer the handshake in time".to_owned()))?
         .map_err(|status| match status.code() {
+            // The state machine has answered, and refuses this node.
             tonic::Code::FailedPrecondition => Over::Unusable(status.message().to_owned()),
             _ => Over::Unreachable(net::status_line(&status)),
         })?
@@ -265,8 +266,8 @@ impl Connection {
         let call = tokio::time::timeout(EXECUTE_DEADLINE, self.call_execute(request));
         let Ok(answer) = call.await else {
             let reason = format!("Execute took longer than {} s", EXECUTE_DEADLINE.as_secs());
-            let over_the_entries = true;
-            return Err(BatchFailure::new(reason, over_the_entries));
+            let entries_may_be_cause = true;
+            return Err(BatchFailure::new(reason, entries_may_be_cause));
         };
         let reply = answer.map_err(|status| BatchFailure {
             over_the_entries: blames_entries(&status),
@@ -283,8 +284,8 @@ impl Connection {
         } else {
             return Ok(reply);
         };
-        let over_the_entries = false;
-        Err(BatchFailure::new(reason, over_the_entries))
+        let entries_may_be_cause = false;
+        Err(BatchFailure::new(reason, entries_may_be_cause))
     }
 
     /// Sends a batch of entries to the state machine, and waits for the reply. If the state machine supports it, all batches share one
@@ -303,6 +304,7 @@ impl Connection {
                 let _ = batches.requests.try_send(request);
                 &mut batches.replies
             }
+            // The first batch: open the stream, and store it in `self.batches`.
             none => {
                 let (requests, outgoing) = mpsc::channel(1);
                 // Queue the request before the call. Some servers send no response headers before their first reply, so the call would

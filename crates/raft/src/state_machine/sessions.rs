@@ -61,20 +61,20 @@ pub async fn end_unused(
 
 /// Checks, before a client's command is appended, whether its `session` can accept the number `sequence`. To detect retries, a session
 /// remembers only a limited window of sequence numbers. The answer is false if `sequence` would push a number out of that window that
-/// was never applied (rule: window of a session). `open` is the lowest number for which the client still waits.
+/// was never applied (rule: window of a session). `lowest_unanswered` is the lowest number for which the client still waits.
 ///
 /// # Errors
 /// `NotLeader`, or `Overloaded` for a timeout or any other failure, so that the client tries again.
 pub async fn has_room(
     shared: &DaemonState,
-    (session, sequence, open): (Index, u64, u64),
+    (session, sequence, lowest_unanswered): (Index, u64, u64),
     deadline: Instant,
 ) -> Result<bool, Refusal> {
     // Another task owns the session table, so send it a closure. The answer is `None` for an unknown session.
     let ask_table = async || {
         let (reply, answer) = oneshot::channel();
         let question = move |table: &SessionTable| {
-            let _ = reply.send(table.has_room(session, sequence, open));
+            let _ = reply.send(table.has_room(session, sequence, lowest_unanswered));
         };
         let table_reads = shared.sessions.get().ok_or(Refusal::Overloaded)?;
         let asked = async {
@@ -89,13 +89,13 @@ pub async fn has_room(
         return Ok(true);
     }
     // A no may come only from that lag. Get the commit index by a ReadIndex, wait until the table has reached it, and ask again.
-    let index = match shared.read_index(deadline).await {
-        Some(Ok(index)) => index,
+    let commit_index = match shared.read_index(deadline).await {
+        Some(Ok(commit_index)) => commit_index,
         Some(Err(not_leader @ Refusal::NotLeader { .. })) => return Err(not_leader),
         _ => return Err(Refusal::Overloaded),
     };
     let mut machine = shared.machine.subscribe();
-    let applied = machine.wait_for(|machine| machine.recorded >= index);
+    let applied = machine.wait_for(|machine| machine.recorded >= commit_index);
     if !matches!(timeout_at(deadline, applied).await, Ok(Ok(_))) {
         return Err(Refusal::Overloaded);
     }

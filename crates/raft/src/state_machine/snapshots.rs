@@ -61,22 +61,22 @@ pub struct Snapshots {
 struct Coordination {
     /// [`Time`] counts from here.
     began: Instant,
-    taking: Mutex<Taking>,
+    schedule: Mutex<Taking>,
     /// Tells digest_commits to check whether a snapshot is due.
     wake_applier: Notify,
     /// One snapshot is fetched at a time.
-    pulling: Arc<Semaphore>,
-    served: Mutex<Served>,
+    download_permit: Arc<Semaphore>,
+    recently_served: Mutex<Served>,
     /// Limits the number of snapshots that are sent.
-    sending: Arc<Semaphore>,
+    upload_permits: Arc<Semaphore>,
     /// Limits how many of them go to clients.
-    saving: Arc<Semaphore>,
-    unread: Arc<Mutex<Unread>>,
+    backup_permits: Arc<Semaphore>,
+    recent_backup_clients: Arc<Mutex<Unread>>,
     /// Changes after each attempt to take a snapshot. If the attempt failed, this holds the reason.
-    attempts: watch::Sender<Option<String>>,
+    last_attempt_error: watch::Sender<Option<String>>,
     /// The request of a client or a recovery that waits for the present state.
-    state_wanted: Mutex<Option<StateRequest>>,
-    writing_state: Arc<Semaphore>,
+    dump_request: Mutex<Option<StateRequest>>,
+    temp_folder_permit: Arc<Semaphore>,
 }
 
 /// What becomes one snapshot.
@@ -106,22 +106,21 @@ impl Snapshots {
         let state = Coordination {
             began: Instant::now(),
             // Decides when the next snapshot is due.
-            taking: Mutex::new(Taking::new(config.snapshot_bytes, config.snapshot_entries)),
+            schedule: Mutex::new(Taking::new(config.snapshot_bytes, config.snapshot_entries)),
+            // Wakes the task that applies entries, which also starts snapshots.
             wake_applier: Notify::new(),
-            // One download at a time.
-            pulling: Arc::new(Semaphore::new(1)),
+            download_permit: Arc::new(Semaphore::new(1)),
             // Snapshots that peers have downloaded lately, and that must not be deleted yet.
-            served: Mutex::default(),
-            // Limits for all uploads, and for those that go to clients as backups.
-            sending: Arc::new(Semaphore::new(MAX_SNAPSHOT_STREAMS)),
-            saving: Arc::new(Semaphore::new(MAX_SAVES)),
-            // Clients that have just got a backup. If an old one asks again at once, it could not read the format.
-            unread: Arc::default(),
-            // The error of the last attempt to take a snapshot, if it failed.
-            attempts: watch::Sender::new(None),
-            // A request to dump the current state into a file. One such file is written at a time.
-            state_wanted: Mutex::default(),
-            writing_state: Arc::new(Semaphore::new(1)),
+            recently_served: Mutex::default(),
+            upload_permits: Arc::new(Semaphore::new(MAX_SNAPSHOT_STREAMS)),
+            // A backup is an upload to a client, and needs both permits.
+            backup_permits: Arc::new(Semaphore::new(MAX_SAVES)),
+            // If an old client asks again just after a backup, it could not read the format.
+            recent_backup_clients: Arc::default(),
+            last_attempt_error: watch::Sender::new(None),
+            // A request to dump the current state into a file, which is written in a temporary folder.
+            dump_request: Mutex::default(),
+            temp_folder_permit: Arc::new(Semaphore::new(1)),
         };
         Snapshots {
             store,
@@ -183,13 +182,13 @@ impl Snapshots {
         self.state.wake_applier.notified().await;
     }
 
-    /// Whether a snapshot is to be taken now. If so, [`Snapshots::write`] or [`Snapshots::not_taken`] must follow.
+    /// Whether a snapshot is to be taken now. If so, [`Snapshots::write`] or [`Snapshots::note_failed_attempt`] must follow.
     pub fn begin_if_due(&self, applied: Index) -> bool {
-        locked(&self.state.taking).begin(self.now(), applied, self)
+        locked(&self.state.schedule).begin(self.now(), applied, self)
     }
 
     /// Writes a snapshot to the disk in a background task. `taken` has its metadata and the stream of chunks that the state machine
-    /// has begun to send. On failure, `not_taken` raises an alarm and schedules another attempt.
+    /// has begun to send. On failure, `note_failed_attempt` raises an alarm and schedules another attempt.
     pub fn write(&self, taken: Taken) {
         let snapshots = self.clone();
         tokio::spawn(async move {
@@ -206,21 +205,21 @@ impl Snapshots {
                     snapshots.shared.alarm(TAKE_ALARM, None);
                     snapshots.shared.alarm(DAMAGE_ALARM, None);
                     // Deletes older snapshots, and lets the Raft core compact the log.
-                    snapshots.tell_core_of(info.meta).await;
+                    snapshots.announce_to_core(info.meta).await;
                     // Mark this attempt as finished before waking anybody, because a woken task may ask for another snapshot at once.
-                    locked(&snapshots.state.taking).taken();
+                    locked(&snapshots.state.schedule).taken();
                     // Wake the task that starts snapshots, and the clients that wait for one (`None`: no error).
                     snapshots.state.wake_applier.notify_one();
-                    snapshots.state.attempts.send_replace(None);
+                    snapshots.state.last_attempt_error.send_replace(None);
                 }
-                Err(reason) => snapshots.not_taken(&reason),
+                Err(reason) => snapshots.note_failed_attempt(&reason),
             }
         });
     }
 
     /// No snapshot could be taken. The log is kept, there is an alarm, and later there will be another attempt.
-    pub fn not_taken(&self, reason: &str) {
-        locked(&self.state.taking).not_taken(self.now());
+    pub fn note_failed_attempt(&self, reason: &str) {
+        locked(&self.state.schedule).not_taken(self.now());
         let state = self.state.clone();
         tokio::spawn(async move {
             tokio::time::sleep(SNAPSHOT_BACKOFF).await;
@@ -228,12 +227,14 @@ impl Snapshots {
         });
         let sentence = format!("no snapshot could be taken, so the log grows on: {reason}");
         self.shared.alarm(TAKE_ALARM, Some(sentence));
-        self.state.attempts.send_replace(Some(reason.to_owned()));
+        self.state
+            .last_attempt_error
+            .send_replace(Some(reason.to_owned()));
     }
 
     /// Removes all snapshots but the newest, except those that a peer is still fetching.
     async fn remove_older(&self) {
-        let keep = locked(&self.state.served).wanted();
+        let keep = locked(&self.state.recently_served).wanted();
         let store = self.store.clone();
         let removed = spawn_blocking(move || store.retain(&keep)).await;
         if let Ok(Err(failure)) = removed {
@@ -242,7 +243,7 @@ impl Snapshots {
     }
 
     /// Removes older snapshots, and tells the core that it may shorten the log.
-    async fn tell_core_of(&self, snapshot: Arc<SnapshotMeta>) {
+    async fn announce_to_core(&self, snapshot: Arc<SnapshotMeta>) {
         self.remove_older().await;
         let kept_bytes = self.shared.config.snapshot_bytes * KEPT_FOR_OTHERS;
         let keep_from = self.disk.reader.index_within(kept_bytes);
@@ -253,9 +254,9 @@ impl Snapshots {
         self.shared.send_to_core(taken).await;
     }
 
-    /// Writes a snapshot into `store`, while the state machine streams its chunks (`taken`). `pass_on` receives and checks the chunks,
-    /// and sends them through a channel to a blocking thread, which writes the file. The file is finished only if both sides have
-    /// succeeded.
+    /// Writes a snapshot into `store`, while the state machine streams its chunks (`taken`). `receive_chunks` receives and checks the
+    /// chunks, and sends them through a channel to a blocking thread, which writes the file. The file is finished only if both sides
+    /// have succeeded.
     async fn write_all(&self, taken: Taken, store: &SnapshotStore) -> Result<SnapshotInfo, String> {
         let position = taken.meta.position;
         let (store, space) = (store.clone(), self.disk.space.clone());
@@ -271,8 +272,8 @@ impl Snapshots {
             }
             Ok::<_, String>(writer)
         });
-        let received = pass_on(position, taken.first, taken.rest, sender).await;
-        // `pass_on` has dropped the sender, so the thread ends. Wait for it before returning any error.
+        let received = receive_chunks(position, taken.first, taken.rest, sender).await;
+        // `receive_chunks` has dropped the sender, so the thread ends. Wait for it before returning any error.
         let writer = joined(writing).await;
         // After an error, dropping the writer removes the file.
         received?;
@@ -307,7 +308,7 @@ impl Log for Snapshots {
 /// Receives the chunks of a snapshot from the state machine: first `chunk`, and then the stream `rest`, up to the chunk marked `last`.
 /// Checks each one (log `position`, sequence number, size, checksum), and sends its data through `sender` to the thread that writes
 /// the file.
-async fn pass_on(
+async fn receive_chunks(
     position: Position,
     mut chunk: machine::SnapshotChunk,
     mut rest: Streaming<machine::SnapshotChunk>,

@@ -38,10 +38,9 @@ impl Snapshots {
     }
 
     /// Downloads a snapshot from a peer, in a background task. `fetch` says which peers to try, and which snapshots are useful. The
-    /// peers are tried one after the other, until one download succeeds. Does nothing if a download is already running: the permit
-    /// `under_way` allows only one.
+    /// peers are tried one after the other, until one download succeeds. Does nothing if a download is already running.
     fn fetch(&self, mut fetch: Fetch) {
-        let Ok(under_way) = self.state.pulling.clone().try_acquire_owned() else {
+        let Ok(permit) = self.state.download_permit.clone().try_acquire_owned() else {
             return;
         };
         let snapshots = self.clone();
@@ -50,20 +49,20 @@ impl Snapshots {
                 match snapshots.pull_from(peer, &fetch).await {
                     Ok(info) => {
                         // Tells the Raft core.
-                        snapshots.pulled(peer, info).await;
+                        snapshots.finish_download(peer, info).await;
                         break;
                     }
                     // Logs the failure, and raises an alarm.
-                    Err(reason) => snapshots.not_pulled(peer, &reason),
+                    Err(reason) => snapshots.note_failed_download(peer, &reason),
                 }
             }
-            drop(under_way);
+            drop(permit);
         });
     }
 
     /// Called when a snapshot was completely downloaded from the peer `from`. Clears the alarms about failed downloads and damaged
     /// snapshots, deletes older snapshots, and gives the new one to the Raft core.
-    async fn pulled(&self, from: NodeId, info: SnapshotInfo) {
+    async fn finish_download(&self, from: NodeId, info: SnapshotInfo) {
         let Position { index, term } = info.meta.position;
         let bytes = info.file_bytes;
         say!(
@@ -75,7 +74,7 @@ impl Snapshots {
         self.shared.alarm(DAMAGE_ALARM, None);
         self.remove_older().await;
         // Wakes the clients that wait for a snapshot as a backup. `None`: no error.
-        self.state.attempts.send_replace(None);
+        self.state.last_attempt_error.send_replace(None);
         let snapshot = info.meta;
         // Wait until the core has handled this, and has queued its writes. Otherwise another download could bring a newer
         // snapshot, and delete this file too early.
@@ -84,7 +83,7 @@ impl Snapshots {
             .await;
     }
 
-    fn not_pulled(&self, from: NodeId, reason: &str) {
+    fn note_failed_download(&self, from: NodeId, reason: &str) {
         say!(info, "SNAPSHOT-X", "from {from}: {reason}");
         let sentence = format!("a snapshot could not be fetched from {from} so far: {reason}");
         self.shared.alarm(FETCH_ALARM, Some(sentence));
@@ -99,38 +98,39 @@ impl Snapshots {
             return Ok(newest);
         }
         // A new node has no cluster id on its disk yet, and takes it from the leader's incoming stream.
-        let heard = || self.shared.inbound.cluster_heard();
-        let cluster = self.shared.cluster_id().or_else(heard);
+        let cluster_of_stream = || self.shared.inbound.cluster_heard();
+        let cluster = self.shared.cluster_id().or_else(cluster_of_stream);
         let cluster = cluster.ok_or("this node has heard no cluster")?;
         let store = self.store.clone();
         // The incomplete file of an earlier download, if there is one: its description and its length.
         let partial = joined(spawn_blocking(move || store.begun())).await?;
-        let committed = self.shared.core().commit;
-        // Its bytes count as available space, because that file is either continued or deleted.
+        // Whether a snapshot is useful depends on what this node already has.
+        let commit_index = self.shared.core().commit;
+        // The bytes of the incomplete file count as available space, because it is either continued or deleted.
         let partial_bytes = partial.map_or(0, |(_, bytes)| bytes);
-        let partial = partial.map(|(offer, _)| offer.position);
+        let partial_position = partial.map(|(offer, _)| offer.position);
         let mut client = connect(&self.shared, from, CONNECT_DEADLINE).await?;
         let mut request = pb::SnapshotRequest {
             cluster_id: wire::id_bytes(cluster.0),
             node_id: wire::id_bytes(from.0),
             // Prefer the snapshot of the incomplete file, if it is still useful.
-            position: convert::position(fetch.request(partial, committed)),
+            position: convert::position(fetch.request(partial_position, commit_index)),
             // These two are set below, when the request is used again for the download.
             checksum: 0,
             offset: 0,
             at_least: fetch.at_least(),
         };
         let offer = ask_for_offer(&mut client, request.clone()).await?;
-        fetch.check_offer(offer.position, committed, self.shared.core().term)?;
+        fetch.check_offer(offer.position, commit_index, self.shared.core().term)?;
         let missing_bytes = offer.file_bytes.saturating_sub(partial_bytes);
         self.disk.space.check_disk(missing_bytes)?;
         let store = self.store.clone();
         let receive = move || store.receive(offer, cluster, MAX_SNAPSHOT_BYTES);
         // Opens the file to write. Its `offset` is where the download continues.
-        let receiver = joined(spawn_blocking(receive)).await?;
+        let file_writer = joined(spawn_blocking(receive)).await?;
         request.position = convert::position(offer.position);
         request.checksum = offer.checksum;
-        request.offset = receiver.offset();
+        request.offset = file_writer.offset();
         say!(
             info,
             "SNAPSHOT",
@@ -139,11 +139,11 @@ impl Snapshots {
             offer.position.index,
             request.offset
         );
-        let receiver = self.receive_file(&mut client, request, receiver).await?;
+        let file_writer = self.receive_file(&mut client, request, file_writer).await?;
         let snapshots = self.clone();
         // Validates the complete file, including its metadata and its table of client sessions.
         let finish = move || {
-            receiver.finish(|meta, sessions| {
+            file_writer.finish(|meta, sessions| {
                 check_fetched(meta, sessions, snapshots.shared.core().term)
             })
         };
@@ -155,14 +155,14 @@ impl Snapshots {
         finished
     }
 
-    /// Downloads the rest of a snapshot file from a peer. `receiver` writes the file, on a blocking thread, and is returned so that
+    /// Downloads the rest of a snapshot file from a peer. `file_writer` writes the file, on a blocking thread, and is returned so that
     /// the caller can finish the file. After a network error the incomplete file is kept, to be resumed. After a disk error or with a
     /// full disk it is deleted.
     async fn receive_file(
         &self,
         client: &mut PeerClient<Channel>,
         request: pb::SnapshotRequest,
-        mut receiver: SnapshotReceiver,
+        mut file_writer: SnapshotReceiver,
     ) -> Result<SnapshotReceiver, String> {
         let (sender, mut parts) = mpsc::channel::<Bytes>(SNAPSHOT_PARTS);
         let space = self.disk.space.clone();
@@ -170,19 +170,19 @@ impl Snapshots {
             while let Some(part) = parts.blocking_recv() {
                 let written = space
                     .admit_to_disk(part.len() as u64)
-                    .and_then(|()| receiver.append(&part).map_err(|error| error.to_string()));
+                    .and_then(|()| file_writer.append(&part).map_err(|error| error.to_string()));
                 if let Err(reason) = written {
                     // Free the space: the Raft log needs it more than half a snapshot does.
-                    let _ = receiver.discard();
+                    let _ = file_writer.discard();
                     return Err(reason);
                 }
             }
-            Ok(receiver)
+            Ok(file_writer)
         });
         let received = receive_parts(client, request, sender).await;
         // If the thread has failed, its error is the one to report.
-        let receiver = joined(writing).await?;
-        received.map(|()| receiver)
+        let file_writer = joined(writing).await?;
+        received.map(|()| file_writer)
     }
 }
 

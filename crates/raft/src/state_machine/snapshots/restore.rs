@@ -13,9 +13,8 @@ use crate::net;
 use crate::state_machine::connection::Connection;
 
 impl Snapshots {
-    /// Streams the newest snapshot, which must be the one at `position`, into the state machine. A blocking thread (`give_chunks`)
-    /// reads the file, and feeds the gRPC call through a channel. A snapshot can be huge, so there is a timeout for each chunk, and
-    /// none for the whole.
+    /// Streams the newest snapshot, which must be the one at `position`, into the state machine. A blocking thread reads the file, and
+    /// feeds the gRPC call through a channel. A snapshot can be huge, so there is a timeout for each chunk, and none for the whole.
     pub async fn restore(
         &self,
         connection: &mut Connection,
@@ -35,8 +34,9 @@ impl Snapshots {
             ..machine::RestoreChunk::default()
         };
         let store = self.store.clone();
-        let reading =
-            spawn_blocking(move || give_chunks(&store, position, &template, &sender, &progress));
+        let reading = spawn_blocking(move || {
+            read_and_send_chunks(&store, position, &template, &sender, &progress)
+        });
         let call = connection.client.restore(ReceiverStream::new(chunks));
         tokio::pin!(call);
         let mut all_sent = false;
@@ -50,15 +50,15 @@ impl Snapshots {
                 call_result = &mut call => break call_result,
                 // Each chunk restarts the loop, and so the timeout. After the last one the thread drops `progress`, and this gives an
                 // error.
-                moved = chunk_sent.changed(), if !all_sent => all_sent = moved.is_err(),
+                progressed = chunk_sent.changed(), if !all_sent => all_sent = progressed.is_err(),
                 () = tokio::time::sleep(time_limit) => {
                     return Err(format!("{what} took longer than {} s", time_limit.as_secs()));
                 }
             }
         };
-        let read = reading.await.map_err(|error| error.to_string())?;
+        let read_result = reading.await.map_err(|error| error.to_string())?;
         // If the file is damaged, this raises an alarm, and takes the snapshot out of use.
-        read.map_err(|error| self.note_unreadable(position, &error))?;
+        read_result.map_err(|error| self.note_unreadable(position, &error))?;
         let reply = net::reply(call_result)?;
         if reply.applied_index != position.index {
             return Err(format!(
@@ -75,7 +75,7 @@ impl Snapshots {
 /// Runs on a blocking thread while a snapshot is loaded into the state machine. Reads the snapshot at `position` chunk by chunk, and
 /// sends each chunk into `sender`, which feeds the gRPC call. The other fields of a chunk are copied from `template`. `progress` is
 /// updated after each chunk, so that the caller can restart its timeout.
-fn give_chunks(
+fn read_and_send_chunks(
     store: &SnapshotStore,
     position: Position,
     template: &machine::RestoreChunk,

@@ -111,9 +111,9 @@ impl Snapshots {
                 break reader;
             }
         };
-        let recent_clients = self.state.unread.clone();
-        // An old client cannot say which formats it reads. If it asks again just after it got a whole file, it could not read that
-        // file. Then send it a temporary copy in an older format.
+        let recent_clients = self.state.recent_backup_clients.clone();
+        // An old client cannot say which formats it reads. If it asks again just after it got a whole file (`take` finds and removes
+        // that note), it could not read that file. Then send it a temporary copy in an older format.
         if locked(&recent_clients).take(client)
             && let Some(meta) = for_older_clients(reader.meta())
         {
@@ -150,9 +150,9 @@ impl Snapshots {
             let sentence = format!("{most} snapshots are being {what} here: ask another node");
             move |_| (ErrorKind::Overloaded, sentence)
         };
-        let saving = self.state.saving.clone().try_acquire_owned();
+        let saving = self.state.backup_permits.clone().try_acquire_owned();
         let saving = saving.map_err(overloaded(MAX_SAVES, "saved"))?;
-        let sending = self.state.sending.clone().try_acquire_owned();
+        let sending = self.state.upload_permits.clone().try_acquire_owned();
         let sending = sending.map_err(overloaded(MAX_SNAPSHOT_STREAMS, "sent"))?;
         Ok((saving, sending))
     }
@@ -171,7 +171,7 @@ impl Snapshots {
         deadline: Instant,
     ) -> Result<Position, CallError> {
         // This changes after each attempt to take a snapshot, and holds the error if the attempt has failed.
-        let mut attempts = self.state.attempts.subscribe();
+        let mut attempts = self.state.last_attempt_error.subscribe();
         loop {
             // A state that differs from that of the other nodes is not given to clients.
             self.check_quarantine()?;
@@ -230,7 +230,7 @@ impl Snapshots {
 
     /// Somebody waits for a snapshot as of `index` or later. That index is committed.
     pub(super) fn want(&self, index: Index) {
-        locked(&self.state.taking).want(index);
+        locked(&self.state.schedule).want(index);
         self.state.wake_applier.notify_one();
     }
 }

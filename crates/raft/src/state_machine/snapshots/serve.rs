@@ -30,15 +30,7 @@ impl Snapshots {
         }
         let newest = self.newest();
         let covered = newest.as_ref().map_or(0, |it| it.meta.position.index);
-        let committed = self.shared.core().commit;
-        if covered < at_least && at_least <= committed {
-            // Have a new snapshot taken.
-            self.want(at_least);
-        } else if at_least == committed + 1 && self.shared.leads() {
-            // A peer with a wrong state needs a snapshot beyond all committed entries (rule: deviating state). So the leader appends a
-            // no-op: an entry that expires session 0, which does not exist.
-            sessions::end(vec![(0, 0)], &self.shared, END_PATIENCE);
-        }
+        self.arrange_snapshot(covered, at_least);
         let newest = newest?;
         if let Some(position) = position.filter(|position| *position != newest.meta.position) {
             match self.store.reader(position) {
@@ -48,6 +40,20 @@ impl Snapshots {
             }
         }
         Some(newest.offer())
+    }
+
+    /// A peer needs a snapshot that covers the index `at_least`, and the newest one here covers `covered`. Arranges a newer one if
+    /// that is needed and possible.
+    fn arrange_snapshot(&self, covered: Index, at_least: Index) {
+        let committed = self.shared.core().commit;
+        if covered < at_least && at_least <= committed {
+            // Have a new snapshot taken.
+            self.want(at_least);
+        } else if at_least == committed + 1 && self.shared.leads() {
+            // A peer with a wrong state needs a snapshot beyond all committed entries (rule: deviating state). So the leader appends a
+            // no-op: an entry that expires session 0, which does not exist.
+            sessions::end(vec![(0, 0)], &self.shared, END_PATIENCE);
+        }
     }
 
     /// Serves a peer's download of the snapshot at `position`. Starts a thread that reads the file from the byte `offset` on, and
@@ -63,7 +69,7 @@ impl Snapshots {
         checksum: u32,
         offset: u64,
     ) -> Result<ReceiverStream<Result<pb::SnapshotPart, Status>>, Status> {
-        let Ok(permit) = self.state.sending.clone().try_acquire_owned() else {
+        let Ok(permit) = self.state.upload_permits.clone().try_acquire_owned() else {
             let sentence = "too many snapshots are being sent: come back shortly";
             return Err(Status::resource_exhausted(sentence));
         };
@@ -84,19 +90,21 @@ impl Snapshots {
         }
         // `begin` protects the file from deletion. It returns true if the whole file was sent before and a download starts at byte 0
         // again: the peer may have found it damaged. Then check the file in the background.
-        let must_verify = locked(&self.state.served).begin(position, offset);
+        let must_verify = locked(&self.state.recently_served).begin(position, offset);
         if must_verify {
             self.verify(position);
         }
         let state = self.state.clone();
         spawn_blocking(move || {
+            // Tells `send_parts` where to begin.
             let first = pb::SnapshotPart {
                 offset,
                 ..pb::SnapshotPart::default()
             };
             let sent_whole = send_parts(&reader, first, &sender);
             drop(permit);
-            locked(&state.served).end(position, sent_whole);
+            // Ends what `begin` began. The file is kept a little longer, so that the peer can resume.
+            locked(&state.recently_served).end(position, sent_whole);
         });
         Ok(ReceiverStream::new(receiver))
     }
@@ -202,11 +210,11 @@ pub(super) fn send_parts(
             }),
             Err(error) => Err(Status::data_loss(error.to_string())),
         };
+        let is_read_error = part.is_err();
         let length = part.as_ref().map_or(0, |part| part.data.len() as u64);
         // The timeout keeps a stalled receiver from occupying one of the few transfer slots for ever.
         let sent = runtime.block_on(timeout(SNAPSHOT_PART_DEADLINE, sender.send(part)));
-        // Length 0 means that a read error was sent instead of data.
-        if length == 0 || !matches!(sent, Ok(Ok(()))) {
+        if is_read_error || !matches!(sent, Ok(Ok(()))) {
             return false;
         }
         offset += length;

@@ -50,12 +50,12 @@ impl Snapshots {
         at_least: Index,
         name: Option<&'static str>,
     ) -> Result<SnapshotReader, String> {
-        // Only one dump at a time, because `state_wanted` holds only one request.
-        let one = self.state.writing_state.acquire().await;
-        let _one = one.map_err(|error| error.to_string())?;
+        // Only one dump at a time, because `dump_request` holds only one request.
+        let permit = self.state.temp_folder_permit.acquire().await;
+        let _permit = permit.map_err(|error| error.to_string())?;
         let (reply, answer) = oneshot::channel();
         // The task that applies entries owns the connection to the state machine. Leave the request for it, and wake it.
-        *locked(&self.state.state_wanted) = Some(StateRequest {
+        *locked(&self.state.dump_request) = Some(StateRequest {
             at_least,
             name,
             reply,
@@ -67,7 +67,7 @@ impl Snapshots {
 
     /// Returns the waiting request for the state, if everything that it needs was applied.
     pub fn wants_state(&self, applied: Index) -> Option<StateRequest> {
-        let mut wanted = locked(&self.state.state_wanted);
+        let mut wanted = locked(&self.state.dump_request);
         wanted
             .take_if(|wanted| wanted.reply.is_closed() || wanted.at_least <= applied)
             .filter(|wanted| !wanted.reply.is_closed())
@@ -90,15 +90,15 @@ impl Snapshots {
         taken: Taken,
         name: Option<&'static str>,
     ) -> Result<SnapshotReader, String> {
-        let data = self.shared.config.data_dir.clone();
-        let folder = data.join(STATE_FOLDER);
+        let data_dir = self.shared.config.data_dir.clone();
+        let folder = data_dir.join(STATE_FOLDER);
         let store = joined(spawn_blocking(move || open_temp_store(&folder))).await?;
         let position = self.write_all(taken, &store).await?.meta.position;
-        let take_out = move || {
+        let open_and_move = move || {
             // Opens the file, and then renames it to `name` within the temporary folder, or unlinks it.
             let reader = store.take_out(position, name)?;
             if let Some(name) = name {
-                let disk = RealDisk::open(&data)?;
+                let disk = RealDisk::open(&data_dir)?;
                 let moved = disk.rename(&format!("{STATE_FOLDER}/{name}"), name);
                 let moved = moved.and_then(|()| disk.sync_dir());
                 moved.map_err(|reason| DiskError {
@@ -108,10 +108,10 @@ impl Snapshots {
                 })?;
             }
             // The folder is empty now. If it cannot be removed, that does no harm.
-            let _ = std::fs::remove_dir(data.join(STATE_FOLDER));
+            let _ = std::fs::remove_dir(data_dir.join(STATE_FOLDER));
             Ok::<_, SnapshotError>(reader)
         };
-        joined(spawn_blocking(take_out)).await
+        joined(spawn_blocking(open_and_move)).await
     }
 
     /// Makes a temporary copy of the snapshot in `reader` that an old client can read as a backup: with the metadata `meta`, and with
@@ -126,8 +126,8 @@ impl Snapshots {
         meta: SnapshotMeta,
     ) -> Result<SnapshotReader, String> {
         // The temporary folder can be used by only one task at a time.
-        let one = self.state.writing_state.acquire().await;
-        let _one = one.map_err(|error| error.to_string())?;
+        let permit = self.state.temp_folder_permit.acquire().await;
+        let _permit = permit.map_err(|error| error.to_string())?;
         let folder = self.shared.config.data_dir.join(STATE_FOLDER);
         let space = self.disk.space.clone();
         space.check_disk(reader.info().file_bytes)?;
