@@ -11,26 +11,26 @@ const LOCK_FILE: &str = "lock";
 const MOST_FOLDERS: u32 = 1000;
 
 /// Renames the data folder of one daemon, `data_dir/program`, so that the daemon can begin again with an empty folder. This is
-/// needed when a node must take a new id. Returns the new path: `data_dir/name`, with a number appended if that name is taken.
+/// needed when a node must take a new id. Returns the new path: `data_dir/new_name`, with a number appended if that name is
+/// taken.
 ///
-/// A folder that is a mount point cannot be renamed. Then its files move into a new subfolder instead. `identity` is the name of
-/// the file that says which node owns the folder. That file moves last, so after a crash the next start still finds it, and moves
-/// the rest.
+/// A folder that is a mount point cannot be renamed. Then its files move into a new subfolder instead. `identity_file`, which
+/// says which node owns the folder, moves last, so after a crash the next start still finds it, and moves the rest.
 ///
 /// # Errors
-/// The disk refused. The folder, or the file `identity` in it, is where it was.
+/// The disk refused. The folder, or the file `identity_file` in it, is where it was.
 pub fn move_aside(
     data_dir: &Path,
     program: &str,
-    name: &str,
-    identity: &str,
+    new_name: &str,
+    identity_file: &str,
 ) -> io::Result<PathBuf> {
     let from = data_dir.join(program);
-    let to = free_name(data_dir, name)?;
+    let to = free_name(data_dir, new_name)?;
     match fs::rename(&from, &to) {
         // The folder is a mount point.
         Err(error) if error.kind() == io::ErrorKind::ResourceBusy => {
-            return move_contents(&from, program, name, identity);
+            return move_contents(&from, program, new_name, identity_file);
         }
         renamed => renamed?,
     }
@@ -52,20 +52,25 @@ fn sync(folder: &Path) -> io::Result<()> {
 }
 
 /// Empties the data `folder` of the daemon `program`, when the folder is a mount point and cannot be renamed. Moves its files
-/// into a new subfolder `name` (with a number appended if that name is taken), and returns the subfolder.
+/// into a new subfolder `new_name` (with a number appended if that name is taken), and returns the subfolder.
 ///
-/// `identity` is the name of the file that says which node owns the folder. It moves last, when all other moves are durable. So
-/// after a crash in the middle, the next start still finds it, and moves the remaining files.
-fn move_contents(folder: &Path, program: &str, name: &str, identity: &str) -> io::Result<PathBuf> {
-    let to = free_name(folder, name)?;
+/// `identity_file` says which node owns the folder. It moves last, when all other moves are durable. So after a crash in the
+/// middle, the next start still finds it, and moves the remaining files.
+fn move_contents(
+    folder: &Path,
+    program: &str,
+    new_name: &str,
+    identity_file: &str,
+) -> io::Result<PathBuf> {
+    let to = free_name(folder, new_name)?;
     fs::create_dir(&to)?;
     let files = fs::read_dir(folder)?;
     let names: io::Result<Vec<_>> = files.map(|file| Ok(file?.file_name())).collect();
-    let (identity_file, others): (Vec<_>, Vec<_>) =
-        names?.into_iter().partition(|file| file == identity);
+    let (moved_last, others): (Vec<_>, Vec<_>) =
+        names?.into_iter().partition(|file| file == identity_file);
     // The daemon locks the folder by the lock file, and `lost+found` belongs to the file system.
     let stays = [LOCK_FILE, "lost+found"];
-    for files in [others, identity_file] {
+    for files in [others, moved_last] {
         for file in files {
             let text = file.to_string_lossy();
             // `is_aside` recognises the subfolders that earlier moves have made, and this one. They stay, too.

@@ -21,6 +21,7 @@ pub(crate) fn between_keys(
     invalid_keys: &BTreeSet<&str>,
 ) -> Vec<(&'static str, String)> {
     let mut problems = Vec::new();
+    // Records a problem unless `holds(first key, second key)`. `wording` is that relation in words, and `why` ends the message.
     let mut require = |keys: [&'static str; 2], (wording, holds): Relation, why: &str| {
         let [(value, shown), (limit, shown_limit)] = keys.map(|key| number(config, key));
         if !holds(value, limit) && !keys.iter().any(|key| invalid_keys.contains(key)) {
@@ -44,6 +45,13 @@ pub(crate) fn between_keys(
     let why = ": the next segment is laid out while the last one fills";
     require(["MaxLogBytes", "SegmentBytes"], AT_LEAST_TWICE, why);
     require(["MinVoters", "Voters"], NOT_ABOVE, "");
+    problems.extend(equal_ports(config, invalid_keys));
+    problems
+}
+
+/// Returns a key and an error message for each port that equals an earlier one. Ports among `invalid_keys` are skipped.
+fn equal_ports(config: &Config, invalid_keys: &BTreeSet<&str>) -> Vec<(&'static str, String)> {
+    let mut problems = Vec::new();
     let ports = config.ports();
     for (position, (name, port)) in ports.iter().enumerate() {
         let same = ports[..position].iter().filter(|(_, other)| other == port);

@@ -150,10 +150,9 @@ impl Reader {
             };
             match KEYS.iter().find(is_set_by_variable) {
                 Some(key) => {
-                    // `unquoted` refuses a value in quotes, which `docker --env-file` passes on literally. `set_text` parses and
-                    // stores it.
+                    // `docker --env-file` passes quotes on literally, so a value in quotes is refused.
                     let result =
-                        unquoted(&text).and_then(|()| (key.set_text)(&mut self.config, &text));
+                        refuse_quotes(&text).and_then(|()| (key.set_text)(&mut self.config, &text));
                     self.note_result("environment", &variable, key, result);
                 }
                 // An error only if the name looks like a misspelt `LEEKY_` variable.
@@ -221,7 +220,7 @@ impl Reader {
 
 /// Refuses a value in quotes. A shell would have removed them, and who sets variables without one (`docker --env-file`, `Environment=`
 /// of systemd) hands them over: the data would lie in a folder that is called `"`.
-fn unquoted(text: &str) -> Result<(), String> {
+fn refuse_quotes(text: &str) -> Result<(), String> {
     let is_quoted =
         |quote: char| text.len() > 1 && text.starts_with(quote) && text.ends_with(quote);
     match is_quoted('"') || is_quoted('\'') {

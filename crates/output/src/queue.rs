@@ -24,19 +24,19 @@ pub struct Queue {
     say_missing: fn(u64),
     backlog: Mutex<Backlog>,
     /// There is something to do for the thread.
-    more: Condvar,
+    has_work: Condvar,
     /// The thread has nothing left to do.
-    done: Condvar,
+    became_idle: Condvar,
     thread: Once,
 }
 
 /// What is still to be written.
 struct Backlog {
-    waiting: Vec<u8>,
+    queued: Vec<u8>,
     /// How many bytes the thread is writing.
-    writing: usize,
+    bytes_being_written: usize,
     /// How many lines were dropped after those that wait.
-    missing: u64,
+    dropped_lines: u64,
     is_idle: bool,
 }
 
@@ -48,13 +48,13 @@ impl Queue {
             write,
             say_missing,
             backlog: Mutex::new(Backlog {
-                waiting: Vec::new(),
-                writing: 0,
-                missing: 0,
+                queued: Vec::new(),
+                bytes_being_written: 0,
+                dropped_lines: 0,
                 is_idle: true,
             }),
-            more: Condvar::new(),
-            done: Condvar::new(),
+            has_work: Condvar::new(),
+            became_idle: Condvar::new(),
             thread: Once::new(),
         }
     }
@@ -62,8 +62,8 @@ impl Queue {
     /// Adds complete lines to this queue, which a background thread writes to standard output or standard error. The first call
     /// starts that thread. Never blocks on the output.
     ///
-    /// If the queue is full, the lines are dropped and counted in `missing`. The thread later prints "N lines are missing" in
-    /// their place. Until then all further lines are dropped, too, so that the notice stands exactly at the gap.
+    /// If the queue is full, the lines are dropped and counted in `dropped_lines`. The thread later prints "N lines are missing"
+    /// in their place. Until then all further lines are dropped, too, so that the notice stands exactly at the gap.
     pub fn push(&'static self, lines: &[u8]) {
         self.thread.call_once(|| {
             let thread = thread::Builder::new().name("output".to_owned());
@@ -71,27 +71,29 @@ impl Queue {
             let _ = thread.spawn(|| self.run());
         });
         let mut backlog = self.locked();
-        let queued_bytes = backlog.waiting.len() + backlog.writing;
-        if backlog.missing > 0 || queued_bytes + lines.len() > WAITING_BYTES_MAX {
+        let queued_bytes = backlog.queued.len() + backlog.bytes_being_written;
+        if backlog.dropped_lines > 0 || queued_bytes + lines.len() > WAITING_BYTES_MAX {
             let line_count = lines.iter().filter(|byte| **byte == b'\n').count();
-            backlog.missing += line_count.max(1) as u64;
+            backlog.dropped_lines += line_count.max(1) as u64;
         } else {
-            backlog.waiting.extend_from_slice(lines);
+            backlog.queued.extend_from_slice(lines);
         }
         let is_idle = backlog.is_idle;
         drop(backlog);
         if is_idle {
-            self.more.notify_one(); // Wakes the writing thread.
+            self.has_work.notify_one(); // Wakes the writing thread.
         }
     }
 
     /// Waits until all lines are written, but no longer than `patience`.
     pub fn flush(&self, patience: Duration) {
         let is_busy = |backlog: &mut Backlog| {
-            !backlog.is_idle || !backlog.waiting.is_empty() || backlog.missing > 0
+            !backlog.is_idle || !backlog.queued.is_empty() || backlog.dropped_lines > 0
         };
         let backlog = self.locked();
-        let _ = self.done.wait_timeout_while(backlog, patience, is_busy);
+        let _ = self
+            .became_idle
+            .wait_timeout_while(backlog, patience, is_busy);
     }
 
     /// Writes until all is written, however long that takes. Only for the thread of this queue.
@@ -107,28 +109,28 @@ impl Queue {
     }
 
     /// The loop of the background thread that writes this queue to standard output or standard error. It writes the queued lines.
-    /// When there are none, it reports how many lines were dropped because the queue was full (`missing`). With nothing to do, it
-    /// sleeps. It releases the lock while it writes, so that a blocked output does not block the threads that log.
+    /// When there are none, it reports how many lines were dropped because the queue was full (`dropped_lines`). With nothing to
+    /// do, it sleeps. It releases the lock while it writes, so that a blocked output does not block the threads that log.
     fn run(&self) {
         let mut backlog = self.locked();
-        backlog.is_idle = false;
+        backlog.is_idle = false; // A new queue counts as idle.
         loop {
-            if !backlog.waiting.is_empty() {
-                let lines = take(&mut backlog.waiting);
-                backlog.writing = lines.len(); // These bytes still count toward the size limit of the queue.
+            if !backlog.queued.is_empty() {
+                let lines = take(&mut backlog.queued);
+                backlog.bytes_being_written = lines.len(); // These bytes still count toward the size limit of the queue.
                 drop(backlog);
                 self.write_all(&lines);
                 backlog = self.locked();
-                backlog.writing = 0;
-            } else if backlog.missing > 0 {
-                let missing = take(&mut backlog.missing);
+                backlog.bytes_being_written = 0;
+            } else if backlog.dropped_lines > 0 {
+                let missing = take(&mut backlog.dropped_lines);
                 drop(backlog);
                 (self.say_missing)(missing);
                 backlog = self.locked();
             } else {
                 backlog.is_idle = true;
-                self.done.notify_all(); // Wakes threads that wait in `flush` for an empty queue.
-                let woken = self.more.wait(backlog); // Until `push` has more.
+                self.became_idle.notify_all(); // Wakes threads that wait in `flush` for an empty queue.
+                let woken = self.has_work.wait(backlog); // Until `push` has more.
                 backlog = woken.unwrap_or_else(PoisonError::into_inner);
                 backlog.is_idle = false;
             }
@@ -191,7 +193,7 @@ mod tests {
             queue.push(line(number).as_bytes());
         }
         let backlog = queue.locked();
-        assert!(backlog.waiting.len() + backlog.writing <= WAITING_BYTES_MAX);
+        assert!(backlog.queued.len() + backlog.bytes_being_written <= WAITING_BYTES_MAX);
         drop(backlog);
         let mut reader = BufReader::new(reader);
         let mut read = 0;

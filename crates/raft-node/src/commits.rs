@@ -243,13 +243,13 @@ enum Stage {
 struct Epoch {
     hello: Hello,
     /// The first entry that was not sent to the state machine.
-    next: Index,
+    next_index: Index,
     /// The last entry that it has acknowledged.
     applied: Index,
     /// The last entry that is committed and durable here, as the host has said since the last batch.
     committed: Index,
     /// The entries that were sent and not acknowledged yet.
-    sent: Vec<Position>,
+    in_flight: Vec<Position>,
     /// The host should check whether a snapshot is due.
     check_snapshot: bool,
     /// The log is not read before this time.
@@ -289,7 +289,7 @@ impl Commits {
                 self.stage = Stage::Closed { until };
                 wait_until(until)
             }
-            Stage::Closed { .. } => self.prepare_epoch(log),
+            Stage::Closed { .. } => self.prepare_connection(log),
             Stage::WaitingForHost => wait_until(Time::NEVER),
             // In the handshake, the state machine has named the last entry that it has applied.
             Stage::Hello(epoch) => self.compare_with_log(epoch, now, log),
@@ -298,9 +298,9 @@ impl Commits {
                 let applied = epoch.hello.applied.index;
                 epoch.applied = applied;
                 // This may lie before `applied`: applied entries are sent again if this node has not recorded their outcomes.
-                epoch.next = self.apply_state.next_after(applied);
+                epoch.next_index = self.apply_state.next_after(applied);
                 // The log says which version of the state machine's logic must run each entry. This process may not support it.
-                if let Some(reason) = self.version_mismatch(&epoch.hello, epoch.next) {
+                if let Some(reason) = self.version_mismatch(&epoch.hello, epoch.next_index) {
                     return self.close(now, reason);
                 }
                 self.stage = Stage::Open(epoch);
@@ -308,8 +308,8 @@ impl Commits {
             }
             Stage::Open(mut epoch) => {
                 // No batch is in flight. The last batch may have switched to a version that this state machine does not support.
-                if epoch.sent.is_empty()
-                    && let Some(reason) = self.version_mismatch(&epoch.hello, epoch.next)
+                if epoch.in_flight.is_empty()
+                    && let Some(reason) = self.version_mismatch(&epoch.hello, epoch.next_index)
                 {
                     return self.close(now, reason);
                 }
@@ -361,7 +361,7 @@ impl Commits {
     ///
     /// `apply_state` holds the table of client sessions, as of the entry `recorded`. The table is updated entry by entry, so the
     /// log must hold the entries after `recorded`.
-    fn prepare_epoch(&mut self, log: &impl Log) -> Next {
+    fn prepare_connection(&mut self, log: &impl Log) -> Next {
         let snapshot = log.newest().map(|newest| newest.position);
         let recorded = self.apply_state.recorded;
         // The snapshot is newer than the table, as after a restart or after a snapshot was installed. Load the table from it
@@ -369,8 +369,7 @@ impl Commits {
         if let Some(newer_snapshot) = snapshot.filter(|snapshot| snapshot.index > recorded) {
             return Next::TakeUp(newer_snapshot);
         }
-        // `apply_state` remembers for each entry whether its command was to be run. That is not needed for entries in the
-        // snapshot.
+        // Free memory: the decisions whether to run each command are no longer needed for entries that the snapshot covers.
         let snapshot_index = snapshot.map_or(0, |snapshot| snapshot.index);
         self.apply_state.forget_up_to(snapshot_index);
         let (first_in_log, _) = log.range();
@@ -396,10 +395,10 @@ impl Commits {
     pub fn opened(&mut self, hello: Hello) {
         self.stage = Stage::Hello(Epoch {
             hello,
-            next: 0,
+            next_index: 0,
             applied: 0,
             committed: 0,
-            sent: Vec::new(),
+            in_flight: Vec::new(),
             check_snapshot: true,
             read_again_at: Time(0),
         });
@@ -434,13 +433,13 @@ impl Commits {
         }
         let applied = epoch.hello.applied;
         let (first, last) = log.range();
-        let height = self.apply_state.height(applied.index, first, last);
-        // Remembered for the method `beyond_log`. `ZERO`: the state machine is not ahead of the log.
-        self.beyond_log = match height {
+        let place_in_log = self.apply_state.height(applied.index, first, last);
+        // The caller can ask for this later, with the method `beyond_log`. `ZERO`: the state machine is not ahead of the log.
+        self.beyond_log = match place_in_log {
             Height::BeyondLog => applied,
             _ => Position::ZERO,
         };
-        match height {
+        match place_in_log {
             Height::BeyondLog => {
                 let sentence = format!(
                     "it has applied entry {}, and this node's log ends at {last}: waiting for the log, which \
@@ -478,10 +477,9 @@ impl Commits {
         };
         let Position { index, term } = epoch.hello.applied;
         self.stage = match log_term {
-            // `test_injects_bug!` is false, except in tests that plant a bug to see that the simulator finds it.
-            Some(log_term) if log_term == term || test_injects_bug!(OtherHistoryTaken) => {
-                Stage::Ready(epoch)
-            }
+            Some(log_term) if log_term == term => Stage::Ready(epoch),
+            // Only in tests that plant a bug: accept the state machine although the terms differ.
+            Some(_) if test_injects_bug!(OtherHistoryTaken) => Stage::Ready(epoch),
             Some(log_term) => Stage::Over(Over::Unusable(format!(
                 "it has applied entry {index} of term {term}, and this node's log has term {log_term} there: its \
                  state is of another history. Give it an empty data directory"
@@ -554,7 +552,7 @@ impl Commits {
     /// passes it to [`Commits::was_astray`] after a restart.
     pub fn went_astray(&mut self, now: Time) -> Index {
         let (last_found_at, times) = self.last_divergence;
-        // It counts as "in a row" unless the last pause is over, and the longest possible pause has passed since then, too.
+        // The count begins again at 1 if the last pause has ended at least `longest_pause` ago.
         let (_, longest_pause) = ASTRAY_PAUSE;
         let in_a_row = now < last_found_at + pause_before_replacement(times) + longest_pause;
         let times = if in_a_row { times + 1 } else { 1 };
@@ -582,10 +580,12 @@ impl Commits {
     fn replace_state(&mut self, hello: &Hello, now: Time, log: &impl Log) -> Option<Next> {
         // A state machine never goes back to an earlier index. So the snapshot must also be newer than all that it has applied.
         let wrong_up_to = self.diverged_up_to?.max(hello.applied.index);
-        // `base` is the index of a snapshot that this node has got. `test_injects_bug!` is false, except in tests that plant a
-        // bug.
-        if self.apply_state.base() > wrong_up_to || test_injects_bug!(AstrayGoesOn) {
+        let local_snapshot_index = self.apply_state.base();
+        if local_snapshot_index > wrong_up_to {
             return None; // A snapshot that is new enough has arrived. The handshake goes on to restore it.
+        }
+        if test_injects_bug!(AstrayGoesOn) {
+            return None; // Only in tests that plant a bug: keep the wrong state.
         }
         // `formats` are the snapshot formats that it can restore. Fetch a snapshot, and close the connection meanwhile.
         if !hello.formats.is_empty() {
@@ -594,7 +594,8 @@ impl Commits {
             return Some(Next::Fetch(wrong_up_to + 1));
         }
         // It supports no snapshots. But if it is empty, and the log still begins at index 1, it can apply all entries again.
-        if hello.applied.index == 0 && log.range().0 <= 1 {
+        let (first_in_log, _) = log.range();
+        if hello.applied.index == 0 && first_in_log <= 1 {
             self.apply_state = ApplyState::default();
             self.diverged_up_to = None;
             return None;
@@ -615,11 +616,8 @@ impl Commits {
 
     /// Returns the next batch of committed entries for the connected state machine (`epoch` is the connection), or what to wait
     /// for. One batch is in flight at a time.
-    ///
-    /// An operator can make the cluster skip an entry at which the state machine always fails, by a later Skip entry in the log.
-    /// The skipped entry becomes a batch of its own.
     fn next_batch(&mut self, epoch: &mut Epoch, now: Time, log: &impl Log) -> Next {
-        if !epoch.sent.is_empty() {
+        if !epoch.in_flight.is_empty() {
             // The answer to the last batch is still missing.
             return wait_until(Time::NEVER);
         }
@@ -631,18 +629,27 @@ impl Commits {
         if now < epoch.read_again_at {
             return wait_until(epoch.read_again_at); // The log could not be read a moment ago.
         }
-        let (from, committed) = (epoch.next, epoch.committed);
+        let (from, committed) = (epoch.next_index, epoch.committed);
         if committed < from {
             return wait(from, Time::NEVER); // Until the entry `from` is committed.
         }
-        // `apply_state` remembers for each entry whether its command was to be run. That is not needed for entries in the
-        // snapshot.
+        self.choose_batch(epoch, now, log)
+    }
+
+    /// Chooses the next batch for the state machine (`epoch` is the connection). Its first entry, `epoch.next_index`, is
+    /// committed.
+    ///
+    /// An operator can make the cluster skip an entry at which the state machine always fails, by a later Skip entry in the log.
+    /// The skipped entry becomes a batch of its own. Returns a wait instead if that Skip entry is not committed yet.
+    fn choose_batch(&mut self, epoch: &Epoch, now: Time, log: &impl Log) -> Next {
+        let (from, committed) = (epoch.next_index, epoch.committed);
+        // Free memory: the decisions whether to run each command are no longer needed for entries that the snapshot covers.
         let snapshot_index = log.newest().map_or(0, |newest| newest.position.index);
         self.apply_state.forget_up_to(snapshot_index);
-        // `count` is 1 for the entries of a batch that has failed: they are retried one by one, to find the cause.
+        // `max_count` is 1 for the entries of a batch that has failed: they are retried one by one, to find the cause.
         let max_entries = self.max_entries.min(epoch.hello.batch_entries);
-        let count = self.sent_singly.most_from(from, max_entries) as Index;
-        let mut to = committed.min(from + count - 1);
+        let max_count = self.sent_singly.most_from(from, max_entries) as Index;
+        let mut to = committed.min(from + max_count - 1);
         let mut skips = false;
         match log.next_skipped(from) {
             // The Skip entry is not committed yet, and a new leader may still remove it. Wait, and look again soon.
@@ -678,7 +685,7 @@ impl Commits {
         let Stage::Open(epoch) = &mut self.stage else {
             return;
         };
-        if epoch.next < log.range().0 && !test_injects_bug!(EpochOutlivesLog) {
+        if epoch.next_index < log.range().0 && !test_injects_bug!(EpochOutlivesLog) {
             let sentence = "a snapshot took the place of the log".to_owned();
             self.stage = Stage::Over(Over::Ended(sentence));
         } else {
@@ -696,15 +703,17 @@ impl Commits {
             "the first entry of a batch waits for no other outcome"
         );
         if let Stage::Open(epoch) = &mut self.stage {
-            epoch.sent.extend(sent.iter().map(|sent| sent.position));
+            epoch
+                .in_flight
+                .extend(sent.iter().map(|sent| sent.position));
         }
         (sent, left)
     }
 
-    /// Called when the state machine has applied the batch in flight (`epoch.sent`; `epoch` is the connection). `applied` is its
-    /// applied index now, and `outcomes` has the result of each entry of the batch. The outcomes are stored in the client
-    /// sessions, to answer retries. For each outcome that was not stored before, `answer_with` is called with the answer for the
-    /// client, and with the sessions as they are just after that entry.
+    /// Called when the state machine has applied the batch in flight on the connection (`epoch`). `applied` is its applied index
+    /// now, and `outcomes` has the result of each entry of the batch. The outcomes are stored in the client sessions, to answer
+    /// retries. For each outcome that was not stored before, `answer_with` is called with the answer for the client, and with the
+    /// sessions as they are just after that entry.
     pub fn applied(
         &mut self,
         applied: Index,
@@ -714,12 +723,12 @@ impl Commits {
         let Stage::Open(epoch) = &mut self.stage else {
             return;
         };
-        epoch.next += epoch.sent.len() as Index;
-        // Only in tests that plant a bug, to see that the simulator finds it.
-        if test_injects_bug!(BatchesOverlap) && epoch.sent.len() > 1 {
-            epoch.next -= 1;
+        epoch.next_index += epoch.in_flight.len() as Index;
+        // Only in tests that plant a bug: send the last entry of the batch again.
+        if test_injects_bug!(BatchesOverlap) && epoch.in_flight.len() > 1 {
+            epoch.next_index -= 1;
         }
-        for (position, outcome) in epoch.sent.drain(..).zip(outcomes) {
+        for (position, outcome) in epoch.in_flight.drain(..).zip(outcomes) {
             if let Some(answer) = self.apply_state.record(position, outcome) {
                 answer_with(&self.apply_state, position, answer);
             }
@@ -732,20 +741,20 @@ impl Commits {
         self.failed_attempts = 0; // Resets the backoff for reconnecting.
         // If the state machine had failed at some entry and is now past it, clear that record of (index, failures).
         let (failed_index, _) = self.failing_entry;
-        if failed_index < epoch.next {
+        if failed_index < epoch.next_index {
             self.failing_entry = (0, 0);
         }
     }
 
-    /// Called when the batch in flight (`epoch.sent`; `epoch` is the connection to the state machine) has failed, or its result
-    /// is unknown. Marks the connection as ended. If the entries are the likely cause, they are retried one by one on the next
-    /// connection. For a single entry the failures in a row are counted, so that an operator can be told which entry the state
-    /// machine cannot get past.
+    /// Called when the batch in flight on the connection to the state machine (`epoch`) has failed, or its result is unknown.
+    /// Marks the connection as ended. If the entries are the likely cause, they are retried one by one on the next connection.
+    /// For a single entry the failures in a row are counted, so that an operator can be told which entry the state machine cannot
+    /// get past.
     pub fn failed(&mut self, failure: &BatchFailure) {
         let Stage::Open(epoch) = &self.stage else {
             return;
         };
-        let (Some(first), Some(last)) = (epoch.sent.first(), epoch.sent.last()) else {
+        let (Some(first), Some(last)) = (epoch.in_flight.first(), epoch.in_flight.last()) else {
             return;
         };
         let (first, last) = (first.index, last.index);
@@ -793,7 +802,7 @@ impl Commits {
         let sessions_fit =
             self.apply_state.is_settled() && self.apply_state.recorded == epoch.applied;
         (sessions_fit || test_injects_bug!(SnapshotWhileOpen))
-            && epoch.applied + 1 == epoch.next
+            && epoch.applied + 1 == epoch.next_index
             && !epoch.hello.formats.is_empty()
     }
 

@@ -139,27 +139,27 @@ pub struct Entries<C: Callers> {
     actions: VecDeque<Action<C>>,
     last_request: RequestId,
     /// The entries of the next batch.
-    puts: Vec<(Payload, C::Put)>,
+    waiting_entries: Vec<(Payload, C::Put)>,
     /// For each entry of the batch that the core appends at this moment: whether it is in a session, and who waits
     /// for it. The last one has the request id `last_request`.
-    proposals: Vec<Option<(bool, C::Put)>>,
+    batch_callers: Vec<Option<(bool, C::Put)>>,
     reads: BTreeMap<RequestId, C::Read>,
     leaves: BTreeMap<RequestId, C::Leave>,
     stops: BTreeMap<RequestId, C::Stop>,
     /// The size of a usual write. A larger one may take long on a healthy disk, too.
-    usual_bytes: usize,
+    usual_write_bytes: usize,
     /// The last write that the disk was given, and whether it is of usual size.
     last_write: (u64, bool),
     /// The last write that the disk reported.
     last_persisted: u64,
     /// The second pipeline has got everything up to here.
-    delivered: Index,
+    delivered_commit_index: Index,
     /// The core was told that everything up to here is applied.
     applied: Index,
     /// Counts sessions, so that a batch does not open too many.
     sessions: SessionRoom,
     /// Notices of the commit index. They are sent at `notices_due`, unless an AppendEntries makes them needless.
-    notices: BTreeMap<NodeId, Message>,
+    commit_notices: BTreeMap<NodeId, Message>,
     notices_due: Time,
     /// The committed configuration at the end of the last round.
     configuration_index: Index,
@@ -179,26 +179,26 @@ impl<C: Callers> Deref for Entries<C> {
 
 impl<C: Callers> Entries<C> {
     /// Creates the layer around the Raft core that collects the entries of clients into batches, and remembers which caller waits
-    /// for which answer. At first nobody waits. `usual_bytes` is the size up to which a disk write should be quick: the next
-    /// batch waits for such a write to finish, but not for a larger one.
-    pub fn new(raft: Raft, usual_bytes: usize, now: Time) -> Entries<C> {
+    /// for which answer. At first nobody waits. `usual_write_bytes` is the largest disk write that a healthy disk finishes
+    /// quickly.
+    pub fn new(raft: Raft, usual_write_bytes: usize, now: Time) -> Entries<C> {
         Entries {
             configuration_index: raft.committed_configuration().0,
             raft,
             actions: VecDeque::new(),
             last_request: 0,
-            puts: Vec::new(),      // Entries for the next batch.
-            proposals: Vec::new(), // Callers of the batch that is being appended.
+            waiting_entries: Vec::new(),
+            batch_callers: Vec::new(), // Callers of the batch that is being appended.
             reads: BTreeMap::new(),
             leaves: BTreeMap::new(), // Callers that wait for a node to be removed.
             stops: BTreeMap::new(),  // Callers that wait until a node may shut down.
-            usual_bytes,
-            last_write: (0, true), // (number of the last disk write, whether it had at most `usual_bytes`)
+            usual_write_bytes,
+            last_write: (0, true), // (number of the last disk write, whether it had at most `usual_write_bytes`)
             last_persisted: 0,
-            delivered: 0, // The last commit index that was passed on to be applied.
+            delivered_commit_index: 0,
             applied: 0,
             sessions: SessionRoom::default(), // Limits the number of client sessions.
-            notices: BTreeMap::new(), // Delayed messages that tell followers the commit index.
+            commit_notices: BTreeMap::new(), // Delayed messages that tell followers the commit index.
             notices_due: now,
             next_membership_check: now + KNOCK_INTERVAL, // When to ask "was I removed?", if this node is isolated.
             next_health_report: now,
@@ -213,7 +213,7 @@ impl<C: Callers> Entries<C> {
 
     /// How many entries and requests wait here.
     pub fn waiting(&self) -> usize {
-        self.puts.len() + self.reads.len() + self.leaves.len() + self.stops.len()
+        self.waiting_entries.len() + self.reads.len() + self.leaves.len() + self.stops.len()
     }
 
     /// The nodes to which this one must keep its bulk streams open, if that may have changed since the last call: a leader
@@ -231,14 +231,17 @@ impl<C: Callers> Entries<C> {
     /// When the next round is due, with an [`Input::Tick`], if nothing else happens before.
     pub fn wake_at(&self, node: &impl Surroundings) -> Time {
         let mut at = self.raft.next_deadline();
-        if !self.notices.is_empty() {
+        if !self.commit_notices.is_empty() {
             at = at.min(self.notices_due);
         }
         if self.raft.is_left_alone() {
             at = at.min(self.next_membership_check);
         }
         // Clients wait for entries that the state machine could have applied.
-        let owes_answers = || node.served().is_none_or(|served| served < self.delivered);
+        let owes_answers = || {
+            node.served()
+                .is_none_or(|served| served < self.delivered_commit_index)
+        };
         if self.leads() && owes_answers() {
             at = at.min(self.next_health_report);
         }
@@ -290,7 +293,7 @@ impl<C: Callers> Entries<C> {
 
     /// Adds a client's entry to the next batch, which begins at the end of a round. The host limits how many wait.
     pub fn put(&mut self, payload: Payload, caller: C::Put) {
-        self.puts.push((payload, caller));
+        self.waiting_entries.push((payload, caller));
     }
 
     /// A caller wants to read, and waits until `deadline` for the index that must be applied before.
@@ -338,9 +341,9 @@ impl<C: Callers> Entries<C> {
     /// A person sets the date by the clocks of most voters (rule: dates). The caller waits until that is applied.
     pub fn set_date(&mut self, now: Time, caller: C::Put) {
         let request = self.request();
-        self.proposals.push(Some((true, caller)));
+        self.batch_callers.push(Some((true, caller)));
         self.step(now, Input::SetDate { request });
-        self.proposals.clear();
+        self.batch_callers.clear();
     }
 
     /// Proposes a new *agreement*: a numbered value that is replicated as a part of the cluster configuration, such as a list of
@@ -381,15 +384,17 @@ impl<C: Callers> Entries<C> {
     }
 
     /// The caller (the daemon or the simulator) calls this after each round, in which it has passed in all pending messages, disk
-    /// reports and client requests. Appends the waiting entries of clients (`puts`) to the log as one batch, and queues the
-    /// messages whose timers have expired.
+    /// reports and client requests. Appends the waiting entries of clients to the log as one batch, and queues the messages whose
+    /// timers have expired.
     pub fn end_round(&mut self, now: Time, node: &impl Surroundings) {
-        // The entries wait while the disk is busy, so that the batch grows. They also wait while a new leader would give them a
-        // date that is far from its own clock: it can correct the date only after it has committed its first entry.
+        // The entries wait while the disk is busy, so that the batch grows. They also wait while a new leader would stamp them
+        // with a wall-clock time ("date") that is far from its own clock. It can correct that only after it has committed its
+        // first entry.
         if self.waits_for_disk() || self.raft.waits_for_date() {
             // Drop the entries of clients that no longer wait, so that they do not pile up.
-            self.puts.retain(|(_, caller)| !has_given_up(caller, now));
-        } else if !self.puts.is_empty() {
+            self.waiting_entries
+                .retain(|(_, caller)| !has_given_up(caller, now));
+        } else if !self.waiting_entries.is_empty() {
             self.digest_entries(now, node);
         }
         // A node that may have been removed without hearing of it asks the members about that from time to time (`Knock`).
@@ -397,19 +402,23 @@ impl<C: Callers> Entries<C> {
             self.next_membership_check = now + KNOCK_INTERVAL;
             self.actions.push_back(Action::Knock);
         }
-        // `notices` tell followers a new commit index. They are delayed for a moment, because an AppendEntries may carry it
-        // anyway.
+        self.send_due_commit_notices(now);
+        // `hold_back_notice` compares with this index in the next round: the commit of a new configuration is announced without
+        // delay.
+        self.configuration_index = self.raft.committed_configuration().0;
+    }
+
+    /// Queues the delayed messages that tell followers a new commit index, if their time has come. They were delayed for a
+    /// moment, because an AppendEntries might have carried the index anyway.
+    fn send_due_commit_notices(&mut self, now: Time) {
         if !self.leads() {
-            self.notices.clear(); // The next leader sends the commit index.
+            self.commit_notices.clear(); // The next leader sends the commit index.
         } else if now >= self.notices_due {
-            for (to, message) in std::mem::take(&mut self.notices) {
+            for (to, message) in std::mem::take(&mut self.commit_notices) {
                 let notice = Effect::Send { to, message };
                 self.actions.push_back(Action::Core(notice));
             }
         }
-        // Remembered so that the next round can see that a new configuration was committed. It then sends its notices without
-        // delay.
-        self.configuration_index = self.raft.committed_configuration().0;
     }
 
     fn request(&mut self) -> RequestId {
@@ -426,27 +435,20 @@ impl<C: Callers> Entries<C> {
         let (last_write, is_usual) = self.last_write;
         last_write > self.last_persisted
             && is_usual
-            && self.puts.len() < MAX_WAITING_ENTRIES
+            && self.waiting_entries.len() < MAX_WAITING_ENTRIES
             && self.leads()
             && !self.raft.health().disk_sick
     }
 
-    /// Appends the waiting entries of clients (`puts`) to the Raft log as one batch, in order of arrival (rule: batches of
-    /// entries). An entry is refused if the log is full, or if it would exceed the limit of client sessions. Answers are queued
-    /// in `actions`. `test_injects_bug!` is false, except in tests that plant a bug to see that the simulator finds it.
+    /// Appends the waiting entries of clients to the Raft log as one batch, in order of arrival (rule: batches of entries). An
+    /// entry is refused if the log is full, or if it would exceed the limit of client sessions. Answers are queued in `actions`.
     fn digest_entries(&mut self, now: Time, node: &impl Surroundings) {
-        // Pass on the applied index first. The Raft core refuses entries if too many are unapplied, and `self.sessions`, which
-        // counts open and requested sessions, needs the current number.
-        let applied = node.recorded();
-        if applied > self.applied {
-            self.applied = applied;
-            self.step(now, Input::Applied { index: applied });
-            self.sessions.applied(applied, node.sessions());
-        }
+        self.update_applied_index(now, node);
         let (leads, term) = (self.leads(), self.raft.term());
+        // Between `begin` and `end`, `self.sessions` counts the sessions that this batch opens.
         self.sessions.begin(term, self.raft.last().index);
-        let mut batch = Vec::with_capacity(self.puts.len());
-        for (payload, caller) in self.puts.drain(..) {
+        let mut batch = Vec::with_capacity(self.waiting_entries.len());
+        for (payload, caller) in self.waiting_entries.drain(..) {
             if has_given_up(&caller, now) {
                 continue; // The client no longer waits, so its entry is never appended.
             }
@@ -455,6 +457,7 @@ impl<C: Callers> Entries<C> {
             let is_skip = matches!(payload, Payload::Skip { .. });
             if !is_skip
                 && let Err(sentence) = node.admit(payload.encoded_len() as u64)
+                // Always true, except in tests that plant the bug of ignoring a full log.
                 && !test_injects_bug!(FullLogGrows)
             {
                 let full = Action::Answer(caller, Answer::LogFull(sentence));
@@ -470,13 +473,13 @@ impl<C: Callers> Entries<C> {
                 self.actions.push_back(refused);
                 continue;
             }
-            // Whether the client may retry without harm. Only a command without a session (session 0) could run twice.
-            let in_session = match &payload {
+            // Only a command without a session (session 0) could run twice.
+            let is_safe_to_retry = match &payload {
                 Payload::Command(command) => command.session != 0,
                 _ => true,
             };
             self.last_request += 1;
-            self.proposals.push(Some((in_session, caller)));
+            self.batch_callers.push(Some((is_safe_to_retry, caller)));
             batch.push(Proposal {
                 request: self.last_request,
                 payload,
@@ -486,25 +489,37 @@ impl<C: Callers> Entries<C> {
             return;
         }
         let count = batch.len();
+        // Only in tests that plant a bug.
         if test_injects_bug!(BatchAppendedTwice) {
             self.step(now, Input::PutEntries(batch.clone()));
         }
-        // The core accepts or refuses each entry within this step, which takes its caller out of `proposals`.
+        // The core accepts or refuses each entry within this step, which takes its caller out of `batch_callers`.
         self.step(now, Input::PutEntries(batch));
         self.sessions.end(self.raft.last().index);
         self.actions.push_back(Action::Digested(count)); // For the metric of batch sizes.
         // No caller should be left. If one is, tell it that the outcome is unknown, so that it does not wait forever.
-        for (_, caller) in self.proposals.drain(..).flatten() {
+        for (_, caller) in self.batch_callers.drain(..).flatten() {
             let unknown = Action::Answer(caller, Answer::Unknown);
             self.actions.push_back(unknown);
+        }
+    }
+
+    /// Passes the applied index on, before a batch is appended. The Raft core refuses entries if too many are unapplied, and
+    /// `self.sessions`, which limits the number of client sessions, needs the number that are open.
+    fn update_applied_index(&mut self, now: Time, node: &impl Surroundings) {
+        let applied = node.recorded();
+        if applied > self.applied {
+            self.applied = applied;
+            self.step(now, Input::Applied { index: applied });
+            self.sessions.applied(applied, node.sessions());
         }
     }
 
     /// Takes out the caller that waits for this entry of the batch.
     fn take_caller(&mut self, request: RequestId) -> Option<(bool, C::Put)> {
         let from_end = usize::try_from(self.last_request.checked_sub(request)?).ok()?;
-        let at = self.proposals.len().checked_sub(from_end + 1)?;
-        self.proposals[at].take()
+        let at = self.batch_callers.len().checked_sub(from_end + 1)?;
+        self.batch_callers[at].take()
     }
 
     // ---- what the core wants ----
@@ -526,14 +541,15 @@ impl<C: Callers> Entries<C> {
                 Action::Core(Effect::Send { to, message })
             }
             Effect::Persist(write) => {
-                // Remember the write. The next batch of entries waits for it to finish, unless it is unusually large.
+                // The next batch waits for a write of usual size, and grows meanwhile. It does not wait for a large write: only a
+                // write of usual size shows whether the disk hangs, so one must follow.
                 let bytes: usize = write.entries.iter().map(Entry::cost_bytes).sum();
-                self.last_write = (write.sequence, bytes <= self.usual_bytes);
+                self.last_write = (write.sequence, bytes <= self.usual_write_bytes);
                 Action::Core(Effect::Persist(write))
             }
             Effect::Committed { index } => {
-                let from = self.delivered + 1;
-                self.delivered = index;
+                let from = self.delivered_commit_index + 1;
+                self.delivered_commit_index = index;
                 let entries = self.raft.entries(from, index, COMMITTED_BYTES);
                 // Empty if the entries are no longer in memory. They are then read from the disk.
                 let entries = entries.unwrap_or_default();
@@ -586,8 +602,8 @@ impl<C: Callers> Entries<C> {
     }
 
     /// Filters a message that the Raft core sends to `to`. Returns the message if it must be sent now, and `None` if it is kept
-    /// in `notices` to be sent a moment later. Only a `CommitNotice`, which tells a follower the new commit index, is delayed: no
-    /// client waits for it, and the next AppendEntries often makes it needless.
+    /// in `commit_notices` to be sent a moment later. Only a `CommitNotice`, which tells a follower the new commit index, is
+    /// delayed: no client waits for it, and the next AppendEntries often makes it needless.
     ///
     /// It is not delayed if a new configuration has just been committed, because a node that the change removes may stop soon
     /// (rule: one change at a time).
@@ -598,18 +614,18 @@ impl<C: Callers> Entries<C> {
                 if self.raft.committed_configuration().0 == self.configuration_index =>
             {
                 // The first delayed notice starts the timer for all.
-                if self.notices.is_empty() {
+                if self.commit_notices.is_empty() {
                     self.notices_due = now + NOTICE_PAUSE;
                 }
                 // Always true, except in tests that plant a bug.
                 if !test_injects_bug!(NoticeForgotten) {
-                    self.notices.insert(to, message);
+                    self.commit_notices.insert(to, message);
                 }
                 return None;
             }
             // This message carries the commit index, so a delayed notice to the same node is obsolete.
             Message::CommitNotice { .. } | Message::AppendEntries(_) => {
-                self.notices.remove(&to);
+                self.commit_notices.remove(&to);
             }
             _ => {}
         }

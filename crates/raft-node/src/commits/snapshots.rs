@@ -21,7 +21,7 @@ pub struct Taking {
     /// After a failure, no snapshot is taken before this time.
     not_before: Time,
     /// Somebody waits for a snapshot that covers this entry.
-    wanted: Index,
+    requested_index: Index,
 }
 
 impl Taking {
@@ -33,7 +33,7 @@ impl Taking {
             thresholds: (bytes, entries),
             under_way: false,
             not_before: Time(0),
-            wanted: 0,
+            requested_index: 0,
         }
     }
 
@@ -50,8 +50,8 @@ impl Taking {
         let newest = log.newest();
         let (snapshot_index, snapshot_bytes) =
             newest.map_or((0, 0), |it| (it.position.index, it.bytes));
-        // Somebody has asked for a snapshot that includes the entry `wanted`. The last snapshot does not, and a new one would.
-        if snapshot_index < self.wanted && self.wanted <= applied {
+        // Somebody has asked for a snapshot that includes this entry. The last snapshot does not, and a new one would.
+        if snapshot_index < self.requested_index && self.requested_index <= applied {
             return true;
         }
         if now < self.not_before || applied <= snapshot_index {
@@ -66,7 +66,8 @@ impl Taking {
         let grown_bytes = grown_bytes.saturating_sub(log.bytes_from(applied + 1));
         // The larger a snapshot is, the more the log must grow first, so that snapshots do not take most of the disk's time.
         let (due_bytes, due_entries) = self.thresholds;
-        // Many small entries are a reason, too, because a restart must replay them all.
+        // Many small entries are a reason, too, because a restart must replay them all. Then a quarter of the size of the
+        // snapshot is enough growth.
         let has_many_entries =
             applied - snapshot_index >= due_entries && grown_bytes >= snapshot_bytes / 4;
         grown_bytes >= due_bytes.max(snapshot_bytes) || has_many_entries
@@ -74,7 +75,7 @@ impl Taking {
 
     /// Another node waits for a snapshot that covers the committed entry `index`.
     pub fn want(&mut self, index: Index) {
-        self.wanted = self.wanted.max(index);
+        self.requested_index = self.requested_index.max(index);
     }
 
     /// The snapshot is complete.
@@ -87,7 +88,7 @@ impl Taking {
     pub fn not_taken(&mut self, now: Time) {
         self.under_way = false;
         self.not_before = now + SNAPSHOT_BACKOFF;
-        self.wanted = 0;
+        self.requested_index = 0;
     }
 }
 

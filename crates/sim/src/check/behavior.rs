@@ -26,10 +26,10 @@ const ELECT_TIMEOUT_MAX: Micros = 1_500_000;
 const PLACE_DELAY: Micros = 20_000;
 
 /// How long a node that has granted a vote may not campaign as a successor (rule: order of succession).
-const QUIET: Micros = 50_000;
+const PAUSE_AFTER_VOTE: Micros = 50_000;
 
 /// How often a node may campaign as a successor after the loss of one leader (rule: order of succession).
-const EARLY_CAMPAIGNS: u32 = 4;
+const MAX_EARLY_CAMPAIGNS: u32 = 4;
 
 /// If a leader does not answer within this time whether it still leads, it counts as lost (rule: lost
 /// leader).
@@ -72,7 +72,7 @@ struct ProcessRecord {
     /// The leader that it follows, and since when.
     follows: Option<(NodeId, Micros)>,
     /// When it last granted a vote or pre-vote.
-    granted: Option<Micros>,
+    vote_granted_at: Option<Micros>,
     /// The open question to its leader whether that still leads.
     probe: Option<Probe>,
     /// The last question that was answered "no". `late_answer` repeats that answer when another question is
@@ -90,9 +90,9 @@ struct ProcessRecord {
     /// A leader of this term has shown that its log and this node's log are equal up to this index.
     matched: (Term, Index),
     /// The last token with which it told a node to take over, and the term.
-    token: Option<(Term, u64)>,
+    sent_transfer_token: Option<(Term, u64)>,
     /// It is handing over: its term, and the index at which its log ended when that began.
-    hands_over: Option<(Term, Index)>,
+    transfer_start: Option<(Term, Index)>,
     /// Reads that wait for an answer, each with the commit index of the cluster at its arrival.
     reads: BTreeMap<RequestId, Index>,
     /// Requests to leave that wait: the node that leaves, the time of the request, and whether an operator
@@ -111,7 +111,7 @@ struct ProcessRecord {
     /// It takes no part in its cluster, because it has promised itself to a recovery.
     is_frozen_for_recovery: bool,
     /// A person has ordered it to set the date (rule: dates).
-    sets_date: bool,
+    operator_asked_for_date: bool,
 }
 
 /// The last answer of a peer: its time, and what the peer said of itself.
@@ -211,10 +211,6 @@ impl BehaviorChecker {
     ///
     /// A newer log format needs the support of every member that has replied recently, and of a majority of the voters (rule:
     /// programs of different versions). So does another version of the state machine (rule: version in force).
-    ///
-    /// A node that an operator removes by force must be listed in `expelled`, so that it does not join again. The oldest log
-    /// format lacks that list. This is checked only if all nodes read the newest format, `FORMAT` (rule: an order names one
-    /// node).
     pub fn check_versions(
         &self,
         id: NodeId,
@@ -252,14 +248,28 @@ impl BehaviorChecker {
         );
         let is_not_new = version == old.version();
         ensure(is_not_new || is_supported(&can_run), "versions", error)?;
-        // 3. Nodes that are removed by force.
+        // 3. A forced removal must be recorded, if the log format allows that.
+        Self::check_forced_removals(id, node, can_read, old, new)
+    }
+
+    /// A check of the simulator for the configuration `new`, which the leader `id` appends after `old`. `node` is the record of
+    /// that leader. A node that an operator removes by force must be listed in `expelled`, so that it does not join again (rule:
+    /// an order names one node). The oldest log format lacks that list, so this is checked only if all nodes can read the newest
+    /// format, `FORMAT`.
+    fn check_forced_removals(
+        id: NodeId,
+        node: &ProcessRecord,
+        can_read: impl Fn(NodeId, Format) -> bool,
+        old: &Configuration,
+        new: &Configuration,
+    ) -> CheckResult {
         let mut known_nodes = old.members();
         known_nodes.extend(node.answers.keys());
-        let all_read_expelled = known_nodes.into_iter().all(|peer| can_read(peer, FORMAT));
+        let all_read_newest_format = known_nodes.into_iter().all(|peer| can_read(peer, FORMAT));
         let forced_removals = node.leaves.values().filter(|(.., by_force)| *by_force);
         let forgotten = forced_removals.map(|(who, ..)| who).find(|who| {
             let is_removed_now = new.removed.contains(who) && !old.removed.contains(who);
-            all_read_expelled && is_removed_now && !new.expelled.contains(who)
+            all_read_newest_format && is_removed_now && !new.expelled.contains(who)
         });
         let error = format_args!(
             "{id} forgets that a person takes {forgotten:?} out (rule: an order names one node)"
@@ -283,19 +293,20 @@ impl BehaviorChecker {
         if new.calendar == old.calendar {
             return Ok(());
         }
+        // The new date as the clocks give it. Unlike `date_ms()`, this ignores the lower bound `earliest_ms` of the calendar.
         let date_ms = new.calendar.by_clocks_ms(log_time_ms);
         let now = node.now.unwrap_or(0);
         // The clock of a follower now, in ms: what it last reported, plus the time since then (from microseconds), plus a
         // tolerance.
-        let clock_of =
+        let estimated_clock_ms =
             |it: &LastAnswer| it.health.clock_ms + (now - it.reported_at) / 1_000 + TOLERANCE_MS;
         let has_reached_date = |peer| {
-            let clock = node.answers.get(&peer).map(clock_of);
+            let clock = node.answers.get(&peer).map(estimated_clock_ms);
             peer == id || clock.is_some_and(|clock| clock >= date_ms)
         };
         let old_date_ms = old.calendar.date_ms(log_time_ms);
         // An operator's request permits one change only.
-        let operator_has_asked = std::mem::take(&mut node.sets_date);
+        let operator_has_asked = std::mem::take(&mut node.operator_asked_for_date);
         // `earliest_ms` is the lowest date that the new calendar can give.
         let error = if !old.is_quorum(has_reached_date) {
             "which most clocks have not reached"
@@ -409,7 +420,7 @@ impl BehaviorChecker {
             },
             Message::TimeoutNow { term, token, .. } => {
                 // Remembered for a later check: the successor must show this token when it asks this node for its vote.
-                node.token = Some((*term, *token));
+                node.sent_transfer_token = Some((*term, *token));
                 let error = if can_check_log && !ledger.holds(to, raft.last()) {
                     "lacks entries"
                 } else if node.leaves.values().any(|(who, ..)| *who == to) {
@@ -468,7 +479,7 @@ impl BehaviorChecker {
             }
             Event::SteppedDown { .. } => {
                 // Its leadership transfer is void now, and so are the requests of nodes to leave the cluster or to shut down.
-                (node.leads_since, node.hands_over) = (None, None);
+                (node.leads_since, node.transfer_start) = (None, None);
                 node.leaderless_since = now;
                 node.leaves.clear();
                 node.stops.clear();
@@ -480,12 +491,12 @@ impl BehaviorChecker {
                 None
             }
             Event::Transfer { outcome, .. } => {
-                // `hands_over` is set during a leadership transfer, to the term and the last index at its beginning. The transfer
-                // goes on after TimeoutNow was sent to the successor ("heir"), and after a request that names no voter.
+                // A leadership transfer begins at this term and last index. It goes on after TimeoutNow was sent to the successor
+                // ("heir"), and after a request that names no voter. Every other outcome ends it.
                 match *outcome {
-                    "begun" => node.hands_over = raft.map(|raft| (raft.term(), raft.last().index)),
+                    "begun" => node.transfer_start = raft.map(|it| (it.term(), it.last().index)),
                     "the heir was told" | "no such voter" => {}
-                    _ => node.hands_over = None,
+                    _ => node.transfer_start = None,
                 }
                 None
             }
@@ -506,8 +517,7 @@ impl BehaviorChecker {
     /// The simulator calls this after each step of node `id`. It checks three duties, by the node's own clock. A voter that hears
     /// no leader must campaign in time; the limit is `SICK_FACTOR` election timeouts, because a node with a hanging ("sick") disk
     /// waits that long. A leader whose disk began to hang during its leadership must step down within an election timeout. A
-    /// leader must append no entries during a leadership transfer (`hands_over`). "manners" is the name of this checker in
-    /// reports.
+    /// leader must append no entries during a leadership transfer. "manners" is the name of this checker in reports.
     pub fn check_deadlines(&mut self, id: NodeId, raft: &Raft, is_voter: bool) -> CheckResult {
         let Some(node) = self.nodes.get_mut(&id) else {
             return Ok(());
@@ -530,12 +540,14 @@ impl BehaviorChecker {
             && now > since + ELECT_TIMEOUT_MAX
         {
             format!("{id} leads on, and its disk hangs since {since} (rule: sick disk)")
-        } else if let Some((term, end)) = node.hands_over
+        } else if let Some((term, old_last)) = node.transfer_start
             && leads
             && raft.term() == term
-            && last > end
+            && last > old_last
         {
-            format!("{id} takes entry {last} while it hands over a log that ends at {end} (§3.10)")
+            format!(
+                "{id} takes entry {last} while it hands over a log that ends at {old_last} (§3.10)"
+            )
         } else {
             return Ok(());
         };
@@ -552,7 +564,7 @@ impl ProcessRecord {
             // The node stops taking part in its cluster, or takes part again.
             Input::StandAside(is_frozen) => self.is_frozen_for_recovery = is_frozen,
             // An operator asks to set the cluster's wall-clock time, which may then go back.
-            Input::SetDate { .. } => self.sets_date = true,
+            Input::SetDate { .. } => self.operator_asked_for_date = true,
             // This follower has asked `peer` whether it still leads (a "probe"), and this is the answer.
             Input::Probed {
                 peer,
@@ -594,7 +606,8 @@ impl ProcessRecord {
             // A peer has connected. Remember when a restart of it was first seen: that cancels its announced shutdown.
             Input::Hello { peer, boot, .. } => {
                 let known = self.boots.entry(peer).or_default();
-                if boot > known.0 {
+                let (highest_boot, _) = *known;
+                if boot > highest_boot {
                     *known = (boot, now);
                 }
             }
@@ -623,7 +636,7 @@ impl ProcessRecord {
             return Some(error.to_owned());
         };
         loss.attempts += 1;
-        if loss.attempts > EARLY_CAMPAIGNS {
+        if loss.attempts > MAX_EARLY_CAMPAIGNS {
             return Some(format!(
                 "campaigns as a successor {} times (rule: order of succession)",
                 loss.attempts
@@ -637,10 +650,13 @@ impl ProcessRecord {
                 "campaigns at {now}, in place {place} behind a loss at {at} (rule: order of succession)"
             ));
         }
-        // After granting a vote or pre-vote, it must leave that candidate the time `QUIET` to win.
-        let granted = self.granted.filter(|granted| now < granted + QUIET)?;
+        // After granting a vote or pre-vote, it must leave that candidate the time `PAUSE_AFTER_VOTE` to win.
+        // Without such a recent vote, `?` returns `None`: no rule is broken.
+        let granted_at = self
+            .vote_granted_at
+            .filter(|granted_at| now < granted_at + PAUSE_AFTER_VOTE)?;
         Some(format!(
-            "campaigns at {now}, and granted somebody at {granted} (rule: order of succession)"
+            "campaigns at {now}, and granted somebody at {granted_at} (rule: order of succession)"
         ))
     }
 
@@ -688,19 +704,19 @@ impl ProcessRecord {
         // The term that this node led when the request came, if any, and the token in the request.
         let (led_term, token) = self.vote_request?;
         if granted {
-            self.granted = Some(now);
+            self.vote_granted_at = Some(now);
             // A real vote restarts the election timer.
             self.leaderless_since = if pre_vote { self.leaderless_since } else { now };
         }
         // A leader may adopt a candidate's higher term only in a leadership transfer. The request must then carry the token that
-        // this leader sent in its TimeoutNow (`self.token`).
+        // this leader sent in its TimeoutNow.
         if let Some(term) = led_term
             && raft.is_some_and(|raft| raft.term() > term)
-            && self.token != Some((term, token))
+            && self.sent_transfer_token != Some((term, token))
         {
             return Some(format!(
                 "led term {term}, and gives way to the token {token}; the one that it gave out is {:?} (rule: leader still heard)",
-                self.token
+                self.sent_transfer_token
             ));
         }
         // A refusal needs one of the known reasons.
@@ -858,7 +874,7 @@ mod tests {
         let mut heard = successor(0);
         heard.record(ME, lost + 10, word(), 0);
         assert!(campaigns(&mut heard, lost + 20, true).is_err());
-        for (wait, held) in [(QUIET - 1, false), (QUIET, true)] {
+        for (wait, held) in [(PAUSE_AFTER_VOTE - 1, false), (PAUSE_AFTER_VOTE, true)] {
             let mut granted = successor(0);
             answers(&mut granted, lost + 1, true).unwrap();
             let ended = campaigns(&mut granted, lost + 1 + wait, true);

@@ -103,14 +103,15 @@ pub(super) fn check_timing(
     };
     // After shutdowns there may be fewer than `MIN_VOTERS`. Then one node that has acknowledged nothing may become a voter, to
     // keep the number of voters odd (rule: a stop removes nobody).
-    let exceptions = usize::from(old.voters.len() < MIN_VOTERS);
+    let allowed_without_ack = usize::from(old.voters.len() < MIN_VOTERS);
+    // `nth` below finds the first such node beyond that allowance.
     let error = if *index == 1 {
         return Ok(()); // The first entry founds the cluster.
     } else if *old_index > commit_index {
         format!("while {old_index} is not committed (rule: one change at a time)")
     } else if raft.term_at(commit_index) != Some(raft.term()) {
         "before an entry of its term is committed (rule: one change at a time)".to_owned()
-    } else if let Some(node) = new.voters.iter().filter(lacks_ack).nth(exceptions) {
+    } else if let Some(node) = new.voters.iter().filter(lacks_ack).nth(allowed_without_ack) {
         format!("and {node} is to vote, and has acknowledged nothing (rule: promoted learner)")
     } else {
         return Ok(());
@@ -182,8 +183,8 @@ pub(super) fn check_shrinking(
     let remains =
         |node: &&NodeId| !is_stopping(**node) && (**node == id || replied_recently(**node));
     let remaining = old.voters.iter().filter(remains).count();
-    // Without the change, `remaining - old_majority` more voters may fail. With it, `new_minority` may. The comparison of the two
-    // is rearranged, so that no unsigned number becomes negative.
+    // Without the change, `remaining - old_majority` more voters may fail. With it, `new_minority` may. So the test is
+    // `new_minority > remaining - old_majority`, rearranged so that no unsigned number becomes negative.
     let old_majority = old.voters.len() / 2 + 1;
     let new_minority = new.voters.len() / 2;
     let is_gain = new_minority + old_majority > remaining;

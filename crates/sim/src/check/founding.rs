@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use raft_core::{Index, NodeId, Payload, Write};
+use raft_core::{Entry, Index, NodeId, Payload, Write};
 
 use super::ledger::DiskRecord;
 use super::{CheckResult, fail};
@@ -44,12 +44,9 @@ impl Founding {
         }
     }
 
-    /// A check of the simulator for a write to the log of node `id`. `disk` is what the disk held before the write.
-    ///
-    /// The first entry of a log founds the cluster, and must never be removed. If two clusters were founded by mistake, one ends
-    /// itself with a Dissolve entry, and its data is dropped. So that no user data is lost by that, a cluster takes entries of
-    /// clients only once it has a second node (or was founded as a single-node cluster). A node must not store a Dissolve entry
-    /// if its log has content. After a Dissolve entry, only no-ops and further Dissolve entries may follow.
+    /// A check of the simulator for a write to the log of node `id`. `disk` is what the disk held before the write. The first
+    /// entry of a log founds the cluster, and must never be removed. `check_entry` checks that no user data is lost if a cluster
+    /// that was founded by mistake ends itself (a dissolution).
     pub fn check_write(&mut self, id: NodeId, disk: &DiskRecord, write: &Write) -> CheckResult {
         if write.truncate_from.is_some_and(|from| from <= 1) && disk.last().index >= 1 {
             let error = format!("{id} takes its founding entry back (rule: bound to a cluster)");
@@ -61,34 +58,43 @@ impl Founding {
             self.first_content.insert(id, snapshot.position.index);
         }
         for entry in &write.entries {
-            let (index, payload) = (entry.index, &entry.payload);
-            // Whether the entry at the index `known` exists, and comes before this one.
-            let is_earlier = |known: Option<Index>| known.is_some_and(|known| known < index);
-            // The write replaces the log from this index on, so content at or after this index is gone.
-            let first_content = self.first_content.get(&id);
-            if first_content.is_some_and(|first| *first >= index) {
-                self.first_content.remove(&id);
-            }
-            if is_of_client(payload) && !is_earlier(self.second_node_at) {
-                let error =
-                    format!("{id} stores {entry:?} before a second node is in (rule: founding)");
-                return fail("founding", error);
-            }
-            if matches!(payload, Payload::Dissolve) && self.first_content.contains_key(&id) {
-                let error = format!(
-                    "{id} gives way at {index}, and something is lost by that (rule: when a cluster may dissolve)"
-                );
-                return fail("founding", error);
-            }
-            if is_earlier(self.dissolved_at)
-                && !matches!(payload, Payload::Noop | Payload::Dissolve)
-            {
-                let error = format!("{id} stores {entry:?} behind a Dissolve (rule: giving way)");
-                return fail("founding", error);
-            }
-            // Updates `second_node_at`, `dissolved_at` and `first_content`.
-            self.record(id, index, payload);
+            self.check_entry(id, entry)?;
         }
+        Ok(())
+    }
+
+    /// A check of the simulator for an entry that node `id` stores. If two clusters were founded by mistake, one ends itself with
+    /// a Dissolve entry, and its data is dropped. So that no user data is lost by that:
+    ///
+    /// - a cluster takes entries of clients only once it has a second node (or was founded as a single-node cluster);
+    /// - a node stores no Dissolve entry if its log has data (`first_content` is the index of the first);
+    /// - only no-ops and further Dissolve entries follow a Dissolve entry.
+    fn check_entry(&mut self, id: NodeId, entry: &Entry) -> CheckResult {
+        let (index, payload) = (entry.index, &entry.payload);
+        // Whether the entry at the index `known` exists, and comes before this one.
+        let is_earlier = |known: Option<Index>| known.is_some_and(|known| known < index);
+        // The write replaces the log from this index on, so content at or after this index is gone.
+        let first_content = self.first_content.get(&id);
+        if first_content.is_some_and(|first| *first >= index) {
+            self.first_content.remove(&id);
+        }
+        if is_of_client(payload) && !is_earlier(self.second_node_at) {
+            let error =
+                format!("{id} stores {entry:?} before a second node is in (rule: founding)");
+            return fail("founding", error);
+        }
+        if matches!(payload, Payload::Dissolve) && self.first_content.contains_key(&id) {
+            let error = format!(
+                "{id} gives way at {index}, and something is lost by that (rule: when a cluster may dissolve)"
+            );
+            return fail("founding", error);
+        }
+        if is_earlier(self.dissolved_at) && !matches!(payload, Payload::Noop | Payload::Dissolve) {
+            let error = format!("{id} stores {entry:?} behind a Dissolve (rule: giving way)");
+            return fail("founding", error);
+        }
+        // Updates `second_node_at`, `dissolved_at` and `first_content`.
+        self.record(id, index, payload);
         Ok(())
     }
 

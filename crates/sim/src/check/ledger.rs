@@ -87,7 +87,7 @@ pub(crate) struct Applied {
 #[derive(Clone, Copy)]
 pub(crate) struct DiskFaults {
     /// The disk may have lost anything.
-    pub excused: bool,
+    pub may_have_lost_anything: bool,
     /// A bit of its log was flipped.
     pub damaged: bool,
     /// Its log was repaired.
@@ -101,14 +101,14 @@ pub(crate) struct Ledger {
     disks: BTreeMap<NodeId, DiskRecord>,
     /// Nodes with a write that failed, or was under way when the power went: it may have reached the disk or
     /// not.
-    doubtful: BTreeSet<NodeId>,
+    write_in_doubt: BTreeSet<NodeId>,
     boots: BTreeMap<NodeId, Boot>,
     /// Every entry that was ever stored on any disk, with the term of the entry before it.
     entries: BTreeMap<(Index, Term), (Term, Entry)>,
     committed: Vec<Committed>,
     pub applied: BTreeMap<Index, Applied>,
     /// The recovered cluster that takes the place of this one.
-    successor: Option<ClusterId>,
+    new_cluster: Option<ClusterId>,
     jump: Option<IndexJump>,
 }
 
@@ -123,36 +123,37 @@ impl Ledger {
         boot: Boot,
         faults: DiskFaults,
     ) -> CheckResult {
-        // A disaster recovery replaces the cluster by a new one (`successor`), whose log indexes jump ahead. The first node that
+        // A disaster recovery replaces the cluster by a new one, whose log indexes jump ahead. The first node that
         // starts in the new cluster shows to which index.
-        let is_in_new_cluster = self.successor.is_some() && self.successor == recovered.cluster_id;
+        let is_in_new_cluster =
+            self.new_cluster.is_some() && self.new_cluster == recovered.cluster_id;
         if is_in_new_cluster && self.jump.is_none() {
             self.record_jump(recovered)?;
         }
         let on_disk_now = DiskRecord::of(recovered);
-        let write_was_under_way = self.doubtful.remove(&id);
-        let before = self.disks.insert(id, on_disk_now.clone());
+        let write_was_under_way = self.write_in_doubt.remove(&id);
+        let stored = self.disks.insert(id, on_disk_now.clone());
         let last_boot = self.boots.insert(id, boot);
         // The simulator has rolled this disk back, or damaged a snapshot on it, so it may have lost anything.
-        if faults.excused {
+        if faults.may_have_lost_anything {
             return Ok(());
         }
         let error = format_args!("{id} starts again as boot {boot}");
         ensure(last_boot < Some(boot), "promises-are-kept", error)?;
-        let Some(mut before) = before else {
+        let Some(mut stored) = stored else {
             return Ok(());
         };
         if faults.damaged || faults.repaired {
             // `peers` has the start counts and terms that other nodes had reported. A damaged log may lose them, so they are not
             // compared.
-            before.hard_state.peers.clear();
+            stored.hard_state.peers.clear();
         }
         if faults.repaired {
             // The log was repaired from other nodes. It may have lost entries, but no committed one.
             self.check_log_matching(id, &on_disk_now)?;
-            return kept::through_repair(id, &before, &on_disk_now, self.committed_entries());
+            return kept::through_repair(id, &stored, &on_disk_now, self.committed_entries());
         }
-        kept::on_disk(id, &before, &on_disk_now, write_was_under_way)
+        kept::on_disk(id, &stored, &on_disk_now, write_was_under_way)
     }
 
     /// Checks log matching (§5.3) for a whole log: wherever an entry of the same index and term was stored,
@@ -179,7 +180,7 @@ impl Ledger {
 
     /// A write of that node failed, or was under way when the power went: the next start may find it or not.
     pub fn doubt(&mut self, id: NodeId) {
-        self.doubtful.insert(id);
+        self.write_in_doubt.insert(id);
     }
 
     pub fn disk_of(&self, id: NodeId) -> Option<&DiskRecord> {
@@ -209,7 +210,7 @@ impl Ledger {
         (index, configuration): &(Index, Arc<Configuration>),
     ) -> CheckResult {
         let uncommitted = *index > raft.commit_index();
-        let term = raft.term_at(*index).filter(|_| uncommitted);
+        let term = raft.term_at(*index).filter(|_| uncommitted); // `None` for a committed entry.
         let stored = term.and_then(|term| self.entries.get(&(*index, term)));
         match stored.map(|(_, entry)| &entry.payload) {
             // Nothing to compare: the entry is committed or on no disk yet, or it is the first entry, which only implies a
@@ -272,7 +273,7 @@ impl Ledger {
             boots: self.boots.clone(),
             entries: self.entries.clone(),
             committed,
-            successor: Some(cluster),
+            new_cluster: Some(cluster),
             ..Ledger::default()
         };
         // Keep the results of applied entries only as far as both clusters have the same committed entries.
@@ -311,9 +312,9 @@ impl Ledger {
         lost.find(|it| shows(it)).map(|it| it.entry.position())
     }
 
-    /// The simulator calls this when the first node of a cluster starts that a disaster recovery has created. `recovered` is what
-    /// the node read from its disk. The new cluster does not continue the indexes of the old log, but jumps ahead, so that no
-    /// index is used for two different entries (rule: no number given twice). Records the jump and the first configuration.
+    /// A disaster recovery has created a new cluster. The simulator calls this when the first of its nodes starts; `recovered` is
+    /// what that node read from its disk. The new cluster does not continue the indexes of the old log, but jumps ahead, so that
+    /// no index is used for two different entries (rule: no number given twice). Records the jump and the first configuration.
     /// Checks that the jump leads above every index that any disk has stored.
     fn record_jump(&mut self, recovered: &Recovered) -> CheckResult {
         let Some((_, configuration)) = recovered.configurations.first().cloned() else {

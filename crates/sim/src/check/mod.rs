@@ -107,7 +107,7 @@ pub struct Checker {
     /// Ids that have left for good, and the index of the entry that says so.
     removed: BTreeMap<NodeId, Index>,
     /// Nodes whose disk was damaged or put back to an older state. They may break promises.
-    excused: BTreeSet<NodeId>,
+    lossy_disks: BTreeSet<NodeId>,
     behavior: BehaviorChecker,
     /// How many campaigns have begun, on all nodes.
     pub(crate) campaigns: u64,
@@ -121,7 +121,7 @@ pub struct Checker {
     /// Announcements of stops that were answered.
     pub(crate) stops_decided: BTreeSet<RequestId>,
     /// Whether a state machine has ever answered that it no longer knows the outcome of an entry.
-    forgotten: bool,
+    has_lost_outcome: bool,
 }
 
 #[derive(Clone, Default)]
@@ -129,7 +129,7 @@ struct LastSeen {
     term: Term,
     commit_index: Index,
     /// The last term in which it led.
-    led: Term,
+    last_led_term: Term,
     configuration: (Index, Arc<Configuration>),
     /// After the last step it was a follower that was about to stop.
     is_stopping: bool,
@@ -140,7 +140,7 @@ struct LastSeen {
 impl Checker {
     /// The disk of that node was damaged or put back to an older state: what it had stored may be lost.
     pub fn excuse(&mut self, id: NodeId) {
-        self.excused.insert(id);
+        self.lossy_disks.insert(id);
     }
 
     /// The votes that other nodes gave to node `id` in terms before `term`, each as the message in which it was
@@ -180,10 +180,10 @@ impl Checker {
         Checker {
             ledger: self.ledger.succeeded_by(cluster, source),
             seen: self.seen.clone(),
-            excused: self.excused.clone(),
+            lossy_disks: self.lossy_disks.clone(),
             behavior: self.behavior.clone(),
             founding: Founding::recovered(),
-            forgotten: self.forgotten,
+            has_lost_outcome: self.has_lost_outcome,
             ..Checker::default()
         }
     }
@@ -226,16 +226,16 @@ impl Checker {
     fn check_core(&mut self, id: NodeId, raft: &Raft) -> CheckResult {
         let seen = self.seen.entry(id).or_default();
         let (term, commit_index) = (raft.term(), raft.commit_index());
-        let grows = term >= seen.term && commit_index >= seen.commit_index;
+        let never_falls = term >= seen.term && commit_index >= seen.commit_index;
         let error = format_args!(
             "{id} was at term {} and commit index {}, and is at {term} and {commit_index}",
             seen.term, seen.commit_index
         );
-        ensure(grows, "monotone", error)?;
+        ensure(never_falls, "monotone", error)?;
 
         // Find out what is new, and remember the present state for the next step.
         let leads = raft.role() == RoleName::Leader;
-        let became_leader = leads && seen.led != term; // `led`: the last term in which it was seen to lead.
+        let became_leader = leads && seen.last_led_term != term;
         let has_committed = leads && !became_leader && commit_index > seen.commit_index;
         let is_stopping = raft.role() == RoleName::Follower && raft.health().stopping;
         let was_stopping = std::mem::replace(&mut seen.is_stopping, is_stopping);
@@ -245,16 +245,10 @@ impl Checker {
         (seen.term, seen.commit_index) = (term, commit_index);
 
         if became_leader {
-            seen.led = term;
+            seen.last_led_term = term;
             self.check_new_leader(id, raft)?;
         }
-        if let Some(leader) = raft.leader() {
-            let known = self.leaders.get(&term);
-            // A scripted test may have faked a message from a leader that was never elected.
-            let is_led = known == Some(&leader) || self.forged_leader == Some((term, leader));
-            let error = format_args!("{id} follows {leader} in term {term}, which {known:?} leads");
-            ensure(is_led, "election-safety", error)?;
-        }
+        self.check_followed_leader(id, raft)?;
         // Has it campaigned or stepped down in time?
         self.behavior
             .check_deadlines(id, raft, new.1.is_voter(id))?;
@@ -271,6 +265,19 @@ impl Checker {
             }
             // A node that was removed permanently must not be a member again.
             self.check_nobody_returns(raft)?;
+        }
+        Ok(())
+    }
+
+    /// Checks that the leader that node `id` follows, if any, is the one that was elected in its term.
+    fn check_followed_leader(&self, id: NodeId, raft: &Raft) -> CheckResult {
+        let term = raft.term();
+        if let Some(leader) = raft.leader() {
+            let known = self.leaders.get(&term);
+            // A scripted test may have faked a message from a leader that was never elected.
+            let was_elected = known == Some(&leader) || self.forged_leader == Some((term, leader));
+            let error = format_args!("{id} follows {leader} in term {term}, which {known:?} leads");
+            ensure(was_elected, "election-safety", error)?;
         }
         Ok(())
     }
@@ -379,13 +386,14 @@ impl Checker {
         };
         // `ledger` is the simulator's record of all disks. `suspects` are the peers that this leader suspects.
         let seen = self.seen.get(&id);
-        let majority = |voters: &BTreeSet<NodeId>| {
+        let majority_has_it = |voters: &BTreeSet<NodeId>| {
             let suspect = |voter: &NodeId| seen.is_some_and(|seen| seen.suspects.contains(voter));
             let holds = |voter: &&NodeId| self.ledger.holds(**voter, position) && !suspect(voter);
             // `outgoing` is empty unless the configuration is joint.
             voters.is_empty() || voters.iter().filter(holds).count() * 2 > voters.len()
         };
-        let has_quorum = |it: &Arc<Configuration>| majority(&it.voters) && majority(&it.outgoing);
+        let has_quorum =
+            |it: &Arc<Configuration>| majority_has_it(&it.voters) && majority_has_it(&it.outgoing);
         let error = format_args!(
             "{id} commits entry {commit_index} of term {term}, and no majority of {:?} has it on disk",
             in_force[0]
@@ -436,7 +444,7 @@ impl Checker {
             // result.
             Note::OutcomeLost(position) => {
                 let error = format_args!("{id} answers {position:?}, whose outcome is not known");
-                ensure(self.forgotten, "sessions", error)?;
+                ensure(self.has_lost_outcome, "sessions", error)?;
             }
             // A write failed, or was cut off by a crash. It may have reached the disk or not.
             Note::WriteInDoubt => self.ledger.doubt(id),
@@ -463,7 +471,8 @@ impl Checker {
                 outcome,
             } => {
                 // `AlreadyApplied`: the state machine got this command again, and no longer knows its result.
-                self.forgotten |= command.is_some() && outcome.kind == OutcomeKind::AlreadyApplied;
+                self.has_lost_outcome |=
+                    command.is_some() && outcome.kind == OutcomeKind::AlreadyApplied;
                 self.ledger.applied(id, position, command, outcome)?;
             }
             // A new connection between the node and its state machine.
@@ -484,14 +493,14 @@ impl Checker {
                 self.behavior.event(id, server.raft(), &event)?;
             }
             // The node reports that the disk of a peer has lost data. That must be a disk which the simulator has rolled back,
-            // or on which it has damaged a snapshot (`excused`).
+            // or on which it has damaged a snapshot.
             Note::RolledBack(peer) => {
                 coverage.event("rollback detected");
                 trace(format!("{peer} was rolled back"));
                 let error = format_args!(
                     "{id} condemns {peer}, whose disk has lost nothing (rule: rolled-back disk)"
                 );
-                ensure(self.excused.contains(&peer), "rollback", error)?;
+                ensure(self.lossy_disks.contains(&peer), "rollback", error)?;
             }
             // The same for its own disk: `receipts` show that it once acknowledged more than it holds now.
             Note::HasLost(receipts) => {
@@ -500,7 +509,7 @@ impl Checker {
                 let error = format_args!(
                     "{id} gives up its id, and its disk has lost nothing (rule: receipts): {receipts:?}"
                 );
-                ensure(self.excused.contains(&id), "rollback", error)?;
+                ensure(self.lossy_disks.contains(&id), "rollback", error)?;
             }
             // The leader has answered a request to remove a node, or (next arm) to let a node shut down.
             Note::LeaveDecided { request, removed } => {
@@ -524,10 +533,10 @@ impl Checker {
         let id = server.env.id;
         // `format` is the newest log format that this process can read.
         self.behavior.begins(id, server.env.tuning.options.format);
-        // What the simulator has done to this disk. An `excused` disk may have lost anything. The other two marks count for one
+        // What the simulator has done to this disk. The first mark stays. The other two are removed, because they count for one
         // start.
         let faults = DiskFaults {
-            excused: self.excused.contains(&id),
+            may_have_lost_anything: self.lossy_disks.contains(&id),
             damaged: self.damaged.remove(&id),
             repaired: self.repaired.remove(&id),
         };
@@ -539,7 +548,7 @@ impl Checker {
         let seen = self.seen.entry(id).or_default();
         *seen = LastSeen {
             term: recovered.hard_state.current_term,
-            led: seen.led, // The last term in which the node was leader.
+            last_led_term: seen.last_led_term, // Kept across restarts.
             ..LastSeen::default()
         };
         Ok(())
@@ -556,7 +565,7 @@ impl Checker {
         // The log of the receiver proves nothing if a fault may have cut it, or if a later leader may have.
         let theirs = self.ledger.disk_of(to);
         let moved_on = theirs.is_some_and(|it| it.hard_state.current_term > raft.term());
-        let can_check_log = !self.excused.contains(&to) && !moved_on;
+        let can_check_log = !self.lossy_disks.contains(&to) && !moved_on;
         self.behavior
             .check_sent(sender, to, message, can_check_log, &self.ledger)
     }

@@ -261,7 +261,7 @@ pub struct Report {
     /// Whether it has seen every state within the bounds.
     pub exhausted: bool,
     /// How many steps would have led beyond the last term, and were not taken.
-    pub beyond: u64,
+    pub steps_beyond_last_term: u64,
     /// How many messages were dropped because too many were sent at the same time.
     pub overflowed: u64,
     /// How often each kind of step was taken.
@@ -286,7 +286,7 @@ pub struct Violation {
 
 impl fmt::Display for Report {
     /// Prints the report of the model checker, which tries every order of events within some limits (`bounds`). The lines are:
-    /// how many states it visited and how fast; the limits, with how many steps (`beyond`) and messages (`overflowed`) were
+    /// how many states it visited and how fast; the limits, with how many steps and messages (`overflowed`) were
     /// dropped for exceeding a limit; how often each kind of step was taken (`actions`); how often events of interest, such as
     /// commits, happened (`reached`); and, if a safety property was violated, the numbered steps that lead to the violation.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -314,7 +314,7 @@ impl fmt::Display for Report {
             bounds.terms,
             bounds.in_flight,
             bounds.budget,
-            self.beyond,
+            self.steps_beyond_last_term,
             self.overflowed
         )?;
         for (what, counts) in [("actions", &self.actions), ("reached", &self.reached)] {

@@ -23,8 +23,8 @@ pub(super) struct NodeFacts {
     pub committed: usize,
     pub log: Vec<EntryNumber>,
     pub disk: Vec<EntryNumber>,
-    pub queued: usize,
-    pub parts: usize,
+    pub pending_writes: usize,
+    pub pending_write_parts: usize,
 }
 
 impl NodeFacts {
@@ -39,8 +39,8 @@ impl NodeFacts {
             committed: usize::try_from(commit.saturating_sub(base)).unwrap_or(usize::MAX),
             log,
             disk,
-            queued: node.disk.queue.len(),
-            parts: node.disk.parts(),
+            pending_writes: node.disk.queue.len(),
+            pending_write_parts: node.disk.parts(),
         }
     }
 }
@@ -96,10 +96,10 @@ impl History {
         let (node, name) = (nodes[actor], actor + 1); // In messages, nodes are counted from 1.
         if node.role == RoleName::Leader {
             let term = node.term;
-            let first = *self.leaders.entry(term).or_insert(actor) + 1;
-            if first != name {
+            let first_leader = *self.leaders.entry(term).or_insert(actor) + 1;
+            if first_leader != name {
                 return Err(format!(
-                    "election safety: nodes {first} and {name} both led term {term}"
+                    "election safety: nodes {first_leader} and {name} both led term {term}"
                 ));
             }
             for (offset, (entry, committed_in)) in self.committed.iter().enumerate() {
@@ -111,6 +111,7 @@ impl History {
                 }
             }
         }
+        // Each entry that this node counts as committed must equal the known one. A new one is added to the history.
         for offset in 0..node.committed {
             let Some(entry) = node.log.get(offset).copied() else {
                 return Err(format!("node {name} takes for committed what it lacks"));
@@ -127,8 +128,13 @@ impl History {
             }
         }
         self.check_durable(nodes, entries)?;
-        // No node can go back to a term below the lowest one on a disk, so the details of earlier terms no longer matter. Erase
-        // them, so that more states are equal and the search is smaller. A `retired` node has left the cluster.
+        self.forget_old_terms(nodes);
+        Ok(())
+    }
+
+    /// No node can go back to a term below the lowest one on a disk, so the details of earlier terms no longer matter. Erases
+    /// them, so that more states are equal and the search is smaller. A `retired` node has left the cluster.
+    fn forget_old_terms(&mut self, nodes: &[&NodeFacts]) {
         let active = nodes.iter().filter(|node| !node.retired);
         let lowest = active.map(|node| node.durable_term).min().unwrap_or(0);
         self.leaders.retain(|term, _| *term >= lowest);
@@ -137,7 +143,6 @@ impl History {
                 *term = 0; // Stands for "before every term that can still have a leader".
             }
         }
-        Ok(())
     }
 
     /// A check of the model checker: every committed entry must be on the disks of a majority of the voters of the newest
@@ -167,7 +172,7 @@ impl History {
     }
 
     /// Node `actor` is asked for a read.
-    pub fn ask(&mut self, actor: usize) {
+    pub fn begin_read(&mut self, actor: usize) {
         self.read_floors[actor] = Some(self.committed.len());
     }
 
@@ -175,7 +180,7 @@ impl History {
     ///
     /// # Errors
     /// The answer misses an entry that was committed before the read was asked for.
-    pub fn answer(&mut self, actor: usize, index: Option<Index>) -> Result<(), String> {
+    pub fn check_read_answer(&mut self, actor: usize, index: Option<Index>) -> Result<(), String> {
         let floor = self.read_floors[actor].take().unwrap_or(0) as Index + 1;
         match index {
             Some(index) if index < floor => Err(format!(

@@ -159,15 +159,19 @@ impl Node {
         let node = &mut outcome.node;
         // Term, vote and commit index must not have gone back.
         promises_are_kept(self, node, step)?;
-        // Normalise clocks and counters, so that nodes which differ only in those are the same state. The core renumbers its
-        // writes, so the pending writes must follow. A `generation` counts log truncations: the current one becomes 1, and all
-        // earlier ones 0.
-        let renamed = node.raft.canonicalise(NOW);
-        for write in &mut node.disk.queue {
+        node.normalise(); // Resets clocks and counters, so that there are fewer different states.
+        Ok(outcome)
+    }
+
+    /// Normalises clocks and counters, so that nodes which differ only in those are the same state of the model checker. The core
+    /// renumbers its writes, so the pending writes must follow. A `generation` counts log truncations: the current one becomes 1,
+    /// and all earlier ones 0.
+    fn normalise(&mut self) {
+        let renamed = self.raft.canonicalise(NOW);
+        for write in &mut self.disk.queue {
             write.sequence -= renamed.sequences;
             write.generation = u64::from(write.generation == renamed.generation);
         }
-        Ok(outcome)
     }
 
     /// Turns a step of the model checker into an input for this node's Raft core, and the time at which the core gets it.

@@ -88,7 +88,7 @@ impl Search {
             fresh: [NONE; MAX_FRESH],
             delayed: [NONE; MAX_IN_FLIGHT],
             history: self.histories.number(History::default()).0,
-            left: self.bounds.budget,
+            budget_left: self.bounds.budget,
         }
     }
 
@@ -139,7 +139,7 @@ impl Search {
     /// Lists all steps that the model checker can take from this state of the cluster, each with the number of the node that it
     /// happens to (`actor`). `budget` says how often each kind of event may still happen.
     fn steps(&self, state: &ClusterState) -> Vec<(usize, Step)> {
-        let budget = &state.left;
+        let budget = &state.budget_left;
         // `fresh` lists the messages and disk writes that were just issued. Before anything else happens, the search decides for
         // the first of them whether it is delivered, delayed or lost.
         if state.fresh[0] != NONE {
@@ -153,10 +153,10 @@ impl Search {
                 continue; // It has left the cluster for good.
             }
             // The oldest pending disk write completes, or all of them do.
-            if facts.queued > 0 {
+            if facts.pending_writes > 0 {
                 steps.push((actor, Step::Persist { all: false }));
             }
-            if facts.queued > 1 {
+            if facts.pending_writes > 1 {
                 steps.push((actor, Step::Persist { all: true }));
             }
             if facts.role == RoleName::Leader {
@@ -165,7 +165,7 @@ impl Search {
                 }
                 // `Silence`: the leader hears from nobody for an election timeout. With a pending write, its disk would count as
                 // hanging after that time, and that case is left to the random simulator (rule: sick disk).
-                if budget.silences > 0 && facts.queued == 0 {
+                if budget.silences > 0 && facts.pending_writes == 0 {
                     steps.push((actor, Step::Silence));
                 }
                 if budget.entries > 0 {
@@ -186,7 +186,7 @@ impl Search {
             }
             if budget.crashes > 0 {
                 // Any number of the parts of its waiting writes may have reached the disk.
-                let parts = 0..=u8::try_from(facts.parts).unwrap_or(u8::MAX);
+                let parts = 0..=u8::try_from(facts.pending_write_parts).unwrap_or(u8::MAX);
                 steps.extend(parts.map(|parts| (actor, Step::Crash { parts })));
             }
         }
@@ -215,7 +215,7 @@ impl Search {
         {
             steps.push(Step::Delay { message });
             // If the budget allows one more duplicate: it arrives now, and a copy is delayed.
-            if state.left.duplicates > 0 {
+            if state.budget_left.duplicates > 0 {
                 steps.push(Step::Deliver {
                     message,
                     again: true,
@@ -236,7 +236,7 @@ impl Search {
     ) -> Result<(), String> {
         let (actor, step) = (origin.actor as usize, origin.step);
         let Some((after, result)) = self.state_after(state, actor, step)? else {
-            self.report.beyond += 1; // The step would exceed the highest term that is searched, and is not taken.
+            self.report.steps_beyond_last_term += 1; // The step would exceed the highest term that is searched, and is not taken.
             return Ok(());
         };
         *self.report.actions.entry(step.name()).or_default() += 1;
@@ -280,16 +280,15 @@ impl Search {
         if self.facts[result.node as usize].term > self.bounds.terms {
             return Ok(None);
         }
-        step.spend(&mut after.left); // One event of this kind less may still happen.
-        // A read must include all that was committed when it began. `ask` stores that in `read_floors`, and `answer` checks it. A
-        // crash cancels an open read.
+        step.spend(&mut after.budget_left); // One event of this kind less may still happen.
+        // A read must include all that was committed when it began, which `read_floors` remembers. A crash cancels an open read.
         let old_history = self.histories.get(state.history);
         let mut history = History::clone(old_history);
         if step == Step::Read {
-            history.ask(actor);
+            history.begin_read(actor);
         }
         if let Some(index) = result.read {
-            history.answer(actor, index)?;
+            history.check_read_answer(actor, index)?;
         }
         if matches!(step, Step::Crash { .. }) {
             history.read_floors[actor] = None;
@@ -408,7 +407,7 @@ impl Search {
             }
             // A delayed message has arrived.
             Step::Deliver { message, .. } if !resolves_first => {
-                delayed.retain(|one| *one != message);
+                delayed.retain(|id| *id != message);
             }
             _ => {}
         }
@@ -417,20 +416,21 @@ impl Search {
                 fresh.push(*message);
             }
         }
-        // A node with a new pending disk write gets a marker in `fresh`: `WRITE` minus its number. The marker goes when none is
-        // pending.
+        // A node with a new pending disk write gets a marker in `fresh`, which goes when none is pending. Markers count down from
+        // `WRITE`, so that they differ from the ids of messages, which count up.
         for actor in 0..self.bounds.nodes {
-            let queued = |state: &ClusterState| self.facts[state.nodes[actor] as usize].queued;
-            let write = WRITE - actor as u32;
-            if queued(&after) > queued(before) && !fresh.contains(&write) {
-                fresh.push(write);
-            } else if queued(&after) == 0 {
-                fresh.retain(|one| *one != write);
+            let pending_writes =
+                |state: &ClusterState| self.facts[state.nodes[actor] as usize].pending_writes;
+            let write_marker = WRITE - actor as u32;
+            if pending_writes(&after) > pending_writes(before) && !fresh.contains(&write_marker) {
+                fresh.push(write_marker);
+            } else if pending_writes(&after) == 0 {
+                fresh.retain(|id| *id != write_marker);
             }
         }
         // Drop the messages that can no longer change their receiver, so that there are fewer states. Markers of writes stay.
-        fresh.retain(|one| writer(*one).is_some() || self.may_matter(&after, *one));
-        delayed.retain(|one| self.may_matter(&after, *one));
+        fresh.retain(|id| writer(*id).is_some() || self.may_matter(&after, *id));
+        delayed.retain(|id| self.may_matter(&after, *id));
         delayed.sort_unstable(); // Their order does not matter, so it must not make states differ.
         self.report.overflowed += fresh.len().saturating_sub(MAX_FRESH) as u64; // Messages that do not fit are lost.
         after.fresh = fixed(&fresh);

@@ -37,7 +37,7 @@ pub(super) struct ClusterState {
     pub delayed: [u32; MAX_IN_FLIGHT],
     pub history: u32,
     /// How often each kind of event may still happen.
-    pub left: EventBudget,
+    pub budget_left: EventBudget,
 }
 
 /// What can happen next.

@@ -24,32 +24,32 @@ pub(super) fn explain(key: &Bytes, operations: &[&Operation], limit: usize) -> V
         shortest_failing_prefix(operations, |window| is_contradictory(window, &absent));
     // Without its beginning, the window must be contradictory whatever the key held before.
     let starts = possible_starts(&window);
-    let mut is_beginning_cut = false;
+    let mut beginning_was_cut = false;
     if let Some(later) =
         shortest_failing_suffix(&window, |window| is_contradictory(window, &starts))
     {
         window = later;
-        is_beginning_cut = true;
+        beginning_was_cut = true;
     }
-    let starts: &[KeyState] = if is_beginning_cut { &starts } else { &absent };
+    let starts: &[KeyState] = if beginning_was_cut { &starts } else { &absent };
     window.sort_by_key(|operation| operation.invoked);
-    let mut needed = window.clone();
+    let mut essential = window.clone();
     // Dropping single operations costs one search for each, so it is done only for a small window.
     if window.len() <= MAX_OPERATIONS_TO_THIN_OUT {
-        thin_out(&mut needed, |window| is_contradictory(window, starts));
+        thin_out(&mut essential, |window| is_contradictory(window, starts));
     }
     // The report has two lists: the answered operations that form the contradiction, and all other writes of the window.
-    needed.retain(|operation| operation.returned().is_some());
+    essential.retain(|operation| operation.returned().is_some());
     window.retain(|operation| {
         let writes = operation.outcome != Outcome::Refused && !operation.action.reads();
-        writes && !needed.contains(operation)
+        writes && !essential.contains(operation)
     });
     Violation {
         key: key.clone(),
-        contradiction: needed,
+        contradiction: essential,
         others: window,
         total: operations.len(),
-        any_start: is_beginning_cut,
+        any_start: beginning_was_cut,
     }
 }
 
@@ -103,15 +103,13 @@ fn shortest_failing_suffix(
     // The history without the answers that came up to this moment.
     let history_after = |moment: Time| -> Vec<Operation> {
         let is_answered_later = |one: &Operation| one.returned().is_some_and(|at| at > moment);
-        let remaining = window.iter().filter(|one| is_answered_later(one));
-        let first_call = remaining.map(|one| one.invoked).min();
-        // Drop the operations that ended before the first remaining one was called. An operation that ended later, but by
-        // `moment`, may have taken effect among the remaining ones. It stays with an unknown outcome, like those that never got
-        // an answer.
-        let later = window.iter();
-        let later = later.filter(|one| one.returned().is_none() || one.returned() >= first_call);
-        later
-            .map(|one| with_answer_if(one, is_answered_later))
+        let answered_later = window.iter().filter(|one| is_answered_later(one));
+        let first_call = answered_later.map(|one| one.invoked).min();
+        // Drop the operations that ended before `first_call`. An operation that ended later, but by `moment`, may have taken
+        // effect among the later ones. It stays with an unknown outcome, like those that never got an answer.
+        let kept = window.iter();
+        let kept = kept.filter(|one| one.returned().is_none() || one.returned() >= first_call);
+        kept.map(|one| with_answer_if(one, is_answered_later))
             .collect()
     };
     let mut found = None;

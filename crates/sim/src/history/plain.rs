@@ -119,29 +119,29 @@ fn writers<'a>(operations: &[&'a Operation]) -> HashMap<&'a Bytes, Vec<&'a Opera
 /// the sum of those that were called before its answer. No two increments may have returned the same sum. Returns
 /// a sentence for each error.
 fn wrong_sums(operations: &[&Operation]) -> Vec<String> {
-    let mut additions: Vec<(&Operation, i128)> = Vec::new();
+    let mut increments: Vec<(&Operation, i128)> = Vec::new();
     let mut reads = Vec::new();
     for operation in operations {
         match operation.action {
-            Action::Increment(by) if by > 0 => additions.push((operation, by.into())),
+            Action::Increment(amount) if amount > 0 => increments.push((operation, amount.into())),
             Action::Get => reads.push(operation),
             Action::Exists => {}
             _ => return Vec::new(),
         }
     }
-    additions.retain(|(operation, _)| operation.outcome != Outcome::Refused);
+    increments.retain(|(operation, _)| operation.outcome != Outcome::Refused);
     // Errors for increments that returned the same sum.
-    let mut found = equal_sums(&additions);
+    let mut errors = equal_sums(&increments);
     // For each moment: the sum of the increments that were called until then, and of those that were answered.
-    let mut by_call: Vec<(u64, i128)> = Vec::new();
-    let mut by_answer: Vec<(u64, i128)> = Vec::new();
-    for (operation, by) in &additions {
-        by_call.push((operation.invoked, *by));
+    let mut called_sums: Vec<(u64, i128)> = Vec::new();
+    let mut answered_sums: Vec<(u64, i128)> = Vec::new();
+    for (operation, amount) in &increments {
+        called_sums.push((operation.invoked, *amount));
         if let Some(returned) = operation.returned() {
-            by_answer.push((returned, *by));
+            answered_sums.push((returned, *amount));
         }
     }
-    let (by_call, by_answer) = (running_sums(by_call), running_sums(by_answer));
+    let (called_sums, answered_sums) = (running_sums(called_sums), running_sums(answered_sums));
     for read in reads {
         let sum = match read.answer() {
             Some(Answer::Value(value)) => number(value).map(i128::from),
@@ -150,16 +150,16 @@ fn wrong_sums(operations: &[&Operation]) -> Vec<String> {
         };
         let returned = read.returned().unwrap_or_default();
         // `sum_where` gives the running sum at the last time that meets the condition.
-        let least = sum_where(&by_answer, |time| time < read.invoked);
-        let most = sum_where(&by_call, |time| time <= returned);
+        let least = sum_where(&answered_sums, |time| time < read.invoked);
+        let most = sum_where(&called_sums, |time| time <= returned);
         // `None`: the read returned something that is not a number.
         if sum.is_none_or(|sum| sum < least || sum > most) {
-            found.push(format!(
+            errors.push(format!(
                 "{least} was acknowledged before this read, and {most} was asked for by its end:\n  {read}"
             ));
         }
     }
-    found
+    errors
 }
 
 /// Finds increments that have returned the same sum.
@@ -252,7 +252,7 @@ fn overwritten_values(operations: &[&Operation], reads: &[&Operation]) -> Vec<St
     // itself if it was acknowledged, or a read that saw its value.
     let mut executed: Vec<(u64, &Operation, &Operation)> = Vec::new();
     // The stale reads, as (index, the write whose value it returned, read).
-    let mut checked: Vec<(u64, &Operation, &Operation)> = Vec::new();
+    let mut stale_reads: Vec<(u64, &Operation, &Operation)> = Vec::new();
     for operation in operations {
         if let (Some(_), Some(index)) = (operation.action.value_to_write(), operation.index())
             && operation.answer() == Some(&Answer::Done)
@@ -263,23 +263,23 @@ fn overwritten_values(operations: &[&Operation], reads: &[&Operation]) -> Vec<St
     for read in reads {
         if let (Action::Get, Some(Answer::Value(value)), Some(index)) =
             (&read.action, read.answer(), read.index())
-            && let Some([writer]) = writers.get(value).map(Vec::as_slice)
+            && let Some([write_a]) = writers.get(value).map(Vec::as_slice)
         {
-            executed.push((index, writer, read));
-            checked.push((index, writer, read));
+            executed.push((index, write_a, read));
+            stale_reads.push((index, write_a, read));
         }
     }
     executed.sort_by_key(|(index, ..)| *index);
-    // `latest[n]` is the one whose write was called last among `executed[..=n]`.
-    let latest = running_max(executed.iter().copied(), |(_, write, _)| write.invoked);
+    // `called_last[n]` is the one whose write was called last among `executed[..=n]`.
+    let called_last = running_max(executed.iter().copied(), |(_, write, _)| write.invoked);
     let mut found = Vec::new();
-    for (index, writer, read) in checked {
+    for (index, write_a, read) in stale_reads {
         // Among the writes that were executed by this index, the one that was called last is the best candidate for B.
         let count = executed.partition_point(|(other, ..)| *other <= index);
-        if let Some((_, later_write, proof)) = count.checked_sub(1).map(|last| latest[last])
-            && writer.precedes(later_write)
+        if let Some((_, write_b, proof)) = count.checked_sub(1).map(|last| called_last[last])
+            && write_a.precedes(write_b)
         {
-            let mut all = vec![writer, later_write, proof, read];
+            let mut all = vec![write_a, write_b, proof, read];
             all.dedup(); // The proof may be the same operation as its neighbour in the list.
             found.push(format!(
                 "a stale read returned what was overwritten at its index:{}",

@@ -36,21 +36,21 @@ struct Unknown<'a> {
 #[derive(Clone)]
 struct Prefix {
     /// The answered operations in this beginning.
-    placed: Placed,
+    placed_answered: Placed,
     /// The operations in it whose outcome is unknown.
-    used: Used,
+    placed_unknown: Used,
     /// The value of the key after them.
     state: KeyState,
     /// Whether the last operation that was placed has an unknown outcome.
-    after_unknown: bool,
+    ends_with_unknown: bool,
 }
 
 /// Checks the operations on one key for linearizability, by a depth-first search for an order in which a correct store gives all
 /// their answers (Wing and Gong). `starts` are the values that the key may have at the beginning. Returns `Order` if there is
 /// such an order, `Nothing` if there is none, and `Limit` if the search gives up after `limit` prefixes.
 ///
-/// A `Prefix` is a beginning of an order. It has the answered operations in it (`placed`), the operations with an unknown outcome
-/// in it (`used`), whether it ends with one of the latter (`after_unknown`), and the value of the key after it (`state`).
+/// A `Prefix` is a beginning of an order, with the value of the key after it (`state`). "Unknown" are the writes that got no
+/// answer, and so may or may not have happened.
 pub(super) fn search(operations: &[&Operation], starts: &[KeyState], limit: usize) -> Found {
     let search = Search::new(operations);
     let mut seen = Seen::default();
@@ -58,17 +58,17 @@ pub(super) fn search(operations: &[&Operation], starts: &[KeyState], limit: usiz
         .iter()
         .rev()
         .map(|state| Prefix {
-            placed: Placed::default(),
-            used: Used::new(search.unknown.len()),
+            placed_answered: Placed::default(),
+            placed_unknown: Used::new(search.unknown.len()),
             state: state.clone(),
-            after_unknown: false,
+            ends_with_unknown: false,
         })
         .collect();
     while let Some(mut prefix) = stack.pop() {
         // Reads that fit the current value can be appended at once, without branching.
         search.place_observations(&mut prefix);
         // All answered operations are placed. The others need not have happened.
-        if prefix.placed.first_missing == search.answered.len() {
+        if prefix.placed_answered.first_missing == search.answered.len() {
             return Found::Order;
         }
         if !seen.is_new(&prefix) {
@@ -217,7 +217,7 @@ impl<'a> Search<'a> {
     /// need not branch for them.
     fn place_observations(&self, prefix: &mut Prefix) {
         loop {
-            let (candidates, _) = self.candidates(&prefix.placed);
+            let (candidates, _) = self.candidates(&prefix.placed_answered);
             let fitting = candidates.into_iter().filter(|number| {
                 let Answered { action, answer, .. } = self.answered[*number];
                 // `execute` gives the new value and the answer of a correct store.
@@ -228,18 +228,18 @@ impl<'a> Search<'a> {
                 return;
             }
             for number in fitting {
-                prefix.placed.insert(number);
+                prefix.placed_answered.insert(number);
             }
-            prefix.after_unknown = false; // The order no longer ends with an operation whose outcome is unknown.
+            prefix.ends_with_unknown = false; // The order no longer ends with an operation whose outcome is unknown.
         }
     }
 
-    /// A step of the search for a linearizable order of the operations on one key. `prefix` is the order so far: its answered
-    /// operations (`placed`), its writes with an unknown outcome (`used`), and the value of the key after them (`state`). Adds to
-    /// `found` the useful ways to extend it by one operation.
+    /// A step of the search for a linearizable order of the operations on one key. `prefix` is the order so far, with the value
+    /// of the key after it (`state`). Adds to `found` the useful ways to extend it by one operation. The operation that returned
+    /// first is added first.
     fn successors(&self, prefix: &Prefix, found: &mut Vec<Prefix>) {
         // First the answered operations that may come next, if a correct store would give their answer now.
-        let (mut candidates, first_return) = self.candidates(&prefix.placed);
+        let (mut candidates, first_return) = self.candidates(&prefix.placed_answered);
         candidates.sort_by_key(|number| self.answered[*number].returned);
         let mut some_answer_does_not_fit = false;
         for number in candidates {
@@ -249,33 +249,44 @@ impl<'a> Search<'a> {
                 some_answer_does_not_fit = true;
                 continue;
             }
-            let mut placed = prefix.placed.clone();
-            placed.insert(number);
+            let mut placed_answered = prefix.placed_answered.clone();
+            placed_answered.insert(number);
             // A dead end: an unplaced operation still needs the current value, and no remaining write could bring it back.
-            if state != prefix.state && !self.may_overwrite(&prefix.state, &placed, &prefix.used) {
+            if state != prefix.state
+                && !self.may_overwrite(&prefix.state, &placed_answered, &prefix.placed_unknown)
+            {
                 continue;
             }
             found.push(Prefix {
-                placed,
-                used: prefix.used.clone(),
+                placed_answered,
+                placed_unknown: prefix.placed_unknown.clone(),
                 state,
-                after_unknown: false,
+                ends_with_unknown: false,
             });
         }
         // Then the writes with an unknown outcome. One of them is needed only if some answer does not fit the current value.
-        let Prefix { placed, used, .. } = prefix;
-        if !some_answer_does_not_fit || !self.may_overwrite(&prefix.state, placed, used) {
+        let (answered, unknown) = (&prefix.placed_answered, &prefix.placed_unknown);
+        if !some_answer_does_not_fit || !self.may_overwrite(&prefix.state, answered, unknown) {
             return;
         }
+        self.add_unknown_writes(prefix, first_return, found);
+    }
+
+    /// A step of the search for a linearizable order of the operations on one key. `prefix` is the order so far, with the value
+    /// of the key after it (`state`). Adds to `found` the useful ways to extend it by one write whose outcome is unknown.
+    /// `first_return` is the earliest time at which an operation that is not yet in the order returned.
+    fn add_unknown_writes(&self, prefix: &Prefix, first_return: Time, found: &mut Vec<Prefix>) {
+        let placed_unknown = &prefix.placed_unknown;
         for (number, unknown) in self.unknown.iter().enumerate() {
             // Of two equal writes, use the earlier one first: the other way gives nothing new.
-            let earlier_equal_is_unused =
-                unknown.same_before.is_some_and(|same| !used.contains(same));
+            let earlier_equal_is_unused = unknown
+                .same_before
+                .is_some_and(|same| !placed_unknown.contains(same));
             // If the order ends with another unknown write, overwriting its value unseen is the same as leaving that write out.
-            let hides_last_write = prefix.after_unknown && unknown.action.overwrites();
+            let hides_last_write = prefix.ends_with_unknown && unknown.action.overwrites();
             // A write cannot come next if an unplaced operation had returned before the write was called.
             if unknown.invoked > first_return
-                || used.contains(number)
+                || placed_unknown.contains(number)
                 || earlier_equal_is_unused
                 || hides_last_write
             {
@@ -283,15 +294,15 @@ impl<'a> Search<'a> {
             }
             let (state, _) = execute(&prefix.state, unknown.action);
             if state == prefix.state {
-                continue;
+                continue; // A write that changes nothing is of no use here.
             }
-            let mut used = used.clone();
-            used.insert(number);
+            let mut placed_unknown = placed_unknown.clone();
+            placed_unknown.insert(number);
             found.push(Prefix {
-                placed: prefix.placed.clone(),
-                used,
+                placed_answered: prefix.placed_answered.clone(),
+                placed_unknown,
                 state,
-                after_unknown: true,
+                ends_with_unknown: true,
             });
         }
     }
@@ -351,7 +362,7 @@ impl Used {
         self.0[number / WORD] |= 1 << (number % WORD);
     }
 
-    fn is_part_of(&self, other: &Used) -> bool {
+    fn is_subset_of(&self, other: &Used) -> bool {
         let mut pairs = self.0.iter().zip(&other.0);
         pairs.all(|(one, other)| one & !other == 0)
     }
@@ -361,7 +372,7 @@ impl Used {
 /// which operations with an unknown outcome were used, and whether the last one was such an operation.
 #[derive(Default)]
 struct Seen {
-    met: HashMap<(Placed, KeyState), Vec<(Used, bool)>>,
+    visited: HashMap<(Placed, KeyState), Vec<(Used, bool)>>,
     count: usize,
 }
 
@@ -369,24 +380,25 @@ impl Seen {
     /// The visited set of the search for a linearizable order. `prefix` is a beginning of an order. Returns true and remembers
     /// it, unless a visited prefix allows every continuation that this one allows.
     ///
-    /// That is so if the visited prefix has the same answered operations (`placed`) and the same value of the key (`state`), and
-    /// has used up only a subset of this one's writes with an unknown outcome (`used`). Also, the search tries fewer next steps
-    /// directly after such a write (`after_unknown`). So the visited prefix may end with one only if this prefix does, too.
+    /// That is so if the visited prefix has the same answered operations and the same value of the key (`state`), and has used up
+    /// only a subset of this one's writes with an unknown outcome. Also, the search tries fewer next steps directly after such a
+    /// write. So the visited prefix may end with one only if this prefix does, too.
     fn is_new(&mut self, prefix: &Prefix) -> bool {
         let Prefix {
-            placed,
-            used,
+            placed_answered,
+            placed_unknown,
             state,
-            after_unknown,
+            ends_with_unknown,
         } = prefix;
-        let visited = self.met.entry((placed.clone(), state.clone())).or_default();
-        let covered = visited.iter().any(|(other_used, other_after_unknown)| {
-            (!other_after_unknown || *after_unknown) && other_used.is_part_of(used)
+        let key = (placed_answered.clone(), state.clone());
+        let visited = self.visited.entry(key).or_default();
+        let covered = visited.iter().any(|(its_unknown, it_ends_so)| {
+            (!it_ends_so || *ends_with_unknown) && its_unknown.is_subset_of(placed_unknown)
         });
         if covered {
             return false;
         }
-        visited.push((used.clone(), *after_unknown));
+        visited.push((placed_unknown.clone(), *ends_with_unknown));
         self.count += 1;
         true
     }

@@ -193,7 +193,7 @@ fn print(table: &Table, seconds: f64, threads: usize) {
         println!("{kind:>28} {seeds:>8} {times:>10}");
     }
     let simulated = table.simulated as f64 / 1e6;
-    let (least, operations, faults) = table.fewest.unwrap_or_default();
+    let (min_seconds, min_operations, min_faults) = table.fewest.unwrap_or_default();
     println!(
         "{} seeds, {simulated:.0} simulated seconds in {seconds:.1} s: {:.0} simulated seconds per second \
          and thread, {:.0} steps per simulated second",
@@ -202,8 +202,8 @@ fn print(table: &Table, seconds: f64, threads: usize) {
         table.steps as f64 / simulated
     );
     println!(
-        "{} operations, {} of them answered; in each seed at least {least} s, {operations} operations, \
-         {faults} faults",
+        "{} operations, {} of them answered; in each seed at least {min_seconds} s, {min_operations} operations, \
+         {min_faults} faults",
         table.operations, table.answered
     );
 }
