@@ -59,7 +59,7 @@ pub struct Client {
     settings: ClientSettings,
     rng: Rng,
     session: Option<Session>,
-    open: Option<OpenRequest>,
+    pending: Option<PendingRequest>,
     last_message: u64,
     last_pause: u64,
     requests_made: u64,
@@ -92,7 +92,7 @@ struct Session {
     last_sequence: u64,
 }
 
-struct OpenRequest {
+struct PendingRequest {
     kind: RequestKind,
     /// The number of the first message that was sent for this request. An answer to any message since then
     /// counts.
@@ -101,7 +101,7 @@ struct OpenRequest {
     tries: u32,
     sequence: u64,
     /// A node may have received the request, although no certain answer came.
-    maybe_sent: bool,
+    maybe_done: bool,
     server: Address,
 }
 
@@ -159,7 +159,7 @@ impl Client {
 
     /// Whether it waits for an answer.
     pub fn is_waiting(&self) -> bool {
-        self.open.is_some()
+        self.pending.is_some()
     }
 
     /// Handles one event of the simulated world for this client: the end of a pause, a timeout, an answer, or a
@@ -167,8 +167,8 @@ impl Client {
     pub fn handle_event(&mut self, event: Event<Wire, Task>) {
         match event {
             // Pauses are numbered, and a new pause cancels the earlier ones. After the pause the client repeats its unanswered
-            // ("open") request, or begins a new request if it has none.
-            Event::Task(Task::PauseOver(number)) if number == self.last_pause => match self.open {
+            // request, or begins a new request if it has none.
+            Event::Task(Task::PauseOver(pause)) if pause == self.last_pause => match self.pending {
                 Some(_) => self.send(),
                 None => self.begin_request(),
             },
@@ -206,14 +206,14 @@ impl Client {
             _ => 0,
         };
         let server = self.any_server();
-        self.open = Some(OpenRequest {
+        self.pending = Some(PendingRequest {
             kind,
             // Each try of the request is a message with its own number. `send` gives the first try this number.
             first_message: self.last_message + 1,
-            last_message: 0,
+            last_message: 0, // Set by `send`.
             tries: 0,
             sequence,
-            maybe_sent: false, // Becomes true when a try ends with an unknown outcome.
+            maybe_done: false,
             server,
         });
         self.send();
@@ -287,20 +287,20 @@ impl Client {
         RequestKind::Expiring(Bytes::from(command))
     }
 
-    /// Sends the unanswered ("open") request of this simulated client to the node that was chosen for it, and sets the timeout
+    /// Sends the pending request of this simulated client to the node that was chosen for it, and sets the timeout
     /// (`patience`) for the answer. Each try is a message with a new number, but keeps the sequence number of the session, so
     /// that the cluster can recognize a retry.
     fn send(&mut self) {
-        let Some(open) = &mut self.open else {
+        let Some(pending) = &mut self.pending else {
             return;
         };
         self.last_message += 1;
         let number = self.last_message;
-        open.last_message = number;
-        open.tries += 1;
-        self.retries += u64::from(open.tries > 1);
-        let server = open.server;
-        let (session, sequence) = (self.session.as_ref(), open.sequence);
+        pending.last_message = number;
+        pending.tries += 1;
+        self.retries += u64::from(pending.tries > 1);
+        let server = pending.server;
+        let (session, sequence) = (self.session.as_ref(), pending.sequence);
         // `acked_below` lets the cluster forget the outcomes of all earlier requests: the client has only one request at a
         // time, and is done with them. Session 0 means "no session".
         let write = |bytes| {
@@ -311,7 +311,7 @@ impl Client {
                 bytes,
             }))
         };
-        let ask = match &open.kind {
+        let ask = match &pending.kind {
             RequestKind::Register => Ask::Put(Payload::RegisterSession),
             RequestKind::Stale(key) => Ask::Query {
                 query: query_of(key),
@@ -349,7 +349,7 @@ impl Client {
     /// Whether the request may be sent again although a node may have received it before.
     fn is_repeatable(&self) -> bool {
         let in_session = self.session.is_some();
-        self.open.as_ref().is_some_and(|open| match open.kind {
+        self.pending.as_ref().is_some_and(|it| match it.kind {
             RequestKind::Register | RequestKind::Stale(_) => true,
             RequestKind::Expiring(_) => in_session,
             RequestKind::Operation(slot) => {
@@ -359,41 +359,41 @@ impl Client {
     }
 
     fn on_timeout(&mut self, number: u64) {
-        let open = self.open.as_ref();
-        if open.is_some_and(|open| open.last_message == number) {
+        let pending = self.pending.as_ref();
+        if pending.is_some_and(|pending| pending.last_message == number) {
             self.try_again(true);
         }
     }
 
-    /// Called when the last try of this client's unanswered ("open") request has brought no result. Tries again at a random
+    /// Called when the last try of this client's pending request has brought no result. Tries again at a random
     /// node, or gives the request up. If the try may have been carried out (`maybe_done`), the request is repeated at once, but
     /// only if a repetition does no harm: for a read, for the registration of a session, or in a session. If the try was
     /// certainly not carried out, the request is repeated after a pause.
     fn try_again(&mut self, maybe_done: bool) {
         let may_repeat = !maybe_done || self.is_repeatable();
         let server = self.any_server();
-        let Some(open) = &mut self.open else {
+        let Some(pending) = &mut self.pending else {
             return;
         };
-        open.maybe_sent |= maybe_done; // If the client gives up, the history then says "unknown" and not "refused".
-        open.server = server;
-        if !may_repeat || open.tries >= MAX_TRIES {
+        pending.maybe_done |= maybe_done; // If the client gives up, the history then says "unknown" and not "refused".
+        pending.server = server;
+        if !may_repeat || pending.tries >= MAX_TRIES {
             self.give_up();
         } else if maybe_done {
             self.send();
         } else {
-            // No message has this number. So the timeout of the last message, which is still pending, causes no further try.
-            open.last_message = u64::MAX;
+            // No message has this number. So the timeout of the last message, which is still to come, causes no further try.
+            pending.last_message = u64::MAX;
             self.wake_after(PAUSE);
         }
     }
 
     fn give_up(&mut self) {
-        let Some(open) = self.open.take() else {
+        let Some(pending) = self.pending.take() else {
             return;
         };
-        if let RequestKind::Operation(slot) = open.kind {
-            self.history[slot].outcome = if open.maybe_sent {
+        if let RequestKind::Operation(slot) = pending.kind {
+            self.history[slot].outcome = if pending.maybe_done {
                 Outcome::Unknown
             } else {
                 Outcome::Refused
@@ -420,13 +420,13 @@ impl Client {
     /// in several messages: a result counts whichever of them it answers, but only a failure of the last one
     /// causes another try. An answer that no correct cluster gives is kept for the checkers.
     fn on_reply(&mut self, number: u64, reply: Reply) {
-        let Some(open) = &self.open else {
+        let Some(pending) = &self.pending else {
             return;
         };
-        if number < open.first_message {
+        if number < pending.first_message {
             return; // It answers an earlier request, which is over.
         }
-        let is_last = number == open.last_message;
+        let is_last = number == pending.last_message;
         if self.tracing {
             self.lines
                 .push(format!("is told, number {number}: {reply:?}"));
@@ -438,8 +438,8 @@ impl Client {
             Reply::Unknown if is_last => self.try_again(true),
             Reply::NotDone | Reply::NoAnswer | Reply::Unknown => {}
             Reply::Session(position) => {
-                if matches!(open.kind, RequestKind::Register) {
-                    self.open = None;
+                if matches!(pending.kind, RequestKind::Register) {
+                    self.pending = None;
                     self.sessions_opened += 1;
                     self.session = Some(Session {
                         // The id of a session is the index of the entry that opened it.
@@ -475,13 +475,13 @@ impl Client {
         }
     }
 
-    /// A write of this simulated client was applied as the entry at `position`. Ends the request that waited for this answer
-    /// (`open`), records the `outcome` in the history for the check of linearizability, and pauses before the next request.
+    /// A write of this simulated client was applied as the entry at `position`. Ends the pending request,
+    /// records the `outcome` in the history for the check of linearizability, and pauses before the next request.
     fn on_write_outcome(&mut self, position: Position, outcome: &AppliedOutcome) {
-        let Some(open) = &mut self.open else {
+        let Some(pending) = &mut self.pending else {
             return;
         };
-        match open.kind {
+        match pending.kind {
             // These requests get other kinds of answers.
             RequestKind::Register | RequestKind::Stale(_) => return,
             // Commands about locks and expiring keys are not in the history. The token of a lock is kept, to renew the lock
@@ -491,9 +491,9 @@ impl Client {
                     self.token = String::from_utf8_lossy(&outcome.data).into_owned();
                 }
             }
-            // The write has happened, but the cluster no longer knows its outcome. These two lines record it as "unknown".
+            // The write has happened, but the cluster no longer knows its outcome. `give_up` records it as "unknown".
             RequestKind::Operation(_) if outcome.kind == OutcomeKind::AlreadyApplied => {
-                open.maybe_sent = true;
+                pending.maybe_done = true;
                 return self.give_up();
             }
             RequestKind::Operation(slot) => {
@@ -507,7 +507,7 @@ impl Client {
                 self.record_answer(slot, answer, position.index);
             }
         }
-        self.open = None;
+        self.pending = None;
         self.pause();
     }
 
@@ -521,14 +521,14 @@ impl Client {
     }
 
     /// A read of this simulated client was answered from the state as of `index`. `nonce` is the random id of the state machine
-    /// process that has answered. Ends the request that waited (`open`), records the answer for the checkers (a linearizable
+    /// process that has answered. Ends the pending request, records the answer for the checkers (a linearizable
     /// read in the history, a stale one in a list of its own), and pauses before the next request.
     fn on_read_answer(&mut self, index: Index, nonce: u64, outcome: &AppliedOutcome) {
         let answer = answer_to(&Action::Get, outcome);
-        let Some(open) = self.open.take() else {
+        let Some(pending) = self.pending.take() else {
             return;
         };
-        match open.kind {
+        match pending.kind {
             // These are no reads.
             RequestKind::Register | RequestKind::Expiring(_) => {}
             RequestKind::Stale(key) => self.stale.push(StaleRead {

@@ -155,13 +155,13 @@ pub(crate) struct Run<'a> {
     /// Random numbers for faults, planned actions and operators.
     pub rng: Rng,
     agenda: BTreeMap<(Micros, u64), Chore>,
-    chores: u64,
+    chore_count: u64,
     trace: Vec<String>,
     /// How many addresses belong to nodes. Clients have the higher ones.
     pub servers: usize,
     pub clients: Vec<Address>,
-    /// Nodes that have ever started.
-    pub begun: BTreeSet<Address>,
+    /// Nodes that have ever started. The others are spares.
+    pub in_use: BTreeSet<Address>,
     /// Whether faults are made.
     pub faults_enabled: bool,
     pub images: BTreeMap<Address, Image>,
@@ -179,7 +179,7 @@ pub(crate) struct Run<'a> {
     /// A second cluster that will give way, or that a recovery has replaced: its nodes, and its own checkers.
     pub other_cluster: Option<(BTreeSet<NodeId>, Checker)>,
     /// Indexes of the log that a recovery has lost.
-    pub lost: Range<Index>,
+    pub lost_indexes: Range<Index>,
     /// Nodes that say goodbye before they end.
     pub stopping_nodes: BTreeSet<Address>,
     /// After this time no announcement of a stop is valid any more.
@@ -229,11 +229,11 @@ impl<'a> Run<'a> {
             coverage,
             rng: Rng::new(seed, "faults"),
             agenda: BTreeMap::new(), // Scheduled actions ("chores"), such as faults and restarts.
-            chores: 0,
+            chore_count: 0,
             trace: Vec::new(),
             servers,
             clients,
-            begun: BTreeSet::new(),
+            in_use: BTreeSet::new(), // Nodes that have ever started.
             faults_enabled: false,
             images: BTreeMap::new(), // Copies of disks, for rollback faults.
             last_configurations: BTreeMap::new(),
@@ -242,7 +242,7 @@ impl<'a> Run<'a> {
             at_risk: BTreeSet::new(), // Nodes whose disks a fault has damaged.
             damaged_logs: BTreeSet::new(),
             other_cluster: None,
-            lost: 0..0, // Log indexes that a scripted recovery has lost: none yet.
+            lost_indexes: 0..0, // Log entries that a scripted recovery has lost: none yet.
             stopping_nodes: BTreeSet::new(),
             stops_until: 0,
             votes_repeated_in: BTreeMap::new(),
@@ -289,7 +289,7 @@ impl<'a> Run<'a> {
         self.form()?;
         // Start three activities, each of which schedules itself again: the requests of clients, copies ("images") of disks for
         // later rollback faults, and the faults. Times are in microseconds.
-        self.with_clients(|client| client.host.after(1_000, Task::PauseOver(0)));
+        self.with_clients(|client| client.host.after(1_000, Task::PauseOver(0))); // 0: the client's first pause.
         self.faults_enabled = true;
         self.schedule(1_000_000, Chore::MakeImage);
         self.schedule(1_500_000, Chore::Fault);
@@ -303,7 +303,7 @@ impl<'a> Run<'a> {
         self.end_run()?; // Ends the faults, waits until all nodes agree, and runs the scripted tests.
         // A scripted test may have destroyed a majority, and with it committed entries. The clients forget what they saw of
         // those entries, so that the check of their histories does not report that expected loss.
-        let lost = self.lost.clone();
+        let lost = self.lost_indexes.clone();
         self.with_clients(|client| client.lose(&lost));
         let nodes: Vec<&Server> = (0..self.servers).map(|node| self.server(node)).collect();
         let clients: Vec<&Client> = self.all_clients().collect();
@@ -317,7 +317,7 @@ impl<'a> Run<'a> {
         // In some runs a scripted test comes first, in which two clusters are founded by mistake. It leaves a cluster behind.
         self.maybe_found_two_clusters()?;
         for address in 0..self.plan.nodes {
-            self.begun.insert(address);
+            self.in_use.insert(address); // From now on faults and checks include this node.
             self.start(address);
             self.schedule(10_000, Chore::Gossip(address));
         }
@@ -374,7 +374,12 @@ impl<'a> Run<'a> {
                 self.schedule(100_000, Chore::Start(address));
             }
         }
-        // Scheduled faults, and the rest of graceful stops that have begun, are cancelled.
+        self.cancel_scheduled_faults();
+    }
+
+    /// Removes future faults from the `agenda`, the list of scheduled actions. Graceful stops count as faults, too.
+    fn cancel_scheduled_faults(&mut self) {
+        // `RestoreNetwork` would bring back the losses of messages that the plan of this run has.
         self.agenda.retain(|_, chore| {
             !matches!(
                 chore,
@@ -385,7 +390,7 @@ impl<'a> Run<'a> {
                     | Chore::RestoreNetwork
             )
         });
-        // Nodes that were in the middle of such a stop restart now.
+        // Nodes that were in the middle of a graceful stop restart now.
         for address in self.started() {
             if self.stopping_nodes.contains(&address) {
                 self.kill(address);
@@ -446,7 +451,7 @@ impl<'a> Run<'a> {
         let Some(leader) = self.leader() else {
             return Some("nobody leads".to_owned());
         };
-        let raft = self.raft(leader)?;
+        let raft = self.raft(leader)?; // Never returns here: `leader` names a running node.
         let (index, configuration) = raft.configuration();
         if configuration.is_joint() || raft.committed_configuration().0 != index {
             return Some("the configuration is still changing".to_owned());
@@ -496,9 +501,9 @@ impl<'a> Run<'a> {
 
     /// Plans something for later.
     pub fn schedule(&mut self, wait: Micros, chore: Chore) {
-        self.chores += 1;
+        self.chore_count += 1;
         let then = self.world.now() + wait;
-        self.agenda.insert((then, self.chores), chore);
+        self.agenda.insert((then, self.chore_count), chore);
     }
 
     /// Plans something for a random time, from `low_ms` to `high_ms` milliseconds from now.
@@ -655,17 +660,17 @@ impl<'a> Run<'a> {
 
     /// The cores of all nodes whose processes run.
     pub fn running_cores(&self) -> impl Iterator<Item = &Raft> {
-        self.begun.iter().filter_map(|address| self.raft(*address))
+        self.in_use.iter().filter_map(|address| self.raft(*address))
     }
 
     /// Nodes that have ever started.
     pub fn started(&self) -> Vec<Address> {
-        self.begun.iter().copied().collect()
+        self.in_use.iter().copied().collect()
     }
 
     /// Nodes that have ever started, without this one.
     pub fn all_but(&self, address: Address) -> Vec<Address> {
-        let others = self.begun.iter().filter(|other| **other != address);
+        let others = self.in_use.iter().filter(|other| **other != address);
         others.copied().collect()
     }
 
@@ -687,7 +692,7 @@ impl<'a> Run<'a> {
             (raft.role() == RoleName::Leader && !self.world.is_paused(*address))
                 .then_some((raft.term(), *address))
         };
-        let (_term, address) = self.begun.iter().filter_map(leads).max()?;
+        let (_term, address) = self.in_use.iter().filter_map(leads).max()?;
         Some(address)
     }
 

@@ -42,11 +42,11 @@ impl Run<'_> {
             return Ok(());
         }
         let options = &self.plan.tuning.options;
-        // `compacts`: the variant with a snapshot. With `MANY`, the old leader appends 150 entries and the new one 130. The
-        // settings must allow 150 uncommitted entries, and must make the new leader compact its log well before 130.
+        // In the variant with a snapshot, the old leader appends 150 entries and the new one 130 (`MANY`). So the settings of
+        // this run must allow 150 uncommitted entries, and must make the new leader compact its log well before 130.
         let compacts_after = self.plan.tuning.snapshot_entries + options.snapshot_trailing_entries;
-        let compacts = compacts_after <= 90 && options.max_uncommitted_entries > 150;
-        let (old_entries, new_entries) = if compacts { MANY } else { FEW };
+        let needs_snapshot = compacts_after <= 90 && options.max_uncommitted_entries > 150;
+        let (old_entries, new_entries) = if needs_snapshot { MANY } else { FEW };
         self.isolate(leader);
         self.request_appends(leader, old_entries)?;
         self.run_for(BETWEEN_READS)?;
@@ -56,15 +56,7 @@ impl Run<'_> {
         self.input_and_check(leader, |_| {
             Input::Members(vec![MemberHint { node, joinable }])
         })?;
-        self.run_for(MAY_STILL_LEAD)?; // For so long the old leader may not notice that it is alone.
-        // By now another node may lead. The checkers notice if the old leader answers a read with an old state.
-        for _ in (0..CUT_TIME - MAY_STILL_LEAD).step_by(BETWEEN_READS as usize) {
-            self.request_read(leader)?;
-            self.run_for(BETWEEN_READS)?;
-        }
-        let role = self.raft(leader).map(Raft::role);
-        let error = format!("node {leader} leads on, all alone");
-        ensure(role != Some(RoleName::Leader), "calm", error)?;
+        self.check_steps_down(leader)?;
         if let Some((new_leader, term)) = self.leader_and_term() {
             // The new leader commits other entries at the same indexes. It gets them in small groups, with time to commit each.
             for _ in 0..new_entries.div_ceil(GROUP) {
@@ -72,7 +64,7 @@ impl Run<'_> {
                 self.run_for(2 * POLL_STEP)?;
             }
             self.run_for(BETWEEN_READS)?;
-            if !compacts && self.rng.per_mille(500) {
+            if !needs_snapshot && self.rng.per_mille(500) {
                 // Force an election in which the old leader takes part. Its log is longer but ends in an older term, so it must
                 // lose.
                 self.kill(new_leader);
@@ -83,9 +75,22 @@ impl Run<'_> {
         }
         self.world.heal();
         match self.leader_and_term() {
-            Some((_, term)) if compacts => self.crash_during_install(leader, term),
+            Some((_, term)) if needs_snapshot => self.crash_during_install(leader, term),
             _ => Ok(()),
         }
+    }
+
+    /// Lets time pass while `leader` is cut off, and asks it for reads meanwhile. At the end it must have stepped down.
+    fn check_steps_down(&mut self, leader: Address) -> CheckResult {
+        self.run_for(MAY_STILL_LEAD)?; // For so long the old leader may not notice that it is alone.
+        // By now another node may lead. The checkers notice if the old leader answers a read with an old state.
+        for _ in (0..CUT_TIME - MAY_STILL_LEAD).step_by(BETWEEN_READS as usize) {
+            self.request_read(leader)?;
+            self.run_for(BETWEEN_READS)?;
+        }
+        let role = self.raft(leader).map(Raft::role);
+        let error = format!("node {leader} leads on, all alone");
+        ensure(role != Some(RoleName::Leader), "calm", error)
     }
 
     /// The last part of a scripted test: the node at `address` was cut off, and now gets a snapshot from the leader of

@@ -70,10 +70,9 @@ impl Run<'_> {
         voters: &[Address],
     ) -> CheckResult {
         let leader_before = self.leader_and_term();
-        // Normally a node gives up its id only on proof of its loss ("receipts" that its peers keep), or if several nodes say
-        // so. Where a voter keeps no receipts, or `trusts_one` (believes its leader alone), the victim may give up its id too
-        // early.
-        let can_prove = voters.iter().all(|address| {
+        // The first check needs voters that keep proofs ("receipts") of what their peers' disks held, and do not
+        // believe a loss on the word of the leader alone (`trusts_one`). Otherwise the victim may give up its id too early.
+        let all_use_proofs = voters.iter().all(|address| {
             let trusts_one = self.raft(*address).is_some_and(Raft::trusts_one);
             self.server(*address).env.keeps_receipts && !trusts_one
         });
@@ -93,7 +92,7 @@ impl Run<'_> {
         }
         self.run_for(NOTICED_WITHIN)?;
         // If no voter could be stopped, the test does not demand that the victim keeps its id.
-        let may_give_up = !can_prove || stopped.is_empty();
+        let may_give_up = !all_use_proofs || stopped.is_empty();
         let error =
             format!("{id} gives up its id while the others need its log (rule: lost memory)");
         ensure(may_give_up || self.id(victim) == id, "rollback", error)?;

@@ -33,11 +33,9 @@ impl Run<'_> {
         self.propose_slowly(new, ENTRIES)?;
         let mut voters = self.running_voters().into_iter();
         let follower = voters.find(|voter| *voter != old && *voter != new);
-        // In half of the runs, a follower's log is damaged, and it can ask only the old leader, which has the
-        // wrong entries.
-        let asks_old_leader = self.rng.per_mille(500);
+        let prefers_follower = self.rng.per_mille(500);
         let victim = match follower {
-            Some(follower) if asks_old_leader => follower,
+            Some(follower) if prefers_follower => follower,
             _ => old,
         };
         // Usually the damage is near the end of the log, where the two logs differ. `anywhere`: at a random place of the newest
@@ -50,8 +48,9 @@ impl Run<'_> {
         }
         self.coverage.event("log damaged");
         let id = self.id(victim);
-        if victim != old {
-            // At first the follower and the old leader reach only each other.
+        let victim_is_follower = victim != old;
+        if victim_is_follower {
+            // At first the follower can ask only the old leader, which has the wrong entries.
             for other in self.all_but(victim).into_iter().filter(|it| *it != old) {
                 self.world.cut_both_ways(other, victim);
                 self.world.cut_both_ways(other, old);
@@ -61,7 +60,7 @@ impl Run<'_> {
         // If the intact records after the damage name no entries, the node cannot know what is missing, and
         // may give up its log.
         let knows_what_is_missing = self.server(victim).repairing_since().is_some();
-        if victim != old {
+        if victim_is_follower {
             self.run_for(ONLY_OLD_LEADER_FOR)?;
             self.world.heal();
         }
@@ -72,6 +71,7 @@ impl Run<'_> {
         let leader_has_all = leader.is_some_and(|raft| {
             raft.base().index < last_common && raft.commit_index() > last_common
         });
+        // Damage `anywhere` may hit older entries, which the leader may have compacted.
         let may_give_up = !leader_has_all || !knows_what_is_missing || anywhere;
         let error = "a log was given up, and the leader has all that it lacks";
         ensure(self.id(victim) == id || may_give_up, "repair", error)

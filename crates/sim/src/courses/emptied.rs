@@ -33,17 +33,16 @@ impl Run<'_> {
     /// The ids are chosen so that `CLUSTER`, which is smaller than `RIVAL`, is always the one that must remain.
     pub(super) fn wipe_the_founder(&mut self) -> CheckResult {
         self.coverage.event("emptied founder");
-        // Whether the first cluster gets an entry of a client.
-        let has_content = self.rng.per_mille(600);
-        let (first, second) = match has_content || self.rng.per_mille(500) {
+        let first_has_entry = self.rng.per_mille(600);
+        let (first, second) = match first_has_entry || self.rng.per_mille(500) {
             true => (CLUSTER, RIVAL),
             false => (RIVAL, CLUSTER),
         };
-        self.begun.extend([FOUNDER, NEWCOMER]);
-        self.begun.extend(OTHERS);
+        self.in_use.extend([FOUNDER, NEWCOMER]);
+        self.in_use.extend(OTHERS);
         let first_members = [FOUNDER, OTHERS[0], OTHERS[1]];
         self.found_with(first, &first_members, 3)?; // All three vote.
-        if has_content {
+        if first_has_entry {
             let leader = self.leader().unwrap_or(FOUNDER);
             self.propose(leader, vec![put("PUT emptied founder")]);
             self.run_for(FOUNDING_TIME / 2)?;
@@ -54,9 +53,14 @@ impl Run<'_> {
         self.wipe(FOUNDER);
         // Only one of the two votes, because the number of voters is always odd.
         self.found_with(second, &[FOUNDER, NEWCOMER], 1)?;
-        // The first member returns with its disk. Alone it has no leader, and the second cluster must not
-        // give way to it.
-        // The nodes of a cluster that dissolves take new ids. So an unchanged id shows that it has not.
+        self.return_old_members()
+    }
+
+    /// The second half of `wipe_the_founder`: two members of the first cluster (`OTHERS`) return one after the other, while
+    /// the emptied founder runs a second cluster. In the end all nodes must belong to `CLUSTER`.
+    fn return_old_members(&mut self) -> CheckResult {
+        // The first member returns with its disk. Alone it has no leader, and the second cluster must not dissolve in its
+        // favour. The nodes of a cluster that dissolves take new ids, so an unchanged id shows that it has not.
         let id = self.id(FOUNDER);
         self.start(OTHERS[0]);
         for _ in 0..2 {

@@ -33,10 +33,8 @@ const SECOND: Address = 1;
 const JOINERS: [Address; 2] = [2, 3];
 
 impl Run<'_> {
-    /// In some runs of the simulator, begins with a scripted mistake: two nodes (`FIRST` and `SECOND`) found a cluster each.
-    /// The second cluster is then told to dissolve ("give way"), after which its node takes a new id and can join the first. If
-    /// the second cluster holds an entry of a client it must refuse, because the entry would be lost. With four or more nodes,
-    /// one of two larger variants of this test may run instead.
+    /// In some runs of the simulator, begins with a scripted mistake: two clusters are founded, and must become one. There
+    /// are three variants of this test. Two of them need four or more nodes.
     pub(crate) fn maybe_found_two_clusters(&mut self) -> CheckResult {
         if !self.rng.per_mille(TWO_CLUSTERS_CHANCE) {
             return Ok(());
@@ -48,6 +46,13 @@ impl Run<'_> {
                 false => self.wipe_the_founder(),
             };
         }
+        self.found_two_small_clusters()
+    }
+
+    /// A scripted test of the simulator: two nodes (`FIRST` and `SECOND`) found a cluster each, by mistake. The second cluster
+    /// is then told to dissolve ("give way"), after which its node takes a new id and can join the first. But if it holds an
+    /// entry of a client (`with_content`) it must refuse, because the entry would be lost.
+    fn found_two_small_clusters(&mut self) -> CheckResult {
         // `alone`: the second cluster is meant for one node, and accepts entries at once. Otherwise it refuses entries until
         // another node joins. So only a cluster that is `alone` can get content here.
         let alone = self.rng.per_mille(600);
@@ -55,7 +60,7 @@ impl Run<'_> {
         let second_id = self.id(SECOND);
         // The second cluster has a log of its own, so it needs checkers of its own.
         self.other_cluster = Some((BTreeSet::from([second_id]), Checker::default()));
-        self.begun.extend([FIRST, SECOND]);
+        self.in_use.extend([FIRST, SECOND]);
         self.found(FIRST, CLUSTER);
         let cluster_id = RIVAL;
         self.start_with_input(SECOND, Input::Found { cluster_id, alone });
@@ -71,7 +76,7 @@ impl Run<'_> {
         if self.rng.per_mille(500) {
             self.forge_first_entry()?;
         }
-        self.give_way()?;
+        self.order_dissolve()?;
         // Rule: giving way. A cluster with an entry keeps it, and an empty one ends.
         let keeps_id = self.id(SECOND) == second_id;
         let error = "a cluster with content gives way, or an empty one does not";
@@ -81,7 +86,7 @@ impl Run<'_> {
             self.kill(SECOND);
             self.wipe(SECOND);
         }
-        self.world.heal(); // `give_way` has cut the second node off.
+        self.world.heal(); // `order_dissolve` has cut the second node off.
         Ok(())
     }
 
@@ -94,8 +99,8 @@ impl Run<'_> {
         let sleeper = JOINERS[1];
         let members = [SECOND, JOINERS[0], sleeper];
         let old_id = self.id(sleeper);
-        self.begun.extend([FIRST, SECOND]);
-        self.begun.extend(JOINERS);
+        self.in_use.extend([FIRST, SECOND]);
+        self.in_use.extend(JOINERS);
         self.found(FIRST, CLUSTER);
         self.found_with(RIVAL, &members, 3)?; // All three vote.
         self.run_for(FOUNDING_TIME / 4)?;
@@ -105,7 +110,7 @@ impl Run<'_> {
             self.input(SECOND, Input::GiveWay);
             self.run_for(FOUNDING_TIME)?;
         }
-        let reports = self.ended_clusters(&members);
+        let reports = self.ended_clusters(&members); // What these nodes say of clusters that have ended.
         let error = "a cluster with members, and without entries, does not give way";
         ensure(!reports.is_empty(), "course", error)?;
         // Cut the sleeper off, so that it can learn of the end only from the reports, and not from a peer's Dissolve entry.
@@ -231,7 +236,7 @@ impl Run<'_> {
     /// leads, and tells it five times to dissolve its cluster in favour of the first ("give way"). Each time,
     /// unless the node has taken a new id already, checks that it appends nothing after its Dissolve entry (rule:
     /// giving way).
-    fn give_way(&mut self) -> CheckResult {
+    fn order_dissolve(&mut self) -> CheckResult {
         let leads = |run: &Run<'_>| run.raft(SECOND).map(Raft::role) == Some(RoleName::Leader);
         // As long as the two founders hear each other, each replaces the other as leader. So they are kept
         // apart.
@@ -240,13 +245,13 @@ impl Run<'_> {
         self.run_for(FOUNDING_TIME / 4)?;
         // The order is repeated, because a node ignores it unless it leads and its configuration is committed.
         for _ in 0..5 {
-            let before = self.last_and_committed(SECOND);
-            self.start_with_input(SECOND, Input::GiveWay);
+            let log_before = self.last_and_committed(SECOND);
+            self.start_with_input(SECOND, Input::GiveWay); // Starts it first if it is down: a node that dissolves exits.
             // `other_cluster` lists the original ids of the second cluster. A new id is not among them.
             let id = self.id(SECOND);
             let second_cluster = self.other_cluster.as_ref();
             if second_cluster.is_some_and(|(members, _)| members.contains(&id)) {
-                self.check_nothing_follows_dissolve(before)?;
+                self.check_nothing_follows_dissolve(log_before)?;
             }
             self.run_for(FOUNDING_TIME)?;
         }

@@ -67,14 +67,14 @@ impl Run<'_> {
             seal: 7,                        // Any wrong seal.
         };
         // One receipt for a start of the node, and one for an entry that it has acknowledged.
-        let told = Receipts {
+        let receipts = Receipts {
             start: forged,
             entry: forged,
         };
         let challenge = Wire::Challenge {
             to: id,
             question: (0, 0), // No answer is needed.
-            told,
+            told: receipts,
         };
         // The sender claims to be the only voter, so that its word alone would be a majority. `stay_out: false`: the victim may
         // join again under a new id.

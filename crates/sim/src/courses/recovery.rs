@@ -220,6 +220,23 @@ impl Run<'_> {
         let others = self.all_but(address).into_iter();
         let others: BTreeSet<NodeId> = others.map(|other| self.id(other)).collect();
         self.other_cluster = Some((others, old_checker));
+        self.save_survivor_state(address)?;
+        // `wipe` empties the log and gives the node a new id. The saved snapshot is in another folder, and stays.
+        self.kill(address);
+        self.wipe(address);
+        self.start(address);
+        let leads = |run: &Run<'_>| run.leader() == Some(address);
+        self.require_within(BEGINS_WITHIN, "the new cluster has no leader", leads)?;
+        let new_base = self.raft(address).map_or(0, |raft| raft.base().index);
+        // Committed entries of the old cluster may be lost between `last_kept` and the index at which the new log begins. The
+        // final checks of the clients' histories must allow for that.
+        self.lost_indexes = last_kept + 1..new_base;
+        Ok(())
+    }
+
+    /// Lets the node at `address` apply its whole log and save its state for the new cluster. Tries until that succeeds or
+    /// the time is over, and sometimes cuts the node's power between the tries.
+    fn save_survivor_state(&mut self, address: Address) -> CheckResult {
         let until = self.world.now() + BEGINS_WITHIN;
         let mut is_saved = false;
         while !is_saved && self.world.now() < until {
@@ -232,18 +249,7 @@ impl Run<'_> {
             is_saved = self.with_server(address, Server::save_state_for_recovery) == Some(true);
         }
         let error = "the survivor's state is not written down";
-        ensure(is_saved, "course", error)?;
-        // `wipe` empties the log and gives the node a new id. The saved snapshot is in another folder, and stays.
-        self.kill(address);
-        self.wipe(address);
-        self.start(address);
-        let leads = |run: &Run<'_>| run.leader() == Some(address);
-        self.require_within(BEGINS_WITHIN, "the new cluster has no leader", leads)?;
-        let new_base = self.raft(address).map_or(0, |raft| raft.base().index);
-        // Committed entries of the old cluster may be lost between `last_kept` and the index at which the new log begins. The
-        // final checks of the clients' histories must allow for that.
-        self.lost = last_kept + 1..new_base;
-        Ok(())
+        ensure(is_saved, "course", error)
     }
 
     /// Part of the scripted test of a recovery: starts lost nodes again with their disks of the old cluster

@@ -68,7 +68,7 @@ impl Run<'_> {
 
     /// A fault of the simulation: flips a random bit on the disk of a node, at a place where the node must notice it (rule:
     /// damaged log). Such places are a snapshot, an old file ("segment") of the log, and the part of the newest segment that a
-    /// later batch proves to be durable (`vouched`). Damage after that part could look like a write that a crash has cut off.
+    /// later batch proves to be durable. Damage after that part could look like a write that a crash has cut off.
     ///
     /// Returns false if there is no such place, or if the cluster cannot afford to lose this node's data now.
     fn flip_random_bit(&mut self, address: Address) -> bool {
@@ -93,6 +93,7 @@ impl Run<'_> {
             .filter(|name| is_snapshot(name) || (is_segment(name) && Some(*name) != newest))
             .map(used_bytes)
             .collect();
+        // Add the part of the newest segment that is proved to be durable.
         targets.extend(server.vouched().filter(|(_, range)| !range.is_empty()));
         let Some((name, range)) = self.rng.pick(&targets).cloned() else {
             return false;

@@ -134,9 +134,9 @@ impl Run<'_> {
     }
 
     pub(super) fn join(&mut self) -> bool {
-        let waiting = (0..self.servers).find(|address| !self.begun.contains(address));
+        let waiting = (0..self.servers).find(|address| !self.in_use.contains(address));
         let Some(address) = waiting else { return false };
-        self.begun.insert(address);
+        self.in_use.insert(address);
         self.start(address);
         self.with_clients(|client| client.learn_of(address));
         true

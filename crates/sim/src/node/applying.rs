@@ -38,7 +38,7 @@ pub(super) struct Applying {
     pub committed: Index,
     pub epoch: Option<Epoch>,
     /// The number of the epoch that is being opened, and the instance of the state machine. (0, 0): there was none yet.
-    opening: (u64, u64),
+    handshake: (u64, u64),
     /// Whether the state machine was given a snapshot in this epoch.
     restored: bool,
     /// An epoch, and the entry that must be sent next in it.
@@ -49,7 +49,7 @@ pub(super) struct Applying {
     pub wake_at: Time,
     taking: Taking,
     /// Whether a snapshot is being written.
-    writing: bool,
+    is_writing: bool,
 }
 
 /// One connection to a state machine.
@@ -70,13 +70,13 @@ impl Applying {
             commits: Commits::new(boot, (tuning.batch_entries, HANDED_OUT_BYTES)),
             committed: 0,
             epoch: None,
-            opening: (0, 0),
+            handshake: (0, 0),
             restored: false,
             due: (0, 0),
             called_at: None,
             wake_at: Time(0),
             taking: Taking::new(entries * ENTRY_BYTES / 2, entries),
-            writing: false,
+            is_writing: false,
         }
     }
 }
@@ -166,7 +166,7 @@ impl Process {
             // The connection is ready, and the state machine has applied everything up to here.
             Next::Begin(applied) => {
                 // `open_epoch` has stored these. The `nonce` is the random id of the state machine's process.
-                let (number, nonce) = self.applying.opening;
+                let (number, nonce) = self.applying.handshake;
                 self.applying.epoch = Some(Epoch {
                     number,
                     nonce,
@@ -210,7 +210,7 @@ impl Process {
             Ok(hello) => {
                 // Kept until `commits` declares the connection ready. The `nonce` is the random id of the state machine's
                 // process.
-                self.applying.opening = (number, hello.nonce);
+                self.applying.handshake = (number, hello.nonce);
                 self.applying.commits.opened(Hello {
                     applied: hello.applied,
                     // The simulated state machine sets no limits of its own on a batch.
@@ -257,7 +257,7 @@ impl Process {
         let reader = reader.map_err(|error| self.unreadable(env, position, &error))?;
         let chunks: Result<Vec<Bytes>, _> = reader.chunks().collect();
         let chunks = chunks.map_err(|error| self.unreadable(env, position, &error))?;
-        let (epoch, _) = self.applying.opening;
+        let (epoch, _) = self.applying.handshake;
         env.machine
             .restore(epoch, position, &Bytes::from(chunks.concat()))
     }
@@ -272,6 +272,7 @@ impl Process {
         let commits = &mut self.applying.commits;
         if entries.is_empty() {
             let log = LogView(&self.raft, &self.reader, &self.snapshots);
+            // `commits` ends the connection if a snapshot has replaced these entries, and otherwise tries again later.
             return commits.unread(env.now(), &log);
         }
         // The session table decides which commands are run, and which are retries. Entries that it leaves for later (`_`) are
@@ -282,7 +283,7 @@ impl Process {
         let hangs_for = env.machine_hangs_until.saturating_sub(now);
         let wait = env.draw(env.tuning.execute) + hangs_for;
         // `epoch` numbers the connection to the state machine. The state machine may forget outcomes up to the index `floor`.
-        let ((epoch, _), floor) = (self.applying.opening, batch.floor);
+        let ((epoch, _nonce), floor) = (self.applying.handshake, batch.floor);
         let task = Task::Execute { epoch, sent, floor };
         env.host.after(wait, task);
     }
@@ -291,9 +292,8 @@ impl Process {
     /// arrival of the answer, and leaves a note of each outcome for the checkers. If the state machine crashes at
     /// this batch, schedules its next start.
     ///
-    /// `epoch` is the number of the connection on which the batch was sent: the state machine must refuse any but
-    /// its latest. It may forget the outcomes of entries up to `floor`, and must know all later ones (rule: kept
-    /// outcomes). Both are checked here.
+    /// `epoch` is the number of the connection on which the batch was sent. The state machine may forget the outcomes of
+    /// entries up to the index `floor`.
     pub fn execute(&mut self, env: &mut NodeEnv, epoch: u64, sent: Vec<Sent>, floor: Index) {
         self.check_order(env, epoch, &sent); // No entry may be skipped or sent twice on one connection.
         // The nonce is the random id of the state machine's running process. 0: none runs.
@@ -306,27 +306,7 @@ impl Process {
             env.host.after(MACHINE_BACK, Task::MachineStart);
         }
         if let Ok(outcomes) = &outcomes {
-            if env.machine.epoch().is_some_and(|latest| latest != epoch) {
-                env.report_bug(format!(
-                    "the state machine obeys epoch {epoch}, which is not its latest"
-                ));
-            }
-            for (sent, outcome) in sent.iter().zip(outcomes) {
-                let index = sent.position.index;
-                // `AlreadyApplied`: the entry ran earlier, and the state machine no longer has its outcome.
-                let is_forgotten = outcome.kind == OutcomeKind::AlreadyApplied;
-                if is_forgotten && sent.command.is_some() && index > env.outcome_floor {
-                    let floor = env.outcome_floor;
-                    env.report_bug(format!(
-                        "the outcome of {index} is lost, and the floor is {floor} (rule: kept outcomes)"
-                    ));
-                }
-                env.notes.push(Note::Applied {
-                    position: sent.position,
-                    command: sent.command.clone(),
-                    outcome: outcome.clone(),
-                });
-            }
+            Self::check_outcomes(env, epoch, &sent, outcomes);
         }
         let wait = env.draw(env.tuning.execute);
         let task = Task::Executed {
@@ -335,6 +315,33 @@ impl Process {
             outcomes,
         };
         env.host.after(wait, task);
+    }
+
+    /// The state machine has run the entries `sent`, which came on the connection number `epoch`. Leaves a note of each
+    /// outcome for the checkers. Fails the run if that connection was not its latest, or if it has forgotten an outcome after
+    /// `outcome_floor`, the index up to which it may forget (rule: kept outcomes).
+    fn check_outcomes(env: &mut NodeEnv, epoch: u64, sent: &[Sent], outcomes: &[Outcome]) {
+        if env.machine.epoch().is_some_and(|latest| latest != epoch) {
+            env.report_bug(format!(
+                "the state machine obeys epoch {epoch}, which is not its latest"
+            ));
+        }
+        for (sent, outcome) in sent.iter().zip(outcomes) {
+            let index = sent.position.index;
+            // `AlreadyApplied`: the entry ran earlier, and the state machine no longer has its outcome.
+            let is_forgotten = outcome.kind == OutcomeKind::AlreadyApplied;
+            if is_forgotten && sent.command.is_some() && index > env.outcome_floor {
+                let floor = env.outcome_floor;
+                env.report_bug(format!(
+                    "the outcome of {index} is lost, and the floor is {floor} (rule: kept outcomes)"
+                ));
+            }
+            env.notes.push(Note::Applied {
+                position: sent.position,
+                command: sent.command.clone(),
+                outcome: outcome.clone(),
+            });
+        }
     }
 
     /// Checks that within an epoch each entry is sent once, right after the one before it (rule: in order and
@@ -376,7 +383,7 @@ impl Process {
                 return self.applying.commits.failed(&failure);
             }
         };
-        let applied = env.machine.applied().unwrap_or(epoch.applied);
+        let applied = env.machine.applied().unwrap_or(epoch.applied); // The last index that it has applied now.
         self.answer_writers(env, applied, outcomes);
         // The state machine may want an entry at a certain time, for example to expire a key. The core must know.
         let timer_ms = env.machine.timer_ms();
@@ -460,7 +467,7 @@ impl Process {
         }
         match self.begin_snapshot(env, applied) {
             Ok(taken) => {
-                self.applying.writing = true; // A power cut from now on may leave a partly written snapshot.
+                self.applying.is_writing = true; // A power cut from now on may leave a partly written snapshot.
                 let wait = env.draw(env.tuning.sync) * 2;
                 let task = Task::WriteSnapshot(Box::new(taken));
                 env.host.after(wait, task);
@@ -499,7 +506,7 @@ impl Process {
     /// checkers, deletes older snapshots, and tells the Raft core, which may then compact its log. If the disk
     /// refuses, the snapshot is tried again later.
     pub fn write_snapshot(&mut self, env: &mut NodeEnv, taken: &TakenSnapshot) {
-        self.applying.writing = false;
+        self.applying.is_writing = false;
         match taken.write(&self.snapshots) {
             Ok(()) => {
                 self.applying.taking.taken(); // The snapshot is no longer under way.
@@ -535,7 +542,7 @@ impl Process {
     /// The power is about to fail. If a snapshot is being written, writes a part of it.
     pub fn write_snapshot_in_dying(&mut self, env: &mut NodeEnv) {
         let apply_state = &self.applying.commits.apply_state;
-        if self.applying.writing
+        if self.applying.is_writing
             && apply_state.is_settled()
             && let Ok((position, _)) = env.machine.snapshot()
             && position.index == apply_state.recorded

@@ -55,7 +55,7 @@ impl Process {
             from: env.id,
             to,
             cluster: self.raft.cluster_id(),
-            receipts: self.sealed(env, seal),
+            receipts: self.sealed(env, seal), // Empty if this node imitates an older daemon.
             message,
         };
         // `Delivery::Sent`: the stream is open, and `streams` hands the message back to be sent now.
@@ -144,9 +144,9 @@ impl Process {
         }
         match message {
             Wire::Hello { greeting, .. } => {
-                self.links.senders.insert(address, from);
+                self.links.senders.insert(address, from); // Later events of this stream name only the address.
                 if kind == StreamKind::Bulk {
-                    self.links.said_goodbye.remove(&address);
+                    self.links.said_goodbye.remove(&address); // A Goodbye on an earlier stream does not count for this one.
                 }
                 // Send the peer its "receipts" (its own earlier, signed statements about its disk), so that it can notice a
                 // loss of data. The question number (0, 0) means that no answer is needed.

@@ -410,22 +410,7 @@ impl Process {
                 position,
                 in_session,
                 caller,
-            } => {
-                // The wrapper must not append for a client whose deadline has passed, or when the disk is full.
-                if caller.gave_up(env.now()) || NodeView(&self.applying, env).log_full() {
-                    env.report_bug(format!(
-                        "{position:?} is appended for nobody, or without room"
-                    ));
-                }
-                // Without a session, the answer must later come from exactly this entry. In a session it may come from an
-                // earlier try.
-                let entry_position = (!in_session).then_some(position);
-                let requester = Writer {
-                    entry_position,
-                    ..caller
-                };
-                self.waiters.wait(position, in_session, requester);
-            }
+            } => self.wait_for_entry(env, position, in_session, caller),
             // The entry was not appended. That is a certain outcome, so the answer must not be "unknown".
             Action::Answer(Writer { sender, .. }, answer) => {
                 env.trace(|| format!("answers {sender:?}: {answer:?}"));
@@ -444,11 +429,12 @@ impl Process {
                 env.note(Note::Committed { index, entries });
                 self.applying.committed = index;
             }
-            // This node no longer leads. Clients with a session that wait for an entry after the index `answered` are told that
-            // the outcome is unknown, and may retry. By default that index is the last applied one.
-            Action::SteppedDown(answered) => {
-                let answered = answered.unwrap_or(self.recorded());
-                for Writer { sender, .. } in self.waiters.stepped_down(answered) {
+            // This node no longer leads. Clients with a session that wait for an entry after `last_kept` are told that the
+            // outcome is unknown, and may retry. `last_kept` is the commit index, or the last applied index if the state
+            // machine is stuck.
+            Action::SteppedDown(commit_index) => {
+                let last_kept = commit_index.unwrap_or(self.recorded());
+                for Writer { sender, .. } in self.waiters.stepped_down(last_kept) {
                     env.reply(sender, Reply::Unknown);
                 }
             }
@@ -470,19 +456,45 @@ impl Process {
                     env.note(Note::StopDecided(request));
                 }
             }
-            // Find out whether this node is still a member, by opening a stream to each member: a peer that knows of its
-            // removal refuses the stream. After a first refusal, all other known nodes are asked, too.
-            Action::Knock => {
-                let mut asked = self.raft.configuration().1.members();
-                if self.raft.refused_by().next().is_some() {
-                    asked.extend(self.raft.named_by_refusals());
-                    asked.extend(env.known.iter().copied());
-                }
-                for node in asked {
-                    if address_of(node) != env.address {
-                        self.open_stream(env, node, StreamKind::Small);
-                    }
-                }
+            Action::Knock => self.ask_whether_member(env),
+        }
+    }
+
+    /// The entry of a client (`caller`) was appended at `position`. Lets the client wait until that entry is applied.
+    fn wait_for_entry(
+        &mut self,
+        env: &mut NodeEnv,
+        position: Position,
+        in_session: bool,
+        caller: Writer,
+    ) {
+        // No entry may be appended for a client whose deadline has passed, or when the disk is full.
+        if caller.gave_up(env.now()) || NodeView(&self.applying, env).log_full() {
+            env.report_bug(format!(
+                "{position:?} is appended for nobody, or without room"
+            ));
+        }
+        // Without a session, the answer must later come from exactly this entry. In a session it may come from an
+        // earlier try.
+        let entry_position = (!in_session).then_some(position);
+        let requester = Writer {
+            entry_position,
+            ..caller
+        };
+        self.waiters.wait(position, in_session, requester);
+    }
+
+    /// Finds out whether this node is still a member, by opening a stream to each member: a peer that knows of its removal
+    /// refuses the stream. After a first refusal, all other known nodes are asked, too.
+    fn ask_whether_member(&mut self, env: &mut NodeEnv) {
+        let mut asked = self.raft.configuration().1.members();
+        if self.raft.refused_by().next().is_some() {
+            asked.extend(self.raft.named_by_refusals());
+            asked.extend(env.known.iter().copied());
+        }
+        for node in asked {
+            if address_of(node) != env.address {
+                self.open_stream(env, node, StreamKind::Small);
             }
         }
     }
@@ -590,7 +602,8 @@ impl Process {
             env.known.extend(latest.members());
             self.refuse_unusable_ids(env);
         }
-        // `kept` lists the peers whose bulk streams (those for entries) are opened again when they break.
+        // `Some` only if the leadership or the configuration has changed; empty for a node that does not lead. `kept` lists the
+        // peers whose bulk streams (those for entries) are opened again when they break.
         if let Some(members) = self.raft.kept_open() {
             for peer in &members {
                 self.open_stream(env, *peer, StreamKind::Bulk);

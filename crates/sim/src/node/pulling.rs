@@ -20,7 +20,7 @@ const MAX_BYTES: u64 = 1 << 24;
 /// The snapshot that is being fetched. There is at most one.
 #[derive(Default)]
 pub(super) struct Pulling {
-    now: Option<Pull>,
+    current: Option<Pull>,
     /// Counts questions, so that a late timer can be recognized.
     serial: u64,
 }
@@ -41,7 +41,7 @@ impl Process {
         let newest = self.snapshots.newest();
         // This snapshot may have been received completely before a crash, and the core may not know it yet.
         match newest.filter(|newest| fetch.is_there(newest.meta.position)) {
-            Some(newest) if self.pulling.now.is_none() => {
+            Some(newest) if self.pulling.current.is_none() => {
                 let snapshot = newest.meta;
                 self.step(env, Input::SnapshotReceived { snapshot });
             }
@@ -60,7 +60,7 @@ impl Process {
     /// peers that `fetch` lists, and asks it which snapshot it has. If an earlier transfer was broken off, the
     /// same snapshot is preferred, so that it can be continued. If no peer is left, nothing happens.
     fn fetch(&mut self, env: &mut NodeEnv, mut fetch: Fetch) {
-        if self.pulling.now.is_some() {
+        if self.pulling.current.is_some() {
             return;
         }
         let Some(from) = fetch.next_peer() else {
@@ -74,7 +74,7 @@ impl Process {
             // The peer shall take a new snapshot if its own ends before this index.
             at_least: fetch.at_least(),
         };
-        self.pulling.now = Some(Pull {
+        self.pulling.current = Some(Pull {
             fetch,
             from,
             receiver: None, // The file is opened when the peer has answered.
@@ -97,7 +97,7 @@ impl Process {
 
     /// This peer does not send the snapshot: ends the transfer, and tries the next peer.
     pub fn give_up_pull(&mut self, env: &mut NodeEnv, reason: &str) {
-        if let Some(pull) = self.pulling.now.take() {
+        if let Some(pull) = self.pulling.current.take() {
             env.trace(|| format!("a snapshot cannot be fetched for now: {reason}"));
             self.fetch(env, pull.fetch);
         }
@@ -106,7 +106,7 @@ impl Process {
     /// A peer has answered which snapshot it has. If it is useful, the transfer begins. Otherwise the next peer is
     /// asked.
     pub fn offered(&mut self, env: &mut NodeEnv, from: Address, offer: Option<SnapshotOffer>) {
-        let Some(pull) = &self.pulling.now else {
+        let Some(pull) = &self.pulling.current else {
             return;
         };
         if address_of(pull.from) != from || pull.receiver.is_some() {
@@ -146,10 +146,10 @@ impl Process {
     fn continue_pull(&mut self, env: &mut NodeEnv, receiver: SnapshotReceiver) {
         let (offer, offset) = (*receiver.offer(), receiver.offset());
         if offset >= offer.file_bytes {
-            self.pulling.now = None;
+            self.pulling.current = None;
             return self.finish_pull(env, receiver);
         }
-        if let Some(pull) = &mut self.pulling.now {
+        if let Some(pull) = &mut self.pulling.current {
             let to = pull.from;
             pull.receiver = Some(receiver);
             self.ask_peer(env, to, Wire::AskPart { to, offer, offset });
@@ -167,9 +167,9 @@ impl Process {
         (offer, offset): (SnapshotOffer, u64),
         bytes: &[u8],
     ) {
-        // `pulling.now` is the present transfer, and its `receiver` writes the file. `continue_pull` puts the receiver back.
+        // Take the `receiver`, which writes the file, out of the current transfer. `continue_pull` puts it back.
         let is_next = |it: &mut SnapshotReceiver| *it.offer() == offer && it.offset() == offset;
-        let pull = self.pulling.now.as_mut();
+        let pull = self.pulling.current.as_mut();
         let pull = pull.filter(|pull| address_of(pull.from) == from);
         let Some(mut receiver) = pull.and_then(|pull| pull.receiver.take_if(is_next)) else {
             return;

@@ -125,6 +125,7 @@ impl Repairing {
             self.ask(env);
             return false;
         }
+        // Also reached with `Step::Ask`, if the limit of questions is used up.
         let disk = Arc::new(Power::on(&env.disk));
         // The folder `member` records how far this node has voted and acknowledged. A repair that truncates the log resets that
         // record. If the peer's answers were not enough, the result is `RepairError::Invalid`.

@@ -112,7 +112,14 @@ impl Process {
                     env.host.call(from, Wire::LogRead { number, answer });
                 }
             },
-            // The transfer of a snapshot: which one there is (the "offer"), and then part by part.
+            other => self.on_snapshot_call(env, from, other),
+        }
+    }
+
+    /// Handles a message of a snapshot transfer, on either side, and ignores all others. The receiver asks which snapshot its
+    /// peer has (the "offer"), and then asks for it part by part. Questions for another node id (`to`) are ignored.
+    fn on_snapshot_call(&mut self, env: &mut NodeEnv, from: Address, message: Wire) {
+        match message {
             Wire::AskOffer {
                 to,
                 position,
@@ -202,8 +209,9 @@ impl Process {
         let serving = &mut self.serving;
         // `serving.forwarded` maps the number of each forwarded request to its client. Drop those whose deadline has passed.
         serving.forwarded.retain(|_, (_, until)| *until > now);
-        let leader = self.raft.leader().filter(|_| !forwarded && !is_full);
-        let Some(leader) = leader.filter(|_| serving.forwarded.len() < MAX_WAITING) else {
+        // A request is forwarded only once, so that it cannot go round in a circle.
+        let may_forward = !forwarded && !is_full && serving.forwarded.len() < MAX_WAITING;
+        let Some(leader) = self.raft.leader().filter(|_| may_forward) else {
             return env.reply(sender, Reply::NotDone);
         };
         serving.next += 1;

@@ -59,6 +59,7 @@ impl InputSummary {
 /// of four: a request for a vote, an answer to this node as leader, a message of a leader that this node must accept, or
 /// `Other`. A message of a leader may also prove that both logs are equal up to an index (`matches_up_to`).
 fn of_message(raft: &Raft, from: NodeId, message: &Message) -> InputSummary {
+    // Only the messages of a leader get past this `match`. All others return from it.
     let matches_up_to = match message {
         Message::RequestVote(request) => {
             let leads = raft.role() == RoleName::Leader;

@@ -15,22 +15,22 @@ use crate::world::{Address, Event, Micros};
 const PAUSE: Micros = 1_000_000;
 
 pub(super) struct Waiting {
-    lost: MemoryLost,
+    loss: MemoryLost,
     peers: Vec<NodeId>,
     since: Micros,
     /// When the last questions were asked. That time is also their number.
-    asked: Micros,
+    asked_at: Micros,
     answers: BTreeMap<Address, Answer>,
 }
 
 impl Waiting {
-    pub fn new(env: &mut NodeEnv, lost: MemoryLost) -> Waiting {
+    pub fn new(env: &mut NodeEnv, loss: MemoryLost) -> Waiting {
         env.host.after(1_000, Task::AskLed);
         Waiting {
-            lost,
+            loss,
             peers: env.others(),
             since: env.host.now(),
-            asked: 0,
+            asked_at: 0,
             answers: BTreeMap::new(),
         }
     }
@@ -41,7 +41,7 @@ impl Waiting {
             Event::Called {
                 from,
                 message: Wire::Led { number, answer },
-            } if number == self.asked => {
+            } if number == self.asked_at => {
                 self.answers.insert(from, answer);
             }
             _ => {}
@@ -58,14 +58,14 @@ impl Waiting {
         let is_too_early = u128::from(now.saturating_sub(self.since)) < min_wait;
         let answers = std::mem::take(&mut self.answers).into_values();
         // Only nodes of its own cluster count, and more than half of those that have answered must agree.
-        let answers: Vec<_> = answers.filter(|it| self.lost.concerns(it)).collect();
-        let cluster_works = most(&answers, |it| self.lost.may_begin_anew(Some(it)));
+        let answers: Vec<_> = answers.filter(|it| self.loss.concerns(it)).collect();
+        let cluster_works = most(&answers, |it| self.loss.may_begin_anew(Some(it)));
         // True only if a test has injected a bug on purpose, to see whether the checkers find it.
-        let needs_no_answer = self.lost.may_begin_anew(None);
+        let needs_no_answer = self.loss.may_begin_anew(None);
         if (cluster_works || needs_no_answer) && !is_too_early {
             return env.end(Ending::Retired);
         }
-        self.asked = now;
+        self.asked_at = now;
         for to in self.peers.iter().copied() {
             let number = now; // The time tells the answers of this round from older ones.
             env.host.call(address_of(to), Wire::IsLed { to, number });

@@ -34,22 +34,23 @@ impl Run<'_> {
         }
         // A leader whose clock stands still does not notice that a node is dead, and may make it a voter
         // (rule: dead voter).
-        if self.begun.iter().any(|node| self.world.clock_stands(*node)) {
+        let clock_stands = |node: &Address| self.world.clock_stands(*node);
+        if self.in_use.iter().any(clock_stands) {
             return false;
         }
-        // Without ids that were given up.
-        let existing: BTreeSet<NodeId> = self.begun.iter().map(|node| self.id(*node)).collect();
+        // The present ids of all nodes. A configuration may still name older ids, whose data is gone.
+        let existing: BTreeSet<NodeId> = self.in_use.iter().map(|node| self.id(*node)).collect();
         let keeps_data =
             |id: NodeId| id != lost && existing.contains(&id) && !self.at_risk.contains(&id);
         self.configurations().iter().all(|configuration| {
             // If the lost node is a learner, the leader may promote it in the place of any voter before it notices the loss. So
             // the majority must then hold without each voter in turn.
-            let mut missing = BTreeSet::from([lost]);
+            let mut may_be_missing = BTreeSet::from([lost]);
             if configuration.learners.contains(&lost) {
-                missing = configuration.all_voters();
+                may_be_missing = configuration.all_voters();
             }
-            let has_majority = |other| configuration.is_quorum(|id| id != other && keeps_data(id));
-            missing.into_iter().all(has_majority)
+            let holds_without = |other| configuration.is_quorum(|id| id != other && keeps_data(id));
+            may_be_missing.into_iter().all(holds_without)
         })
     }
 

@@ -231,9 +231,9 @@ pub struct World<N: Node> {
     rng: Rng,
     queue: BinaryHeap<Reverse<(Micros, u64, usize)>>,
     /// The events of the queue, by their places.
-    waiting: Vec<Option<Scheduled<N>>>,
-    free: Vec<usize>,
-    next: u64,
+    scheduled: Vec<Option<Scheduled<N>>>,
+    free_positions: Vec<usize>,
+    event_count: u64,
     serials: u64,
     /// Counts of what the network did.
     pub counts: network::Counts,
@@ -252,10 +252,10 @@ impl<N: Node> World<N> {
             rng: Rng::new(seed, "network"),
             queue: BinaryHeap::new(),
             // The events. `queue` holds only their times and their positions here.
-            waiting: Vec::new(),
-            free: Vec::new(), // Unused positions in `waiting`.
-            next: 0,          // Counts events, to order those with equal times.
-            serials: 0,       // Counts streams.
+            scheduled: Vec::new(),
+            free_positions: Vec::new(), // Unused positions in `scheduled`.
+            event_count: 0,             // Orders events with equal times.
+            serials: 0,                 // Counts streams.
             counts: network::Counts::default(),
         }
     }
@@ -473,22 +473,22 @@ impl<N: Node> World<N> {
             self.deliver_event(address, Event::Timer);
             return Some(address);
         }
-        // The queue holds only the position of the event in `self.waiting`. That position is free for reuse afterwards.
+        // The queue holds only the position of the event in `self.scheduled`. That position is free for reuse afterwards.
         let Reverse((then, _, position)) = self.queue.pop()?;
         self.now = self.now.max(then);
-        let waiting = self.waiting[position].take();
-        self.free.push(position);
-        waiting.and_then(|waiting| self.run_scheduled(waiting))
+        let item = self.scheduled[position].take();
+        self.free_positions.push(position);
+        item.and_then(|item| self.run_scheduled(item))
     }
 
     fn schedule(&mut self, then: Micros, waiting: Scheduled<N>) {
-        let position = self.free.pop().unwrap_or_else(|| {
-            self.waiting.push(None);
-            self.waiting.len() - 1
+        let position = self.free_positions.pop().unwrap_or_else(|| {
+            self.scheduled.push(None);
+            self.scheduled.len() - 1
         });
-        self.waiting[position] = Some(waiting);
-        self.next += 1;
-        self.queue.push(Reverse((then, self.next, position)));
+        self.scheduled[position] = Some(waiting);
+        self.event_count += 1;
+        self.queue.push(Reverse((then, self.event_count, position)));
     }
 
     /// At that time, this will happen to the process that runs on the node now.
@@ -529,8 +529,8 @@ impl<N: Node> World<N> {
     /// the next stage of a connection or a message. Returns the node that has handled an event, if any. A
     /// `process` is an address and which start of that node is meant; what was meant for an earlier start, or for
     /// a stream that has ended, is dropped.
-    fn run_scheduled(&mut self, waiting: Scheduled<N>) -> Option<Address> {
-        match waiting {
+    fn run_scheduled(&mut self, item: Scheduled<N>) -> Option<Address> {
+        match item {
             Scheduled::Event(process, event) if self.is_alive(process) => {
                 self.deliver_event(process.0, event)
             }

@@ -47,7 +47,7 @@ pub(super) struct Stream<M> {
     /// The messages under way, in order, each with the time at which it arrives.
     under_way: VecDeque<(Micros, M)>,
     /// When the last message arrives. No later message may arrive before it.
-    last: Micros,
+    last_arrival: Micros,
     is_delivery_scheduled: bool,
     /// Since when no message gets through.
     stuck_since: Option<Micros>,
@@ -99,15 +99,15 @@ impl<N: Node> World<N> {
     /// the new serial number tells the two apart.
     fn open_stream(&mut self, name: StreamName) {
         self.serials += 1;
-        let begun = Stream {
+        let stream = Stream {
             serial: self.serials,
             open: false,
             under_way: VecDeque::new(),
-            last: 0, // When the last message arrives. Later ones must not overtake it.
+            last_arrival: 0, // When the last message arrives. Later ones must not overtake it.
             is_delivery_scheduled: false,
             stuck_since: None, // Since when a cut of the network has blocked it.
         };
-        if self.streams.insert(name, begun).is_some() {
+        if self.streams.insert(name, stream).is_some() {
             self.end_incoming(name);
         }
         let (from, to, _) = name;
@@ -184,7 +184,7 @@ impl<N: Node> World<N> {
             arrives += RETRANSMISSION;
         }
         let doubled = is_raw && self.rng.per_mille(self.network.duplication);
-        let copy_arrives = self.now + self.delay(from, to);
+        let copy_arrives = self.now + self.delay(from, to); // Used only if the message is `doubled`.
         let Some(stream) = self.streams.get_mut(&name).filter(|s| s.open) else {
             return;
         };
@@ -197,8 +197,8 @@ impl<N: Node> World<N> {
             return self.schedule(arrives, Scheduled::Unordered(id, message));
         }
         // Keep the order: do not arrive before the last message of this stream.
-        arrives = arrives.max(stream.last);
-        stream.last = arrives;
+        arrives = arrives.max(stream.last_arrival);
+        stream.last_arrival = arrives;
         stream.under_way.push_back((arrives, message));
         // Only the delivery of the first message is scheduled. Each delivery schedules the next.
         if !std::mem::replace(&mut stream.is_delivery_scheduled, true) {
