@@ -21,13 +21,13 @@ pub(crate) const ROUNDS_MAX: usize = 4;
 /// The nodes that have answered, those of the first round first; and why the others have not.
 type AnswersAndFailures<T> = (Vec<(SocketAddr, T)>, BTreeMap<SocketAddr, CallFailure>);
 
-/// Finds and asks the nodes of a cluster, breadth first. The first round calls `ask` for the addresses in `next`, many at the
+/// Finds and asks the nodes of a cluster, breadth first. The first round calls `ask` for the addresses in `to_ask`, many at the
 /// same time. Then `addresses_in` finds further addresses in all answers so far, and the next round asks these. No address is asked
 /// twice. There are at most `rounds` rounds, and none begins after `deadline`.
 ///
 /// Returns the answers, and the failure of each address that gave none.
 pub(crate) async fn ask_around<T: Send + 'static, F>(
-    mut next: Vec<SocketAddr>,
+    mut to_ask: Vec<SocketAddr>,
     rounds: usize,
     deadline: Instant,
     ask: impl Fn(SocketAddr) -> F,
@@ -43,16 +43,16 @@ where
             break;
         }
         // Keeps only addresses that were not asked before (`insert` returns false for the others), up to a limit in total.
-        next.retain(|address| asked.len() < ASKED_MAX && asked.insert(*address));
-        let (mut waiting, mut asking) = (next.into_iter(), JoinSet::new());
+        to_ask.retain(|address| asked.len() < ASKED_MAX && asked.insert(*address));
+        let (mut queued, mut in_flight) = (to_ask.into_iter(), JoinSet::new());
         loop {
-            while asking.len() < ASKED_AT_ONCE_MAX
-                && let Some(address) = waiting.next()
+            while in_flight.len() < ASKED_AT_ONCE_MAX
+                && let Some(address) = queued.next()
             {
                 let answer = ask(address);
-                asking.spawn(async move { (address, answer.await) });
+                in_flight.spawn(async move { (address, answer.await) });
             }
-            match asking.join_next().await {
+            match in_flight.join_next().await {
                 None => break,
                 Some(Ok((address, Ok(answer)))) => answers.push((address, answer)),
                 Some(Ok((address, Err(failure)))) => _ = failures.insert(address, failure),
@@ -60,7 +60,7 @@ where
                 Some(Err(_)) => {}
             }
         }
-        next = addresses_in(&answers);
+        to_ask = addresses_in(&answers);
     }
     (answers, failures)
 }

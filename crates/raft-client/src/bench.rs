@@ -64,8 +64,9 @@ impl Client {
             // The target is an etcd cluster, for comparison. We do not ask etcd for its leader, so all endpoints get calls.
             plan.through = Through::Any;
         } else {
-            // Checks that the cluster answers, and remembers its id.
+            // Checks that the cluster answers. The client also learns the cluster id from the answer.
             self.query("GET bench-0".into(), plan.stale).await?;
+            // If the leader cannot be reached from here, this changes the plan to send to all endpoints.
             self.find_leader(&mut plan, &mut findings).await?;
         }
         let resolved = resolve(&self.options.endpoints, self.options.timeout).await;
@@ -124,17 +125,20 @@ impl Client {
     ) -> Result<(), ClientError> {
         let leader = match plan.through {
             Through::Leader => Some(self.leader().await?),
+            // The leader is not the target, and its metrics about PUTs are of no use for reads.
             Through::Any if plan.operation == Operation::Get => None,
             // The leader is needed only for its metrics, so a failure is no error.
             Through::Any => self.leader().await.ok(),
         };
         findings.leader = Leader::from_reference(leader.as_ref());
+        // Returns early if the plan can stay. Otherwise the note says why it must change.
         let note = match &findings.leader {
             _ if plan.through == Through::Any => return Ok(()),
             None => "the leader has no usable address: the endpoints forward".to_owned(),
             Some(Leader { name, address }) => {
                 let connected = self.shared.connections.get(*address, CONNECT_DEADLINE);
                 let Err(ConnectError { reason, .. }) = connected.await else {
+                    // The leader can be reached.
                     return Ok(());
                 };
                 format!(
@@ -176,18 +180,18 @@ impl Client {
             }
         }
         // The stage times come from the leader's metrics, and exist only for writes.
-        let stages = match &findings.leader {
+        let stage_meter = match &findings.leader {
             Some(leader) if plan.operation != Operation::Get => {
                 Some(StageMeter::begin(leader.address.ip()).await)
             }
             _ => None,
         };
-        let processes = ProcessMeter::begin(&findings.nodes);
+        let process_meter = ProcessMeter::begin(&findings.nodes);
         let phase = Arc::new(Phase::new(plan, time_limit));
         let elapsed = self.run_phase(&phase, &mut callers).await;
-        findings.used = processes.end();
-        if let Some(stages) = stages {
-            match stages.end().await {
+        findings.used = process_meter.end();
+        if let Some(stage_meter) = stage_meter {
+            match stage_meter.end().await {
                 Ok(stages) => findings.stages = stages,
                 Err(note) => findings.notes.push(note),
             }
@@ -206,7 +210,8 @@ impl Client {
         let mut tick = tokio::time::interval_at(first_tick, PROGRESS_INTERVAL);
         loop {
             tokio::select! {
-                end = working.join_next() => match end {
+                finished = working.join_next() => match finished {
+                    // All callers have finished.
                     None => return phase.elapsed(Instant::now()),
                     // If one caller panics, the others continue.
                     Some(caller) => callers.extend(caller.ok()),

@@ -47,12 +47,12 @@ pub struct Found {
 }
 
 /// Tests whether a user's state-machine program follows the gRPC protocol that the Raft daemon expects. Runs all [`CHECKS`] on it
-/// in order, playing the role of the daemon, and calls `tell` with the result of each. If a basic check fails, on which all later
+/// in order, playing the role of the daemon, and calls `report` with the result of each. If a basic check fails, on which all later
 /// ones build, the rest is not run.
 ///
 /// # Errors
 /// When the check itself cannot be done. What the program does wrong is no error.
-pub async fn run(plan: Plan, mut tell: impl FnMut(&Found)) -> Result<(), ClientError> {
+pub async fn run(plan: Plan, mut report: impl FnMut(&Found)) -> Result<(), ClientError> {
     let folder = TempDir::new()
         .map_err(|error| ClientError::Io(format!("cannot make a folder: {error}")))?;
     // The state that all checks share.
@@ -73,8 +73,9 @@ pub async fn run(plan: Plan, mut tell: impl FnMut(&Found)) -> Result<(), ClientE
     };
     for check in CHECKS {
         let result = (check.run)(&mut trial).await;
-        let must_stop = check.is_base && matches!(result, Err(End::Fault(_)));
-        tell(&Found {
+        // `End::Fault`: the program has failed the check. A check that was only skipped stops nothing.
+        let must_stop = check.is_prerequisite && matches!(result, Err(End::Fault(_)));
+        report(&Found {
             name: check.name,
             // A hint for the author of the program, shown if the check fails.
             look: check.look,

@@ -59,7 +59,7 @@ pub struct Client {
     /// An address that is asked last, because its node broke off an answer.
     pub(crate) avoided: Option<SocketAddr>,
     /// The leader that the last reply named, while there was no connection to it.
-    approached: Option<Leader>,
+    connecting_leader: Option<Leader>,
     /// A leader that takes no calls of this client, which has no credential. Other nodes forward them.
     denied_by: Option<SocketAddr>,
     /// [`Notice::Redirect`] was sent.
@@ -75,9 +75,9 @@ pub(crate) struct SharedByClones {
     /// The cluster that answered first.
     pub(crate) cluster_id: OnceLock<Bytes>,
     /// The endpoints were asked whether they belong to one cluster.
-    pub(crate) is_checked: OnceLock<()>,
+    pub(crate) endpoints_checked: OnceLock<()>,
     /// Held while one of the clones asks that.
-    pub(crate) comparing: tokio::sync::Mutex<()>,
+    pub(crate) endpoint_check_lock: tokio::sync::Mutex<()>,
 }
 
 impl Clone for Client {
@@ -87,7 +87,7 @@ impl Clone for Client {
             options: self.options.clone(),
             shared: self.shared.clone(),
             leader: self.leader.clone(),
-            approached: self.approached.clone(),
+            connecting_leader: self.connecting_leader.clone(),
             notices: Box::new(|_| {}),
             ..*self
         }
@@ -102,9 +102,9 @@ struct Attempts {
     /// The present round.
     round: Round,
     /// Whether a raft daemon accepted a connection.
-    answered: bool,
+    reached_a_daemon: bool,
     /// The latest failure that leaves open whether the request was carried out.
-    doubt: Option<(SocketAddr, CallFailure)>,
+    maybe_executed: Option<(SocketAddr, CallFailure)>,
     /// The longest pause that a node asked for in this round.
     retry_after: Duration,
 }
@@ -123,7 +123,7 @@ impl Client {
             leader: None,
             last_answered: None,
             avoided: None,
-            approached: None,
+            connecting_leader: None,
             denied_by: None,
             redirected: false,
             // Notices for the user, such as a redirect, are dropped until `on_notice` sets a handler.
@@ -310,18 +310,19 @@ impl Client {
         }
         // Only one clone of the client registers a session at a time; the others wait here, and then use that session. If the
         // time is up before the lock is free, the request below fails and says why.
-        let _opening = timeout_at(deadline, sessions.opening.lock()).await;
-        let mut opened = None;
+        let _registration_lock = timeout_at(deadline, sessions.opening.lock()).await;
+        let mut registered_here = None;
         loop {
             // A loop, because other clones may use up the window of the new session before this one gets a number.
             if let Some(number) = sessions.take_number() {
-                let is_new = opened == Some(number.session);
+                let is_new = registered_here == Some(number.session);
                 return Ok((number, is_new));
             }
             match self.perform(&Request::RegisterSession, deadline).await? {
                 Reply::RegisterSession(reply) => {
+                    // Makes the new session available to all clones.
                     sessions.opened(reply.session);
-                    opened = Some(reply.session);
+                    registered_here = Some(reply.session);
                 }
                 _ => return Err(wrong_reply_kind()),
             }
@@ -355,19 +356,22 @@ impl Client {
             // Checks that all endpoints belong to one cluster, unless that was done before.
             let resolved = match self.first_contact(deadline, needs_cluster_id).await {
                 Ok(resolved) => resolved,
-                Err(error) if attempts.doubt.is_none() => return Err(error),
+                Err(error) if attempts.maybe_executed.is_none() => return Err(error),
                 // An earlier attempt may have written something, so the error must be "outcome unknown".
                 Err(_) => return Err(self.give_up(attempts, None)),
             };
-            if let Some(end) = self.round(request, deadline, &mut attempts, resolved).await {
-                return end.map_err(|failure| self.give_up(attempts, Some(failure)));
+            // `Some`: a reply, or a failure that forbids a retry. `None`: another round may help.
+            if let Some(result) = self.round(request, deadline, &mut attempts, resolved).await {
+                return result.map_err(|failure| self.give_up(attempts, Some(failure)));
             }
             let wait = back_off(&mut pause).max(std::mem::take(&mut attempts.retry_after));
-            let next_attempt = Instant::now() + wait + self.shortest_attempt();
+            // When the next attempt would end, if it got only the shortest time that is worth trying.
+            let next_attempt_end = Instant::now() + wait + self.shortest_attempt();
             // Gives up after about a second if no Raft daemon has taken a call, and in this round every address has refused the
             // connection, denied access, or is no Raft daemon.
-            let is_hopeless = !attempts.answered && attempts.round.is_hopeless(begun, next_attempt);
-            if is_hopeless || next_attempt >= deadline {
+            let is_hopeless =
+                !attempts.reached_a_daemon && attempts.round.is_hopeless(begun, next_attempt_end);
+            if is_hopeless || next_attempt_end >= deadline {
                 return Err(self.give_up(attempts, None));
             }
             sleep(wait).await;
@@ -391,13 +395,7 @@ impl Client {
         let mut to_try = self.known_node();
         let (mut tried, mut has_listed_endpoints, mut redirects) = (to_try.clone(), false, 0);
         loop {
-            let min_left = match attempts.most_informative {
-                // No attempt was made yet, so even a very short one is better than none.
-                None => Duration::ZERO,
-                // A very short attempt would probably time out, and turn a clear "not written" into "outcome unknown".
-                Some(_) => self.shortest_attempt(),
-            };
-            if Instant::now() + min_left >= deadline {
+            if self.is_too_late_for_attempt(attempts, deadline) {
                 return None;
             }
             let Some(address) = to_try.pop() else {
@@ -405,14 +403,18 @@ impl Client {
                 if std::mem::replace(&mut has_listed_endpoints, true) {
                     return None;
                 }
-                to_try = self.candidates(deadline, attempts, looked_up.take()).await;
+                to_try = self
+                    .endpoint_addresses(deadline, attempts, looked_up.take())
+                    .await;
                 to_try.retain(|address| !tried.contains(address));
                 // `pop` takes from the end.
                 to_try.reverse();
                 continue;
             };
             tried.push(address);
-            let attempt = self.attempt(address, request, deadline, to_try.len() + 1);
+            // The time for connecting is shared among the remaining addresses.
+            let addresses_left = to_try.len() + 1;
+            let attempt = self.attempt(address, request, deadline, addresses_left);
             let failure = match attempt.await {
                 Ok(reply) => return Some(Ok(reply)),
                 Err(failure) => failure,
@@ -433,17 +435,29 @@ impl Client {
                 && redirects < REDIRECTS_PER_ROUND_MAX
             {
                 redirects += 1;
+                // Puts the leader at the end of `to_try`, if we can connect to it.
                 self.redirect(leader, deadline, &mut to_try).await;
             }
         }
     }
 
+    /// Whether too little time is left before `deadline` for another attempt to send a request.
+    fn is_too_late_for_attempt(&self, attempts: &Attempts, deadline: Instant) -> bool {
+        let min_left = match attempts.most_informative {
+            // No attempt has failed yet, and even a very short one is better than none.
+            None => Duration::ZERO,
+            // A very short attempt would probably time out, and turn a clear "not written" into "outcome unknown".
+            Some(_) => self.shortest_attempt(),
+        };
+        Instant::now() + min_left >= deadline
+    }
+
     /// The leader if it is known, else the node that answered last.
     fn known_node(&mut self) -> Vec<SocketAddr> {
-        if let Some(leader) = &self.approached
+        if let Some(leader) = &self.connecting_leader
             && self.shared.connections.has(leader.address)
         {
-            self.leader = self.approached.take();
+            self.leader = self.connecting_leader.take();
         }
         let leader = self.leader.as_ref().map(|leader| leader.address);
         Vec::from_iter(leader.or(self.last_answered))
@@ -451,7 +465,7 @@ impl Client {
 
     /// The addresses of all endpoints. They are looked up in each round, because a restarted container may have a new
     /// address.
-    async fn candidates(
+    async fn endpoint_addresses(
         &mut self,
         deadline: Instant,
         attempts: &mut Attempts,
@@ -504,11 +518,11 @@ impl Client {
         self.pin_cluster(address, reply.cluster_id())?;
         self.last_answered = Some(address);
         // If another node leads, connects to it in the background, so that later requests can go there directly.
-        self.approach_leader(address, reply.leader());
+        self.preconnect_to_leader(address, reply.leader());
         Ok(reply)
     }
 
-    /// Connects to one address and makes one gRPC call there. `call` gets the connection, and the time that it may take: at most
+    /// Connects to one address and makes one gRPC call there. `send` gets the connection, and the time that it may take: at most
     /// `time_limit`. The time for connecting is shared among `candidates` addresses, so that a dead one does not use it all up.
     ///
     /// Unless the node itself refused the call, a failure closes the connection: the next call on it would fail or hang, too.
@@ -518,13 +532,13 @@ impl Client {
         deadline: Instant,
         candidates: usize,
         time_limit: Duration,
-        call: impl FnOnce(Calls, Duration) -> F,
+        send: impl FnOnce(Calls, Duration) -> F,
     ) -> Result<T, CallFailure> {
         let connections = &self.shared.connections;
         let connect_deadline = connect_deadline(until(deadline), candidates);
         let connection = connections.get(address, connect_deadline).await?;
         let left = until(deadline).min(time_limit);
-        let failure = match answer_or_failure(timeout(left, call(connection.clone(), left)).await) {
+        let failure = match answer_or_failure(timeout(left, send(connection.clone(), left)).await) {
             Ok(answer) => return Ok(answer),
             Err(failure) => failure,
         };
@@ -532,8 +546,8 @@ impl Client {
             connections.close(address, Some(&connection));
             return Err(failure);
         };
-        // The node has answered, so the connection stays. If it denies access, remember that: the client then does not
-        // switch to this node when a successful reply names it as the leader. Other nodes forward the requests.
+        // Remembers a node that denies access, so that the client does not switch to it when a reply names it as the leader.
+        // The client then stays with a follower, which forwards the requests.
         if failure.is_denial() {
             self.denied_by = Some(address);
         }
@@ -566,7 +580,7 @@ impl Client {
 
     /// Opens a connection to the leader in the background. The next call goes to the leader if the connection is open
     /// by then. So no call ever waits for an address that only the other nodes can reach.
-    fn approach_leader(&mut self, answered: SocketAddr, leader: Option<&NodeReference>) {
+    fn preconnect_to_leader(&mut self, answered: SocketAddr, leader: Option<&NodeReference>) {
         let Some(leader) = Leader::from_reference(leader) else {
             return;
         };
@@ -575,7 +589,7 @@ impl Client {
         } else if self.denied_by != Some(leader.address) {
             let connections = &self.shared.connections;
             connections.connect_in_background(leader.address);
-            self.approached = Some(leader);
+            self.connecting_leader = Some(leader);
         }
     }
 
@@ -584,7 +598,7 @@ impl Client {
     /// before.
     fn give_up(&self, attempts: Attempts, end: Option<(SocketAddr, CallFailure)>) -> ClientError {
         let ended = end.or(attempts.most_informative);
-        let Some((address, failure)) = attempts.doubt else {
+        let Some((address, failure)) = attempts.maybe_executed else {
             return attempts.round.error(&self.options.endpoints, ended);
         };
         let mut cause = format!("{address}: {}", failure.reason());
@@ -601,10 +615,11 @@ impl Client {
 impl Attempts {
     /// Remembers the failure of one attempt.
     fn note_failure(&mut self, request: &Request, address: SocketAddr, failure: &CallFailure) {
-        self.answered |= !matches!(failure, CallFailure::Connect(_)) && !failure.is_hopeless();
+        self.reached_a_daemon |=
+            !matches!(failure, CallFailure::Connect(_)) && !failure.is_hopeless();
         self.round.failures.push((address, failure.clone()));
         if request.writes() && failure.may_have_executed() {
-            self.doubt = Some((address, failure.clone()));
+            self.maybe_executed = Some((address, failure.clone()));
         }
         self.retry_after = self.retry_after.max(failure.retry_after());
         let most = self.most_informative.as_ref();

@@ -97,6 +97,7 @@ impl Connections {
         if self.has(address) || (*connecting_to == Some(address) && !task.is_empty()) {
             return;
         }
+        // The cell is the shared slot for this address. The task stores the connection there, where later requests find it.
         let (cell, credentials) = (self.cell(address), self.credentials.clone());
         // Dropping the old set cancels its task.
         *task = JoinSet::new();

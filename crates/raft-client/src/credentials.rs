@@ -37,6 +37,7 @@ impl Credentials {
         if path.is_dir() {
             // The empty string is the join token. Only a node that has yet to get its secrets from the cluster needs one.
             let secrets = Secrets::read(path, "").map_err(tls_error)?;
+            // Signs a credential in memory, valid for the default lifetime `LIFE`.
             let credential = secrets.map(|secrets| secrets.credential(LIFE)).transpose();
             return Ok(Self(credential.map_err(tls_error)?.map(Arc::new)));
         }

@@ -75,43 +75,53 @@ impl Client {
     ) -> Result<Option<Resolved>, ClientError> {
         let needs_cluster_id = needs_cluster_id && self.cluster_id().is_empty();
         let shared = self.shared.clone();
-        let is_done = || shared.is_checked.get().is_some() && !needs_cluster_id;
+        let is_done = || shared.endpoints_checked.get().is_some() && !needs_cluster_id;
         if is_done() {
             return Ok(None);
         }
         // Only one clone checks at a time. If the deadline passes while we wait for the lock, the caller reports the timeout.
-        let comparing = timeout_at(deadline, shared.comparing.lock()).await;
-        if comparing.is_err() || is_done() {
+        let guard = timeout_at(deadline, shared.endpoint_check_lock.lock()).await;
+        if guard.is_err() || is_done() {
             return Ok(None);
         }
         let left = until(deadline);
         let mut resolved = resolve(&self.options.endpoints, left).await;
         if resolved.addresses.len() < 2 && !needs_cluster_id {
+            // With no address at all, a later lookup may find several, so the check stays open.
             if !resolved.addresses.is_empty() {
-                shared.is_checked.get_or_init(|| ());
+                shared.endpoints_checked.get_or_init(|| ());
             }
             return Ok(Some(resolved));
         }
         // Waits at most a quarter of the time for a first answer, so that the request itself has time left.
-        let first_by = Instant::now() + FIRST_ANSWER.min(left / 4);
+        let wait_until = Instant::now() + FIRST_ANSWER.min(left / 4);
         let addresses = &resolved.addresses;
-        let statuses = self.quick_statuses(addresses, first_by, deadline).await;
+        let statuses = self.quick_statuses(addresses, wait_until, deadline).await;
+        let cluster_ids = Self::cluster_ids_in(statuses, needs_cluster_id);
+        // Fails if the ids differ. The check is then not marked as done, so the next request repeats it.
+        self.pin_all(&cluster_ids)?;
+        // If nobody has answered, nothing was compared.
+        if !cluster_ids.is_empty() {
+            shared.endpoints_checked.get_or_init(|| ());
+        }
+        let has_not_answered = |address: &SocketAddr| !cluster_ids.contains_key(address);
+        resolved.addresses.sort_by_key(has_not_answered);
+        Ok(Some(resolved))
+    }
+
+    /// The cluster id that each address reports in its status. `needs_cluster_id`: the request names a log index.
+    fn cluster_ids_in(
+        statuses: BTreeMap<SocketAddr, StatusReply>,
+        needs_cluster_id: bool,
+    ) -> BTreeMap<SocketAddr, Bytes> {
         // `cluster_of` is empty for a node that does not serve its cluster. If that holds for all nodes, they may be waiting for
         // a disaster recovery. The log index then refers to the old cluster's log, so the old cluster id is used.
         let is_recovery = needs_cluster_id && statuses.values().all(|it| cluster_of(it).is_empty());
-        let cluster_of = |(address, status): (SocketAddr, StatusReply)| match is_recovery {
+        let with_id = |(address, status): (SocketAddr, StatusReply)| match is_recovery {
             true => (address, status.cluster_id),
             false => (address, cluster_of(&status)),
         };
-        let answers: BTreeMap<_, _> = statuses.into_iter().map(cluster_of).collect();
-        // Fails if the ids differ. The check is then not marked as done, so the next request repeats it.
-        self.pin_all(&answers)?;
-        if !answers.is_empty() {
-            shared.is_checked.get_or_init(|| ());
-        }
-        let has_not_answered = |address: &SocketAddr| !answers.contains_key(address);
-        resolved.addresses.sort_by_key(has_not_answered);
-        Ok(Some(resolved))
+        statuses.into_iter().map(with_id).collect()
     }
 
     /// Asks these addresses for their status in parallel, and keeps the connections for later requests. Waits for the first

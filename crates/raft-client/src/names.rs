@@ -35,7 +35,7 @@ pub(crate) fn short_id(node: &NodeReference) -> String {
 }
 
 /// Whether `word` names that node.
-pub(crate) fn names(word: &str, node: &NodeReference) -> bool {
+pub(crate) fn is_called(word: &str, node: &NodeReference) -> bool {
     let digits = word.to_ascii_lowercase();
     let ip: Option<IpAddr> = word.trim_matches(['[', ']']).parse().ok();
     let by_ip = ip.is_some() && address_of(node).map(|address| address.ip()) == ip;
@@ -53,6 +53,6 @@ pub(crate) fn word_for(node: &NodeReference, all: &[&NodeReference]) -> String {
     };
     let words = [node.name.clone(), node.address.clone(), short_id(node)];
     let mut words = words.iter().filter(is_word);
-    let only = words.find(|word| !others().any(|other| names(word, other)));
+    let only = words.find(|word| !others().any(|other| is_called(word, other)));
     only.cloned().unwrap_or_else(|| hex(&node.node_id))
 }

@@ -229,22 +229,9 @@ impl Client {
             // A node may answer at several addresses. Keep the first one, which is the endpoint.
             logs.entry(node).or_insert(log);
         }
-        // Only the nodes that the user has named say which cluster is meant, and can be the source.
-        let (mut clusters, mut candidates) = (BTreeSet::new(), BTreeMap::new());
-        for (node, log) in &logs {
-            // If there is a stopped node, it is the only candidate.
-            let is_endpoint = |address| stopped.is_none() && resolved.addresses.contains(&address);
-            // Only the stopped node has no address.
-            if log.address.is_none_or(is_endpoint) {
-                clusters.insert(log.reply.cluster_id.clone());
-                candidates.insert(*node, log.survivor.clone());
-            }
-        }
-        if clusters.len() > 1 {
-            let names: Vec<String> = clusters.iter().map(|cluster| hex(cluster)).collect();
-            let sentence = format!("the endpoints belong to {}", names.join(" and "));
-            return Err(ClientError::OtherCluster(sentence));
-        }
+        // Only the nodes that the user has named can be the source. `clusters` has at most one id: theirs.
+        let (mut clusters, candidates) =
+            Self::source_candidates(&logs, &resolved.addresses, stopped.as_ref())?;
         // The best log has the highest last term, and then the highest last index. `None`: no node is preferred in a tie.
         let Some((source, cluster_id)) = best(&candidates, None).zip(clusters.pop_first()) else {
             let endpoints = &self.options.endpoints;
@@ -264,6 +251,32 @@ impl Client {
         };
         survivors.leave_out_other_clusters();
         Ok(survivors)
+    }
+
+    /// For a disaster recovery: selects from `logs` the nodes whose log the new cluster may start from. These are those that the user
+    /// has named: the `stopped` node if there is one, and otherwise those at the `endpoints`. Returns their cluster id (none if there
+    /// is no such node), and these nodes. It is an error if they belong to several clusters.
+    fn source_candidates(
+        logs: &BTreeMap<NodeId, NodeLog>,
+        endpoints: &[SocketAddr],
+        stopped: Option<&Stopped>,
+    ) -> Result<(BTreeSet<Bytes>, BTreeMap<NodeId, Survivor>), ClientError> {
+        let (mut clusters, mut candidates) = (BTreeSet::new(), BTreeMap::new());
+        for (node, log) in logs {
+            // If there is a stopped node, it is the only candidate.
+            let is_endpoint = |address| stopped.is_none() && endpoints.contains(&address);
+            // Only the stopped node has no address.
+            if log.address.is_none_or(is_endpoint) {
+                clusters.insert(log.reply.cluster_id.clone());
+                candidates.insert(*node, log.survivor.clone());
+            }
+        }
+        if clusters.len() > 1 {
+            let names: Vec<String> = clusters.iter().map(|cluster| hex(cluster)).collect();
+            let sentence = format!("the endpoints belong to {}", names.join(" and "));
+            return Err(ClientError::OtherCluster(sentence));
+        }
+        Ok((clusters, candidates))
     }
 }
 
@@ -321,9 +334,9 @@ impl Survivors {
     /// newest configuration.
     fn unseen(&self) -> Vec<UnseenNode> {
         // In a tie, prefer the source: the node whose log the new cluster starts from.
-        let best = best(&self.survivors(), Some(self.source));
-        let members = best.and_then(|best| self.logs.get(&best));
-        let members = members.into_iter().flat_map(|log| &log.reply.members);
+        let best_node = best(&self.survivors(), Some(self.source));
+        let best_log = best_node.and_then(|node| self.logs.get(&node));
+        let members = best_log.into_iter().flat_map(|log| &log.reply.members);
         let is_unseen = |node: &&NodeReference| {
             let mut seen = self.logs.values().flat_map(|log| &log.reply.node);
             !seen.any(|seen| seen.node_id == node.node_id)
@@ -408,42 +421,9 @@ impl Survivors {
         if self.source().reply.begun {
             return Ok(()); // An earlier attempt has begun the new cluster already, and that cannot be undone.
         }
-        // The nodes that have already agreed to a recovery attempt. An attempt with the same source can be continued.
-        for log in self.promised() {
-            let source = log.reply.source.clone().unwrap_or_default();
-            if source.node_id != wire::id_bytes(self.source.0) {
-                return refuse(format!(
-                    "{} has promised itself to the recovery that begins cluster {} with the log of {} at {}. \
-                     `raft-client recover --withdraw` takes that back, if it has not begun",
-                    log.name(),
-                    hex(&log.reply.successor),
-                    display_name(&source),
-                    printable(&source.address)
-                ));
-            }
-        }
-        if let Some((successor, address)) = &self.replaced {
-            return refuse(format!(
-                "cluster {} at {address} took the place of this one in a recovery. Give this node an empty data \
-                 directory, and it joins that one; or stop that one first",
-                hex(successor)
-            ));
-        }
-        // The members that did not answer. Two reasons show that such a node does run: its daemon is too old, or access was
-        // denied.
-        let unseen = self.unseen();
-        let unseen_because = |why: &str| unseen.iter().find(|it| it.reason.starts_with(why));
-        if let Some(UnseenNode { address, .. }) = unseen_because("no raft daemon") {
-            return refuse(format!(
-                "the node at {address} runs, and its program does not know of recoveries: it would go on in the old \
-                 cluster. Start the present version there, or switch it off"
-            ));
-        }
-        if let Some(UnseenNode { name, reason, .. }) = unseen_because(DENIED) {
-            return refuse(format!(
-                "the log of {name} may be better, and nobody can tell: {reason}. Put that right, or switch {name} off"
-            ));
-        }
+        self.check_no_other_recovery()?;
+        self.check_no_unseen_node_runs()?;
+        // Checks the remaining two conditions: no majority is left, and no log is better than the source's.
         match may_begin(self.source, &self.survivors()) {
             Ok(()) => Ok(()),
             Err(Objection::Majority) => refuse(format!(
@@ -466,6 +446,54 @@ impl Survivors {
             // The source itself is not among the survivors.
             Err(Objection::Unreached) => refuse("the node is gone".to_owned()),
         }
+    }
+
+    /// Refuses a disaster recovery if another one is under way, or has replaced the lost cluster. The *source* of a recovery is
+    /// the node whose log the new cluster starts from, and the *successor* is the id of that new cluster.
+    fn check_no_other_recovery(&self) -> Result<(), ClientError> {
+        let refuse = |sentence: String| Err(ClientError::NoRecovery(sentence));
+        // The nodes that have already agreed to a recovery attempt. An attempt with the same source can be continued.
+        for log in self.promised() {
+            let source = log.reply.source.clone().unwrap_or_default();
+            if source.node_id != wire::id_bytes(self.source.0) {
+                return refuse(format!(
+                    "{} has promised itself to the recovery that begins cluster {} with the log of {} at {}. \
+                     `raft-client recover --withdraw` takes that back, if it has not begun",
+                    log.name(),
+                    hex(&log.reply.successor),
+                    display_name(&source),
+                    printable(&source.address)
+                ));
+            }
+        }
+        if let Some((successor, address)) = &self.replaced {
+            return refuse(format!(
+                "cluster {} at {address} took the place of this one in a recovery. Give this node an empty data \
+                 directory, and it joins that one; or stop that one first",
+                hex(successor)
+            ));
+        }
+        Ok(())
+    }
+
+    /// Refuses a disaster recovery if a member that did not describe its log (an *unseen* node) is known to run. Two reasons for
+    /// the missing answer show that: its daemon is too old to know the call, or access was denied.
+    fn check_no_unseen_node_runs(&self) -> Result<(), ClientError> {
+        let refuse = |sentence: String| Err(ClientError::NoRecovery(sentence));
+        let unseen = self.unseen();
+        let unseen_because = |why: &str| unseen.iter().find(|it| it.reason.starts_with(why));
+        if let Some(UnseenNode { address, .. }) = unseen_because("no raft daemon") {
+            return refuse(format!(
+                "the node at {address} runs, and its program does not know of recoveries: it would go on in the old \
+                 cluster. Start the present version there, or switch it off"
+            ));
+        }
+        if let Some(UnseenNode { name, reason, .. }) = unseen_because(DENIED) {
+            return refuse(format!(
+                "the log of {name} may be better, and nobody can tell: {reason}. Put that right, or switch {name} off"
+            ));
+        }
+        Ok(())
     }
 
     /// Builds the request that asks a node to take one `step` of this disaster recovery. It names the lost cluster, the new
@@ -552,6 +580,7 @@ impl Survivors {
     pub async fn begin(&mut self, deadline: Instant) -> Result<String, ClientError> {
         let advice = "The others join it with empty data directories";
         let (request, successor) = (self.request(RecoverStep::Begin), hex(&self.successor));
+        // A stopped source reads the instruction from its data directory when it is started.
         if let Some(stopped) = &mut self.stopped {
             let id = wire::id_from_bytes("successor", &self.successor);
             let id = ClusterId(id.map_err(|error| ClientError::Invalid(error.to_string()))?);
@@ -564,6 +593,7 @@ impl Survivors {
                 stopped.path()
             ));
         }
+        // A running source restarts itself to begin the new cluster. It may not answer meanwhile, so failed polls are ignored.
         let source = self.source();
         source.ask(&self.credentials, request).await?;
         let name = source.name();
@@ -594,15 +624,15 @@ impl Survivors {
     }
 
     /// Cancels a disaster recovery. Nodes have *promised* to take part in it, which freezes their logs. This releases the nodes
-    /// that `which` selects, and returns their names. The *source* is the node whose log the new cluster would start from. A node
+    /// for which `is_selected` holds, and returns their names. The new cluster would start from the log of the *source*. A node
     /// drops its promise only if it sees that the source has not started the new cluster, or if `source_is_gone` says that the
     /// source never will.
     async fn take_back(
         &self,
-        which: impl Fn(&&NodeLog) -> bool,
+        is_selected: impl Fn(&&NodeLog) -> bool,
         source_is_gone: bool,
     ) -> Result<Vec<String>, ClientError> {
-        let mut promised: Vec<&NodeLog> = self.promised().filter(which).collect();
+        let mut promised: Vec<&NodeLog> = self.promised().filter(is_selected).collect();
         // The source comes first (`false` sorts before `true`). Without its promise no new cluster can begin.
         promised.sort_by_key(|log| log.reply.source != log.reply.node);
         let mut names = Vec::new();

@@ -181,19 +181,20 @@ pub(crate) enum Via {
     UnaryCall,
 }
 
-/// Turns a request into its gRPC message, sends it on the connection `raft`, and waits for the reply. There is no retry.
+/// Turns a request into its gRPC message, sends it on the connection `raft`, and waits for the reply. There is no retry. Each arm of
+/// the `match` does just that for one kind of request.
 ///
-/// `cluster_id` is the cluster that the client means; empty: any. `left` is the time until the client gives up. The node
+/// `cluster_id` is the cluster that the client means; empty: any. `time_left` is the time until the client gives up. The node
 /// is asked to answer a little sooner, so that its reason for a failure still arrives.
 pub(crate) async fn exchange(
     mut raft: Calls,
     request: &Request,
     cluster_id: Bytes,
-    left: Duration,
+    time_left: Duration,
     via: Via,
 ) -> Result<Reply, Status> {
     // The margin takes at most half of the time. The timeout that is sent is at least 1 ms, never 0.
-    let wait = left.saturating_sub(ANSWER_MARGIN).max(left / 2);
+    let wait = time_left.saturating_sub(ANSWER_MARGIN).max(time_left / 2);
     let timeout_ms = u32::try_from(wait.as_millis()).unwrap_or(u32::MAX).max(1);
     // Only a node that forwards a request to the leader sets this field.
     let forwarded = Role::Unspecified.into();
@@ -273,6 +274,7 @@ pub(crate) async fn exchange(
             Reply::SetDate(raft.set_date(message).await?.into_inner())
         }
         Request::Credentials { changed } => {
+            // Reads the cluster's list of client credentials. `changed` is an entry to add or to revoke.
             let message = CredentialsRequest {
                 cluster_id,
                 forwarded,
@@ -282,6 +284,7 @@ pub(crate) async fn exchange(
             Reply::Credentials(raft.credentials(message).await?.into_inner())
         }
         Request::Tokens(change) => {
+            // Here and in the next arm the caller has built the message, except for the timeout.
             let message = TokensRequest {
                 timeout_ms,
                 ..change

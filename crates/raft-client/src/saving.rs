@@ -55,7 +55,7 @@ impl Client {
         stale: bool,
     ) -> Result<SnapshotInfo, ClientError> {
         let deadline = self.deadline();
-        let mut earlier_reason: Option<String> = None;
+        let mut previous_failure: Option<String> = None;
         loop {
             let request = Request::SaveSnapshot { stale };
             let parts = match self.perform(&request, deadline).await {
@@ -63,7 +63,7 @@ impl Client {
                 Ok(_) => return Err(wrong_reply_kind()),
                 Err(error @ ClientError::OtherCluster(_)) => return Err(error),
                 // If an earlier transfer broke off, report that: this later error may only say that the time is up.
-                Err(error) => return Err(earlier_reason.map_or(error, ClientError::NoSnapshot)),
+                Err(error) => return Err(previous_failure.map_or(error, ClientError::NoSnapshot)),
             };
             let mut reason = match receive(parts, saving, deadline).await {
                 Ok(info) => return Ok(info),
@@ -71,19 +71,19 @@ impl Client {
                 Err(TransferError::OfFile(error)) => return Err(error.into()),
                 Err(TransferError::OfNode(reason)) => reason,
             };
-            // Try another node next: this one is only asked again when no other one answers.
+            // `last_answered` is the node that sent the parts. It becomes `avoided`, so the other nodes are asked first.
             if let Some(address) = self.last_answered.take() {
                 reason = format!("the transfer from {address} was cut: {reason}");
                 self.shared.connections.close(address, None);
                 (self.leader, self.avoided) = (None, Some(address));
             }
-            let left = until(deadline);
-            if left <= PAUSE {
+            let time_left = until(deadline);
+            if time_left <= PAUSE {
                 // If the timeout ended this transfer, the reason of the previous failure is the better explanation.
-                let before = earlier_reason.filter(|_| left.is_zero());
-                return Err(ClientError::NoSnapshot(before.unwrap_or(reason)));
+                let earlier = previous_failure.filter(|_| time_left.is_zero());
+                return Err(ClientError::NoSnapshot(earlier.unwrap_or(reason)));
             }
-            earlier_reason = Some(reason);
+            previous_failure = Some(reason);
             sleep(PAUSE).await;
         }
     }
@@ -104,17 +104,18 @@ async fn receive(
     let mut part = first;
     loop {
         let written = saving.written();
-        let left = offer.file_bytes.saturating_sub(written);
+        let bytes_left = offer.file_bytes.saturating_sub(written);
         let length = part.data.len() as u64;
-        if part.offset != written || length == 0 || length > left {
+        if part.offset != written || length == 0 || length > bytes_left {
             let reason = "it sent an empty part, or one of another place";
             return Err(TransferError::OfNode(reason.to_owned()));
         }
         saving.append(&part.data)?;
-        if length == left {
+        if length == bytes_left {
             return Ok(saving.finish(&offer, cluster_id)?);
         }
         let part_deadline = deadline.min(Instant::now() + PART_DEADLINE);
+        // Waits for the next part. If none comes, `why` is the first half of the error sentence.
         let why = match timeout_at(part_deadline, rest.message()).await {
             Ok(Ok(Some(next))) => {
                 part = next;

@@ -21,7 +21,7 @@ use crate::endpoints::resolve;
 use crate::error::ClientError;
 use crate::failure::{CallFailure, answer_or_failure};
 use crate::first_contact::{STATUS_DEADLINE, ask_for_status, cluster_of};
-use crate::names::{address_of, display_name, names};
+use crate::names::{address_of, display_name, is_called};
 use crate::retry::no_node_answered;
 use crate::verdict::{
     ClusterHealth, Seen, best_view, is_in_doubt, judge, lagging_voters, leads, nodes_in,
@@ -171,7 +171,7 @@ impl Client {
             let found = self.survey(ROUNDS_MAX, deadline).await?;
             // One node with version 2 active is enough, because the activation is committed. And if no node runs an old key-value
             // store, the cluster has another state machine, so there is nothing to wait for.
-            if found.all().any(|it| it.machine_version >= 2) || !found.all().any(lacks_expiry) {
+            if found.all().any(|it| it.machine_version >= 2) || !found.all().any(has_old_store) {
                 return Ok(());
             }
             if Instant::now() + LEADER_PAUSE >= give_up_at {
@@ -193,14 +193,14 @@ impl Client {
     /// endpoints belong to several clusters.
     pub async fn leader(&mut self) -> Result<NodeReference, ClientError> {
         let deadline = self.deadline();
-        let mut no_leader = None;
+        let mut previous_error = None;
         loop {
             // 1: asks only the endpoints, and not the further nodes that they name.
             let found = self.survey(1, deadline).await;
             let is_last_round = Instant::now() + LEADER_PAUSE >= deadline;
             // The last poll may fail only because the time is up. Then "no leader" from the previous poll is the better error.
-            let error_before = no_leader.filter(|_| is_last_round);
-            let found = found.map_err(|error| error_before.unwrap_or(error))?;
+            let better_error = previous_error.filter(|_| is_last_round);
+            let found = found.map_err(|error| better_error.unwrap_or(error))?;
             let answers = found.answers.iter();
             let clusters = answers.map(|(address, answer)| (*address, cluster_of(answer)));
             // Fails unless all answers come from the same cluster.
@@ -214,7 +214,7 @@ impl Client {
             if is_last_round {
                 return Err(error);
             }
-            no_leader = Some(error);
+            previous_error = Some(error);
             sleep(LEADER_PAUSE).await;
         }
     }
@@ -233,16 +233,18 @@ impl Client {
         // Gets the status of the endpoints, and of all nodes that they know.
         let found = self.survey(ROUNDS_MAX, deadline).await?;
         let nodes = found.known_nodes();
-        let matching: Vec<&NodeReference> = nodes.values().filter(|it| names(word, it)).collect();
+        let matching: Vec<&NodeReference> =
+            nodes.values().filter(|it| is_called(word, it)).collect();
         match matching.as_slice() {
             [one] => Ok((*one).clone()),
             [] => {
-                let names: Vec<String> = nodes.values().map(display_name).collect();
-                let names = names.join(", ");
-                let sentence = format!("No node is called {word}; there are {names}");
+                let known: Vec<String> = nodes.values().map(display_name).collect();
+                let known = known.join(", ");
+                let sentence = format!("No node is called {word}; there are {known}");
                 Err(ClientError::Usage(sentence))
             }
             several => {
+                // The rows of `raft-client status` have the health, which helps the user to tell the nodes apart.
                 let rows = summary(&found).nodes;
                 let lines = several.iter().map(|node| {
                     let id = hex(&node.node_id);
@@ -308,27 +310,28 @@ impl Client {
     /// [`ClientError::NotServing`] when one does not vote within the timeout, [`ClientError::NoNodeAnswered`] when none answers.
     pub async fn wait_for_votes(&mut self) -> Result<(), ClientError> {
         let deadline = self.deadline();
-        // `committed`: the index to catch up with. `lagging`: a sentence about a node that lacks it. `reason`: why we still wait.
-        let (mut committed, mut lagging, mut reason) = (None, None, None);
+        // These keep their values from poll to poll. The first lag check that reaches the leader sets `goal_index`.
+        let (mut goal_index, mut lag_sentence, mut why_waiting) = (None, None, None);
         loop {
             // 1: asks only the endpoints for their status. `error` is returned if there is no time for another poll.
             let error = match self.survey(1, deadline).await {
                 Ok(found) => {
-                    reason = found.without_vote();
-                    if reason.is_none() {
-                        let lag_check = self.lagging_endpoint(&found, &mut committed, deadline);
+                    // First condition: every endpoint serves and votes. Only then the second one is checked: none of them lags.
+                    why_waiting = found.without_vote();
+                    if why_waiting.is_none() {
+                        let lag_check = self.lagging_endpoint(&found, &mut goal_index, deadline);
                         // If the leader does not answer now, what it said before still counts.
-                        lagging = lag_check.await.unwrap_or(lagging);
-                        reason.clone_from(&lagging);
+                        lag_sentence = lag_check.await.unwrap_or(lag_sentence);
+                        why_waiting.clone_from(&lag_sentence);
                     }
-                    match &reason {
-                        Some(reason) => ClientError::NotServing(reason.clone()),
+                    match &why_waiting {
+                        Some(sentence) => ClientError::NotServing(sentence.clone()),
                         None => return Ok(()),
                     }
                 }
                 // This poll may have failed only because the time is up. Then the reason from the previous poll is the better
                 // error.
-                Err(error) => reason.take().map_or(error, ClientError::NotServing),
+                Err(error) => why_waiting.take().map_or(error, ClientError::NotServing),
             };
             if Instant::now() + VOTE_PAUSE >= deadline {
                 return Err(error);
@@ -337,27 +340,28 @@ impl Client {
         }
     }
 
-    /// Asks the leader whether one of the nodes in `endpoints` has not stored the log up to the index `committed`, as happens with
-    /// a full disk. The first call sets `committed` to the leader's commit index, so that the goal does not move.
+    /// Asks the leader whether one of the nodes in `endpoints` has not stored the log up to the index `goal_index`, as happens with
+    /// a full disk. The first call sets `goal_index` to the leader's commit index, so that the goal does not move.
     ///
     /// Returns `Some(Some(sentence))` about the first such node, `Some(None)` if there is none, and `None` if no leader answered.
     async fn lagging_endpoint(
         &mut self,
         endpoints: &Answers,
-        committed: &mut Option<u64>,
+        goal_index: &mut Option<u64>,
         deadline: Instant,
     ) -> Option<Option<String>> {
         // The leader may be none of the endpoints, so all known nodes are asked for their status.
         let found = self.survey(ROUNDS_MAX, deadline).await.ok()?;
         let (_, leader) = found.leader()?;
-        let committed = *committed.get_or_insert(leader.commit_index);
+        let goal_index = *goal_index.get_or_insert(leader.commit_index);
         let leader_id = leader.node.as_ref().map(|node| &node.node_id);
         let lagging = endpoints.answers.iter().find_map(|(address, answer)| {
             let node = answer.node.as_ref()?;
+            // The leader's match index for this node. The leader itself never counts as lagging.
             let stored = status_in(Some(leader), &node.node_id)?.match_index;
-            let lags = leader_id != Some(&node.node_id) && stored < committed;
+            let lags = leader_id != Some(&node.node_id) && stored < goal_index;
             let name = display_name(node);
-            lags.then(|| format!("{name} at {address} has stored {stored} of {committed} entries"))
+            lags.then(|| format!("{name} at {address} has stored {stored} of {goal_index} entries"))
         });
         Some(lagging)
     }
@@ -400,18 +404,19 @@ impl Answers {
     /// polls the leader until the leader has heard from the node after the refusal, or has not heard from it for too long. The
     /// leader's last answer replaces its first one. The answers of the other nodes stay as they are.
     async fn await_fresh_contacts(&mut self, credentials: &Credentials, deadline: Instant) {
-        let (since, refused) = (Instant::now(), self.refused());
+        let (refusals_seen_at, refused) = (Instant::now(), self.refused());
         for (address, answer) in std::mem::take(&mut self.answers) {
             let mut answer = Ok(answer);
             // The time from the refusals to the sending of the latest poll. The arrival of its answer proves nothing: it may be
             // delayed.
             let mut asked_after = Duration::ZERO;
+            // `is_in_doubt` holds only for a leader's answer that leaves open whether a refusing node lives.
             while let Ok(status) = &answer
                 && is_in_doubt(status, &refused, asked_after)
                 && Instant::now() + RECHECK_PAUSE < deadline
             {
                 sleep(RECHECK_PAUSE).await;
-                asked_after = since.elapsed();
+                asked_after = refusals_seen_at.elapsed();
                 answer = status_of(credentials.clone(), address, deadline).await;
             }
             match answer {
@@ -524,7 +529,7 @@ fn leader_of(found: &Answers) -> Option<&NodeReference> {
 }
 
 /// Whether this node has a key-value store that refuses keys that expire. They came with its version 2.
-fn lacks_expiry(status: &StatusReply) -> bool {
+fn has_old_store(status: &StatusReply) -> bool {
     status.state_machine.starts_with("key-value ") && status.machine_version < 2
 }
 
@@ -658,11 +663,11 @@ fn name_of(node: Option<&NodeReference>) -> String {
 fn absent_row(node: &NodeReference, view: Option<&StatusReply>, found: &Answers) -> NodeRow {
     let address = address_of(node);
     let failure = address.and_then(|address| found.unanswered.get(&address));
-    let mut answered = found.answers.iter().map(|(address, _)| Some(*address));
+    let mut answering_addresses = found.answers.iter().map(|(address, _)| Some(*address));
     let reason = match failure {
         // A table only has room for the first sentence.
         Some(failure) => failure.reason().split(". ").take(1).collect(),
-        None if answered.any(|other| other == address) => {
+        None if answering_addresses.any(|other| other == address) => {
             "another node is at its address".to_owned()
         }
         // Nobody has asked it.
@@ -678,6 +683,7 @@ fn absent_row(node: &NodeReference, view: Option<&StatusReply>, found: &Answers)
     let Some((view, status)) = view.zip(status_in(view, &node.node_id)) else {
         return row;
     };
+    // The health column shows the gossip health, and then the reason why the node did not answer.
     let health = [printable(&status.health), row.health];
     let health = health.into_iter().filter(|part| !part.is_empty());
     row.health = health.collect::<Vec<_>>().join(", ");
@@ -686,15 +692,26 @@ fn absent_row(node: &NodeReference, view: Option<&StatusReply>, found: &Answers)
     // A node that denied access, for example because this client has no certificate, does run. So its role and indexes are
     // estimated from `view`.
     if failure.is_some_and(CallFailure::is_denial) {
-        let leader = view.leader.as_ref();
-        row.role = match leader {
-            Some(leader) if leader.node_id == node.node_id => "leader".to_owned(),
-            Some(_) => "follower".to_owned(),
-            None => "unknown".to_owned(),
-        };
-        (row.term, row.leader) = (view.term, name_of(leader));
-        row.commit = status.match_index.min(view.commit_index);
-        row.applied = status.applied_index;
+        estimate_role_and_indexes(&mut row, node, view, status);
     }
     row
+}
+
+/// Fills in the `row` of a running `node` that gave no status, from the answer `view` of another node. `status` is what `view` says
+/// about the node.
+fn estimate_role_and_indexes(
+    row: &mut NodeRow,
+    node: &NodeReference,
+    view: &StatusReply,
+    status: &NodeStatus,
+) {
+    let leader = view.leader.as_ref();
+    row.role = match leader {
+        Some(leader) if leader.node_id == node.node_id => "leader".to_owned(),
+        Some(_) => "follower".to_owned(),
+        None => "unknown".to_owned(),
+    };
+    (row.term, row.leader) = (view.term, name_of(leader));
+    row.commit = status.match_index.min(view.commit_index);
+    row.applied = status.applied_index;
 }

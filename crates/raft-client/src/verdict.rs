@@ -120,7 +120,7 @@ impl fmt::Display for ClusterHealth {
         };
         let (living, voters) = (self.living, self.voters);
         let majority = majority_of(voters);
-        let more = match self.may_be_lost {
+        let margin = match self.may_be_lost {
             // Gives, for example, "1 of 3 voters live, and 2 must".
             _ if living < majority => format!("and {majority} must"),
             0 => "none more may be lost".to_owned(),
@@ -128,7 +128,7 @@ impl fmt::Display for ClusterHealth {
         };
         write!(f, "{word}:")?;
         if voters > 0 {
-            write!(f, " {living} of {voters} voters live, {more}.")?;
+            write!(f, " {living} of {voters} voters live, {margin}.")?;
         }
         if let Some(worst) = self.troubles.first() {
             write!(f, " {worst}.")?;
@@ -136,7 +136,7 @@ impl fmt::Display for ClusterHealth {
         match self.troubles.len() {
             0 | 1 => Ok(()),
             2 => write!(f, " And one more alarm."),
-            more => write!(f, " And {} more alarms.", more - 1),
+            count => write!(f, " And {} more alarms.", count - 1),
         }
     }
 }
@@ -174,11 +174,11 @@ pub(crate) fn nodes_in<'a>(
 /// Whether this is the answer of a leader.
 pub(crate) fn leads(answer: &StatusReply) -> bool {
     let leader = answer.leader.as_ref();
-    leader.is_some_and(|leader| is_own(answer, leader))
+    leader.is_some_and(|leader| is_answer_of(answer, leader))
 }
 
 /// Whether this is the answer of that node.
-fn is_own(answer: &StatusReply, node: &NodeReference) -> bool {
+fn is_answer_of(answer: &StatusReply, node: &NodeReference) -> bool {
     let own = answer.node.as_ref();
     own.is_some_and(|own| own.node_id == node.node_id)
 }
@@ -194,12 +194,13 @@ pub fn judge(answers: &[&StatusReply], seen_by_client: &Seen) -> ClusterHealth {
     let in_cluster = all.clone().filter(|it| !it.cluster_id.is_empty());
     let Some(view) = best_view(in_cluster) else {
         // There is no cluster, and so there are no voters.
-        return sum_up(without_cluster(answers), 0, 0, Vec::new());
+        let (voters, living) = (0, 0);
+        return health_from(without_cluster(answers), voters, living, Vec::new());
     };
     let is_of_other_cluster =
         |it: &&StatusReply| !it.cluster_id.is_empty() && it.cluster_id != view.cluster_id;
-    let (others, ours): (Vec<_>, Vec<_>) = all.partition(is_of_other_cluster);
-    let cluster = ClusterView::new(view, ours, seen_by_client);
+    let (of_other_clusters, of_this_cluster): (Vec<_>, Vec<_>) = all.partition(is_of_other_cluster);
+    let cluster = ClusterView::new(view, of_this_cluster, seen_by_client);
     let mut troubles = Vec::new();
     let voters = cluster.voters().count();
     if voters == 0 {
@@ -210,17 +211,17 @@ pub fn judge(answers: &[&StatusReply], seen_by_client: &Seen) -> ClusterHealth {
     // Voters that are alive but append no entries, for example because of a full disk.
     troubles.extend(cluster.idle_voters());
     troubles.extend(cluster.trouble_with_leader());
-    troubles.extend(others.into_iter().map(belongs_elsewhere));
+    troubles.extend(of_other_clusters.into_iter().map(belongs_elsewhere));
     troubles.extend(cluster.nodes_that_do_not_serve());
     troubles.extend(cluster.duplicate_names());
     troubles.extend(cluster.answers.iter().flat_map(|answer| alarms_of(answer)));
-    sum_up(troubles, voters, cluster.living(), missing_learners)
+    health_from(troubles, voters, cluster.living(), missing_learners)
 }
 
 /// Builds the health summary of a cluster from its problems (`troubles`). The worst problem decides the state and is listed
 /// first. Duplicates are removed. `living` is how many of the `voters` work. `remains` are remarks about learners that do not
 /// answer; they do not change the state.
-fn sum_up(
+fn health_from(
     mut troubles: Vec<RatedTrouble>,
     voters: usize,
     living: usize,
@@ -270,7 +271,7 @@ impl<'a> ClusterView<'a> {
         let node = |status: &'a NodeStatus| {
             let node = status.node.as_ref()?;
             // The node's own answer, if it gave one.
-            let answer = answers.iter().find(|answer| is_own(answer, node));
+            let answer = answers.iter().find(|answer| is_answer_of(answer, node));
             Some(NodeView {
                 node,
                 status,
@@ -322,24 +323,24 @@ impl<'a> ClusterView<'a> {
         // A node that answers, but says that it stays out of Raft (`takes_no_part`), is reported elsewhere, with its reason.
         let is_missing = |it: &&NodeView| is_member(it.status) && !it.lives && !it.takes_no_part;
         for missing in self.nodes.iter().filter(is_missing) {
-            let (old, name) = (missing.node, display_name(missing.node));
-            let has_its_name = |new: &NodeReference| {
-                !old.name.is_empty() && new.name == old.name && new.node_id != old.node_id
+            let (node, name) = (missing.node, display_name(missing.node));
+            let is_replacement = |other: &NodeReference| {
+                !node.name.is_empty() && other.name == node.name && other.node_id != node.node_id
             };
             // The advice is to remove the old node. That is a configuration change, which needs a majority.
-            if self.has_majority() && self.living_nodes().any(has_its_name) {
-                let address = printable(&old.address);
+            if self.has_majority() && self.living_nodes().any(is_replacement) {
+                let address = printable(&node.address);
                 let what = format!(
                     "the {name} that was at {address} does not answer, and another node has its name now"
                 );
-                let leave = self.leave_commands(&[old]);
+                let leave = self.leave_commands(&[node]);
                 let advice =
                     format!("if that one took its place, take the old one out with {leave}");
                 troubles.push(rated(State::Look, what, advice));
             } else if missing.status.standing == "voter" {
-                dead_voters.push(old);
+                dead_voters.push(node);
             } else if dead_learners.len() < NAMED_MAX {
-                let leave = self.leave_commands(&[old]);
+                let leave = self.leave_commands(&[node]);
                 dead_learners.push(Trouble {
                     what: format!("{name} does not answer, and has no vote"),
                     advice: format!("if it does not come back, take it out with {leave}"),
@@ -388,7 +389,8 @@ impl<'a> ClusterView<'a> {
         (!is_dead).then_some(leader)
     }
 
-    /// Enough voters live, and there is no leader all the same, or the leader does not serve.
+    /// Part of the health check: reports the cluster as down if a majority of the voters is alive, but there is no leader,
+    /// or the leader says that it does not serve requests. Without a majority, the dead voters are reported instead.
     fn trouble_with_leader(&self) -> Option<RatedTrouble> {
         if !self.has_majority() {
             return None;
@@ -398,12 +400,14 @@ impl<'a> ClusterView<'a> {
             let advice = "an election takes a few seconds. If it does not end, look whether the nodes reach each other";
             return Some(rated(State::Down, what, advice));
         };
-        let answer = self.answers.iter().find(|answer| is_own(answer, leader));
+        let answer = self.answers.iter().find(|it| is_answer_of(it, leader));
+        // Nothing to report if the leader has not answered this client, or if it serves.
         let reason = not_serving(answer?)?;
         let what = format!(
             "the leader, {}, does not serve: {reason}",
             display_name(leader)
         );
+        // There is no advice for this.
         Some(rated(State::Down, what, ""))
     }
 
@@ -413,7 +417,7 @@ impl<'a> ClusterView<'a> {
         let is_served = self.has_majority() && self.leader().is_some();
         let leader = self.view.leader.as_ref();
         let answers = self.answers.iter().filter(move |answer| {
-            let is_leader = leader.is_some_and(|leader| is_own(answer, leader));
+            let is_leader = leader.is_some_and(|leader| is_answer_of(answer, leader));
             !is_leader && (is_served || answer.takes_no_part)
         });
         let sentences = answers.filter_map(|answer| does_not_serve(answer));
@@ -552,7 +556,7 @@ pub(crate) fn is_in_doubt(
         let contact = status.contact_ms_ago;
         let heard = waited.as_millis() <= u128::from(contact) && contact < CONTACT_NOW_MS;
         let node = status.node.as_ref();
-        let refuses = node.is_some_and(|it| !is_own(answer, it) && refuses(it, refused));
+        let refuses = node.is_some_and(|it| !is_answer_of(answer, it) && refuses(it, refused));
         heard && refuses && is_member(status) && !status.is_unheard
     };
     leads(answer) && answer.nodes.iter().any(is_doubtful)
@@ -576,7 +580,7 @@ fn lives(
     has_answered: bool,
     refused: &BTreeSet<SocketAddr>,
 ) -> bool {
-    if is_own(view, node) {
+    if is_answer_of(view, node) {
         // The node itself gave the answer `view`.
         return true;
     }
@@ -606,7 +610,7 @@ pub(crate) fn lagging_voters(
     let behind = heard.filter(|it| it.match_index < leader.last_index);
     let laggards = behind.filter_map(|it| Some((it.node.as_ref()?, it.match_index)));
     laggards
-        .filter(|(node, _)| !is_own(leader, node) && !refuses(node, refused))
+        .filter(|(node, _)| !is_answer_of(leader, node) && !refuses(node, refused))
         .map(|(node, stored)| (node.node_id.clone(), stored))
         .collect()
 }

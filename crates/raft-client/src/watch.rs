@@ -40,7 +40,7 @@ pub struct Watch<'a> {
     client: &'a mut Client,
     query: Bytes,
     /// The first index that was not delivered yet; 0: the watch begins at the present.
-    next: u64,
+    next_index: u64,
     open: Option<OpenStream>,
     /// The node that served the watch last.
     last_node: Option<SocketAddr>,
@@ -49,7 +49,7 @@ pub struct Watch<'a> {
     /// When the search for a node ends. It is set when the search begins, and stays until a node delivers something.
     give_up_at: Option<Instant>,
     /// The pause before the next attempt; it grows when nodes accept the watch and end it without any change.
-    pause: Duration,
+    reopen_pause: Duration,
 }
 
 struct OpenStream {
@@ -65,12 +65,12 @@ impl Client {
         Watch {
             client: self,
             query,
-            next: from,
+            next_index: from,
             open: None,
             last_node: None,
             last_failure: None,
             give_up_at: None,
-            pause: Duration::ZERO,
+            reopen_pause: Duration::ZERO,
         }
     }
 }
@@ -86,6 +86,7 @@ impl Watch<'_> {
     pub async fn next(&mut self) -> Result<Changes, ClientError> {
         loop {
             let Some(open) = &mut self.open else {
+                // Opens a stream. The node's first reply may have new changes already.
                 if let Some(first) = self.find_node().await? {
                     return Ok(first);
                 }
@@ -108,16 +109,16 @@ impl Watch<'_> {
 
     /// The index from which the watch would continue; 0 when a watch from now on was not answered yet.
     pub fn next_index(&self) -> u64 {
-        self.next
+        self.next_index
     }
 
     /// Returns the changes of a reply, unless they were returned before. Another node may repeat some.
     fn new_changes(&mut self, reply: WatchReply) -> Option<Changes> {
         let WatchReply { index, events, .. } = reply;
-        if index < self.next {
+        if index < self.next_index {
             return None;
         }
-        self.next = index.saturating_add(1);
+        self.next_index = index.saturating_add(1);
         Some(Changes { index, events })
     }
 
@@ -130,7 +131,7 @@ impl Watch<'_> {
             if open.since.elapsed() >= SETTLED {
                 self.reset_retries();
             } else if self.give_up_at.is_some() {
-                self.pause = (self.pause * 2).clamp(PAUSE_MIN, PAUSE_MAX);
+                self.reopen_pause = (self.reopen_pause * 2).clamp(PAUSE_MIN, PAUSE_MAX);
             }
         }
         self.last_failure = Some(failure);
@@ -138,7 +139,7 @@ impl Watch<'_> {
 
     fn reset_retries(&mut self) {
         self.give_up_at = None;
-        self.pause = Duration::ZERO;
+        self.reopen_pause = Duration::ZERO;
     }
 
     /// Opens the watch at some node. Tries all addresses round after round, with a growing pause, until a node accepts it or the
@@ -148,35 +149,35 @@ impl Watch<'_> {
     /// search ends at once.
     async fn find_node(&mut self) -> Result<Option<Changes>, ClientError> {
         let begun = Instant::now();
-        let deadline = self.client.deadline();
-        // Nodes may accept the watch and end it at once, again and again. So the deadline and `self.pause` carry over from the
+        let new_deadline = self.client.deadline();
+        // Nodes may accept the watch and end it at once, again and again. So the deadline and `self.reopen_pause` carry over from the
         // previous call, until the watch has delivered something or has stayed open for a while.
-        let deadline = *self.give_up_at.get_or_insert(deadline);
-        sleep(self.pause).await;
-        // That deadline has passed: report why the last stream ended.
+        let deadline = *self.give_up_at.get_or_insert(new_deadline);
+        sleep(self.reopen_pause).await;
+        // If that deadline has passed already, reports why the last stream ended.
         if let (Some(failure), Some(address)) = (&self.last_failure, self.last_node)
             && Instant::now() >= deadline
         {
             return Err(failure.clone().into_error(address));
         }
-        let (mut pause, mut compacted) = (PAUSE_MIN, None);
+        let (mut round_pause, mut best_compacted) = (PAUSE_MIN, None);
         loop {
             // Checks that the endpoints belong to one cluster. A start index (0 means "from now on") also needs the cluster id.
-            let names_index = self.next != 0;
-            self.client.first_contact(deadline, names_index).await?;
+            let has_start_index = self.next_index != 0;
+            self.client.first_contact(deadline, has_start_index).await?;
             let mut round = Round::default();
             let addresses = self.addresses(deadline, &mut round).await;
             for (tried, &address) in addresses.iter().enumerate() {
-                let candidates = addresses.len() - tried;
-                match self.attempt(address, deadline, candidates).await {
+                let addresses_left = addresses.len() - tried;
+                match self.attempt(address, deadline, addresses_left).await {
                     Ok(changes) => return Ok(changes),
                     Err(failure) if failure.is_final() => return Err(failure.into_error(address)),
                     Err(failure) => round.failures.push((address, failure)),
                 }
             }
             // Remembers the refusal of the node with the longest history: in a later round the time may be up before it answers.
-            compacted = least_compacted(&round).or(compacted);
-            let wait = back_off(&mut pause);
+            best_compacted = least_compacted(&round).or(best_compacted);
+            let wait = back_off(&mut round_pause);
             let next_attempt = Instant::now() + wait;
             // Gives up after about a second if no node has ever served this watch, and in this round every address has refused
             // the connection, denied access, or is no Raft daemon.
@@ -184,7 +185,7 @@ impl Watch<'_> {
             if all_compacted(&round) || is_hopeless || next_attempt >= deadline {
                 // "Compacted" is the failure that the caller can act on, so it comes before all others.
                 let most_informative = round.failures.iter().max_by_key(|(_, it)| it.weight());
-                let reported = compacted.or(most_informative.cloned());
+                let reported = best_compacted.or(most_informative.cloned());
                 return Err(round.error(&self.client.options.endpoints, reported));
             }
             sleep(wait).await;
@@ -214,7 +215,7 @@ impl Watch<'_> {
         let client = &mut *self.client;
         let request = WatchRequest {
             query: self.query.clone(),
-            from_index: self.next,
+            from_index: self.next_index,
             cluster_id: client.cluster_id(),
         };
         let open = |mut connection: Calls, _| async move {
@@ -236,7 +237,7 @@ impl Watch<'_> {
         self.last_node = Some(address);
         // If an earlier stream has failed, tell the user where the watch continues, and why.
         if let Some(failure) = self.last_failure.take() {
-            let (from, reason) = (self.next, failure.reason());
+            let (from, reason) = (self.next_index, failure.reason());
             self.client.notify(Notice::WatchMoved {
                 address,
                 from,

@@ -37,7 +37,7 @@ pub(super) struct Phase {
     /// A call that has waited so long for a free caller is given up.
     time_limit: Duration,
     pub(super) begun: Instant,
-    started: AtomicU64,
+    next_call_number: AtomicU64,
     tally: Mutex<Tally>,
 }
 
@@ -51,7 +51,7 @@ impl Phase {
             plan: plan.clone(),
             time_limit,
             begun: Instant::now(),
-            started: AtomicU64::new(0),
+            next_call_number: AtomicU64::new(0),
             tally: Mutex::new(Tally::new()),
         }
     }
@@ -105,7 +105,7 @@ impl Phase {
     /// waits until then. Its latency counts from that time, even if all callers were busy then. So the latencies include the waiting
     /// that a slow answer causes to later calls.
     async fn next(&self) -> Option<(Call, Instant)> {
-        let number = self.started.fetch_add(1, Ordering::Relaxed);
+        let number = self.next_call_number.fetch_add(1, Ordering::Relaxed);
         let now = Instant::now();
         let due = self.plan.rate.map_or(now, |rate| {
             self.begun + Duration::from_secs_f64(number as f64 / f64::from(rate))
@@ -176,9 +176,9 @@ pub(super) async fn work<C: Caller>(mut caller: C, phase: Arc<Phase>) -> C {
             yield_now().await;
             continue;
         }
-        let end = caller.call(call).await;
+        let result = caller.call(call).await;
         let now = Instant::now();
-        match end {
+        match result {
             Ok(key_exists) => phase.tally().succeeded(call, now - due, now, key_exists),
             Err(failed_call) => {
                 phase.tally().failed(&failed_call);
@@ -208,7 +208,7 @@ impl Settings {
     }
 
     /// The command or the query for the key-value store.
-    fn words(&self, call: Call) -> Bytes {
+    fn command_text(&self, call: Call) -> Bytes {
         match call {
             Call::Get(key) => format!("GET bench-{key}").into(),
             Call::Put(key) => [format!("PUT bench-{key} ").as_bytes(), &self.value]
@@ -244,7 +244,7 @@ pub(super) struct LibraryCaller {
 
 impl Caller for LibraryCaller {
     async fn call(&mut self, call: Call) -> Result<bool, FailedCall> {
-        let words = self.settings.words(call);
+        let words = self.settings.command_text(call);
         let answer = match call {
             Call::Get(_) => {
                 let reply = self.client.query(words, self.settings.plan.stale).await;
@@ -326,12 +326,14 @@ impl Caller for UnaryCaller {
         let wait = back_off(&mut self.pause).max(failure.retry_after());
         if let CallFailure::Refused(refusal) = failure {
             if refusal.kind == ErrorKind::SessionExpired {
+                // The next PUT registers a new session.
                 self.session = None;
             }
             if let (ErrorKind::NotLeader, Some(leader)) = (refusal.kind, refusal.leader) {
                 self.node = leader.address;
             }
         } else {
+            // `None`: closes whichever connection to this node is open now.
             self.connections.close(node, None);
             let endpoints = &self.settings.endpoints;
             let position = endpoints.iter().position(|endpoint| *endpoint == node);
@@ -346,7 +348,7 @@ impl UnaryCaller {
     /// Sends one GET or PUT of the benchmark to the present node as a unary gRPC call. Returns what the state machine answers.
     async fn exchange(&mut self, call: Call) -> Result<(ResultKind, Bytes), CallFailure> {
         let connection = self.connections.get(self.node, CONNECT_DEADLINE).await?;
-        let (command, stale) = (self.settings.words(call), self.settings.plan.stale);
+        let (command, stale) = (self.settings.command_text(call), self.settings.plan.stale);
         let request = match call {
             Call::Get(_) => Request::Query {
                 query: command,
@@ -431,7 +433,7 @@ mod tests {
         phase.begun -= Duration::from_secs(1);
         assert!(phase.next().await.is_none());
         // If this machine is busy, the time may be over before the first call.
-        phase.started = AtomicU64::new(0);
+        phase.next_call_number = AtomicU64::new(0);
         assert!(phase.next().await.is_some());
     }
 

@@ -97,11 +97,12 @@ fn difference(before: &str, after: &str) -> Result<Vec<Stage>, String> {
     }
     let mut stages = Vec::with_capacity(STAGES.len());
     for (stage, meaning) in STAGES {
-        let (old, mut buckets) = (buckets(before, stage), buckets(after, stage));
-        for ((_, count), (_, old)) in buckets.iter_mut().zip(old) {
-            *count = count.saturating_sub(old);
+        // Each bucket is a pair: its upper end in seconds, and its count.
+        let (old_buckets, mut new_buckets) = (buckets(before, stage), buckets(after, stage));
+        for ((_, count), (_, old_count)) in new_buckets.iter_mut().zip(old_buckets) {
+            *count = count.saturating_sub(old_count);
         }
-        let percentile_us = |share| Some((quantile(&buckets, share)? * 1e6).round() as u64);
+        let percentile_us = |share| Some((quantile(&new_buckets, share)? * 1e6).round() as u64);
         let (Some(p50_us), Some(p99_us)) = (percentile_us(0.5), percentile_us(0.99)) else {
             return Err(format!("has no times of the stage \"{stage}\""));
         };

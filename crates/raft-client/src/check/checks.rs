@@ -45,7 +45,7 @@ pub struct Check {
     /// What the author should look at if it does not.
     pub(super) look: &'static str,
     /// The later checks mean nothing if this one fails.
-    pub(super) is_base: bool,
+    pub(super) is_prerequisite: bool,
     pub(super) run: for<'a> fn(&'a mut Trial) -> Running<'a>,
 }
 
@@ -54,13 +54,13 @@ type Running<'a> = Pin<Box<dyn Future<Output = Result<(), End>> + 'a>>;
 
 macro_rules! check {
     ($name:literal, $run:ident, $look:literal) => {
-        check!($name, $run, $look, is_base: false)
+        check!($name, $run, $look, is_prerequisite: false)
     };
-    ($name:literal, $run:ident, $look:literal, is_base: $is_base:literal) => {
+    ($name:literal, $run:ident, $look:literal, is_prerequisite: $is_prerequisite:literal) => {
         Check {
             name: $name,
             look: $look,
-            is_base: $is_base,
+            is_prerequisite: $is_prerequisite,
             run: |trial| Box::pin($run(trial)),
         }
     };
@@ -73,13 +73,13 @@ pub const CHECKS: &[Check] = &[
         started,
         "how the program begins: it listens where LEEKY_BIND_IP and LEEKY_STATE_MACHINE_PORT say, and answers `Handshake`. \
          One that reads and writes lines needs --run. With --port it must be one that nobody has used yet",
-        is_base: true
+        is_prerequisite: true
     ),
     check!(
         "each command gets one outcome",
         first_run,
         "what `Execute` returns: one outcome for each entry, in order, and the applied index",
-        is_base: true
+        is_prerequisite: true
     ),
     check!(
         "commands are understood",
@@ -92,7 +92,7 @@ pub const CHECKS: &[Check] = &[
         elsewhere,
         "what this command uses beside the state and its arguments: a clock, chance, the order of a hash table, the time \
          zone, the environment, the size of a batch, the version of another entry",
-        is_base: true
+        is_prerequisite: true
     ),
     check!(
         "a query changes nothing",
@@ -230,6 +230,7 @@ async fn only_asked(trial: &mut Trial) -> Result<(), End> {
 /// command. It must give the same command results and query answers as the first process.
 async fn refused(trial: &mut Trial) -> Result<(), End> {
     let is_refused = |kind| matches!(kind, OutcomeKind::Rejected | OutcomeKind::NotFound);
+    // The recorded results by log index. Only those of refused commands are kept.
     let mut refused = trial.log.outcomes.borrow().clone();
     refused.retain(|_, outcome| is_refused(outcome.0));
     if refused.is_empty() {
@@ -242,6 +243,7 @@ async fn refused(trial: &mut Trial) -> Result<(), End> {
         if refused.contains_key(&index) {
             entry.payload = Some(Payload::Empty(Empty {}));
         }
+        // `run` and `ask_queries` compare each answer with the recorded one, and fail if they differ.
         machine.run(&[entry], step).await?;
     }
     machine.ask_queries(step).await
@@ -272,8 +274,9 @@ fn nonsense_texts(largest: usize) -> [Vec<u8>; 13] {
 /// deterministic.
 async fn nonsense(trial: &mut Trial) -> Result<(), End> {
     const QUERY_BYTES_MAX: usize = 1 << 20;
+    // The first process: a new one, or the one that the user has started.
     let mut machines = vec![trial.machine().await?];
-    let largest = match usize::try_from(machines[0].handshake.max_batch_bytes) {
+    let command_bytes_max = match usize::try_from(machines[0].handshake.max_batch_bytes) {
         Ok(bytes @ 1..) => bytes.min(COMMAND_BYTES),
         // 0: the program has no limit of its own.
         _ => COMMAND_BYTES,
@@ -282,7 +285,7 @@ async fn nonsense(trial: &mut Trial) -> Result<(), End> {
         // The second process gets another time zone and locale.
         machines.push(trial.new_machine(Environment::Other).await?);
     }
-    for text in nonsense_texts(largest).map(Bytes::from) {
+    for text in nonsense_texts(command_bytes_max).map(Bytes::from) {
         let mut first_outcome = None;
         for machine in &mut machines {
             // The next entry of the test log, with its payload replaced.
@@ -292,7 +295,7 @@ async fn nonsense(trial: &mut Trial) -> Result<(), End> {
             };
             let what = described(&entry);
             let step = format!("sent {what}");
-            // 0: the state machine may not forget any result.
+            // 0: the state machine may not forget any result. The first process sets `first_outcome`, and the second must match it.
             for outcome in machine.execute(&[entry], 0, &step).await?.outcomes {
                 let outcome = Answer(outcome.kind(), outcome.data);
                 let first = first_outcome.get_or_insert_with(|| outcome.clone());
@@ -310,34 +313,45 @@ async fn nonsense(trial: &mut Trial) -> Result<(), End> {
 }
 
 /// Checks that the state machine under test does not execute an entry twice. After a reconnect, which begins with a handshake,
-/// the Raft daemon may send entries again. They must change nothing, and must get the same results (*outcomes*) as the first
-/// time.
-///
-/// Each batch has a `results_floor`: the state machine may forget the outcomes up to that index, and answer `AlreadyApplied`
-/// instead.
+/// the Raft daemon may send entries again. They must change nothing, and must get the same results as the first time: `run` and
+/// `ask_queries` compare each answer with the recorded one.
 async fn repeated(trial: &mut Trial) -> Result<(), End> {
     let mut machine = trial.machine().await?;
     let first = machine.applied + 1;
     machine.apply_and_query(FEW, "sent some entries").await?;
 
-    let end = machine.applied;
+    let last = machine.applied;
     let step = "shook hands again, and sent entries a second time, with a new one behind them";
     // First only old entries. Then a few old ones and a new one in the same batch.
-    for indices in [first..=end, end - 3..=end + 1] {
+    for indices in [first..=last, last - 3..=last + 1] {
         machine.shake_hands().await?;
         machine.run(&trial.log.entries(indices), step).await?;
         machine.ask_queries(step).await?;
     }
 
-    // The next new entry allows the program to forget the first half of the outcomes.
+    // The same again, after the state machine was allowed to forget some results.
+    repeat_below_results_floor(trial, &mut machine, first, last).await
+}
+
+/// Part of the check that the state machine under test executes no entry twice. It has applied the log up to `last + 1`. A new entry
+/// now carries a `results_floor`, which allows it to forget the results (*outcomes*) up to that index. Then the entries `first..=last`
+/// are sent again. Each must get its recorded outcome; up to the floor, the answer `AlreadyApplied` is correct, too.
+async fn repeat_below_results_floor(
+    trial: &mut Trial,
+    machine: &mut Machine,
+    first: u64,
+    last: u64,
+) -> Result<(), End> {
+    // The range has `FEW` entries, so the floor is in its middle.
     let floor = first + FEW / 2;
     let step =
         format!("sent an entry with results_floor {floor}, and then entries before it again");
-    let entries = [trial.log.entry(end + 2)];
+    let entries = [trial.log.entry(last + 2)];
     let reply = machine.execute(&entries, floor, &step).await?;
     trial.log.compare_batch(&entries, reply, &step)?;
+    // Entries are repeated after a reconnect, which begins with a handshake.
     machine.shake_hands().await?;
-    let entries = trial.log.entries(first..=end);
+    let entries = trial.log.entries(first..=last);
     let reply = machine.execute(&entries, floor, &step).await?;
     for (entry, outcome) in entries.iter().zip(reply.outcomes) {
         // Only `AlreadyApplied` at or below the floor is exempt from the comparison with the first outcome.
@@ -366,24 +380,24 @@ async fn gap(trial: &mut Trial) -> Result<(), End> {
 async fn old_epoch(trial: &mut Trial) -> Result<(), End> {
     let mut machine = trial.machine().await?;
     machine.apply_next(FEW, "sent some entries").await?;
-    // These two are made now, and sent after the next handshake.
-    let batch = machine.batch(vec![trial.log.entry(machine.applied + 1)], 0);
-    let mut query = machine.query(trial.log.queries.first().cloned().unwrap_or_default());
+    // These two get the present epoch, but are sent after the next handshake. 0: no result may be forgotten.
+    let stale_batch = machine.batch(vec![trial.log.entry(machine.applied + 1)], 0);
+    let mut stale_query = machine.query(trial.log.queries.first().cloned().unwrap_or_default());
     // The query accepts any applied index, so the old epoch is the only reason to refuse it.
-    query.min_index = 0;
+    stale_query.min_index = 0;
     machine.shake_hands().await?;
     let latest = machine.epoch;
-    let answer = with_deadline(machine.client().execute(batch)).await;
+    let answer = with_deadline(machine.client().execute(stale_batch)).await;
     let step = format!("sent a batch of an older epoch than {latest}");
     expect_refusal(&mut machine, answer, Code::Aborted, &step).await?;
-    let answer = with_deadline(machine.client().query(query)).await;
+    let answer = with_deadline(machine.client().query(stale_query)).await;
     let step = format!("sent a query of an older epoch than {latest}");
     expect_refusal(&mut machine, answer, Code::Aborted, &step).await?;
     // `expect_refusal` makes a new handshake, so the epoch has grown.
     let latest = machine.epoch;
-    let mut again = machine.next_handshake();
-    again.epoch = latest;
-    let answer = with_deadline(machine.client().handshake(again)).await;
+    let mut repeated_handshake = machine.next_handshake();
+    repeated_handshake.epoch = latest;
+    let answer = with_deadline(machine.client().handshake(repeated_handshake)).await;
     let step = format!("shook hands with epoch {latest} again");
     expect_refusal(&mut machine, answer, Code::Aborted, &step).await
 }
@@ -398,13 +412,15 @@ async fn overtaken(trial: &mut Trial) -> Result<(), End> {
     for round in 0..ROUNDS {
         let batch = machine.batch(machine.next_entries(FEW / 2), 0);
         let call = machine.next_handshake();
-        let (mut batch_client, mut second_client) = (machine.client(), machine.client());
+        let (mut batch_client, mut handshake_client) = (machine.client(), machine.client());
+        // The answer to the batch does not matter: it may be applied or refused.
         let (_, handshake) = tokio::join!(with_deadline(batch_client.execute(batch)), async {
             sleep(Duration::from_millis(u64::from(round))).await;
-            with_deadline(second_client.handshake(call)).await
+            with_deadline(handshake_client.handshake(call)).await
         });
         let step = "sent a batch, and shook hands before it was answered";
         let handshake: HandshakeReply = machine.expect_answer(handshake, step, "an answer").await?;
+        // The second handshake stores the applied index of its reply in `machine.applied`.
         machine.shake_hands().await?;
         if machine.applied != handshake.applied_index {
             let expected = format!(
@@ -465,6 +481,7 @@ async fn streamed(trial: &mut Trial) -> Result<(), End> {
             break;
         }
         entries = machine.next_entries(FEW / 4);
+        // If the stream is closed, reading the reply in the next round reports that.
         let _ = sender.send(machine.batch(entries.clone(), 0)).await;
     }
     // The answers to the test queries show whether the state is right, too.
@@ -524,37 +541,38 @@ async fn cut_off(trial: &mut Trial) -> Result<(), End> {
     }
     // A process that is not killed gives the correct results, and shows how many entries a large batch needs and how long it
     // takes.
-    let (count, mut took) = time_large_batches(&mut reference).await?;
+    let (batch_entries, mut batch_time) = time_large_batches(&mut reference).await?;
     let mut machine = trial.new_machine(Environment::Usual).await?;
     machine.apply_next(FEW, "sent some entries").await?;
     for round in 0..KILLS {
-        let before = machine.applied;
-        let entries = machine.next_entries(count);
-        let end = entries.last().map_or(before, |entry| entry.index);
+        let applied_before = machine.applied;
+        let entries = machine.next_entries(batch_entries);
+        let batch_end = entries.last().map_or(applied_before, |entry| entry.index);
         let step = format!(
-            "killed the process with SIGKILL while it ran entries {} to {end}, and started it again",
-            before + 1
+            "killed the process with SIGKILL while it ran entries {} to {batch_end}, and started it again",
+            applied_before + 1
         );
         let mut client = machine.client();
         let batch = machine.batch(entries, 0);
-        // Lets the batch run for a part of its expected time. If it ends sooner, the machine was busier when that time was
+        // Lets the batch run for a part of its expected time. If it ends sooner, the computer was busier when that time was
         // measured. Later rounds then expect the new time, or else all their kills would come too late.
         let begun = Instant::now();
         tokio::select! {
-            _ = client.execute(batch) => took = begun.elapsed(),
-            () = sleep(took * round / KILLS) => {}
+            _ = client.execute(batch) => batch_time = begun.elapsed(),
+            () = sleep(batch_time * round / KILLS) => {}
         }
         let durable = machine.durable;
         machine.kill_9();
         machine.start_again(trial).await?;
         let applied = machine.applied;
-        // An index below `before` is no partial batch: earlier entries were not synced yet. `check_after_restart` checks that
+        // An index below `applied_before` is no partial batch: earlier entries were not synced yet. `check_after_restart` checks that
         // case.
-        if applied > before && applied != end {
-            let expected = format!("applied_index {before} or {end}");
+        if applied > applied_before && applied != batch_end {
+            let expected = format!("applied_index {applied_before} or {batch_end}");
             return fault(&step, expected, format!("applied_index {applied}"));
         }
-        check_after_restart(&mut machine, durable..=end, &step).await?;
+        // Everything that the program had reported as durable must have survived.
+        check_after_restart(&mut machine, durable..=batch_end, &step).await?;
     }
     Ok(())
 }
@@ -577,28 +595,28 @@ async fn terminated(trial: &mut Trial) -> Result<(), End> {
 /// first one, and must then give the same answers. If the state machine says that it is durable, the restored state must also
 /// survive `kill -9`.
 async fn snapshot(trial: &mut Trial) -> Result<(), End> {
-    let mut old = trial.machine().await?;
-    old.apply_and_query(2 * FEW, "sent some entries").await?;
-    let index = old.applied;
-    let chunks = take_snapshot(&mut old).await?;
+    let mut source = trial.machine().await?;
+    source.apply_and_query(2 * FEW, "sent some entries").await?;
+    let index = source.applied;
+    let chunks = take_snapshot(&mut source).await?;
 
-    let mut new = trial.new_machine(Environment::Usual).await?;
+    let mut target = trial.new_machine(Environment::Usual).await?;
     let step = format!(
         "gave the snapshot as of entry {index} to another process, which had applied a few entries"
     );
     // The second process gets some state of its own, which the snapshot must replace.
-    new.apply_next(FEW / 4, "sent some entries").await?;
-    restore_and_check(&mut new, &chunks, &step).await?;
-    if new.handshake.durable {
-        new.kill_9();
-        new.start_again(trial).await?;
+    target.apply_next(FEW / 4, "sent some entries").await?;
+    restore_and_check(&mut target, &chunks, &step).await?;
+    if target.handshake.durable {
+        target.kill_9();
+        target.start_again(trial).await?;
         let step = format!("{step}; then killed that one with SIGKILL, and started it again");
-        if new.applied < index {
+        if target.applied < index {
             let expected = format!("at least applied_index {index}: a restored state is on disk");
-            let actual = format!("applied_index {}", new.applied);
+            let actual = format!("applied_index {}", target.applied);
             return fault(&step, expected, actual);
         }
-        new.apply_and_query(FEW, &step).await?;
+        target.apply_and_query(FEW, &step).await?;
     }
     Ok(())
 }
@@ -627,15 +645,15 @@ async fn restore_and_check(
 }
 
 /// Checks that the state machine under test refuses to restore a snapshot that is incomplete, damaged, or older than its own
-/// state, and that the refusal leaves its state unchanged. One process (`old`) makes the snapshot, and a second one (`machine`)
+/// state, and that the refusal leaves its state unchanged. One process (`source`) makes the snapshot, and a second one (`target`)
 /// gets it.
 async fn bad_snapshot(trial: &mut Trial) -> Result<(), End> {
-    let mut old = trial.machine().await?;
-    old.apply_next(FEW, "sent some entries").await?;
-    let good = take_snapshot(&mut old).await?;
-    let mut machine = trial.new_machine(Environment::Usual).await?;
+    let mut source = trial.machine().await?;
+    source.apply_next(FEW, "sent some entries").await?;
+    let good = take_snapshot(&mut source).await?;
+    let mut target = trial.new_machine(Environment::Usual).await?;
     // Fewer entries than the snapshot has, so that its age is no reason to refuse it yet.
-    machine.apply_next(FEW / 2, "sent some entries").await?;
+    target.apply_next(FEW / 2, "sent some entries").await?;
 
     let (mut unfinished, mut damaged) = (good.clone(), good.clone());
     for chunk in &mut unfinished {
@@ -649,15 +667,15 @@ async fn bad_snapshot(trial: &mut Trial) -> Result<(), End> {
         (damaged, "whose bytes do not match their CRC-32C"),
     ] {
         let step = format!("sent a snapshot {what}");
-        let answer = machine.restore(&chunks).await;
-        expect_refusal(&mut machine, answer, Code::DataLoss, &step).await?;
+        let answer = target.restore(&chunks).await;
+        expect_refusal(&mut target, answer, Code::DataLoss, &step).await?;
     }
-    machine.apply_next(FEW, "sent some entries").await?;
+    target.apply_next(FEW, "sent some entries").await?;
     // Now the process is ahead of the intact snapshot.
-    let applied = machine.applied;
+    let applied = target.applied;
     let step = format!("sent a snapshot as of entry {FEW} when {applied} was applied");
-    let answer = machine.restore(&good).await;
-    expect_refusal(&mut machine, answer, Code::FailedPrecondition, &step).await
+    let answer = target.restore(&good).await;
+    expect_refusal(&mut target, answer, Code::FailedPrecondition, &step).await
 }
 
 /// Checks that a new build of a state machine can replace the old build (`--before`) in a running cluster. The old build executes
@@ -665,11 +683,13 @@ async fn bad_snapshot(trial: &mut Trial) -> Result<(), End> {
 /// log itself and when it restores a snapshot of the old build. This is the last check, because it discards the answers that the
 /// other checks have recorded.
 async fn changed(trial: &mut Trial) -> Result<(), End> {
-    let Some(before) = trial.before.clone() else {
+    let Some(old_program) = trial.before.clone() else {
         return Err(End::NotTried("it needs the program as it was: --before"));
     };
+    // A fresh log, without recorded answers. `apply_and_query` records the first answers, and compares later ones with them.
     trial.log = Log::new(trial.log.commands.clone(), trial.log.queries.clone());
-    let changed_program = std::mem::replace(&mut trial.program, before);
+    // `new_machine` starts `trial.program`, so the old build takes that place for a while.
+    let new_program = std::mem::replace(&mut trial.program, old_program);
     let mut old = trial.new_machine(Environment::Usual).await?;
     let step = "sent all entries to the program as it was";
     old.apply_and_query(trial.log.length(), step).await?;
@@ -679,7 +699,7 @@ async fn changed(trial: &mut Trial) -> Result<(), End> {
         chunks => Some(chunks?),
     };
 
-    trial.program = changed_program;
+    trial.program = new_program;
     // Forgets the wake-up times that the old build asked for: the new build may have additional timers.
     trial.log.timers.borrow_mut().clear();
     let mut new = trial.new_machine(Environment::Usual).await?;
@@ -749,6 +769,7 @@ async fn take_snapshot(machine: &mut Machine) -> Result<Vec<RestoreChunk>, End> 
             last: chunk.last,
         });
         if number == 0 {
+            // If these entries get into the snapshot, that shows later, when a restored process gives other answers.
             machine.apply_next(FEW / 2, &step).await?;
         }
     }
@@ -774,28 +795,29 @@ async fn check_after_restart(
     possible: RangeInclusive<u64>,
     step: &str,
 ) -> Result<(), End> {
-    let (applied, end) = (machine.applied, *possible.end());
-    // What the applied index should have been, if it is wrong.
-    let expected = match machine.handshake.durable {
+    let (applied, last_sent) = (machine.applied, *possible.end());
+    // `None` if the applied index is right. Otherwise a text that says what it should have been.
+    let violated = match machine.handshake.durable {
         true if possible.contains(&applied) => None,
-        true if *possible.start() == end => Some(format!("applied_index {end}")),
+        true if *possible.start() == last_sent => Some(format!("applied_index {last_sent}")),
         true => Some(format!(
-            "an applied_index from {}, which the program has called durable, to {end}, which is the last that it got",
+            "an applied_index from {}, which the program has called durable, to {last_sent}, which is the last that it got",
             possible.start()
         )),
         false if applied == 0 => None,
         false => Some("applied_index 0, because `durable` is false".to_owned()),
     };
-    if let Some(expected) = expected {
+    if let Some(expected) = violated {
         return fault(step, expected, format!("applied_index {applied}"));
     }
-    // Sends the applied entries again: the state machine must still know their results.
+    // Sends the applied entries again: the state machine must still know their results. The handshake then reads its applied
+    // index anew.
     if applied > 0 {
         machine.run(&machine.log.entries(1..=applied), step).await?;
         machine.shake_hands().await?;
     }
     // Sends the entries that were lost in the restart, and compares the answers to the test queries with the recorded ones.
-    machine.apply_and_query(end - applied, step).await
+    machine.apply_and_query(last_sent - applied, step).await
 }
 
 /// After a call that was refused: the program has applied nothing, and goes on.

@@ -215,6 +215,7 @@ impl Machine {
         let answer = with_deadline(self.client.handshake(call)).await;
         let handshake = self.expect_answer(answer, step, "an answer").await?;
         // Describes the first requirement that the reply violates. If there is none, the last branch returns.
+        // The reply may leave the cluster id empty, and it has no applied term while nothing is applied.
         let expected = if handshake.protocol != 1 {
             "protocol 1, which is the only one there is"
         } else if !handshake.cluster_id.is_empty()
@@ -568,20 +569,20 @@ async fn start_program(
         Ok(started) => started,
         Err(error) => return fault(&step, expected, error.to_string()),
     };
-    let until = Instant::now() + START_WAIT;
-    let reason = loop {
-        let reason = match connect(address).await {
+    let deadline = Instant::now() + START_WAIT;
+    let why_failed = loop {
+        let connect_error = match connect(address).await {
             Ok(client) => return Ok((process, client)),
             Err(reason) => reason,
         };
         // This is also the pause before the next attempt.
         match process.ended_within(POLL_INTERVAL).await {
             Some(status) => break format!("it ended ({status})"),
-            None if Instant::now() >= until => break reason,
+            None if Instant::now() >= deadline => break connect_error,
             None => {}
         }
     };
-    fault(&step, expected, reason + &process.last_lines())
+    fault(&step, expected, why_failed + &process.last_lines())
 }
 
 impl Process {

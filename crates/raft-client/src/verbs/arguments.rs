@@ -36,7 +36,6 @@ fn sorted(root: &Command, arguments: &[OsString]) -> Option<Vec<OsString>> {
     // Flags after the beginning of a text. They become part of the text if another word follows them.
     let mut trailing_flags = Vec::new();
     while let Some(word) = rest.next() {
-        let positional = positional_after(command, words.len());
         let within_text = is_within_text(command, words.len());
         // No flags follow `--`. Within a text, the `--` itself is part of the text.
         if word == "--" {
@@ -50,30 +49,29 @@ fn sorted(root: &Command, arguments: &[OsString]) -> Option<Vec<OsString>> {
         let flag = flag_of(command, word);
         // Once a text has begun, `--help` is part of the text.
         let flag = flag.filter(|(flag, _)| !(within_text && asks_for_help(flag)));
-        if let Some((flag, has_value)) = flag {
-            let flags = if within_text {
+        if let Some((flag, has_inline_value)) = flag {
+            let list = if within_text {
                 &mut trailing_flags
             } else {
                 &mut flags
             };
-            flags.push(word.clone());
+            list.push(word.clone());
             // For `--flag value`, unlike `--flag=value`, the next argument belongs to the flag.
-            if flag.get_action().takes_values() && !has_value {
-                flags.extend(rest.next().cloned());
+            if flag.get_action().takes_values() && !has_inline_value {
+                list.extend(rest.next().cloned());
             }
         } else if within_text {
+            // The text goes on, so the flags before this word were part of it.
             words.append(&mut trailing_flags);
             words.push(word.clone());
         } else if word.as_encoded_bytes().starts_with(b"-") && word.len() > 1 {
-            // The verb has no such flag. It is a word if a word may begin with a hyphen here. If not, clap will
-            // refuse it as an unknown flag. `-h` before any word asks for help.
-            let asks_for_help = word == "-h" && words.is_empty();
-            let is_word = positional.is_some_and(|positional| takes_hyphen(positional, word));
-            match is_word && !asks_for_help {
+            // No known flag. It may be a positional argument such as `-5`. Otherwise clap shows the help for `-h`, or refuses it.
+            match is_positional_with_hyphen(command, words.len(), word) {
                 true => words.push(word.clone()),
                 false => flags.push(word.clone()),
             }
         } else if command.has_subcommands() {
+            // The name of a subcommand, which may have subcommands itself, as in `snapshot save`.
             let name = word.to_ascii_lowercase();
             if name == "help" {
                 return None;
@@ -91,6 +89,13 @@ fn sorted(root: &Command, arguments: &[OsString]) -> Option<Vec<OsString>> {
         words.insert(0, "--".into());
     }
     Some([vec![program.clone()], verb, flags, trailing_flags, words].concat())
+}
+
+/// Whether `word`, which begins with a hyphen and follows `words` positional arguments, is one more. As the first, `-h` asks for help.
+fn is_positional_with_hyphen(command: &Command, words: usize, word: &OsStr) -> bool {
+    let asks_for_help = word == "-h" && words == 0;
+    let positional = positional_after(command, words);
+    positional.is_some_and(|positional| takes_hyphen(positional, word)) && !asks_for_help
 }
 
 /// The flag with exactly that name, and whether its value follows after `=`.

@@ -85,9 +85,41 @@ pub struct Check {
 
 impl Check {
     /// Turns the flags of `raft-client check`, which tests a user's state machine, into a plan: how to start or reach the state
-    /// machine, and the commands and queries to test it with. The commands are the lines of the file `--commands`. Without the
-    /// flags, built-in commands and queries are used.
+    /// machine, and the commands and queries to test it with. Without `--query`, built-in queries are used.
     fn plan(&self) -> Result<Plan, ClientError> {
+        let commands = self.test_commands()?;
+        let queries = match &self.query[..] {
+            [] => QUERIES.map(Bytes::from).into(),
+            queries => queries.iter().cloned().map(Bytes::from).collect(),
+        };
+        // Completes a command line. With `--run`, the user's program speaks lines on stdin and stdout, so it is wrapped in our
+        // `state-machine run`, which speaks gRPC. `state_machine()` is the path of that executable.
+        let to_program = |mut words: Vec<OsString>| {
+            if self.run {
+                words.splice(..0, [state_machine(), "run".into(), "--".into()]);
+            } else if words.first().is_some_and(|word| word == "state-machine") {
+                // Our executable may not be in PATH. A node also finds it by this bare name.
+                words[0] = state_machine();
+            }
+            Program::Start(words)
+        };
+        // `--before` is the command line of an older build, for the upgrade check.
+        let before = self.before.as_ref();
+        let before = before.map(|text| text.split_whitespace().map(OsString::from).collect());
+        Ok(Plan {
+            program: match self.port {
+                Some(port) => Program::Port(port),
+                None => to_program(self.program.clone()),
+            },
+            before: before.map(to_program),
+            commands,
+            queries,
+        })
+    }
+
+    /// The commands with which `raft-client check` tests a state machine: the non-empty lines of the file `--commands`, or without
+    /// that flag the lines of the built-in text `COMMANDS`.
+    fn test_commands(&self) -> Result<Vec<Bytes>, ClientError> {
         let read = |path: &PathBuf| {
             fs::read(path).map_err(|error| {
                 ClientError::Io(format!("{} cannot be read: {error}", path.display()))
@@ -104,33 +136,7 @@ impl Check {
             let sentence = format!("--commands names {count} commands: give 1 to {COMMANDS_MAX}");
             return Err(ClientError::Usage(sentence));
         }
-        let queries = match &self.query[..] {
-            [] => QUERIES.map(Bytes::from).into(),
-            queries => queries.iter().cloned().map(Bytes::from).collect(),
-        };
-        // Completes a command line. With `--run`, the user's program speaks lines on stdin and stdout, so it is wrapped in our
-        // `state-machine run`, which speaks gRPC. `state_machine()` is the path of that executable.
-        let start = |mut words: Vec<OsString>| {
-            if self.run {
-                words.splice(..0, [state_machine(), "run".into(), "--".into()]);
-            } else if words.first().is_some_and(|word| word == "state-machine") {
-                // Our executable may not be in PATH. A node also finds it by this bare name.
-                words[0] = state_machine();
-            }
-            Program::Start(words)
-        };
-        // `--before` is the command line of an older build, for the upgrade check.
-        let before = self.before.as_ref();
-        let before = before.map(|text| text.split_whitespace().map(OsString::from).collect());
-        Ok(Plan {
-            program: match self.port {
-                Some(port) => Program::Port(port),
-                None => start(self.program.clone()),
-            },
-            before: before.map(start),
-            commands,
-            queries,
-        })
+        Ok(commands)
     }
 
     /// Runs `raft-client check`: tests a user's state machine against the protocol, prints the result of each check as soon as it

@@ -106,9 +106,8 @@ impl Credentials {
 
 impl Create {
     /// Runs `raft-client credentials create`: signs a new client certificate with the key of the cluster's certificate authority,
-    /// and writes it to NAME.pem. The key is read from the `data` directory of a node. `life` is how long the certificate is
-    /// valid. Then it tries to add the certificate to the cluster's list, which is used for warnings before expiry. If that
-    /// fails, the file is still valid.
+    /// writes it to NAME.pem, and adds it to the cluster's list of credentials. The key is read from the `data` directory of a node.
+    /// `life` is how long the certificate is valid.
     async fn run(&self, client: &mut Client, data: Option<&Path>) -> Result<Output, ClientError> {
         let Create { name, role, life } = self;
         let Some(data) = data.filter(|data| data.is_dir()) else {
@@ -135,25 +134,38 @@ impl Create {
         let made_ms = wire::unix_ms();
         let text = authority.credential(name, *role, *life);
         let text = text.map_err(|error| match error {
+            // The user has chosen a name that is not allowed.
             TlsError::Name(_) => ClientError::Usage(error.to_string()),
             other => tls_error(other),
         })?;
         let file = format!("{name}.pem");
         write_new(Path::new(&file), text.as_bytes())?;
-        let made = ListedCredential {
+        let list_entry = ListedCredential {
             name: name.clone(),
             role: (*role).into(),
             made_ms,
             ends_ms: made_ms.saturating_add(u64::try_from(life.as_millis()).unwrap_or(u64::MAX)),
             is_revoked: false,
         };
+        Self::add_to_list(client, list_entry, name, &file).await
+    }
+
+    /// The last step of `raft-client credentials create`: adds the credential `name`, just written to `file`, to the cluster's
+    /// list, and returns what is printed. The list serves for warnings before expiry, so a failed request gives only a warning. But if
+    /// the list shows that this name was revoked, the file is removed, and the command fails.
+    async fn add_to_list(
+        client: &mut Client,
+        list_entry: ListedCredential,
+        name: &str,
+        file: &str,
+    ) -> Result<Output, ClientError> {
         let sentence =
             format!("Made {file}. The client says: raft-client --credentials {file} ...");
         let mut output = Output::line(sentence.as_bytes());
-        match client.credentials(Some(made)).await {
+        match client.credentials(Some(list_entry)).await {
             Ok(listed) if is_revoked(&listed, name) => {
                 // If the file cannot be removed, no harm is done: no node accepts it.
-                let _ = std::fs::remove_file(&file);
+                let _ = std::fs::remove_file(file);
                 return Err(ClientError::Rejected(format!(
                     "The name {name:?} was revoked, and nobody gets it again. Choose another one, such as {name}-2"
                 )));

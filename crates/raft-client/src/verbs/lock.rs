@@ -91,13 +91,13 @@ pub struct Lock {
 struct HeldLock {
     token: String,
     /// When the last confirmed request for it was sent, as [`now`] says it.
-    sent: Cell<Duration>,
+    renewed_at: Cell<Duration>,
 }
 
 impl HeldLock {
     /// How long ago that was.
     fn age(&self) -> Duration {
-        now().saturating_sub(self.sent.get())
+        now().saturating_sub(self.renewed_at.get())
     }
 }
 
@@ -120,19 +120,19 @@ impl Lock {
         };
         // From here on a signal does not end this process before it has given the lock back.
         let interrupted = interruption()?;
-        let ran = match LockedCommand::start(&self.command, &held.token) {
+        let command_result = match LockedCommand::start(&self.command, &held.token) {
             Ok(running) => self.supervise(client, &held, running, interrupted).await,
             Err(error) => Err(error),
         };
-        let succeeded = ran.as_ref().is_ok_and(ExitStatus::success);
+        let succeeded = command_result.as_ref().is_ok_and(ExitStatus::success);
         match self.once_in {
             Some(time) if succeeded => self.keep_after_success(client, &held, time).await?,
-            // A lock that counts as lost is not given back.
-            _ if matches!(ran, Err(ClientError::LockLost(_))) => {}
+            // A lost lock is not given back: it is gone already, or it expires soon, because no renewal was confirmed.
+            _ if matches!(command_result, Err(ClientError::LockLost(_))) => {}
             // An error is ignored, because the lock expires by itself.
             _ => drop(self.send(client, "UNLOCK", &[held.token.into()]).await),
         }
-        let status = ran?;
+        let status = command_result?;
         // As in a shell, a signal counts as 128 and its number.
         let code = status.code().or(status.signal().map(|signal| 128 + signal));
         match code {
@@ -178,13 +178,15 @@ impl Lock {
         let mut last_refusal = None;
         loop {
             // The lifetime of the lock is counted from before the request, so we never think that it lasts longer than it does.
-            let sent = Cell::new(now());
+            let renewed_at = Cell::new(now());
             let words = [milliseconds(self.ttl), holder.clone().into()];
             let (kind, data) = self.send(client, "LOCK", &words).await?;
             // A granted LOCK returns the fencing token.
             let refusal = match token_in(kind, &data) {
                 Err(ClientError::Rejected(refusal)) => refusal,
-                token => return token.map(|token| HeldLock { token, sent }),
+                result => {
+                    return result.map(|token| HeldLock { token, renewed_at });
+                }
             };
             if self.is_held(client).await? {
                 if Instant::now() >= deadline {
@@ -254,13 +256,13 @@ impl Lock {
         mut running: LockedCommand,
         interrupted: impl Future<Output = ()>,
     ) -> Result<ExitStatus, ClientError> {
-        let lost = self.renew_until_lost(client, held);
-        tokio::pin!(lost, interrupted);
+        let renewing = self.renew_until_lost(client, held);
+        tokio::pin!(renewing, interrupted);
         let mut is_interrupted = false;
-        let lost = loop {
+        let lock_lost = loop {
             tokio::select! {
                 status = running.ended() => return status,
-                lost = &mut lost => break lost,
+                error = &mut renewing => break error,
                 () = &mut interrupted, if !is_interrupted => {
                     is_interrupted = true;
                     running.terminate();
@@ -273,7 +275,7 @@ impl Lock {
         let _ = timeout(lock_time_left.min(self.ttl / 4), running.ended()).await;
         // SIGKILL for the whole process group.
         running.group.end();
-        Err(lost)
+        Err(lock_lost)
     }
 
     /// Renews the lock after each quarter of its lifetime (`ttl`). Only returns when the cluster says that the lock is lost, or when no
@@ -295,10 +297,10 @@ impl Lock {
             let mut pause = self.ttl / 4;
             loop {
                 sleep(pause).await;
-                let sent = now();
+                let sent_at = now();
                 pause = match self.renew(client, held, self.ttl).await {
                     Ok(()) => {
-                        held.sent.set(sent);
+                        held.renewed_at.set(sent_at);
                         self.ttl / 4
                     }
                     Err(lost @ ClientError::LockLost(_)) => return lost,

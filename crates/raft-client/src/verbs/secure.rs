@@ -165,7 +165,7 @@ Example:
 struct NewGossipKey {}
 
 impl TokenOptions {
-    fn token(&self) -> JoinToken {
+    fn limits(&self) -> JoinToken {
         let (life, uses) = match self.standing {
             true => (Duration::ZERO, 0),
             false => TOKEN,
@@ -180,7 +180,7 @@ impl TokenOptions {
     /// The text that is printed for a new join token, the secret with which new nodes join a TLS cluster. It says for how many
     /// nodes and for how long the token is valid, and shows the environment variable that the new nodes need.
     fn instructions(&self, token: &newcomers::JoinToken) -> String {
-        let limits = self.token();
+        let limits = self.limits();
         let nodes = match limits.uses {
             0 => "any number of new nodes".to_owned(),
             1 => "one new node".to_owned(),
@@ -215,7 +215,7 @@ impl Secure {
             // Creates a join token.
             Action::Token(options) => {
                 let request = TokensRequest {
-                    made: Some(options.token()),
+                    made: Some(options.limits()),
                     ..TokensRequest::default()
                 };
                 let token = client.tokens(request).await?.token;
@@ -260,19 +260,22 @@ impl Init {
             Some(life) => Authority::make_for(life),
         };
         let key_text = key_text.map_err(tls_error)?;
-        // `Authority::read` may fail on a node of a TLS cluster. A second authority would cut that node off from the others.
+        // If `Authority::read` fails on a cluster's node, the cluster is taken to use TLS already. A second authority would cut this
+        // node off from the others, so the command is refused.
         let refuse = |why: TlsError| {
             ClientError::InTheWay(format!(
                 "The cluster of this node is secure already: nothing was changed. {why}"
             ))
         };
-        if has_cluster && Authority::read(&self.data).map_err(refuse)?.is_none() {
+        let is_cluster_without_tls =
+            has_cluster && Authority::read(&self.data).map_err(refuse)?.is_none();
+        if is_cluster_without_tls {
             write_new(&self.data.join(NEW_AUTHORITY_FILE), key_text.as_bytes())?;
             let sentence = "The cluster becomes secure while it runs. `raft-client status` says what it waits for. Then give \
                             credentials to the clients on other machines, and end plain text: raft-client secure close";
             return Ok(Output::line(sentence.as_bytes()));
         }
-        // If an authority key exists already, this fails and does not overwrite it.
+        // The node has no cluster yet, or it has an authority key already. In the second case this fails, and the key stays.
         self.prepare_new_cluster(&key_text)
     }
 
@@ -295,12 +298,12 @@ impl Init {
         let Some(token) = token.map_err(tls_error)? else {
             return Err(ClientError::Io(format!("{} has vanished", file.display())));
         };
-        let first = JoinToken {
+        let token_record = JoinToken {
             secret_hash: token.hash().into(),
             // The limits from the command line: number of uses, and lifetime.
-            ..self.token.token()
+            ..self.token.limits()
         };
-        write_new(&self.data.join(FIRST_FILE), &first.encode_to_vec())?;
+        write_new(&self.data.join(FIRST_FILE), &token_record.encode_to_vec())?;
         let text = format!(
             "Made {}. Start this node first: it founds the cluster.\n{}",
             file.display(),

@@ -88,26 +88,26 @@ impl Top {
         Ok(Output::default())
     }
 
-    /// The loop of `raft-client top`: asks the cluster for its status once in each interval, and draws it on the screen. It computes the rate
-    /// of entries from the commit index of this round and of the one `before`. Returns only when the terminal cannot be written.
+    /// The loop of `raft-client top`: asks the cluster for its status once in each interval, and draws it on the screen. The rate of
+    /// entries comes from the growth of the commit index since the previous round. Returns only when the terminal cannot be written.
     async fn refresh_forever(&self, client: &mut Client, screen: &Screen) -> io::Result<()> {
-        let mut before: Option<(Instant, u64)> = None;
+        let mut previous: Option<(Instant, u64)> = None;
         loop {
             let begun = Instant::now();
-            let size = size();
+            let (columns, rows) = terminal_size();
             let shown = match client.status().await {
                 Ok(survey) => {
                     let commit = survey.nodes.iter().map(|row| row.commit).max().unwrap_or(0);
-                    let rate = before.map(|(then, old)| {
-                        let seconds = begun.duration_since(then).as_secs_f64();
+                    let rate = previous.map(|(previous_time, previous_commit)| {
+                        let seconds = begun.duration_since(previous_time).as_secs_f64();
                         // The `max` prevents a division by zero.
-                        commit.saturating_sub(old) as f64 / seconds.max(0.001)
+                        commit.saturating_sub(previous_commit) as f64 / seconds.max(0.001)
                     });
-                    before = Some((begun, commit));
-                    lines(&survey, rate, size)
+                    previous = Some((begun, commit));
+                    lines(&survey, rate, (columns, rows))
                 }
                 // Shows the error, wrapped to the width of the terminal, and continues: the nodes may come back.
-                Err(error) => wrapped(&error.to_string(), size.0),
+                Err(error) => wrapped(&error.to_string(), columns),
             };
             screen.show(&shown)?;
             sleep(self.interval.saturating_sub(begun.elapsed())).await;
@@ -115,7 +115,7 @@ impl Top {
     }
 }
 
-fn size() -> (usize, usize) {
+fn terminal_size() -> (usize, usize) {
     match tcgetwinsize(io::stdout()) {
         Ok(size) if size.ws_col > 0 && size.ws_row > 0 => {
             (usize::from(size.ws_col), usize::from(size.ws_row))
