@@ -52,11 +52,12 @@ impl Member {
         }
         // A record that sorts above ours would replace ours on the other members, so it must be refuted too.
         let must_refute = record.state != Liveness::Alive || *record > self.me;
+        // A refutation uses the next incarnation `above` the claimed one. If that is in a new boot epoch, it costs a disk write.
         let needs_new_boot_epoch = self.above(claimed).epochs_above(self.me.incarnation) > 0;
         let same_process = record.metadata.boot_nonce == self.me.metadata.boot_nonce;
         if !same_process || (must_refute && needs_new_boot_epoch) {
-            // A second process may run under our id, so ping the record's address first. A new boot epoch also waits for that
-            // check, which limits how often forged records can cause a disk write.
+            // A second process may run under our id, so ping the record's address, and refute only after that check. The delay
+            // also limits how often forged records can cause a disk write.
             self.check_for_duplicate(now, record.metadata.address, claimed);
         } else if must_refute {
             self.counters.refutations += 1;
@@ -169,8 +170,8 @@ impl Member {
     }
 
     /// Handles a packet whose sender has our own node id: a second process (a *duplicate*) may run with a copy of our identity.
-    /// Of the two, the process that started earlier must stop gossiping. Packets can be forged, so this member gives way only
-    /// after the duplicate has answered a PING.
+    /// Of the two, the process that started earlier must stop gossiping. Packets can be forged, so this member stops only after
+    /// the duplicate has answered a PING.
     ///
     /// The *boot epoch* counts the restarts of a node. The `boot_nonce` is a random number that identifies one process.
     pub(crate) fn on_packet_of_own_id(&mut self, now: Duration, from: SocketAddr, packet: &Packet) {
@@ -196,6 +197,7 @@ impl Member {
             // The answer repeats the timestamp of one of our PINGs, so the duplicate really exists.
             Body::Ack { echo, .. } if self.has_asked_duplicate(echo) => {
                 self.report_duplicate(from, duplicate_is_newer);
+                // Either stop gossiping until the duplicate is gone, or go on with a record that overrides the duplicate's.
                 return match duplicate_is_newer {
                     true => self.yield_to_duplicate(now, from, header.incarnation),
                     false => self.outrank_duplicate(now, from, header.incarnation),
@@ -204,7 +206,7 @@ impl Member {
             _ => {}
         }
         if duplicate_is_newer {
-            // This member may have to give way, so verify by a PING. Prefer the address that the duplicate announces.
+            // This member may have to stop, so verify by a PING. Prefer the address that the duplicate announces.
             let mut records = packet.updates.iter().map(|update| &update.record);
             let theirs = records.find(|record| record.node_id == self.me.node_id);
             let address = theirs.map_or(from, |theirs| theirs.metadata.address);

@@ -70,6 +70,7 @@ impl Member {
         });
         // Sends the first LEAVE packets.
         self.tick_leave(now);
+        // Remembers when the next call is due, so that `notice_pause` can recognise a late one.
         self.note_next_deadline(now);
     }
 

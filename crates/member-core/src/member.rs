@@ -126,6 +126,7 @@ impl Member {
             expected_call: now,
             may_accuse_from: now,
             queue: UpdateQueue::default(),
+            // The time of the next heartbeat, and the number of heartbeats so far.
             beat_at: now + stagger,
             beats: 0,
             gossip_at: None,
@@ -225,12 +226,13 @@ impl Member {
         // If this process was suspended since the last call, its timeouts restart.
         self.notice_pause(now);
         let own = &mut self.me.metadata;
-        let is_same =
+        let is_unchanged =
             own.raft_announced && (own.raft_port, own.cluster_id) == (raft_port, cluster_id);
-        if self.leaving.is_none() && !is_same {
+        if self.leaving.is_none() && !is_unchanged {
             (own.raft_announced, own.raft_port, own.cluster_id) = (true, raft_port, cluster_id);
             self.publish_myself(now, self.me.incarnation.next());
             if let Some(cluster_id) = cluster_id {
+                // Members of other clusters leave the map, and so also the failure detector and the gossip queue.
                 for node_id in self.map.remove_foreign(cluster_id, now) {
                     self.counters.refused_foreign_records += 1;
                     self.suspicions.remove(&node_id);
@@ -241,6 +243,7 @@ impl Member {
                 self.refresh_watched(now);
             }
         }
+        // Remembers when the next call is due, so that `notice_pause` can recognise a late one.
         self.note_next_deadline(now);
     }
 

@@ -553,6 +553,7 @@ impl Packet {
         let mut reader = Reader { bytes };
         match reader.bytes.try_get_u16()?.to_be_bytes() {
             MAGIC => {}
+            // An encrypted datagram, which must be decrypted before it can be decoded.
             SEALED_MAGIC => return Err(DecodeError::Sealed),
             _ => return Err(DecodeError::Magic),
         }

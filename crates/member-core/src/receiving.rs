@@ -10,8 +10,8 @@ use crate::packet::{Body, Header, Packet};
 use crate::record::{Liveness, Update};
 
 impl Member {
-    /// Handles one gossip packet. Special cases are dealt with first. From an ordinary packet this member merges the membership
-    /// updates, and then answers it.
+    /// Handles one gossip packet. Five kinds of packets are set aside first, and their membership updates are not merged here.
+    /// From any other packet this member merges the updates, and then answers it.
     pub(crate) fn on_packet(&mut self, now: Duration, from: SocketAddr, mut packet: Packet) {
         let header = &packet.header;
         // Drop packets for another node before anything else: an eavesdropper can replay our own packets to us.
@@ -42,12 +42,13 @@ impl Member {
         }
         // Whether the sender has restarted. This must be checked before its new record is merged.
         let rejoin = self.is_known_from_before(header);
+        // The packet is a sign of life of its sender.
         self.note_heard(now, header, &packet.body);
         // Merging returns our newer records of members that the sender wrongly believes alive. Send them back.
         let updates = packet.updates.drain(..);
         let corrections = updates.filter_map(|update| self.learn(now, header.sender, update));
         let corrections = corrections.collect();
-        self.answer_old_news(now, from, header, corrections);
+        self.send_corrections(now, from, header, corrections);
         self.on_body(now, from, &packet, rejoin);
         // Begins anti-entropy if the header's hash of the member list differs from ours.
         self.compare_views(now, from, &packet);

@@ -151,7 +151,7 @@ impl Member {
     /// Corrects the sender of a gossip packet. `corrections` are our records of dead or departed members that the sender still
     /// believes alive. If our record of the sender itself is wrong (it says suspect, dead or departed), the sender gets that
     /// record too, so that it can refute it with a higher incarnation.
-    pub(crate) fn answer_old_news(
+    pub(crate) fn send_corrections(
         &mut self,
         now: Duration,
         from: SocketAddr,
@@ -161,17 +161,17 @@ impl Member {
         let sender = header.sender;
         // Our record is also wrong if it names another cluster than the sender's header does. A record with a lower incarnation
         // than the header is refuted already.
-        let accused = self.map.record(sender).filter(|held| {
+        let wrong_record = self.map.record(sender).filter(|held| {
             let is_wrong =
                 held.state != Liveness::Alive || held.metadata.cluster_id != header.cluster_id;
             is_wrong && held.incarnation >= header.incarnation
         });
         // `may_correct` limits the rate. Otherwise two members that accuse each other would answer each other for ever.
-        if let Some(accused) = accused.cloned()
-            && !corrections.contains(&accused)
+        if let Some(wrong_record) = wrong_record.cloned()
+            && !corrections.contains(&wrong_record)
             && self.may_correct(now, sender)
         {
-            corrections.insert(0, accused);
+            corrections.insert(0, wrong_record);
         }
         if corrections.is_empty() {
             return;
@@ -180,8 +180,8 @@ impl Member {
         let mut writer = self.delta_for(header);
         for record in &corrections {
             // Records of other clusters are not passed on. `add_record` returns false when the packet is full.
-            let may_know = record.node_id == sender || record.belongs_with(cluster);
-            if may_know && !self.add_record(&mut writer, record) {
+            let may_be_sent = record.node_id == sender || record.belongs_with(cluster);
+            if may_be_sent && !self.add_record(&mut writer, record) {
                 break;
             }
         }

@@ -82,12 +82,13 @@ impl Member {
         let mut beyond_suspects = BTreeSet::new();
         let me = self.me.node_id;
         let ring = self.map.ring();
+        // The nearest members in both directions. `MAX_WALK` bounds the search if many of them are suspects.
         let sides: [Vec<NodeId>; 2] = [
             ring.successors(me).take(MAX_WALK).collect(),
             ring.predecessors(me).take(MAX_WALK).collect(),
         ];
         for side in sides {
-            let mut alive = 0;
+            let mut alive_count = 0;
             let mut passed_suspect = false;
             for node_id in side {
                 neighbours.insert(node_id);
@@ -98,12 +99,13 @@ impl Member {
                 if passed_suspect {
                     beyond_suspects.insert(node_id);
                 }
-                alive += 1;
-                if alive == WATCHERS_PER_SIDE {
+                alive_count += 1;
+                if alive_count == WATCHERS_PER_SIDE {
                     break;
                 }
             }
         }
+        // Drop former neighbours and add new ones. A neighbour that stays keeps its time.
         self.watched.retain(|id, _| neighbours.contains(id));
         for node_id in neighbours {
             if self.watched.contains_key(&node_id) {
@@ -299,6 +301,7 @@ impl Member {
             // A full probe: if it fails, this member confirms the suspicion as a further accuser.
             self.begin_probe(now, node_id);
         } else {
+            // The member is dead, or not ours to monitor, or accused by us already. One PING is enough to inform it.
             self.send_to_member(node_id, &Self::ping(now));
         }
     }

@@ -224,7 +224,8 @@ impl ApplyState {
     /// Every entry is sent, but it carries its command only if that must be run: a client's retry does not. Entries that are
     /// sent again, to a state machine that has restarted, get the same decision as the first time.
     pub fn admit(&mut self, mut entries: Vec<Entry>) -> (Vec<Sent>, Vec<Entry>) {
-        // About once a second an entry is a *milestone*, at which all nodes compare their states. A batch ends at its last one.
+        // About once a second an entry is a *milestone*, at which nodes compare their states. A batch ends at its last
+        // milestone, so that the state can be read exactly there.
         let max_count = self.count_to_last_milestone(&entries);
         let mut batch = Vec::with_capacity(max_count);
         let first_index = entries.first().map_or(0, |first| first.index);
@@ -240,7 +241,9 @@ impl ApplyState {
                 // Decides, by the client sessions, whether the command is run.
                 self.admit_new(entry);
             }
-            let is_run = self.is_command(entry.index) || test_injects_bug!(RetryIsSent);
+            // The decision of `admit_new`, made just now or when the entry was first sent.
+            let mut is_run = self.is_command(entry.index);
+            is_run |= test_injects_bug!(RetryIsSent);
             let command = match &entry.payload {
                 Payload::Command(command) if is_run => Some(command.bytes.clone()),
                 _ => None,
@@ -259,6 +262,7 @@ impl ApplyState {
                 && (next.version(), next.calendar)
                     != (configuration.version(), configuration.calendar)
             {
+                // Kept for `configuration_at`, which later batches ask.
                 self.in_force.append(entry.index, next.clone());
                 configuration = next.clone();
                 if next.version() != version && !test_injects_bug!(VersionOfBatch) {
@@ -288,28 +292,37 @@ impl ApplyState {
     /// or whether the client's answer is known without the state machine (`Settled`), as for a retry or the opening of a
     /// session. The decision is kept until the state machine has answered the entry ([`ApplyState::record`]).
     fn admit_new(&mut self, entry: &Entry) {
-        let position = entry.position();
         // Nodes compare fingerprints to detect diverging state machines. At a *milestone*, about once a second, they also
         // compare their states.
         let is_milestone = is_milestone(self.log_time_ms, entry.log_time_ms);
         let mut fingerprint = Noted::new(entry, is_milestone);
         self.log_time_ms = self.log_time_ms.max(entry.log_time_ms);
         // An operator can tell all nodes to skip an entry that crashes the state machine. If this node has sent that entry as a
-        // command already, note the conflict.
+        // command already, the skip came too late. Such indexes are collected in `contradicted` for the caller.
         if let Payload::Skip { index } = entry.payload
             && self.is_command(index)
         {
             self.contradicted.push(index);
         }
+        let admission = self.table.admit(entry);
+        fingerprint.has_run = matches!(admission, Admission::Execute(_));
+        // One flag for each entry, which `is_command` reads. So the entry can be sent in the same way again after a restart of
+        // the state machine.
+        self.commands.push_back(fingerprint.has_run);
+        let decision = Self::decision_for(entry, admission);
+        self.admitted.insert(entry.index, (decision, fingerprint));
+    }
+
+    /// Translates the session table's verdict about `entry`: a command to run, a command that an operator has skipped, or an
+    /// answer that is known without the state machine (`Settled`).
+    fn decision_for(entry: &Entry, admission: Admission) -> Decision {
         let (session, sequence) = match &entry.payload {
             Payload::Command(command) => (command.session, command.sequence),
             // No command, so these values are not used.
             _ => (0, 0),
         };
-        let admission = self.table.admit(entry);
-        fingerprint.has_run = matches!(admission, Admission::Execute(_));
-        self.commands.push_back(fingerprint.has_run);
-        let decision = match admission {
+        let position = entry.position();
+        match admission {
             Admission::Execute(_) => Decision::Command { session, sequence },
             // An operator has skipped this very entry. (For a retry of a skipped entry, the outcome names the first attempt's
             // index.)
@@ -335,8 +348,7 @@ impl ApplyState {
                     Answer::Outcome(position, outcome)
                 }
             }),
-        };
-        self.admitted.insert(entry.index, (decision, fingerprint));
+        }
     }
 
     /// Takes the outcome that the state machine has returned for the entry at `position`, keeps it in the session table for
@@ -348,8 +360,9 @@ impl ApplyState {
             return None;
         }
         self.recorded = index;
-        // The decision whether to run the entry was made when it was sent. The fingerprint is for comparing with other nodes.
+        // The decision whether to run the entry was made when it was sent.
         let (decision, fingerprint) = self.admitted.remove(&index)?;
+        // The caller reads the fingerprint of the last recorded entry from here, to compare it with other nodes.
         self.latest = fingerprint;
         let (session, sequence) = match decision {
             // The answer was known without the state machine, as for a retry, so `outcome` means nothing.

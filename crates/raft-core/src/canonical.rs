@@ -28,6 +28,7 @@ impl Raft {
         let soon = self.options.heartbeat_interval;
         // Just below the timeout, so that a pending disk write has not timed out by then.
         let late = timeout.saturating_sub(std::time::Duration::from_micros(1));
+        // Four cases: due by the next heartbeat; due later; past, but within the election timeout; longer ago.
         self.for_each_time(&mut |time| {
             *time = match *time {
                 Time::NEVER => Time::NEVER,

@@ -29,8 +29,9 @@ impl Raft {
                 leading.match_index(voter)
             }
         });
-        let of_this_term = self.log.term_at(index) == Some(self.term());
-        if index <= self.commit_index || !(of_this_term || test_injects_bug!(CommitOfEarlierTerm)) {
+        let mut of_this_term = self.log.term_at(index) == Some(self.term());
+        of_this_term |= test_injects_bug!(CommitOfEarlierTerm);
+        if index <= self.commit_index || !of_this_term {
             return;
         }
         self.set_commit_index(index);

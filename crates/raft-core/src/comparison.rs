@@ -57,15 +57,11 @@ pub enum StateComparison {
 
 impl StateComparison {
     /// Detects whether the state machine of the node `own` has diverged from those of the voters. `marks` has each node's
-    /// checksums as of the same entry, those of `own` included. A mark has four parts, which are compared separately: two
-    /// hashes of the command results, a hash of the state, and the time of the next timer.
+    /// checksums as of the same entry, in four *parts* that are compared separately.
     ///
-    /// Returns `Alike` (`own` agrees with a majority), `Astray` (`own` has diverged), `Torn` (nodes differ, and no majority
-    /// says who is right; `is_final` if more answers cannot help), or `Open` (too few have answered). `Astray` and `Torn` name
-    /// a node to compare with.
-    ///
-    /// A diverged node stops serving clients. So `own` is declared `Astray` only if the nodes that are wrong in no part are a
-    /// majority, which can go on serving.
+    /// Returns `Alike` (`own` agrees with a majority), `Astray` (`own` has diverged), `Torn` (nodes differ, and no majority says
+    /// who is right), or `Open` (too few have answered). A diverged node stops serving clients, so `own` is `Astray` only if the
+    /// nodes that are wrong in no part are a majority, which can go on serving.
     pub fn of(
         configuration: &Configuration,
         own: NodeId,
@@ -74,30 +70,9 @@ impl StateComparison {
         let Some(own_mark) = marks.get(&own) else {
             return Self::Open;
         };
-        // The result, unless `own` turns out to be wrong.
-        let mut result = Self::Open;
-        // The nodes that differ from a majority, each with a node of that majority.
-        let mut wrong = BTreeMap::new();
-        // Step 1: find the majority for each part. States and timers are compared only among nodes with the same state machine
-        // software (`program`).
-        for values in values_by_part(marks, &own_mark.program) {
-            let own_value = values.get(&own);
-            let majority = Majority::of(configuration, &values);
-            if let Majority::Agreed(agreed) = majority {
-                let majority_node = values.iter().find(|(_, value)| **value == agreed);
-                let differ = values.iter().filter(|(_, value)| **value != agreed);
-                wrong.extend(differ.filter_map(|(node, _)| Some((*node, *majority_node?.0))));
-                if own_value.is_some() && result == Self::Open {
-                    result = Self::Alike;
-                }
-            } else if let Some(own_value) = own_value
-                && let Some((&other, _)) = values.iter().find(|(_, value)| *value != own_value)
-            {
-                let is_final = majority == Majority::Torn;
-                result = Self::Torn { other, is_final };
-            }
-        }
-        // Step 2: different parts may have different majorities, so check that enough nodes are right in all parts.
+        // `wrong` maps each node that differs from a majority to a node of that majority.
+        let (verdict_if_right, wrong) = Self::compare_parts(configuration, own, own_mark, marks);
+        // Different parts may have different majorities, so check that enough nodes are right in all parts.
         let may_be_right =
             |node: NodeId| !wrong.contains_key(&node) || test_injects_bug!(MostAreAstray);
         if let Some((first, _)) = wrong.first_key_value()
@@ -113,12 +88,47 @@ impl StateComparison {
         let is_right = |node: NodeId| may_be_right(node) && has_answered(node);
         match wrong.get(&own) {
             Some(other) if configuration.is_quorum(is_right) => Self::Astray(*other),
+            // `own` is wrong, but too few of the right nodes have answered so far.
             Some(other) => Self::Torn {
                 other: *other,
                 is_final: false,
             },
-            None => result,
+            None => verdict_if_right,
         }
+    }
+
+    /// Finds the majority for each of the four checksums (*parts*) in the nodes' `marks`. Returns the verdict for the node `own`,
+    /// which holds unless `own` is wrong, and the nodes that are wrong: those that differ from a majority in some part.
+    fn compare_parts(
+        configuration: &Configuration,
+        own: NodeId,
+        own_mark: &Mark,
+        marks: &BTreeMap<NodeId, Mark>,
+    ) -> (StateComparison, BTreeMap<NodeId, NodeId>) {
+        let mut result = Self::Open;
+        // Maps each wrong node to a node of the majority, with which it can be compared.
+        let mut wrong = BTreeMap::new();
+        // States and timers are compared only among nodes with the same state machine software (`program`).
+        for values in values_by_part(marks, &own_mark.program) {
+            let own_value = values.get(&own);
+            let majority = Majority::of(configuration, &values);
+            if let Majority::Agreed(agreed) = majority {
+                let majority_node = values.iter().find(|(_, value)| **value == agreed);
+                let differ = values.iter().filter(|(_, value)| **value != agreed);
+                wrong.extend(differ.filter_map(|(node, _)| Some((*node, *majority_node?.0))));
+                // A `Torn` from another part must not be overwritten.
+                if own_value.is_some() && result == Self::Open {
+                    result = Self::Alike;
+                }
+            } else if let Some(own_value) = own_value
+                && let Some((&other, _)) = values.iter().find(|(_, value)| *value != own_value)
+            {
+                // No majority, and some node differs from `own`. That is final if further answers cannot make a majority.
+                let is_final = majority == Majority::Torn;
+                result = Self::Torn { other, is_final };
+            }
+        }
+        (result, wrong)
     }
 }
 

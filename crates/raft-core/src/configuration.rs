@@ -264,8 +264,8 @@ impl Configuration {
             outgoing,
             learners,
             removed,
-            // Whether the cluster accepts client entries. Bits 1 to 6 stand for the formats 2 to 7; either other bit means
-            // `grown`.
+            // Whether the cluster accepts client entries. `encode` writes this in bit 0. Bits 1 to 6 stand for the formats 2 to
+            // 7. Bit 7 belongs to no format, and is read as `grown` too.
             grown: flags & 0b1000_0001 != 0,
             reason,
             ..Configuration::default()

@@ -115,6 +115,7 @@ impl Raft {
     pub(crate) fn on_ended(&mut self, reports: &[Ended]) {
         let cluster = self.cluster_id();
         let reports_of_our_cluster = || reports.iter().filter(|it| Some(it.cluster) == cluster);
+        // Whether a majority confirms a Dissolve entry at this position, and no client entry of this log would be lost.
         let is_confirmed = |dissolve: &Position| {
             let has_reported =
                 |node| reports_of_our_cluster().any(|it| it.node == node && it.at == *dissolve);
@@ -123,7 +124,8 @@ impl Raft {
                 && self.log.matches(*dissolve)
                 && self.disk.durable_index >= dissolve.index;
             let confirms = |node| has_reported(node) || (node == self.id && is_stored);
-            let is_majority = self.majority_of(confirms) || test_injects_bug!(EndedByOneWord);
+            let mut is_majority = self.majority_of(confirms);
+            is_majority |= test_injects_bug!(EndedByOneWord);
             is_majority && self.log.may_end_at(dissolve.index)
         };
         let confirmed = reports_of_our_cluster()

@@ -288,12 +288,10 @@ impl Raft {
 
     // ---- a lost leader (rule: lost leader) ----
 
-    /// The stream from a peer has ended. If the peer is this node's leader, its process may have died. So this node asks it on
-    /// a new connection whether it still leads (a *probe*). If it does not, an election can begin before the election timeout.
-    ///
-    /// `heard` describes the last message from a leader. Its `boot` is the leader's restart counter, and `lost` says that a
-    /// probe has failed already.
+    /// The stream from a peer has ended. If the peer is this node's leader, its process may have died. So this node asks it on a
+    /// new connection whether it still leads (a *probe*). If it does not, an election can begin before the election timeout.
     pub(crate) fn on_stream_ended(&mut self, peer: NodeId) {
+        // The last message from a leader.
         let Some(heard) = &self.following.heard else {
             return;
         };
@@ -307,12 +305,15 @@ impl Raft {
         let lost_one_lately = self.succession.last_loss.is_some_and(is_recent);
         let too_soon = (is_recent(self.following.since) || lost_one_lately)
             && !test_injects_bug!(LostWithoutLimit);
+        // No second probe either: one has failed already (`lost`), or is under way.
         if !is_our_leader || heard.lost || too_soon || self.succession.probe.is_some() {
             return;
         }
         let (boot, term) = (heard.boot, heard.term);
-        // The last field is the deadline for the answer.
+        // `boot`, the leader's restart counter, identifies the process that is asked. The last field is the deadline for the
+        // answer.
         self.succession.probe = Some((peer, boot, term, self.now + PROBE_PATIENCE));
+        // A bug for tests only: the leader counts as lost without being asked.
         if test_injects_bug!(LeaderLostUnasked) {
             return self.on_probed(peer, boot, term, false);
         }
@@ -507,9 +508,10 @@ impl Raft {
         let votes = &campaign.votes;
         let (hinted, token) = (campaign.hinted, campaign.transfer_token);
         let won = configuration.is_quorum(|voter| {
-            let granted = votes.get(&voter) == Some(&true)
-                || (test_injects_bug!(RefusalCounts) && votes.contains_key(&voter))
-                || (test_injects_bug!(QuorumOfTheLiving) && !votes.contains_key(&voter));
+            let mut granted = votes.get(&voter) == Some(&true);
+            // Bugs for tests only: a refusal, or no answer, counts as a vote.
+            granted |= test_injects_bug!(RefusalCounts) && votes.contains_key(&voter);
+            granted |= test_injects_bug!(QuorumOfTheLiving) && !votes.contains_key(&voter);
             granted && !self.is_suspect(voter)
         });
         // So many voters have refused that the others are no majority.
@@ -570,6 +572,7 @@ impl Raft {
         // The reason to refuse, if any: an old term, an outdated log, a live leader, or a candidate whose disk may have lost
         // data.
         let mut refusal = self.objection_to_candidate(from, request);
+        // A bug for tests only: the term is adopted before the exceptions below are checked.
         if test_injects_bug!(TermBeforeRefusal) && request.term > self.term() {
             self.become_follower(request.term, None);
         }
@@ -624,6 +627,8 @@ impl Raft {
         } else if test_injects_bug!(OwnConfigurationDecides)
             && !self.configuration().1.is_voter(from)
         {
+            // Only an injected bug gets here. Normally a candidate need not be a voter in this node's configuration, which may
+            // be out of date.
             Some("it is no voter here")
         } else {
             None
@@ -675,6 +680,7 @@ impl Raft {
             // A pre-vote asks about the next term.
             Role::PreCandidate(_) => reply.pre_vote && reply.request_term == self.term() + 1,
             Role::Candidate(_) => {
+                // A real vote for the present term. Each injected bug drops one of these two checks.
                 (!reply.pre_vote || test_injects_bug!(PreVoteCounts))
                     && (reply.request_term == self.term() || test_injects_bug!(StaleVoteCounts))
             }

@@ -255,8 +255,9 @@ impl Raft {
         let is_healthier = |peer: &Progress| {
             let report = peer.health;
             if report.applied_index == 0 {
-                // The peer has applied nothing yet, or runs an older release that does not report it. Only the latter is
-                // preferred, and only if our own state machine does not respond at all.
+                // The peer has applied nothing yet, or runs an older release (`OLDEST_FORMAT`) that does not report its applied
+                // index. The latter may well be healthy, so it is worth a try, but only if our own state machine does not
+                // respond at all.
                 let own_is_silent = trouble == Trouble::Program && self.program.silent;
                 return own_is_silent && peer.format == OLDEST_FORMAT && !report.state_machine_sick;
             }

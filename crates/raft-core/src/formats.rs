@@ -105,19 +105,22 @@ impl Raft {
         // Wait no longer than for a dead server or `VERSION_PATIENCE`, but at least for one election timeout.
         let max_silence = self.options.dead_server_timeout.min(VERSION_PATIENCE);
         let max_silence = max_silence.max(self.options.elect_timeout_max);
-        let counts = |peer: &Progress| self.now.since(peer.last_contact) < max_silence;
-        let peers = leading.progress.values().filter(|peer| counts(peer));
+        // Whether the peer was heard recently enough to count.
+        let is_recent = |peer: &Progress| self.now.since(peer.last_contact) < max_silence;
+        let peers = leading.progress.values().filter(|peer| is_recent(peer));
         let highest_of_all_peers = peers.map(|peer| peer.health.versions.highest).min();
+        // Without peers, this node's own highest version decides.
         let version = match highest_of_all_peers {
             Some(highest) if !test_injects_bug!(VersionsNotAsked) => highest.min(own.highest),
             _ => own.highest,
         };
+        // The highest versions have given a candidate. A node supports only a range, so the candidate may be too old for it.
         let can_run = |peer: &Progress| {
             peer.health.versions.include(version) || test_injects_bug!(VersionsNotAsked)
         };
         let is_newer = version > configuration.version() && own.include(version);
         // Every peer that counts, and a majority of the voters, must support the version.
-        (is_newer && self.all_members_can(counts, can_run)).then_some(version)
+        (is_newer && self.all_members_can(is_recent, can_run)).then_some(version)
     }
 
     /// The same configuration, and it says that all programs read the format of this one, if that is news. This comes after the

@@ -133,11 +133,12 @@ impl Raft {
     /// entries to all others. Reads that waited for a leader are answered here from now on.
     pub(crate) fn start_leading(&mut self) {
         let last = self.log.last();
-        // Replicate also to nodes that an uncommitted configuration removes (rule: one change at a time). They are in the
-        // committed configuration, or in the last but one (`configuration_in_doubt`): after a restart the commit index may be
-        // too low.
+        // Replicate to the members of the latest configuration, and also to nodes whose removal may still be uncommitted (rule:
+        // one change at a time).
         let mut peers = self.others();
         peers.extend(self.committed_configuration().1.members());
+        // After a restart the commit index may be too low, and the "committed" configuration too old. So add the last
+        // configuration but one, unless the latest is known to be committed.
         let previous = self.configuration_in_doubt().unwrap_or_default();
         peers.extend(previous.members());
         peers.remove(&self.id);
@@ -280,6 +281,7 @@ impl Raft {
             // do not apply to it.
             return None;
         }
+        // Backpressure: refuse while replication or the state machine lags too far, or the own disk has stalled (`sick`).
         let uncommitted = self.log.last().index - self.commit_index;
         let unapplied = self.commit_index.saturating_sub(self.applied_index);
         let overloaded = uncommitted >= self.options.max_uncommitted_entries as u64

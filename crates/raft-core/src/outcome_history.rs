@@ -83,7 +83,7 @@ pub struct Answered {
 /// The newest entries, without a gap.
 #[derive(Clone, Debug, Default)]
 pub struct OutcomeHistory {
-    most: usize,
+    capacity: usize,
     /// The index of the first step. Of the entry there only the sums are known.
     first: Index,
     steps: VecDeque<Step>,
@@ -115,11 +115,11 @@ fn known(hash: u64) -> Option<u64> {
 }
 
 impl OutcomeHistory {
-    /// Remembers the newest `most` entries.
-    pub fn new(most: usize) -> OutcomeHistory {
+    /// Remembers the newest `capacity` entries.
+    pub fn new(capacity: usize) -> OutcomeHistory {
         OutcomeHistory {
-            most,
-            steps: VecDeque::with_capacity(most + 1),
+            capacity,
+            steps: VecDeque::with_capacity(capacity + 1),
             ..OutcomeHistory::default()
         }
     }
@@ -166,10 +166,17 @@ impl OutcomeHistory {
     }
 
     /// Adds the applied entry at `index` and its outcome to a bounded history, by which nodes detect diverging state machines.
-    /// `noted` has the hash of the entry itself, and `chain` the hash of all outcomes since the cluster began.
-    pub fn note(&mut self, index: Index, noted: Noted, outcome: Option<&Outcome>, chain: Chain) {
+    /// The history has one `Step` for each entry. `fingerprint` has the hash of the entry itself, and `chain` the hash of all
+    /// outcomes since the cluster began.
+    pub fn note(
+        &mut self,
+        index: Index,
+        fingerprint: Noted,
+        outcome: Option<&Outcome>,
+        chain: Chain,
+    ) {
         // The outcome counts only if the command was run, and not for a retry, for example.
-        let outcome = outcome.filter(|_| noted.has_run);
+        let outcome = outcome.filter(|_| fingerprint.has_run);
         let kind = outcome.map(|outcome| outcome.kind);
         let data = outcome.map_or(&[][..], |outcome| &outcome.data);
         let previous_sum = self.steps.back().map_or(0, |step| step.sum);
@@ -180,16 +187,16 @@ impl OutcomeHistory {
             return self.begin(index, chain);
         }
         // Error texts are not hashed, because they may differ between releases.
-        let is_result = kind == Some(OutcomeKind::Ok);
-        let result = if is_result { data } else { &[] };
+        let is_success = kind == Some(OutcomeKind::Ok);
+        let hashed_data = if is_success { data } else { &[] };
         let kind = kind.map_or(0, OutcomeKind::code);
-        let hash = xxh3_64_with_seed(result, noted.hash ^ u64::from(kind));
+        let hash = xxh3_64_with_seed(hashed_data, fingerprint.hash ^ u64::from(kind));
         let mut step = Step {
             // A prefix sum: the difference of two sums is a checksum of all entries between them.
             sum: previous_sum.wrapping_add(hash),
             // 0 means unknown.
             outcomes: if chain.is_broken { 0 } else { chain.hash },
-            entry: noted.hash,
+            entry: fingerprint.hash,
             kind,
             length: u32::try_from(data.len()).unwrap_or(u32::MAX),
             ..Step::default()
@@ -198,13 +205,13 @@ impl OutcomeHistory {
         let kept = data.len().min(TEXT_BYTES);
         step.text[..kept].copy_from_slice(&data[..kept]);
         self.steps.push_back(step);
-        // `most` is the capacity, and `first` the index of the oldest step.
-        if self.steps.len() > self.most {
+        // Drop the oldest step, whose log index is `first`.
+        if self.steps.len() > self.capacity {
             self.steps.pop_front();
             self.first += 1;
         }
         // A milestone is an entry, about one in a second, at which nodes also compare their states.
-        if noted.is_milestone {
+        if fingerprint.is_milestone {
             self.milestones.push_back(index);
             if self.milestones.len() > MILESTONES {
                 self.milestones.pop_front();

@@ -32,7 +32,7 @@ pub(crate) struct Progress {
     /// Time of the last AppendEntriesReply, of the last question for one, or of the last change of `mode`.
     pub(crate) last_progress: Time,
     /// How many questions in a row the peer has not answered.
-    questions: u32,
+    ack_timeouts: u32,
     pub(crate) health: Health,
     /// The highest format that the peer's program reads, as it has reported in this term.
     pub(crate) format: Format,
@@ -140,14 +140,14 @@ impl Progress {
         }
         self.mode = Mode::default();
         self.last_progress = now;
-        self.questions = 0;
+        self.ack_timeouts = 0;
         self.fetching = None;
     }
 
     /// The peer was asked whether the last entry has arrived.
     pub(crate) fn asked(&mut self, now: Time) {
         self.last_progress = now;
-        self.questions = self.questions.saturating_add(1);
+        self.ack_timeouts = self.ack_timeouts.saturating_add(1);
         if matches!(self.mode, Mode::Probe { .. }) {
             self.mode = Mode::asked(now);
         }
@@ -175,16 +175,16 @@ impl Progress {
                 *awaiting = Some(now);
                 *entries = Some((last, bytes));
             }
+            // The peer is downloading a snapshot, so no entries are tracked.
             Mode::Snapshot => {}
             Mode::Replicate {
                 inflight,
                 bytes: total,
             } => {
-                // Nothing was in flight, so the timeout for an acknowledgement begins now. `questions` counts its expiries, for
-                // backoff.
+                // Nothing was in flight, so the timeout for an acknowledgement begins now, without backoff.
                 if inflight.is_empty() {
                     self.last_progress = now;
-                    self.questions = 0;
+                    self.ack_timeouts = 0;
                 }
                 self.next_index = last + 1;
                 inflight.push_back((last, bytes));
@@ -201,7 +201,7 @@ impl Progress {
         self.next_index = self.next_index.max(self.match_index + 1);
         self.last_progress = now;
         // Reset the backoff for a silent peer, and the note that it is downloading a snapshot.
-        self.questions = 0;
+        self.ack_timeouts = 0;
         self.pulling = None;
         match &mut self.mode {
             Mode::Probe { .. } | Mode::Snapshot => {
@@ -228,7 +228,7 @@ impl Progress {
     /// Whether the peer has not answered for so long that it should be asked what has arrived. Each question
     /// without an answer doubles the time to the next: on a slow link questions only make the queue longer.
     pub(crate) fn is_stuck(&self, options: &Options, now: Time) -> bool {
-        let patience = options.heartbeat_interval * (2 << self.questions.min(MAX_DOUBLINGS));
+        let patience = options.heartbeat_interval * (2 << self.ack_timeouts.min(MAX_DOUBLINGS));
         match &self.mode {
             Mode::Probe { awaiting, .. } => awaiting.is_some_and(|at| now.since(at) >= patience),
             // The offer may be lost, and a newer snapshot may have replaced the old one.

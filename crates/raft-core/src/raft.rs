@@ -491,6 +491,7 @@ impl Raft {
         if index > self.commit_index || self.log.dissolved_at.is_some() {
             return None;
         }
+        // Term and configuration must be those at `index`. The `true` arms are bugs for tests, which take the present ones.
         let term = match test_injects_bug!(SnapshotOfPresentTerm) {
             true => self.term(),
             false => self.log.term_at(index)?,
@@ -500,6 +501,7 @@ impl Raft {
                 true => (index, self.configuration().1),
                 false => self.log.facts.configurations.as_of(index),
             };
+        // A bug for tests only: the ids of removed nodes are forgotten.
         if test_injects_bug!(SnapshotWithoutTombstones) {
             Arc::make_mut(&mut configuration).removed.clear();
         }
@@ -752,6 +754,7 @@ impl Raft {
         if is_current || test_injects_bug!(LateReportCounts) {
             let was_installing = self.is_installing();
             self.disk.durable_index = self.disk.durable_index.max(report.last.index);
+            // The log had been replaced by a snapshot in memory only. Now the disk has followed.
             if was_installing && let Some(snapshot) = self.log.snapshot().cloned() {
                 self.effect(Effect::SnapshotInstalled { snapshot });
             }
@@ -766,6 +769,7 @@ impl Raft {
         }
         match self.role {
             Role::Leader(_) => self.advance_commit_index(),
+            // A candidate's vote for itself counts only when it is on disk.
             Role::Candidate(_) => self.count_own_vote(),
             _ => self.acknowledge_durable(),
         }
@@ -1075,6 +1079,7 @@ impl Raft {
         durable_index: Index,
         challenged: Option<u64>,
     ) {
+        // The highest numbers that the peer has reported so far.
         let known = self.reported_by(peer);
         let is_absurd = |old: u64, new: u64| new > old.saturating_add(MAX_LEAP);
         if is_absurd(known.boot, boot) || is_absurd(self.term(), term) {
@@ -1083,26 +1088,26 @@ impl Raft {
         self.note_boot(peer, boot);
         let suspect = self.suspects.get(&peer).copied();
         // `Some` if the peer is a suspect and this Hello answers a challenge of the present suspicion.
-        let answered =
+        let answered_suspicion =
             suspect.filter(|it| challenged.is_some_and(|number| number >= it.first_challenge));
         // Compare an answer with what was known when the question was asked: acknowledgements that the peer
         // sent after its answer may have arrived before it.
-        let expected = answered.map_or(known, |suspect| suspect.known);
-        let has_less = expected.is_more_than(boot, term, durable_index);
-        if answered.is_some() && has_less {
+        let expected = answered_suspicion.map_or(known, |suspect| suspect.known);
+        let reports_less = expected.is_more_than(boot, term, durable_index);
+        if answered_suspicion.is_some() && reports_less {
             // The disk has lost data. The peer stays a suspect.
             return self.effect(Effect::RolledBack { peer });
-        } else if answered.is_some() {
+        } else if answered_suspicion.is_some() {
             self.trust_again(peer);
         } else if suspect.is_some() {
             // Still a suspect, and this Hello is no answer: ask again.
             self.challenge(peer);
-        } else if has_less {
-            return self.suspect(peer, known);
+        } else if reports_less {
+            return self.begin_suspicion(peer, known);
         }
         // Persist the highest numbers of each voter, for later comparisons.
         let is_news = boot > known.boot || term > known.term;
-        if is_news && !has_less && self.configuration().1.is_voter(peer) {
+        if is_news && !reports_less && self.configuration().1.is_voter(peer) {
             let highest = (boot.max(known.boot), term.max(known.term));
             self.change_hard_state(|hard| _ = hard.peers.insert(peer, highest));
         }
@@ -1119,7 +1124,7 @@ impl Raft {
     }
 
     /// Makes a suspect of a peer that reports less than is `known` of it, and asks it what its disk holds now.
-    fn suspect(&mut self, peer: NodeId, known: Reported) {
+    fn begin_suspicion(&mut self, peer: NodeId, known: Reported) {
         let suspect = Suspect {
             known,
             first_challenge: self.challenges + 1,

@@ -182,6 +182,7 @@ impl Raft {
         if self.is_leader() {
             return self.start_read_round();
         }
+        // A bug for tests only: the read joins a request that was sent before the read arrived.
         if test_injects_bug!(ReadJoinsAsk) && self.follower_reads.asked.is_some() {
             let reads = &mut self.follower_reads.reads;
             reads.under_way.append(&mut reads.waiting);
@@ -215,11 +216,13 @@ impl Raft {
             return;
         };
         let pending = &mut leading.reads;
+        // A bug for tests only: new reads join a round that began before they arrived.
         if test_injects_bug!(ReadJoinsRound) && pending.round.is_some() {
             pending.reads.under_way.append(&mut pending.reads.waiting);
         }
         let is_due = pending.round.is_none() && !pending.reads.waiting.is_empty();
-        if !is_due || (index < leading.noop_index && !test_injects_bug!(ReadBeforeOwnTerm)) {
+        let awaits_noop = index < leading.noop_index && !test_injects_bug!(ReadBeforeOwnTerm);
+        if !is_due || awaits_noop {
             return;
         }
         pending.rounds += 1;
@@ -311,7 +314,9 @@ impl Raft {
         {
             // Each request has a new id, so that a late answer is not taken for the answer to a later request.
             let number = pending.next_ask;
-            pending.next_ask += u64::from(!test_injects_bug!(ReadAsksReused));
+            if !test_injects_bug!(ReadAsksReused) {
+                pending.next_ask += 1;
+            }
             pending.asked = Some(Ask {
                 number,
                 leader,

@@ -124,6 +124,7 @@ impl Secret {
         let (shown_boot, shown_term) = shown.start.says;
         let (durable_term, _) = durable;
         let lacks_start = boot < shown_boot || durable_term < shown_term;
+        // Pairs are compared by term first: in a later term, a leader may rightly have shortened this log.
         let lacks_entry = durable < shown.entry.says;
         let mut lost = Receipts::default();
         if lacks_start && is_genuine(START, shown.start) {
@@ -161,19 +162,20 @@ impl Book {
         if is_full || is_absurd || new == Receipts::default() {
             return is_full;
         }
-        let known = self.by_node.entry(node).or_default();
-        let before = *known;
+        let stored = self.by_node.entry(node).or_default();
+        let before = *stored;
         if test_injects_bug!(NewestReceiptOnly) {
-            *known = Receipts::default();
+            *stored = Receipts::default();
         }
-        if new.start.says >= known.start.says {
-            known.start = new.start;
+        if new.start.says >= stored.start.says {
+            stored.start = new.start;
         }
-        if new.entry.says >= known.entry.says {
-            known.entry = new.entry;
+        if new.entry.says >= stored.entry.says {
+            stored.entry = new.entry;
         }
-        known.start != before.start
-            || (known.entry != before.entry && test_injects_bug!(AcknowledgementsWrittenDown))
+        // `entry` changes with every acknowledgement, so only an injected bug asks for a disk write then.
+        stored.start != before.start
+            || (test_injects_bug!(AcknowledgementsWrittenDown) && stored.entry != before.entry)
     }
 
     /// What `node` has told this one.

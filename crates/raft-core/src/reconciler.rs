@@ -198,10 +198,11 @@ fn plan_leaves(view: &View<'_>) -> Option<Plan> {
             plan.voters.insert(learner);
         }
     }
-    // The candidates for staying, with the leader last.
+    // If too few voters remain, leaving voters must stay, in this order. The leader is the last to be held back.
     let voters = &view.configuration.voters;
     let mut may_be_kept: Vec<NodeId> = leavers.intersection(voters).copied().collect();
     may_be_kept.sort_unstable_by_key(|node| (*node == view.leader, *node));
+    // Each `?` below gives up the plan if no suitable voter is left.
     let mut may_be_kept = may_be_kept.into_iter();
     while plan.voters.len() < fewest_voters {
         plan.voters.insert(may_be_kept.next()?);
@@ -244,14 +245,18 @@ pub fn plan_stops(view: &View<'_>) -> Option<Plan> {
     promoted.truncate(old_voters.len() - voters.len());
     // Make the number odd: promote one learner less, or else drop a voter.
     let is_even = (voters.len() + promoted.len()).is_multiple_of(2);
-    if is_even && !test_injects_bug!(EvenVoters) && promoted.pop().is_none() {
-        voters.remove(&longest_silent_voter(view, &voters)?);
+    if is_even && !test_injects_bug!(EvenVoters) {
+        let spared_learner = promoted.pop();
+        if spared_learner.is_none() {
+            voters.remove(&longest_silent_voter(view, &voters)?);
+        }
     }
     voters.extend(promoted);
     let count = voters.len();
+    // All of the new voters are running.
     let new_tolerance = tolerance(count, count);
-    let helps =
-        new_tolerance > old_tolerance || (test_injects_bug!(ShrinksForNothing) && count > 0);
+    let mut helps = new_tolerance > old_tolerance;
+    helps |= test_injects_bug!(ShrinksForNothing) && count > 0;
     if !helps || test_injects_bug!(StopsChangeNothing) {
         return None;
     }
@@ -276,8 +281,9 @@ pub fn patience_of_stops(view: &View<'_>, waiting: &BTreeSet<NodeId>) -> Duratio
         // moment ago. It may be restarting, and with it the data would stay on two disks.
         let was_just_heard = |node: &NodeView| node.silent_for < STARTING_TIME;
         let may_restart = |node| view.nodes.get(node).is_some_and(was_just_heard);
-        let mut dropped = view.configuration.voters.difference(&plan.voters);
-        let one_may_return = dropped.any(|node| !waiting.contains(node) && may_restart(node));
+        let mut demoted_voters = view.configuration.voters.difference(&plan.voters);
+        let one_may_return =
+            demoted_voters.any(|node| !waiting.contains(node) && may_restart(node));
         let waits = plan.voters.len() == 1
             && one_may_return
             && !test_injects_bug!(AloneWhileAnotherRestarts);
@@ -299,6 +305,7 @@ pub fn patience_of_stops(view: &View<'_>, waiting: &BTreeSet<NodeId>) -> Duratio
         true => MAX_STOP_GRACE,
         false => STARTING_TIME,
     };
+    // The members that do not wait for permission themselves. If there are none, there is no delay.
     let members = view.configuration.members();
     let longest = members.difference(waiting).map(wait_for).max();
     longest.unwrap_or_default()

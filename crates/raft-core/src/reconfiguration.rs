@@ -59,7 +59,7 @@ struct Leaving {
     /// The node must stay a voter. It hears so when the change that decided this is committed.
     kept: bool,
     /// A person takes the node out (rule: an order names one node).
-    by_person: bool,
+    by_operator: bool,
 }
 
 /// A node that has said that it is about to end.
@@ -251,20 +251,20 @@ impl Raft {
             return;
         };
         let changes = &mut leading.reconfiguring;
-        let is_void = |node: &NodeId, stop: &mut Stop| {
-            let over = now >= stop.until && !test_injects_bug!(GraceOfStopIgnored);
-            over || has_restarted_since(boots, *node, stop.boot)
+        let is_obsolete = |node: &NodeId, stop: &mut Stop| {
+            let timed_out = now >= stop.until && !test_injects_bug!(GraceOfStopIgnored);
+            timed_out || has_restarted_since(boots, *node, stop.boot)
         };
-        let stops: Vec<_> = changes.stops.extract_if(.., is_void).collect();
-        let is_void = |node: &NodeId, leaving: &mut Leaving| {
-            // A removal that an operator has requested (`by_person`) stays valid after a restart.
-            let boot = leaving.boot.filter(|_| !leaving.by_person);
+        let stops: Vec<_> = changes.stops.extract_if(.., is_obsolete).collect();
+        let is_obsolete = |node: &NodeId, leaving: &mut Leaving| {
+            // A removal that an operator has requested stays valid after a restart.
+            let boot = leaving.boot.filter(|_| !leaving.by_operator);
             let runs_again = boot.is_some_and(|boot| has_restarted_since(boots, *node, boot));
-            runs_again
-                || now.since(leaving.since) >= LEAVE_PATIENCE
-                    && !test_injects_bug!(GraceOfStopIgnored)
+            let timed_out = now.since(leaving.since) >= LEAVE_PATIENCE;
+            runs_again || (timed_out && !test_injects_bug!(GraceOfStopIgnored))
         };
-        let leaves: Vec<_> = changes.leaves.extract_if(.., is_void).collect();
+        let leaves: Vec<_> = changes.leaves.extract_if(.., is_obsolete).collect();
+        // An obsolete shutdown request is simply permitted. An obsolete leave is refused.
         for (_, stop) in stops {
             self.permit_stops(stop.requests, "the node runs again, or its time is over");
         }
@@ -320,7 +320,7 @@ impl Raft {
         self.leave(request, node);
         let leaving = self.changes().and_then(|it| it.leaves.get_mut(&node));
         if let Some(leaving) = leaving {
-            leaving.by_person = !test_injects_bug!(ExpulsionForgotten);
+            leaving.by_operator = !test_injects_bug!(ExpulsionForgotten);
         }
     }
 
@@ -329,9 +329,9 @@ impl Raft {
     fn mark_expelled(&mut self, next: Configuration) -> Configuration {
         let mut marked = next.clone();
         if let Some(changes) = self.changes() {
-            let by_person = changes.leaves.iter().filter(|(_, it)| it.by_person);
-            let by_person = by_person.map(|(node, _)| *node);
-            let removed = by_person.filter(|node| next.removed.contains(node));
+            let by_operator = changes.leaves.iter().filter(|(_, it)| it.by_operator);
+            let by_operator = by_operator.map(|(node, _)| *node);
+            let removed = by_operator.filter(|node| next.removed.contains(node));
             marked.expelled.extend(removed);
         }
         match marked.format() == next.format() || self.everyone_reads(marked.format()) {
@@ -391,24 +391,25 @@ impl Raft {
             return;
         }
         let configuration = self.configuration().1;
+        // A bug for tests only: a joint configuration is never ended.
         if configuration.is_joint() && test_injects_bug!(JointNotEnded) {
             return;
         }
         // `Some` if the offset that converts entry timestamps to dates (the *calendar*) has drifted from the voters' clocks.
-        let dated = self.with_corrected_date(&configuration);
-        if dated.is_some() {
+        let date_corrected = self.with_corrected_date(&configuration);
+        if date_corrected.is_some() {
             // Starts the pause before the next correction.
             self.delay_next_calendar();
         }
         // 1. End a joint configuration with C_new (§6).
         if configuration.is_joint() {
             // A corrected date need not wait for an entry of its own.
-            let configuration = dated.as_ref().unwrap_or(&configuration);
+            let configuration = date_corrected.as_ref().unwrap_or(&configuration);
             self.append_configuration(configuration.leave_joint());
             return;
         }
         // 2. Correct the date, or record that all members can read a newer log format.
-        if let Some(next) = dated.or_else(|| self.announcement(&configuration)) {
+        if let Some(next) = date_corrected.or_else(|| self.announcement(&configuration)) {
             self.append_configuration(next);
             return;
         }
@@ -454,6 +455,7 @@ impl Raft {
         let joinable = self.members.iter().filter(|hint| hint.joinable);
         let joinable: BTreeSet<NodeId> = joinable.map(|hint| hint.node).collect();
         self.drop_obsolete_requests();
+        // A peer counts as caught up if it has acknowledged this index.
         let caught_up_index = self.kept_up_index();
         let leading = self.leading_mut()?;
         let nodes = leading.progress.iter();
@@ -480,15 +482,20 @@ impl Raft {
             joinable: &joinable,
             leaving: &changes.leaves.keys().copied().collect(),
             stopping: &changes.stops.keys().copied().collect(),
-            // The longest silence after which a node still counts as reachable: it must have answered since the first leave.
+            // A node counts as reachable only if it has answered since the first leave. Without a leave this is `Duration::MAX`,
+            // which adds no condition.
             contact: since_first_leave,
             options: &options,
+            // Whether the hourly limit allows another automatic change.
             automation: changes.automatic.len() < options.automatic_changes_per_hour as usize
                 || test_injects_bug!(ChangesWithoutBudget),
         };
         // Stops can delay the change for three reasons: more of them may arrive; the leader itself stops, and transfers
         // leadership first; or a replacement node may still come up.
-        if self.gathers_stops(&view) || self.hands_over_before_stop() || self.holds_stops(&view) {
+        if self.must_wait_before_stops(&view)
+            || self.hands_over_before_stop()
+            || self.permit_or_postpone_stops(&view)
+        {
             return None;
         }
         reconcile(&view)
@@ -497,35 +504,36 @@ impl Raft {
     /// Whether the leader must wait before it decides about *stops*: requests of nodes to shut down (rule: stops that shrink
     /// the voters). It waits for two things. First, a moment for further stops, so that one change covers them all. Second,
     /// until each remaining voter has answered since the first stop, because a voter that has not may be down too.
-    fn gathers_stops(&mut self, view: &View<'_>) -> bool {
+    fn must_wait_before_stops(&mut self, view: &View<'_>) -> bool {
         let (now, options) = (self.now, view.options);
         let Some(changes) = self.changes() else {
-            return true;
+            return true; // This node does not lead, so it decides nothing.
         };
-        let first_stop = changes.unanswered_stops().map(|(_, since)| since).min();
+        let first_stop_at = changes.unanswered_stops().map(|(_, since)| since).min();
         // The smaller voter set without the stopping nodes, if shrinking helps.
         let plan = plan_stops(view);
         // If no stop waits for an answer, a voter only needs to have answered within the election timeout.
-        let max_silence = first_stop.map_or(options.elect_timeout_min, |since| now.since(since));
+        let max_silence = first_stop_at.map_or(options.elect_timeout_min, |since| now.since(since));
         let a_voter_is_unheard = plan.iter().flat_map(|plan| &plan.voters).any(|voter| {
             let silence = view.nodes.get(voter).map(|node| node.silent_for);
             silence.is_some_and(|silence| silence >= max_silence)
                 && !test_injects_bug!(StaleContactCounts)
         });
-        // Further requests matter only if the voters will change, or if the leader itself stops and must choose a successor.
+        // Further stops matter only if the voters will change, or if the leader itself stops and has not yet tried to transfer
+        // leadership (`handed_over`): its successor should be a node that stays.
         let own_stop = changes.stops.get(&view.leader);
         let more_stops_matter = plan.is_some() || own_stop.is_some_and(|stop| !stop.handed_over);
         // The end of the wait for further stops; `None` if it is over or pointless. It is stored as a timer.
-        let until = first_stop.map(|since| since + options.leave_gathering_time);
-        let until = until.filter(|until| {
-            now < *until && more_stops_matter && !test_injects_bug!(StopsNotGathered)
+        let wait_until = first_stop_at.map(|since| since + options.leave_gathering_time);
+        let wait_until = wait_until.filter(|wait_until| {
+            now < *wait_until && more_stops_matter && !test_injects_bug!(StopsNotGathered)
         });
-        let begins_now = until.is_some() && changes.gathers_until.is_none();
-        changes.gathers_until = until;
-        let waits = until.is_some() || a_voter_is_unheard;
+        let wait_begins_now = wait_until.is_some() && changes.gathers_until.is_none();
+        changes.gathers_until = wait_until;
+        let waits = wait_until.is_some() || a_voter_is_unheard;
         // Makes the leader check again in its next step.
         changes.needs_plan |= waits;
-        if begins_now {
+        if wait_begins_now {
             self.heartbeat(); // The answers show which nodes are still there.
         }
         waits
@@ -536,17 +544,18 @@ impl Raft {
     /// it waits for such a node, counted from the first request.
     ///
     /// Returns true if the voter set should shrink, but the caller must postpone that because of this wait.
-    fn holds_stops(&mut self, view: &View<'_>) -> bool {
+    fn permit_or_postpone_stops(&mut self, view: &View<'_>) -> bool {
         let changes = self.leading().map(|leading| &leading.reconfiguring);
-        let stops = || {
+        let unanswered = || {
             changes
                 .into_iter()
                 .flat_map(Reconfiguring::unanswered_stops)
         };
-        let max_wait = patience_of_stops(view, &stops().map(|(node, _)| node).collect());
-        let first_stop = stops().map(|(_, since)| since).min();
+        let max_wait = patience_of_stops(view, &unanswered().map(|(node, _)| node).collect());
+        let first_stop = unanswered().map(|(_, since)| since).min();
         let waits_for_another_node = first_stop.is_some_and(|since| self.now < since + max_wait);
         let voters_change = plan_stops(view).is_some();
+        // If the voters change, the nodes get their permission later, when that change is committed.
         if !voters_change && !waits_for_another_node {
             self.answer_stops(|_| true);
         }

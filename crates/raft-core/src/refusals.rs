@@ -25,34 +25,35 @@ pub struct IdRefusal {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct Refusals {
     /// When each of them last did, and what it said.
-    by: BTreeMap<NodeId, (Time, IdRefusal)>,
+    by_peer: BTreeMap<NodeId, (Time, IdRefusal)>,
     /// For so long this node has been refused and has known no leader.
-    alone_since: Time,
+    leaderless_since: Time,
 }
 
 impl Refusals {
     pub fn is_empty(&self) -> bool {
-        self.by.is_empty()
+        self.by_peer.is_empty()
     }
 
     /// Forgets refusals that were not repeated.
     pub fn forget_old(&mut self, now: Time) {
-        self.by.retain(|_, (at, _)| now.since(*at) < REFUSAL_LASTS);
+        self.by_peer
+            .retain(|_, (at, _)| now.since(*at) < REFUSAL_LASTS);
     }
 
     pub fn for_each_time(&mut self, change: &mut dyn FnMut(&mut Time)) {
-        for (at, _) in self.by.values_mut() {
+        for (at, _) in self.by_peer.values_mut() {
             change(at);
         }
-        if self.alone_since != Time(0) {
-            change(&mut self.alone_since);
+        if self.leaderless_since != Time(0) {
+            change(&mut self.leaderless_since);
         }
     }
 
     /// Those of `voters` who refuse this node, if they are most of them.
     fn majority_among(&self, voters: &BTreeSet<NodeId>) -> Option<Vec<NodeId>> {
         let counts = |node: &NodeId| voters.contains(node) || test_injects_bug!(AnybodyRefuses);
-        let refusing: Vec<NodeId> = self.by.keys().copied().filter(counts).collect();
+        let refusing: Vec<NodeId> = self.by_peer.keys().copied().filter(counts).collect();
         (refusing.len() * 2 > voters.len()).then_some(refusing)
     }
 }
@@ -61,12 +62,12 @@ impl Raft {
     /// Who says now that this node may not go on under its id. One or a few of them may be wrong, so this node goes on,
     /// and asks all nodes that it knows.
     pub fn refused_by(&self) -> impl Iterator<Item = NodeId> {
-        self.refusals.by.keys().copied()
+        self.refusals.by_peer.keys().copied()
     }
 
     /// The voters, as those who refuse this node name them. The driver asks them, too, because they can confirm it.
     pub fn named_by_refusals(&self) -> impl Iterator<Item = NodeId> {
-        let refusals = self.refusals.by.values();
+        let refusals = self.refusals.by_peer.values();
         let named = refusals.filter_map(|(_, refusal)| refusal.voters.as_ref());
         named.flatten().copied()
     }
@@ -96,15 +97,16 @@ impl Raft {
             voters.remove(&self.id);
         }
         self.refusals.forget_old(now);
-        // `alone_since`: since when this node has been rejected without having a leader.
+        // Restart the clock for "rejected and without a leader". After a long such time, `refusing_majority` accepts more.
         if self.refusals.is_empty() || leader.is_some() {
-            self.refusals.alone_since = now;
+            self.refusals.leaderless_since = now;
         }
-        self.refusals.by.insert(by, (now, refusal));
+        self.refusals.by_peer.insert(by, (now, refusal));
         // Normally a leader proves a loss of data with receipts that this node has signed (rule: receipts). It is believed
         // without proof only if there may be no receipts: it runs an older release, or this node's key is new (`trusts_one`).
         let leader_is_believed =
             leader == Some(by) && (is_older_release || self.options.trusts_one);
+        // The peers whose rejections are convincing, if any.
         let convincing = if leader_is_believed || test_injects_bug!(OneRefusalIsEnough) {
             Some(vec![by])
         } else if leader.is_some() {
@@ -112,16 +114,19 @@ impl Raft {
         } else {
             self.refusing_majority()
         };
-        if let Some(by) = convincing {
+        if let Some(rejecting) = convincing {
             // If most of them say that an operator removed this node, it must not join again under a new id.
             let says_stay_out = |node: &NodeId| {
                 self.refusals
-                    .by
+                    .by_peer
                     .get(node)
                     .is_some_and(|(_, it)| it.stay_out)
             };
-            let stay_out = most(&by, says_stay_out);
-            self.effect(Effect::Disowned { by, stay_out });
+            let stay_out = most(&rejecting, says_stay_out);
+            self.effect(Effect::Disowned {
+                by: rejecting,
+                stay_out,
+            });
         }
     }
 
@@ -135,8 +140,8 @@ impl Raft {
         other_voters.remove(&self.id);
         let majority = refusals.majority_among(&other_voters);
         // For how long this node has been rejected without having a leader.
-        let alone_for = self.now.since(refusals.alone_since);
-        if majority.is_some() || alone_for < self.options.dead_server_timeout {
+        let leaderless_for = self.now.since(refusals.leaderless_since);
+        if majority.is_some() || leaderless_for < self.options.dead_server_timeout {
             return majority;
         }
         // After so long, the voters may have been replaced without this node's knowledge. A rejection lists the voters as its
@@ -144,10 +149,13 @@ impl Raft {
         // stranger can invent ids. `latest` is included because after a restart this node does not know that it is committed.
         let (_, latest) = self.configuration();
         let is_member = |node| committed.contains(node) || latest.contains(node);
-        let of_members = refusals.by.iter().filter(|(node, _)| is_member(**node));
-        let mut named = of_members.filter_map(|(_, (_, refusal))| refusal.voters.as_ref());
+        let from_members = refusals
+            .by_peer
+            .iter()
+            .filter(|(node, _)| is_member(**node));
+        let mut voter_lists = from_members.filter_map(|(_, (_, refusal))| refusal.voters.as_ref());
         // Require at least two, because a faulty member could list only itself.
-        named.find_map(|voters| refusals.majority_among(voters).filter(|by| by.len() > 1))
+        voter_lists.find_map(|voters| refusals.majority_among(voters).filter(|by| by.len() > 1))
     }
 
     /// The last configuration that is committed for certain. If it is joint, its `voters` are those who will vote: the

@@ -158,13 +158,10 @@ impl Repair {
     }
 
     /// Repair of a damaged section of this node's log: takes a peer's answer to [`Repair::question`], which asked for the
-    /// entries after `previous`, and returns the next step. `Useless` means that this peer cannot help. `self.lost.last` is the
-    /// last missing index.
+    /// entries after `previous`, and returns the next step.
     ///
-    /// The *anchor* is an entry at or after the end of the damage whose index and term are known. If the peer has it, the
-    /// peer's entries are exactly the missing ones (Log Matching, §5.3). They are collected until `mend` can fill the gap.
-    /// Otherwise only the peer's committed entries are collected. If one of them conflicts with the anchor, this log's tail was
-    /// never committed, and is replaced.
+    /// The *anchor* is a known entry of this log at or after the end of the damage. If the peer has it, the peer's entries are
+    /// exactly the missing ones (Log Matching, §5.3).
     pub fn take(&mut self, answer: Answer) -> Step {
         let previous = self.question().previous;
         // The peer has compacted those entries. Try to continue from the start of its log.
@@ -176,19 +173,33 @@ impl Repair {
             return self.look_further_back(previous, answer.hint);
         }
         let holds_anchor = answer.holds_anchor || test_injects_bug!(UnverifiedEntries);
+        // `previous` is the last missing entry, so nothing more is needed: `mend` fills the gap with what was collected.
         if holds_anchor && previous.index == self.lost.last {
             return self.mend();
         }
+        self.collect_entries(answer, previous, holds_anchor)
+    }
+
+    /// Repair of a damaged log: collects the entries of a peer's answer, which follow `previous`, and returns the next step.
+    /// `Useless` means that this peer cannot help.
+    ///
+    /// The *anchor* is a known entry of this log at or after the end of the damage. If the peer has it, the peer's entries are
+    /// exactly the missing ones (Log Matching, §5.3), and `mend` fills the gap with them. Otherwise only committed entries are
+    /// trusted. If one of them conflicts with the anchor, this log's tail was never committed, and is replaced.
+    fn collect_entries(&mut self, answer: Answer, previous: Position, holds_anchor: bool) -> Step {
+        let last_missing_index = self.lost.last;
         let collected_before = self.entries.len();
-        let mut last = previous;
+        let mut received = previous;
         for entry in answer.entries {
-            if entry.index != last.index + 1 || entry.term < last.term {
+            // The entries must be consecutive, and their terms must not fall.
+            if entry.index != received.index + 1 || entry.term < received.term {
                 return Step::Useless("its entries are no row");
             }
-            last = entry.position();
+            received = entry.position();
             let committed =
-                last.index <= answer.commit_index || test_injects_bug!(UncommittedBelieved);
-            if last.index > self.lost.anchor.index || !(holds_anchor || committed) {
+                received.index <= answer.commit_index || test_injects_bug!(UncommittedBelieved);
+            // Entries after the anchor are not needed, and the others only if they can be trusted.
+            if received.index > self.lost.anchor.index || !(holds_anchor || committed) {
                 break;
             }
             self.bytes += entry.cost_bytes();
@@ -198,10 +209,10 @@ impl Repair {
                 );
             }
             self.entries.push(entry);
-            if holds_anchor && last.index == self.lost.last {
+            if holds_anchor && received.index == last_missing_index {
                 return self.mend(); // That was the last missing entry.
             }
-            if !holds_anchor && self.contradicts(last) {
+            if !holds_anchor && self.contradicts(received) {
                 // `intact` is the last entry of this log that stays.
                 let (intact, entries) = (self.intact, std::mem::take(&mut self.entries));
                 return Step::Truncate { intact, entries };

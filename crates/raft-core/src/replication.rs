@@ -190,6 +190,7 @@ impl Raft {
                 // Even if the commit index has not grown, this follower may only now be able to use it.
                 self.tell_commit_index();
             }
+            // A bug for tests only: a rejection counts as an acknowledgement.
             AppendOutcome::Conflict { refused, .. } if test_injects_bug!(ConflictAcknowledges) => {
                 progress.acknowledged(refused.min(last), now);
                 self.advance_commit_index();
@@ -219,6 +220,7 @@ impl Raft {
             // The peer gets a snapshot, so where the logs differ does not matter any more.
             Mode::Snapshot => true,
         };
+        // A late answer: the peer has acknowledged later entries since, or the leader no longer waits for this answer.
         if refused < progress.match_index || is_outdated {
             return;
         }
@@ -327,7 +329,8 @@ impl Raft {
         if self.is_second_leader(from) {
             return;
         }
-        // Even a message that is rejected below resets the election timer (rule: heartbeats beside bulk).
+        // Even a message that is rejected below resets the election timer (rule: heartbeats beside bulk). The condition is
+        // always true, unless a test injects the bug.
         if !test_injects_bug!(RefusedAppendIsNoWord) || self.log.matches(append.previous) {
             self.hear_leader(from, None);
         }
@@ -341,8 +344,9 @@ impl Raft {
             return self.nonsense(from, contradiction);
         };
         // Rule 2: refuse if the entry before the first one is not here with that term.
-        let logs_match = self.log.matches(previous)
-            || (test_injects_bug!(LogMatchingByIndex) && previous.index <= self.log.last().index);
+        let mut logs_match = self.log.matches(previous);
+        logs_match |=
+            test_injects_bug!(LogMatchingByIndex) && previous.index <= self.log.last().index;
         if !logs_match {
             let outcome = AppendOutcome::Conflict {
                 refused: previous.index,
@@ -355,7 +359,26 @@ impl Raft {
             return self.nonsense(from, "the end of a cluster that holds entries of clients");
         }
         let last_sent = previous.index + entries.len() as Index;
+        // Rules 3 and 4: replace conflicting entries, and append the new ones.
+        if !self.store_entries(entries) {
+            return self.nonsense(from, contradiction);
+        }
+        // The log now matches the leader's up to `last_sent`.
+        self.following.verified_index = self.following.verified_index.max(last_sent);
+        // Makes `acknowledge_durable` reply even if the message had no new entries.
+        self.following.owes_acknowledgement = true;
+        // Rule 5: commit what the leader has committed, as far as this log is known to match the leader's.
+        self.follow_commit_index(append.commit_index);
+        self.acknowledge_durable();
+        // Reads may have waited until a leader is known.
+        self.ask_for_reads();
+    }
+
+    /// A follower adds the entries of an AppendEntries to its log, by the receiver rules 3 and 4 of figure 2 in the Raft paper.
+    /// Returns false if an entry conflicts with one that must never be replaced, which no correct leader causes.
+    fn store_entries(&mut self, entries: Vec<Entry>) -> bool {
         for entry in entries {
+            // Normally, an entry is left out exactly if this log has it with the same term. The injected bugs change that.
             let is_here =
                 self.log.matches(entry.position()) && !test_injects_bug!(TruncateWithoutConflict);
             let index_is_taken = entry.index <= self.log.last().index;
@@ -368,7 +391,7 @@ impl Raft {
                 if entry.index <= self.last_settled_index()
                     && !test_injects_bug!(TruncateWithoutConflict)
                 {
-                    return self.nonsense(from, contradiction);
+                    return false;
                 }
                 let (from, to) = (entry.index, self.log.last().index);
                 self.event(Event::EntryConflict { from, to });
@@ -377,14 +400,7 @@ impl Raft {
             // Rule 4: append what is new.
             self.append_to_log(entry);
         }
-        // The log now matches the leader's up to `last_sent`.
-        self.following.verified_index = self.following.verified_index.max(last_sent);
-        self.following.owes_acknowledgement = true;
-        // Rule 5: commit what the leader has committed, as far as this log is known to match the leader's.
-        self.follow_commit_index(append.commit_index);
-        self.acknowledge_durable();
-        // Reads may have waited until a leader is known.
-        self.ask_for_reads();
+        true
     }
 
     /// No correct leader replaces the entries up to here. They are committed, or known to match the present leader's log, or
@@ -432,7 +448,8 @@ impl Raft {
         };
         let all_is_durable = index >= following.verified_index;
         let has_grown = index > following.acknowledged;
-        if leader == self.id || !(has_grown || (all_is_durable && following.owes_acknowledgement)) {
+        let reply_is_due = has_grown || (all_is_durable && following.owes_acknowledgement);
+        if leader == self.id || !reply_is_due {
             return;
         }
         following.acknowledged = following.acknowledged.max(index);

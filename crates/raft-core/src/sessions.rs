@@ -279,6 +279,21 @@ impl std::hash::Hash for CommandHash {
 }
 
 impl Session {
+    /// Drops the oldest outcomes until at most `SESSION_WINDOW` are left, and returns their size in bytes. Their commands count as
+    /// acknowledged from now on, so a retry of them is refused.
+    fn drop_oldest_outcomes(&mut self) -> u64 {
+        let mut freed_bytes = 0;
+        while self.outcomes.len() > SESSION_WINDOW {
+            if let Some((oldest, kept)) = self.outcomes.pop_first() {
+                freed_bytes += kept.bytes();
+                if !test_injects_bug!(SessionWindowForgets) {
+                    self.acked_below = self.acked_below.max(oldest + 1);
+                }
+            }
+        }
+        freed_bytes
+    }
+
     /// About how many entries the session has had, by its highest sequence.
     fn entries(&self) -> u64 {
         let last = self.outcomes.last_key_value();
@@ -436,10 +451,9 @@ impl SessionTable {
             } => {
                 // The leader proposed this when the session's last use was at the index `seen_activity`. A session that was
                 // used since then stays (rule: idle sessions).
-                let idle = self.sessions.get(session);
-                if idle.is_some_and(|session| session.last_activity <= *seen_activity)
-                    || test_injects_bug!(ExpiresTheActive)
-                {
+                let stored = self.sessions.get(session);
+                let is_still_idle = stored.is_some_and(|it| it.last_activity <= *seen_activity);
+                if is_still_idle || test_injects_bug!(ExpiresTheActive) {
                     self.end(*session);
                 }
                 Admission::Nothing(AppliedKind::Other)
@@ -473,17 +487,18 @@ impl SessionTable {
     fn admit_command(&mut self, command: &Command, entry: &Entry, skipped: bool) -> Admission {
         let outcome = skipped.then(|| Outcome::skipped(entry.index));
         // The decision, unless the session shows that this is not the first attempt.
-        let first_attempt = match &outcome {
+        let if_first_attempt = match &outcome {
             Some(outcome) => Admission::Known(outcome.clone()),
             None => Admission::Execute(command.bytes.clone()),
         };
         if command.session == 0 {
-            return first_attempt; // Without a session, no retry can be recognised.
+            return if_first_attempt; // Without a session, no retry can be recognised.
         }
+        // Keeps the session alive, and drops the outcomes that the client has acknowledged.
         self.note_use(command.session, command.acked_below, entry);
         let Some(session) = self.sessions.get_mut(&command.session) else {
             return match test_injects_bug!(ExpiredRuns) {
-                true => first_attempt,
+                true => if_first_attempt,
                 false => Admission::Refused(SessionRefusal::Expired),
             };
         };
@@ -491,6 +506,7 @@ impl SessionTable {
         if command.sequence < session.acked_below && !test_injects_bug!(StaleSequenceRuns) {
             return Admission::Refused(SessionRefusal::Stale);
         }
+        // A bug for tests only: a command that was overtaken by a later one counts as already run.
         let last = session.outcomes.last_key_value();
         if test_injects_bug!(LastSequenceOnly)
             && last.is_some_and(|(last, _)| command.sequence < *last)
@@ -506,28 +522,22 @@ impl SessionTable {
                 in_snapshots: self.with_hashes,
             },
         };
-        if let Some(known) = session.outcomes.get(&command.sequence)
+        if let Some(earlier) = session.outcomes.get(&command.sequence)
             && !test_injects_bug!(RetryRuns)
         {
             // The hashes show whether this is a retry, or another command under the same number.
-            if known.command.differs(kept.command) {
+            if earlier.command.differs(kept.command) {
                 return Admission::Refused(SessionRefusal::Taken);
             }
-            let outcome = known.outcome.clone();
+            // A retry. If no outcome is stored, the client is only told that the command was applied.
+            let outcome = earlier.outcome.clone();
             return Admission::Known(outcome.unwrap_or_else(Outcome::forgotten));
         }
         self.outcome_bytes += kept.bytes();
         session.outcomes.insert(command.sequence, kept);
         // A session keeps a limited number of outcomes. A retry of an older command is refused from now on.
-        while session.outcomes.len() > SESSION_WINDOW {
-            if let Some((oldest, kept)) = session.outcomes.pop_first() {
-                self.outcome_bytes -= kept.bytes();
-                if !test_injects_bug!(SessionWindowForgets) {
-                    session.acked_below = session.acked_below.max(oldest + 1);
-                }
-            }
-        }
-        first_attempt
+        self.outcome_bytes -= session.drop_oldest_outcomes();
+        if_first_attempt
     }
 
     /// Records the outcome of the entry at `index`, which was to be executed. To be called once for each such

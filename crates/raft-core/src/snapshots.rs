@@ -106,14 +106,16 @@ impl Raft {
         let foreign = our_cluster.is_some_and(|our_cluster| our_cluster != snapshot.cluster_id);
         let position = snapshot.position;
         let impossible = foreign || position.term > self.term() || position.index > MAX_INDEX;
-        let older =
+        let brings_nothing_new =
             position.index <= self.commit_index && !test_injects_bug!(OlderSnapshotInstalled);
-        if impossible || self.is_leader() || older {
+        // This node may have become the leader during the download, and a leader never replaces its own log.
+        if impossible || self.is_leader() || brings_nothing_new {
             return;
         }
-        let keeps_log =
+        // A bug for tests only, otherwise false: the log stays although it conflicts with the snapshot.
+        let bug_keeps_log =
             test_injects_bug!(ConflictingLogStays) && position.index <= self.log.last().index;
-        if self.log.matches(position) || keeps_log {
+        if self.log.matches(position) || bug_keeps_log {
             self.log.set_snapshot(snapshot);
         } else if position.index <= self.following.verified_index {
             // Up to this index the log matches the leader's, which has all committed entries. So the snapshot

@@ -17,7 +17,7 @@ pub(crate) struct Transfer {
     /// Voters grant their votes to a candidate with this token, although they hear a leader.
     token: u64,
     /// The successor was told to take over.
-    is_told: bool,
+    timeout_now_sent: bool,
     /// If the successor has not taken over by then, the hand-over is given up.
     pub(crate) deadline: Time,
 }
@@ -25,7 +25,7 @@ pub(crate) struct Transfer {
 impl Transfer {
     /// The token that the successor shows to voters. None before the successor was told.
     pub(crate) fn token(&self) -> Option<u64> {
-        self.is_told.then_some(self.token)
+        self.timeout_now_sent.then_some(self.token)
     }
 }
 
@@ -80,7 +80,7 @@ impl Raft {
             trouble,
             token,
             // TimeoutNow is sent later, when the successor has caught up.
-            is_told: false,
+            timeout_now_sent: false,
             deadline,
         }));
         self.report_transfer(to, "begun");
@@ -88,7 +88,7 @@ impl Raft {
     }
 
     /// Takes the next step of a leadership transfer, if one is running (§3.10). When the successor has all entries, it gets a
-    /// TimeoutNow (`is_told`). If it is about to leave or shut down before that, the leader tries the next best voter or gives
+    /// TimeoutNow. If it is about to leave or shut down before that, the leader tries the next best voter or gives
     /// up (rule: graceful leave). The leader also gives up at the deadline.
     pub(crate) fn run_transfer(&mut self) {
         let Some(transfer) = self.transfer_under_way() else {
@@ -96,10 +96,10 @@ impl Raft {
         };
         let to = transfer.to;
         let timed_out = self.now >= transfer.deadline;
-        let successor_goes = !transfer.is_told && self.is_leaving_or_stopping(to);
+        let successor_departs = !transfer.timeout_now_sent && self.is_leaving_or_stopping(to);
         // A successor that was requested explicitly (`named`) is replaced only if the leader's own disk has stalled (`sick`).
         let may_replace = !timed_out && (!transfer.named || self.disk.sick);
-        if successor_goes
+        if successor_departs
             && may_replace
             && let Some(next) = self.successor(None)
         {
@@ -108,29 +108,29 @@ impl Raft {
             self.begin_transfer(next, false, transfer.trouble, transfer.deadline);
             return self.run_transfer();
         }
-        if timed_out || successor_goes {
-            return self.give_up_transfer(transfer, successor_goes);
+        if timed_out || successor_departs {
+            return self.give_up_transfer(transfer, successor_departs);
         }
         let match_index = self.progress_of(to).map(|peer| peer.match_index);
-        let has_all =
+        let has_caught_up =
             match_index == Some(self.log.last().index) || test_injects_bug!(TransferBeforeCaughtUp);
         // `is_suspect`: the successor's disk may have lost entries that it has acknowledged.
-        if has_all && !transfer.is_told && !self.is_suspect(to) {
+        if has_caught_up && !transfer.timeout_now_sent && !self.is_suspect(to) {
             self.send_timeout_now(transfer);
         }
     }
 
-    /// Ends a failed leadership transfer. `successor_goes`: the successor (the "heir") is leaving or shutting down; otherwise
+    /// Ends a failed leadership transfer. `successor_departs`: the successor (the "heir") is leaving or shutting down; otherwise
     /// the transfer has timed out. A leader whose disk has stalled (`sick`) steps down anyway.
-    fn give_up_transfer(&mut self, transfer: Transfer, successor_goes: bool) {
+    fn give_up_transfer(&mut self, transfer: Transfer, successor_departs: bool) {
         self.set_transfer(None);
-        if successor_goes {
+        if successor_departs {
             self.report_transfer(transfer.to, "given up: the heir is about to go");
         } else {
             self.report_transfer(transfer.to, "given up: the heir did not take over");
             // Transfers because of a health problem (`trouble`) are rate-limited (rule: pause between hand-overs). A failed one
-            // counts too, because it has blocked clients. If TimeoutNow was sent (`is_told`), it was counted then.
-            if let Some(trouble) = transfer.trouble.filter(|_| !transfer.is_told) {
+            // counts too, because it has blocked clients. If TimeoutNow was sent, it was counted then.
+            if let Some(trouble) = transfer.trouble.filter(|_| !transfer.timeout_now_sent) {
                 self.note_hand_over(trouble);
             }
         }
@@ -141,7 +141,7 @@ impl Raft {
 
     /// Tells the successor to campaign at once.
     fn send_timeout_now(&mut self, mut transfer: Transfer) {
-        transfer.is_told = true;
+        transfer.timeout_now_sent = true;
         self.set_transfer(Some(transfer));
         self.report_transfer(transfer.to, "the heir was told");
         if let Some(trouble) = transfer.trouble {

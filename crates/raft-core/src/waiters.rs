@@ -90,8 +90,8 @@ impl<Reply> Waiters<Reply> {
             }
             // The first request makes the answer, and each later one takes the copy that was left for it. So the fallback is
             // not reached.
-            let made = make_answer.take().map(|make| make());
-            let answer = made.or(copy_for_next.take()).unwrap_or(Answer::Replaced);
+            let fresh = make_answer.take().map(|make| make());
+            let answer = fresh.or(copy_for_next.take()).unwrap_or(Answer::Replaced);
             let next = self.by_position.first_key_value();
             if next.is_some_and(|(key, _)| (key.0, key.1) == (index, term)) {
                 copy_for_next = Some(answer.clone());
