@@ -41,10 +41,10 @@ const MAX_STRANGERS: usize = 8;
 const SOCKET_ERROR_PAUSE: Duration = Duration::from_millis(10);
 
 /// The state while no member answers.
-struct Alone {
+struct UnansweredJoin {
     since: Instant,
     /// The members that were known before.
-    once_known: Vec<KnownMember>,
+    earlier_members: Vec<KnownMember>,
 }
 
 pub(crate) struct Driver {
@@ -66,13 +66,13 @@ pub(crate) struct Driver {
     shutdown: CancellationToken,
     log: EventLog,
     /// Callers that wait until this node has left.
-    leavers: Vec<oneshot::Sender<usize>>,
+    leave_waiters: Vec<oneshot::Sender<usize>>,
     /// When the next periodic check is due.
-    check_at: Instant,
+    next_check_at: Instant,
     /// Set while nobody answers.
-    alone: Option<Alone>,
+    unanswered_join: Option<UnansweredJoin>,
     /// When a problem was last logged.
-    logged_at: Instant,
+    status_logged_at: Instant,
 }
 
 impl Driver {
@@ -127,11 +127,10 @@ impl Driver {
             shutdown: handle.shutdown.clone(),
             log: EventLog::new(),
             // Callers that wait until this node has left the cluster.
-            leavers: Vec::new(),
-            check_at: origin,
-            // Set while this node tries to join and gets no answer.
-            alone: None,
-            logged_at: origin,
+            leave_waiters: Vec::new(),
+            next_check_at: origin,
+            unanswered_join: None,
+            status_logged_at: origin,
         };
         (driver, handle)
     }
@@ -149,6 +148,7 @@ impl Driver {
     /// addresses of the introducers (seed nodes), a timer of the protocol, or the periodic check of keys and own IP address.
     pub(crate) async fn run(mut self) -> anyhow::Result<()> {
         let mut buffer = [0; RECEIVE_BUFFER_BYTES];
+        // Give the protocol the addresses to which it sends JOIN.
         self.use_introducers();
         // This first tick sends JOIN. It must come before any packet is read: members keep contacting nodes that they have
         // lost, so a packet may be waiting. After reading that packet, this node would send no JOIN, and would not learn from
@@ -171,11 +171,11 @@ impl Driver {
                 Some(request) = self.requests.recv() => self.serve(request),
                 Ok(()) = self.introducers.changed() => self.use_introducers(),
                 () = tokio::time::sleep_until(deadline.into()) => {}
-                () = tokio::time::sleep_until(self.check_at.into()) => {}
+                () = tokio::time::sleep_until(self.next_check_at.into()) => {}
             }
             // Check the own address before a JOIN is sent, so that the other members learn the right one.
             let join_is_due = self.member.is_joining() && self.member.next_deadline() <= self.now();
-            if join_is_due || self.check_at <= Instant::now() {
+            if join_is_due || self.next_check_at <= Instant::now() {
                 self.check_periodically();
             }
             let now = self.now();
@@ -247,7 +247,7 @@ impl Driver {
     /// notification: the Raft daemon has written new gossip keys to the disk, or this machine has another IP address. Then it
     /// tells operators if a setting makes members unreachable, or if nobody answers this node's JOIN.
     fn check_periodically(&mut self) {
-        self.check_at = Instant::now() + CHECK_INTERVAL;
+        self.next_check_at = Instant::now() + CHECK_INTERVAL;
         // The file is small, so the loop may block here. The empty string is the join token, which is not needed for reading
         // the keys.
         if let Ok(Some(secrets)) = Secrets::read(&self.data_dir, "") {
@@ -256,42 +256,46 @@ impl Driver {
         let me = self.member.me().metadata.address;
         let view = self.publisher.borrow().view.clone();
         let live = view.others().filter(|record| record.state.is_live());
-        let members = live.map(|record| (record.metadata.name.as_str(), record.metadata.address));
-        let others = members.clone().map(|(_, address)| address);
+        let live_members =
+            live.map(|record| (record.metadata.name.as_str(), record.metadata.address));
+        let member_addresses = live_members.clone().map(|(_, address)| address);
         let introducers = self.introducers.borrow().all();
         // Unless configured, the own IP is the source address of the routes to members and introducers (seed nodes).
-        let ip = self.own_address.current(me.ip(), others.chain(introducers));
+        let ip = self
+            .own_address
+            .current(me.ip(), member_addresses.chain(introducers));
         if ip != me.ip() {
             let address = SocketAddr::new(ip, me.port());
             self.member.set_address(self.now(), address);
             // Which of the introducers is this node itself may have changed, too.
             self.use_introducers();
         }
-        let trouble = self.own_address.trouble(members).unwrap_or_default();
-        let waits_for = self.waits_for();
+        // Two status messages, each empty if all is well: a wrong `BindIp`, and the nodes that do not answer the JOIN.
+        let trouble = self.own_address.trouble(live_members).unwrap_or_default();
+        let waits_for = self.join_status();
         self.report(waits_for, trouble);
     }
 
     /// A status message for operators, if this node has tried to join for [`JOIN_REPORT_DELAY`] and nobody has answered. It lists
     /// whom the node asks: the introducers (configured seed nodes), and the members that it knew earlier. Otherwise returns an
     /// empty string.
-    fn waits_for(&mut self) -> String {
+    fn join_status(&mut self) -> String {
         // This node has joined, or is no longer an active member. Forget when the waiting began.
         if !self.member.is_joining() || self.member.me().state != Liveness::Alive {
-            self.alone = None;
+            self.unanswered_join = None;
             return String::new();
         }
         // The first call of a waiting period notes the time, and reads the earlier members from the disk.
-        let alone = self.alone.get_or_insert_with(|| Alone {
+        let unanswered_join = self.unanswered_join.get_or_insert_with(|| UnansweredJoin {
             since: Instant::now(),
-            once_known: self.home.last_known(),
+            earlier_members: self.home.last_known(),
         });
-        if alone.since.elapsed() < JOIN_REPORT_DELAY {
+        if unanswered_join.since.elapsed() < JOIN_REPORT_DELAY {
             return String::new();
         }
         let own = self.member.me().metadata.address;
         let mut asked = self.introducers.borrow().asked(own, &self.own_address);
-        let from_before = alone.once_known.iter();
+        let from_before = unanswered_join.earlier_members.iter();
         asked.extend(from_before.map(|known| format!("{} at {}", known.name, known.address)));
         if asked.is_empty() {
             return "no other node is known here; Introducers names where to look".to_owned();
@@ -311,8 +315,8 @@ impl Driver {
         let is_new = published.waits_for != waits_for || published.trouble != trouble;
         // Release the read lock, because `publish` below needs the write lock.
         drop(published);
-        if is_new || self.logged_at.elapsed() >= REMINDER {
-            self.logged_at = Instant::now();
+        if is_new || self.status_logged_at.elapsed() >= REMINDER {
+            self.status_logged_at = Instant::now();
             if !trouble.is_empty() {
                 tracing::warn!("[MEMBER] {trouble}");
             }
@@ -353,7 +357,7 @@ impl Driver {
             }
             Request::Leave(done) => {
                 // The caller gets its answer later, when the protocol reports that this node has left.
-                self.leavers.push(done);
+                self.leave_waiters.push(done);
                 self.member.leave(now);
             }
         }
@@ -439,8 +443,8 @@ impl Driver {
             }
             // This node has left the cluster. Tell each waiting caller how many members have acknowledged that.
             Event::LeaveDone { acknowledged } => {
-                for leaver in self.leavers.drain(..) {
-                    let _ = leaver.send(*acknowledged);
+                for waiter in self.leave_waiters.drain(..) {
+                    let _ = waiter.send(*acknowledged);
                 }
             }
             _ => {}

@@ -111,8 +111,8 @@ impl EventLog {
                 "[MEMBER] [REJOIN] the others remember a later boot of this node, as after a \
                  restored disk image; going on with boot epoch {epoch}"
             ),
-            // A second process at `other` uses this node's id. `superseded`: that process started later, so this one must give
-            // way.
+            // A second process at `other` uses this node's id. `superseded`: that process started later, so it takes
+            // precedence over this one.
             Event::Collision {
                 node_id,
                 other,

@@ -42,7 +42,8 @@ impl OwnAddress {
         // `current` tries the configuration and the routes. It returns its first argument if it finds nothing.
         let ip = self.current(Ipv4Addr::LOCALHOST.into(), others);
         // A configured address is used even if it is a loopback address.
-        if self.advertise_ip.is_some() || !ip.is_loopback() || !self.bind_ip.is_unspecified() {
+        let is_configured = self.advertise_ip.is_some() || !self.bind_ip.is_unspecified();
+        if is_configured || !ip.is_loopback() {
             return ip;
         }
         let uname = rustix::system::uname();
@@ -62,16 +63,17 @@ impl OwnAddress {
     }
 
     /// The IP address that this node should advertise from now on: the configured one, or else the source address from which
-    /// this machine would send to `others`. Those are members and seed nodes, the more important ones first. `present` is the
+    /// this machine would send to `others`. Those are members and seed nodes, the more important ones first. `advertised` is the
     /// address advertised so far; it stays if nothing better is found.
     pub(crate) fn current(
         &self,
-        present: IpAddr,
+        advertised: IpAddr,
         others: impl IntoIterator<Item = SocketAddr>,
     ) -> IpAddr {
         if let Some(ip) = self.advertise_ip {
             return ip;
         }
+        // A socket that is bound to one address, and not to 0.0.0.0 or ::, is reached only there.
         if !self.bind_ip.is_unspecified() {
             return self.bind_ip;
         }
@@ -81,14 +83,14 @@ impl OwnAddress {
             .filter(|ip| !ip.is_loopback())
             .take(MAX_ROUTE_LOOKUPS);
         let mut sources: Vec<IpAddr> = remote_ips.filter_map(|ip| self.source_for(ip)).collect();
-        // There is no route to another node, and `present` is a loopback address or no longer belongs to this machine. Use the
+        // There is no route to another node, and `advertised` is a loopback address or no longer belongs to this machine. Use the
         // source address of the default route, which is the route to the internet addresses in `OUTSIDE`.
-        if sources.is_empty() && (present.is_loopback() || !has_address(present)) {
+        if sources.is_empty() && (advertised.is_loopback() || !has_address(advertised)) {
             sources.extend(OUTSIDE.into_iter().find_map(|ip| self.source_for(ip)));
         }
-        // Keeps `present` if it is among `sources`, and otherwise prefers the most frequent source. A coin toss decides whether
+        // Keeps `advertised` if it is among `sources`, and otherwise prefers the most frequent source. A coin toss decides whether
         // the node may switch between IPv4 and IPv6, so that two nodes do not keep switching in opposite directions.
-        choose(present, &sources, rand::random())
+        choose(advertised, &sources, rand::random())
     }
 
     /// The address from which this machine would send to `other`. Connecting a UDP socket sends nothing: the kernel

@@ -22,7 +22,7 @@ pub struct DamagedLog {
     lost: Lost,
     damage: Damage,
     /// Where the log ended after the damage.
-    end: Position,
+    last_after_damage: Position,
 }
 
 /// Why a damaged log could not be repaired with what peers have said. Nothing was changed, unless the
@@ -59,19 +59,25 @@ impl DamagedLog {
         let anchor = terms.known_from(lost.last)?;
         // `known` is the intact part of the log that the peer's entries will follow. Usually that is all entries before the
         // damage. But if the snapshot covers the first damaged entries, it is an empty log that begins at the snapshot's end.
-        let ends_in_damage = |end: &Position| {
-            *end == terms.base && lost.first == end.index + 1 && end.index > terms_before.last
+        // The replay has then moved the log's base to the snapshot's end, and the first lost entry directly behind it.
+        let covers_start_of_damage = |snapshot_end: &Position| {
+            *snapshot_end == terms.base
+                && lost.first == snapshot_end.index + 1
+                && snapshot_end.index > terms_before.last
         };
-        let snapshot_end = snapshot.map(|it| it.position).filter(ends_in_damage);
+        let snapshot_end = snapshot
+            .map(|it| it.position)
+            .filter(covers_start_of_damage);
         let known = snapshot_end.map_or_else(|| terms_before.clone(), Terms::after);
         Some(DamagedLog {
             lost: Lost {
                 known,
+                // The last entry to fetch. Damaged entries after it were truncated later, and are not needed.
                 last: lost.last,
                 anchor,
             },
             damage: damage.clone(),
-            end: lost.end,
+            last_after_damage: lost.last_after_damage,
         })
     }
 
@@ -121,8 +127,8 @@ impl DamagedLog {
     }
 
     /// Encodes the batch of log records that a repair writes over damaged bytes. It has exactly their length. Replaying it must
-    /// end at the same last entry (`self.end`) as the original bytes did, so that the batches after it stay valid. `entries`
-    /// are the missing entries, from a peer; they follow the entry `intact`, and end at `self.lost.last`.
+    /// end at the same last entry (`self.last_after_damage`) as the original bytes did, so that the batches after it stay valid.
+    /// `entries` are the missing entries, from a peer; they follow the entry `intact`, and end at `self.lost.last`.
     ///
     /// Damaged entries that are no longer needed are not fetched. A *lost record* stands in for them: it says "drop all entries
     /// from this index on, and continue after that position".
@@ -132,14 +138,15 @@ impl DamagedLog {
         let mut buffer = vec![0; BATCH_HEADER_BYTES];
         let mut count = 0;
         // The damaged bytes held further entries after the missing ones. A later batch truncates these, so they are not needed.
-        let has_truncated = self.lost.last < self.end.index;
+        let has_unneeded_tail = self.lost.last < self.last_after_damage.index;
+        let starts_with_tail_record = entries.is_empty() && has_unneeded_tail;
         if intact.index > before.last.index {
             // A snapshot covers the first lost entries, up to `intact`.
             format::put_lost_record(&mut buffer, before.last.index + 1, intact);
             count += 1;
-        } else if intact.index < before.last.index && !(entries.is_empty() && has_truncated) {
-            // The damaged bytes truncated the log after `intact`, so repeat that. That is not needed if the lost record below
-            // comes first, because it truncates, too.
+        } else if intact.index < before.last.index && !starts_with_tail_record {
+            // The damaged bytes truncated the log after `intact`, so repeat that. That is not needed if the batch starts with
+            // the lost record for the tail (below), which truncates, too.
             format::put_truncate_record(&mut buffer, intact.index + 1);
             count += 1;
         }
@@ -147,8 +154,8 @@ impl DamagedLog {
             format::put_entry_record(&mut buffer, entry);
             count += 1;
         }
-        if has_truncated {
-            format::put_lost_record(&mut buffer, self.lost.last + 1, self.end);
+        if has_unneeded_tail {
+            format::put_lost_record(&mut buffer, self.lost.last + 1, self.last_after_damage);
             count += 1;
         }
         if count == 0 {
@@ -158,6 +165,7 @@ impl DamagedLog {
         if buffer.len() > room {
             return Err(RepairError::Invalid("they take more room than they had"));
         }
+        // Pad with zeros up to the next intact batch.
         buffer.resize(room, 0);
         let header = BatchHeader {
             // The random id of the segment file.

@@ -151,6 +151,7 @@ impl Identity {
             });
         }
         // A cluster member without its log has forgotten its votes and entries, and must not start under its old id.
+        // (Only in tests, an injected bug switches this check off.)
         if let Some(cluster_id) = content.cluster_id
             && !has_log(&names)
             && !test_injects_bug!(StartsWithoutLog)
@@ -230,6 +231,7 @@ impl Identity {
                     other: cluster_id,
                 })
             }
+            // The normal case: the file names no cluster yet.
             _ => self.store(Content {
                 cluster_id: Some(cluster_id),
                 ..self.content

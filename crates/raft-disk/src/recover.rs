@@ -18,7 +18,7 @@ use crate::replay::{Damage, Replay};
 use crate::segment::{OpenSegment, is_temporary_segment, segment_name, segment_number};
 use crate::snapshot::{self, Survey};
 use crate::witness::{MemoryLost, Witness, end_is_missing};
-use survey::{Window, survey};
+use survey::{NextIntact, Window, survey};
 
 /// Files are read in pieces of at least this many bytes.
 const READ_BYTES: usize = 1 << 20;
@@ -127,35 +127,15 @@ pub(crate) fn recover(
     let mut numbers: Vec<u64> = names.iter().filter_map(|n| segment_number(n)).collect();
     numbers.sort_unstable();
     let snapshots = snapshot::survey(disk, &names)?;
-    let mut replay = Replay::default();
-    // The segment that is open and not yet replayed.
-    let mut pending: Option<(SegmentHeader, OpenSegment)> = None;
     // The first segment may have any number. Whether a snapshot covers the ones before it is checked below.
     let first = numbers.first().copied().unwrap_or(1);
-    for (expected, number) in (first..).zip(numbers) {
-        if number != expected {
-            let path = disk.path(&segment_name(expected));
-            return Err(OpenError::Missing { path });
-        }
-        // Open the next segment first, because its header says where this one ends.
-        let (next_header, next) = open_segment(disk, number, replay.terms.end())?;
-        if let Some((header, segment)) = &mut pending {
-            replay_segment(header, segment, Some(&next_header), &mut replay)?;
-        }
-        pending = Some((next_header, next));
-    }
-    // The offset in the last segment up to which a power cut may have left a torn write.
-    let mut dirty_end = 0;
-    if let Some((header, mut last)) = pending {
-        dirty_end = replay_segment(&header, &mut last, None, &mut replay)?;
-        replay.current = Some(last);
-    }
-    // If the term of the entry before the log's first one is unknown, let the log begin one entry later.
-    replay.settle_base();
+    // After the last intact batch, a power cut may have left a torn write, up to the offset `dirty_end`.
+    let (mut replay, dirty_end) = replay_segments(disk, first, numbers)?;
+    // The base is the entry just before the log's first one. Its term can be unknown after a truncation and a compaction.
+    replay.advance_base_if_term_unknown();
     let snapshot = check_snapshots(disk, &mut replay, &snapshots, first)?;
     if let Some(snapshot) = &snapshot {
-        // Damaged entries that the snapshot covers are not needed.
-        replay.cover(snapshot.position);
+        replay.drop_damage_covered_by(snapshot.position);
         if !replay.holds(snapshot.position) {
             // The log lacks the snapshot's last entry, so the snapshot will replace the whole log. No damage matters then.
             replay.lost.clear();
@@ -182,6 +162,37 @@ pub(crate) fn recover(
         current.vouched = current.end..current.end;
     }
     Ok((replay, snapshot))
+}
+
+/// Replays the log's segment files at startup. Their sorted `numbers` must count up from `first` without a gap. Returns the state
+/// of the log, and the offset in the last file up to which a power cut may have left a torn write.
+fn replay_segments(
+    disk: &dyn Disk,
+    first: u64,
+    numbers: Vec<u64>,
+) -> Result<(Replay, u64), OpenError> {
+    let mut replay = Replay::default();
+    // The segment that is open and not yet replayed.
+    let mut pending: Option<(SegmentHeader, OpenSegment)> = None;
+    for (expected, number) in (first..).zip(numbers) {
+        if number != expected {
+            let path = disk.path(&segment_name(expected));
+            return Err(OpenError::Missing { path });
+        }
+        // Open this segment before replaying the previous one, because its header says where that one ends.
+        let (next_header, next) = open_segment(disk, number, replay.terms.end())?;
+        if let Some((header, segment)) = &mut pending {
+            replay_segment(header, segment, Some(&next_header), &mut replay)?;
+        }
+        pending = Some((next_header, next));
+    }
+    let mut dirty_end = 0;
+    if let Some((header, mut last)) = pending {
+        dirty_end = replay_segment(&header, &mut last, None, &mut replay)?;
+        // New batches will be appended to the last segment.
+        replay.current = Some(last);
+    }
+    Ok((replay, dirty_end))
 }
 
 /// Builds the error that refuses to open a log in which damaged bytes have destroyed entries. `replay` is the result of reading
@@ -350,9 +361,10 @@ fn replay_segment(
                 // A power cut cannot tear these batches: a segment gets its name only after its first batch is durable, and the
                 // next segment begins only after all batches of this one are durable.
                 let must_be_intact = next.is_some() || offset == first_batch_offset;
-                if !must_be_intact
-                    && (!rest.was_durable || test_injects_bug!(DamageTakenForTornTail))
-                {
+                // Only in tests: an injected bug overlooks the proof that the bad bytes were durable.
+                let proven_durable =
+                    || rest.was_durable && !test_injects_bug!(DamageTakenForTornTail);
+                if !must_be_intact && !proven_durable() {
                     // A torn tail.
                     return Ok(rest.dirty_end);
                 }
@@ -360,16 +372,7 @@ fn replay_segment(
                 let Some(intact) = rest.next_intact else {
                     return Err(error(replay, offset, Flaw::Damaged(what)));
                 };
-                let damage = Damage {
-                    name: segment.file.name.clone(),
-                    generation: header.generation,
-                    start: offset,
-                    end: intact.offset,
-                    previous: segment.checksum,
-                    following: intact.previous,
-                    before: LogState::new(replay.terms.end(), &replay.hard_state),
-                    what,
-                };
+                let damage = describe_damage(segment, &intact, replay, what);
                 let skipped = replay.skip_damage(damage, &intact.log_state);
                 skipped.map_err(|_| error(replay, offset, Flaw::Damaged(what)))?;
                 (segment.end, segment.checksum) = (intact.offset, intact.previous);
@@ -379,6 +382,26 @@ fn replay_segment(
 }
 
 type Batch = (BatchHeader, u32, Bytes);
+
+/// Describes, for a later repair, the damaged bytes from `segment.end` up to the next `intact` place. `replay` is the state of
+/// the log before them, and `what` says what is wrong with them.
+fn describe_damage(
+    segment: &OpenSegment,
+    intact: &NextIntact,
+    replay: &Replay,
+    what: &'static str,
+) -> Damage {
+    Damage {
+        name: segment.file.name.clone(),
+        generation: segment.generation,
+        start: segment.end,
+        end: intact.offset,
+        previous: segment.checksum,
+        following: intact.previous,
+        before: LogState::new(replay.terms.end(), &replay.hard_state),
+        what,
+    }
+}
 
 /// Reads and checks the batch of log records at the offset `segment.end`, through the read buffer `window`. Returns its header,
 /// the checksum of that header, and the bytes of its records. The inner error says why no intact batch begins there; the outer
@@ -394,20 +417,21 @@ fn read_batch(
     };
     // Segment files are reused, so old batches may still lie here. A true batch has this segment's random id (`generation`) and
     // its own offset.
-    let is_of_segment =
-        header.generation == segment.generation || test_injects_bug!(BatchOfAnySegmentTaken);
+    let is_of_segment = header.generation == segment.generation;
+    let is_of_segment = is_of_segment || test_injects_bug!(BatchOfAnySegmentTaken);
     if !is_of_segment || header.offset != offset {
         return Ok(Err("the batch belongs to another segment or place"));
     }
     // It also repeats the checksum of the header before it. `synced` is the offset up to which the file was durable before the
     // batch was written, so it cannot be greater than the batch's offset.
-    let continues =
-        header.previous == segment.checksum || test_injects_bug!(BatchOfAnySegmentTaken);
+    let continues = header.previous == segment.checksum;
+    let continues = continues || test_injects_bug!(BatchOfAnySegmentTaken);
     if !continues || header.synced > offset {
         return Ok(Err("the batch does not continue the one before"));
     }
     let body = window.body_of(&header)?;
-    let is_intact = crc32c::crc32c(&body) == header.body_crc || test_injects_bug!(ChecksumIgnored);
+    let is_intact = crc32c::crc32c(&body) == header.body_crc;
+    let is_intact = is_intact || test_injects_bug!(ChecksumIgnored);
     if body.len() != header.body_bytes as usize || !is_intact {
         return Ok(Err("the batch fails its checksum"));
     }
@@ -449,8 +473,8 @@ fn replay_batch(
         in_body += length;
     }
     // Only a batch that a repair has written over damaged bytes has `following`. It lacks any change of term or vote that those
-    // bytes held, so `mended` makes the replay take both from the next batch's header.
-    replay.mended = header.following.is_some();
+    // bytes held, so this flag makes the replay take both from the next batch's header.
+    replay.follows_repaired_batch = header.following.is_some();
     Ok(())
 }
 
@@ -470,7 +494,10 @@ fn make_end_durable(disk: &dyn Disk, last: &OpenSegment, dirty_end: u64) -> Resu
     // The bytes after `last.synced` may be in the page cache only. After a failed fsync the kernel may even regard them as
     // clean, so that another fsync stores nothing. Therefore write them again (rule: failed sync).
     let mut offset = last.synced;
-    while offset < end && !test_injects_bug!(CacheBelieved) {
+    while offset < end {
+        if test_injects_bug!(CacheBelieved) {
+            break;
+        }
         let bytes = file.read(offset, chunk_length(offset, end))?;
         if bytes.is_empty() {
             return Err(file.too_short());

@@ -34,7 +34,7 @@ pub(crate) struct Lost {
     pub first: Index,
     pub last: Index,
     /// Where the log ended after the damage. Entries beyond `last` were truncated since.
-    pub end: Position,
+    pub last_after_damage: Position,
     /// The damage, and the terms of the entries before it. None if the damage was repaired at a time when these
     /// entries were not needed.
     pub damage: Option<(Damage, Terms)>,
@@ -54,7 +54,7 @@ pub(crate) struct Replay {
     pub lost: Vec<Lost>,
     /// The last batch was written by a repair, in place of damaged ones. If the damaged ones changed the term or the
     /// vote, the next batch has the new values.
-    pub mended: bool,
+    pub follows_repaired_batch: bool,
     /// The segments, in order.
     pub segments: SegmentList,
     pub current: Option<OpenSegment>,
@@ -78,8 +78,8 @@ impl Replay {
             ));
         }
         self.hard_state = header.hard_state.clone();
-        // This flag says that term and vote may be outdated after a repaired batch. The header has just supplied both.
-        self.mended = false;
+        // After a repaired batch, term and vote may be outdated. The header has just supplied both.
+        self.follows_repaired_batch = false;
         self.segments.push(header, bytes);
         Ok(())
     }
@@ -104,7 +104,7 @@ impl Replay {
 
     /// Begins a batch. The state of the log that its header names must be what was read so far.
     pub(crate) fn begin_batch(&mut self, log_state: &LogState) -> Result<(), Flaw> {
-        if std::mem::take(&mut self.mended) {
+        if std::mem::take(&mut self.follows_repaired_batch) {
             self.take_term_and_vote(log_state);
         }
         let promised = LogState::new(log_state.last, &self.hard_state);
@@ -136,7 +136,8 @@ impl Replay {
         // If the last term is unchanged, or the log was empty, the entries before the damage are still valid (§5.3), and only
         // later ones are lost. Otherwise the damaged bytes may have held a truncation, so every entry since the beginning of
         // the log counts as lost.
-        let only_appended = last_before.term == last_after.term || terms_before.runs.is_empty();
+        let was_empty = terms_before.runs.is_empty();
+        let only_appended = last_before.term == last_after.term || was_empty;
         let first_lost = match only_appended && last_before.index < last_after.index {
             true => last_before.index + 1,
             false => terms_before.base.index + 1,
@@ -147,6 +148,7 @@ impl Replay {
                 "nothing shows which entries are lost with it",
             ));
         }
+        // Replace the entries from `first_lost` to `last_after` by placeholders, so that the next batch continues the log.
         self.truncate(first_lost);
         self.add_lost(first_lost, last_after, Some((damage, terms_before)));
         Ok(())
@@ -166,7 +168,7 @@ impl Replay {
         self.lost.push(Lost {
             first,
             last: last.index,
-            end: last,
+            last_after_damage: last,
             damage,
         });
     }
@@ -190,7 +192,7 @@ impl Replay {
     /// entry, or if that entry is damaged, too. In the second case the log may be an old one that the snapshot
     /// was about to replace. Then its later entries conflict with the leader's, and are dropped as in every
     /// conflict.
-    pub(crate) fn cover(&mut self, snapshot: Position) {
+    pub(crate) fn drop_damage_covered_by(&mut self, snapshot: Position) {
         let term = self.terms.term_at(snapshot.index);
         if self.lost.is_empty() || term.is_none_or(|t| t != UNKNOWN_TERM && t != snapshot.term) {
             return;
@@ -232,7 +234,7 @@ impl Replay {
             Record::Truncate(0) => return Err(Flaw::Damaged("a truncation from index 0")),
             Record::Truncate(from) => self.truncate(from),
             // A repair has left out these damaged entries, because a snapshot covers them or a later record truncates them.
-            // They count as lost until the replay finds that out. `None`: there are no damaged bytes any more.
+            // They count as lost until the replay reaches that record or snapshot. `None`: no bytes are damaged any more.
             Record::Lost { first, last } => {
                 refuse_max_index(last)?;
                 if first == 0 || first > last.index || first > self.terms.last + 1 {
@@ -275,7 +277,7 @@ impl Replay {
     /// Called when everything was read. The term of the base may still be unknown, if a truncation dropped entries of
     /// a segment that was removed later. Then the log's first entry becomes the base. A snapshot covers this entry,
     /// because segments are removed only if a snapshot covers all entries that they can have.
-    pub(crate) fn settle_base(&mut self) {
+    pub(crate) fn advance_base_if_term_unknown(&mut self) {
         if self.base_term_is_unknown()
             && let Some((first, _)) = self.terms.runs.first().copied()
         {
@@ -363,7 +365,7 @@ mod tests {
                     .apply(Record::Entry(entry), false, 4, index, index + 1)
                     .unwrap();
             }
-            replay.settle_base();
+            replay.advance_base_if_term_unknown();
             let base = match with_header {
                 true => Position { index: 40, term: 1 },
                 false => Position { index: 41, term: 2 },

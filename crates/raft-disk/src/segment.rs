@@ -146,39 +146,45 @@ pub(crate) struct SpareFile {
 pub(crate) struct Supplier {
     disk: Arc<dyn Disk>,
     bytes: u64,
-    names: u64,
+    name_counter: u64,
     thread: Option<Thread>,
-    old: Vec<SpareFile>,
+    reusable: Vec<SpareFile>,
     /// An old segment has got another name, and that is not durable yet.
-    renamed: bool,
+    has_unsynced_rename: bool,
     /// An old segment could not be opened. Each attempt takes time, so there is none before the next segment begins.
     cannot_open: bool,
 }
 
 #[derive(Debug)]
 struct Thread {
-    orders: Sender<String>,
-    deliveries: Receiver<io::Result<SpareFile>>,
-    ordered: bool,
+    requests: Sender<String>,
+    results: Receiver<io::Result<SpareFile>>,
+    request_pending: bool,
     handle: JoinHandle<()>,
 }
 
 impl Supplier {
-    /// Creates the supplier of preallocated files, each `bytes` long, for future segments of the log. If `ahead` is true, a
+    /// Creates the supplier of preallocated files, each `bytes` long, for future segments of the log. If `prepare_ahead` is true, a
     /// background thread prepares the next file in advance by filling it with zeros. Otherwise each file is created when it is
     /// needed.
-    pub(crate) fn new(disk: Arc<dyn Disk>, bytes: u64, ahead: bool) -> io::Result<Supplier> {
-        let thread = ahead.then(|| spawn(disk.clone(), bytes)).transpose()?;
-        // The counter for temporary file names. It starts at random, so that the names differ from those of an earlier opening.
-        let names = disk.random()?;
+    pub(crate) fn new(
+        disk: Arc<dyn Disk>,
+        bytes: u64,
+        prepare_ahead: bool,
+    ) -> io::Result<Supplier> {
+        let thread = prepare_ahead
+            .then(|| spawn(disk.clone(), bytes))
+            .transpose()?;
+        // Start at random, so that the temporary file names differ from those of an earlier opening.
+        let name_counter = disk.random()?;
         let mut supplier = Supplier {
             disk,
             bytes,
-            names,
+            name_counter,
             thread,
             // The state for reusing the files of compacted segments; there are none yet.
-            old: Vec::new(),
-            renamed: false,
+            reusable: Vec::new(),
+            has_unsynced_rename: false,
             cannot_open: false,
         };
         // Ask the thread, if there is one, for the first file.
@@ -192,15 +198,15 @@ impl Supplier {
     pub(crate) fn give_back(&mut self, segment: &str, bytes: u64) -> Result<(), DiskError> {
         let disk = self.disk.clone();
         let is_wanted =
-            bytes == self.bytes && self.old.len() < MAX_REUSABLE_FILES && !self.cannot_open;
+            bytes == self.bytes && self.reusable.len() < MAX_REUSABLE_FILES && !self.cannot_open;
         let name = self.next_name();
         if !is_wanted || !self.has_room() || disk.rename(segment, &name).is_err() {
             return remove(&*disk, segment);
         }
         // The rename is not durable yet. `take` syncs the directory before the file is reused.
-        self.renamed = true;
+        self.has_unsynced_rename = true;
         match disk.open(&name) {
-            Ok(file) => self.old.push(SpareFile { name, bytes, file }),
+            Ok(file) => self.reusable.push(SpareFile { name, bytes, file }),
             Err(_) => {
                 // For example, too many files are open. Each attempt takes time, so keep no more files until the next segment
                 // begins.
@@ -219,33 +225,33 @@ impl Supplier {
 
     /// Removes the old segments if others need the room.
     pub(crate) fn make_room(&mut self) {
-        if !self.old.is_empty() && !self.has_room() {
-            for old in self.old.drain(..) {
+        if !self.reusable.is_empty() && !self.has_room() {
+            for old in self.reusable.drain(..) {
                 let _ = self.disk.remove(&old.name);
             }
         }
     }
 
     /// Returns a file of at least `bytes` bytes, under a temporary name, for the next segment of the log. In order of
-    /// preference: the file of a compacted segment (`self.old`); a file that the background thread has filled with zeros; or a
+    /// preference: the file of a compacted segment (`self.reusable`); a file that the background thread has filled with zeros; or a
     /// new file, whose space is only reserved. The first two have the standard size `self.bytes`, so they do not serve a larger
     /// request.
     pub(crate) fn take(&mut self, bytes: u64) -> io::Result<SpareFile> {
         // After a failure to open an old file, `give_back` has stopped keeping files. Let it try again.
         self.cannot_open = false;
-        if bytes <= self.bytes && !self.old.is_empty() {
+        if bytes <= self.bytes && !self.reusable.is_empty() {
             // The rename to the temporary name must be durable before the file is overwritten. Otherwise a power cut could
-            // leave the old segment's name with new content.
-            if self.renamed && !test_injects_bug!(OldSegmentLost) {
+            // leave the old segment's name with new content. (Only in tests, an injected bug leaves this sync out.)
+            if self.has_unsynced_rename && !test_injects_bug!(OldSegmentLost) {
                 self.disk.sync_dir()?;
             }
-            self.renamed = false;
-            if let Some(old) = self.old.pop() {
+            self.has_unsynced_rename = false;
+            if let Some(old) = self.reusable.pop() {
                 return Ok(old);
             }
         }
         if bytes <= self.bytes
-            && let Some(spare) = self.delivered()
+            && let Some(spare) = self.take_prepared_file()
         {
             self.request_next_file();
             return Ok(spare);
@@ -258,26 +264,26 @@ impl Supplier {
         Ok(SpareFile { name, bytes, file })
     }
 
-    fn delivered(&mut self) -> Option<SpareFile> {
+    fn take_prepared_file(&mut self) -> Option<SpareFile> {
         let thread = self.thread.as_mut()?;
-        let delivery = thread.deliveries.try_recv().ok()?;
-        thread.ordered = false;
+        let result = thread.results.try_recv().ok()?;
+        thread.request_pending = false;
         // If it failed, `take` makes the file itself, and reports the reason.
-        delivery.ok()
+        result.ok()
     }
 
     fn request_next_file(&mut self) {
         let name = self.next_name();
         if let Some(thread) = &mut self.thread
-            && !thread.ordered
+            && !thread.request_pending
         {
-            thread.ordered = thread.orders.send(name).is_ok();
+            thread.request_pending = thread.requests.send(name).is_ok();
         }
     }
 
     fn next_name(&mut self) -> String {
-        self.names = self.names.wrapping_add(1);
-        temporary_segment_name(self.names)
+        self.name_counter = self.name_counter.wrapping_add(1);
+        temporary_segment_name(self.name_counter)
     }
 }
 
@@ -285,32 +291,32 @@ impl Drop for Supplier {
     /// Ends the thread, and removes the files that were prepared and not used.
     fn drop(&mut self) {
         if let Some(thread) = self.thread.take() {
-            drop(thread.orders);
+            drop(thread.requests);
             let _ = thread.handle.join();
-            self.old.extend(thread.deliveries.try_iter().flatten());
+            self.reusable.extend(thread.results.try_iter().flatten());
         }
         // What cannot be removed now is removed at the next start.
-        for unused in &self.old {
+        for unused in &self.reusable {
             let _ = self.disk.remove(&unused.name);
         }
     }
 }
 
 /// Starts the thread that prepares files for future segments of the log, and returns the channels to it. For each file name
-/// sent on `orders`, the thread creates a file of `bytes` zeros, and sends that file, or the error, on `deliveries`. It ends
+/// sent on `requests`, the thread creates a file of `bytes` zeros, and sends that file, or the error, on `results`. It ends
 /// when a channel is closed.
 fn spawn(disk: Arc<dyn Disk>, bytes: u64) -> io::Result<Thread> {
-    let (orders, names) = channel::<String>();
-    let (deliver, deliveries) = channel();
+    let (requests, names) = channel::<String>();
+    let (result_sender, results) = channel();
     let work = move || {
         while let Ok(name) = names.recv() {
             // `write_zeros` gets the channel only to notice when it is closed, and to stop early then.
-            let made = write_zeros(&*disk, &name, bytes, &names);
-            if made.is_err() {
+            let created = write_zeros(&*disk, &name, bytes, &names);
+            if created.is_err() {
                 let _ = disk.remove(&name);
             }
-            let spare = made.map(|file| SpareFile { name, bytes, file });
-            if deliver.send(spare).is_err() {
+            let spare = created.map(|file| SpareFile { name, bytes, file });
+            if result_sender.send(spare).is_err() {
                 return;
             }
         }
@@ -319,29 +325,28 @@ fn spawn(disk: Arc<dyn Disk>, bytes: u64) -> io::Result<Thread> {
         .name("log-layout".to_owned())
         .spawn(work)?;
     Ok(Thread {
-        orders,
-        deliveries,
-        // No request is pending yet.
-        ordered: false,
+        requests,
+        results,
+        request_pending: false,
         handle,
     })
 }
 
 /// Creates a future segment file of the log, and fills it with `bytes` zeros: an fsync is faster after overwriting existing
 /// bytes, because no metadata of the file system must be stored. Runs on a background thread, which gets its requests from the
-/// channel `orders`.
+/// channel `requests`.
 fn write_zeros(
     disk: &dyn Disk,
     name: &str,
     bytes: u64,
-    orders: &Receiver<String>,
+    requests: &Receiver<String>,
 ) -> io::Result<Arc<dyn DiskFile>> {
     let file = disk.create(name, bytes)?;
     let zeros = vec![0; PIECE_BYTES as usize];
     for offset in (0..bytes).step_by(PIECE_BYTES as usize) {
         // A closed channel means that the log was closed. No request is lost here: the next one is sent only after this one is
         // answered.
-        if orders.try_recv() == Err(TryRecvError::Disconnected) {
+        if requests.try_recv() == Err(TryRecvError::Disconnected) {
             return Err(io::ErrorKind::Interrupted.into());
         }
         let began = Instant::now();

@@ -92,7 +92,7 @@ struct DiskImage {
     files: BTreeMap<u64, Content>,
     next_file: u64,
     /// Number of crashes. Files that were opened before the last one answer errors.
-    life: u64,
+    crash_count: u64,
     random: Dice,
     capacity: Option<u64>,
     read_only: bool,
@@ -355,15 +355,15 @@ impl SimDisk {
     /// The process dies, and the machine goes on: everything that was written can still be read, and nothing
     /// more is durable. Files that were opened before answer errors from now on.
     pub fn kill(&self) {
-        self.state().life += 1;
+        self.state().crash_count += 1;
     }
 
     /// Simulates a power cut for the whole in-memory disk. `cut` says how much of the unsynced data survives, and `dice` is the
     /// seeded random generator. First decides this for the directory, and then for the content of each file.
     fn cut(&self, cut: Cut, dice: &mut Dice) {
         let state = &mut *self.state();
-        // Handles of open files remember this counter of crashes, and return errors once it has changed.
-        state.life += 1;
+        // Handles of open files remember this count, and return errors once it has changed.
+        state.crash_count += 1;
         // Unsynced creations, renames and removals. As in a journaling file system, only a prefix of them survives.
         let pending = std::mem::take(&mut state.pending_names);
         let kept = match cut {
@@ -506,8 +506,8 @@ impl Disk for SimDisk {
         Ok(Arc::new(SimFile {
             disk: self.clone(),
             id,
-            // The count of crashes so far. The handle stops working after the next crash.
-            life: state.life,
+            // The handle stops working after the next crash.
+            crash_count: state.crash_count,
         }))
     }
 
@@ -518,7 +518,7 @@ impl Disk for SimDisk {
         Ok(Arc::new(SimFile {
             disk: self.clone(),
             id,
-            life: state.life,
+            crash_count: state.crash_count,
         }))
     }
 
@@ -570,7 +570,7 @@ impl Disk for SimDisk {
 struct SimFile {
     disk: SimDisk,
     id: u64,
-    life: u64,
+    crash_count: u64,
 }
 
 impl SimFile {
@@ -579,7 +579,7 @@ impl SimFile {
         work: impl FnOnce(&mut DiskImage, &mut Content) -> io::Result<T>,
     ) -> io::Result<T> {
         let state = &mut *self.disk.state();
-        if state.life != self.life {
+        if state.crash_count != self.crash_count {
             return Err(io::Error::other("the machine was switched off"));
         }
         // Taken out of the table, so that the rest of the state can be used meanwhile.

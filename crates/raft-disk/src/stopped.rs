@@ -142,7 +142,7 @@ impl Stopped {
         }
         // The gossip daemon's folder has the file that records how far the log once reached.
         let member = Arc::new(RealDisk::read_only(path.join("member")));
-        let read = |name: &String| {
+        let read_log = |name: &String| {
             let folder = Arc::new(RealDisk::open(path.join(name))?);
             Stopped::read_folder(data.clone(), member.clone(), folder, name)
         };
@@ -153,9 +153,10 @@ impl Stopped {
             .filter(|name| *name == RAFT_FOLDER || name.starts_with(RAFT_ASIDE))
             .partition(|name| *name == RAFT_FOLDER);
         for folders in [current, retired] {
-            let found: Result<Vec<_>, _> = folders.into_iter().map(read).collect();
+            let found: Result<Vec<_>, _> = folders.into_iter().map(read_log).collect();
             let end_of_log = |stopped: &Stopped| (stopped.last.term, stopped.last.index);
             if let Some(mut best) = found?.into_iter().flatten().max_by_key(end_of_log) {
+                // The locks are held as long as the result lives.
                 best._locks = locks;
                 return Ok(best);
             }
@@ -184,6 +185,7 @@ impl Stopped {
             return Ok(None);
         };
         let (_, log) = LogStore::open(folder.clone(), Options::without_thread())?;
+        // A log without a cluster id or a configuration offers nothing to start a new cluster from.
         let (Some(cluster_id), Some((_, configuration))) =
             (log.cluster_id, log.configurations.last())
         else {
@@ -200,7 +202,8 @@ impl Stopped {
         let witness = Witness::read(&*member)?.filter(|witness| witness.node_id == node);
         let (term, last) = (log.hard_state.current_term, log.last);
         let lost = witness.and_then(|witness| end_is_missing(&*folder, &witness, term, last));
-        // The node may already have agreed to a recovery of this cluster, which is still unfinished.
+        // The node may already have agreed to a recovery of this cluster, which is still unfinished. `binds`: the stored decision
+        // is about this node and this cluster.
         let promised = Recovery::read(&*data)?.filter(|it| it.binds(node, Some(cluster_id)));
         Ok(Some(Stopped {
             // Whether the node could still vote in the old cluster if it were started. A log in a renamed folder is no longer
@@ -256,12 +259,13 @@ impl Stopped {
             remove(&**disk, mark)?;
             sync_name(&**disk, mark)?;
         }
-        // 3. If the node has retired its id, its folders were renamed. Give them their original names again.
+        // 3. If the node has retired its id, its folders were renamed. Give the folders of the log and of the state machine their
+        // original names again. A newer folder that has such a name is renamed aside.
         if self.folder != RAFT_FOLDER {
-            // The gossip daemon's folder may hold a newer id. Without the folder, that daemon takes the id from the Raft
+            // The gossip daemon's folder may hold a newer id, so it must go. Without it, that daemon takes the id from the Raft
             // folder.
-            self.move_away("member")?;
-            self.put_back(RAFT_FOLDER, &self.folder)?;
+            self.rename_aside("member")?;
+            self.restore_folder_name(RAFT_FOLDER, &self.folder)?;
             self.folder = RAFT_FOLDER.to_owned();
         }
         // The state machine's renamed folder ends with the first digits of the id. If it is missing, the state is rebuilt from
@@ -270,7 +274,7 @@ impl Stopped {
         let digits = digits.get(..RETIRED_DIGITS).unwrap_or(&digits);
         let state = format!("state-machine.retired-{digits}");
         if names(&*self.data, RAFT_FOLDER)?.contains(&state) {
-            self.put_back("state-machine", &state)?;
+            self.restore_folder_name("state-machine", &state)?;
         }
         // 4. The witness file records how far the log once reached, and a shorter log is refused at a start. Reset the file, so
         // that this log is accepted.
@@ -285,15 +289,15 @@ impl Stopped {
     }
 
     /// Gives a folder that was moved aside its old name again.
-    fn put_back(&self, folder: &str, aside: &str) -> Result<(), DiskError> {
-        self.move_away(folder)?;
+    fn restore_folder_name(&self, folder: &str, aside: &str) -> Result<(), DiskError> {
+        self.rename_aside(folder)?;
         let data = &*self.data;
         data.rename(aside, folder).doing("put back", data, aside)?;
         sync_name(data, folder)
     }
 
     /// Gives the present folder of this name another name. It is kept, in case a person needs it.
-    fn move_away(&self, folder: &str) -> Result<(), DiskError> {
+    fn rename_aside(&self, folder: &str) -> Result<(), DiskError> {
         let data = &*self.data;
         let taken = names(data, RAFT_FOLDER)?;
         if !taken.iter().any(|name| name == folder) {

@@ -173,7 +173,7 @@ impl LogStore {
                     self.poisoned = Some(failure.clone());
                 }
             })?;
-            self.publish(offset, writes);
+            self.apply_in_memory(offset, writes);
             // Share the new term and last entry for the witness file, which records outside of this folder how far the log has
             // reached.
             self.publish_for_witness();
@@ -457,7 +457,7 @@ impl LogStore {
     /// segment file. `self.staged` lists the batch's changes to the entries, with byte ranges relative to the batch. They go
     /// into the catalog (where each entry lies on the disk) and into `terms` (the term of each entry). The hard state and the
     /// cluster id come from `writes`.
-    fn publish(&mut self, offset: u64, writes: &[Write]) {
+    fn apply_in_memory(&mut self, offset: u64, writes: &[Write]) {
         // A batch was just written, so there is a current segment.
         let segment = self.current.as_ref().map_or(0, |current| current.number);
         let mut catalog = self.shared.catalog();

@@ -295,9 +295,11 @@ pub fn missing(
     }
     let witness = witness.filter(|_| !test_injects_bug!(WitnessIgnored));
     let told = witness.map_or(0, |witness| witness.boot);
+    // What is missing, provided that the node was a member of a cluster.
     let missing = match identity.map(|identity| identity.boot) {
         // An older copy: its identity file has counted fewer starts (`held`) than the node has reported to peers (`told`).
         Some(held) if has_log && held < told => Missing::Starts { held, told },
+        // The normal case.
         _ if has_log => return Ok(None),
         Some(_) if test_injects_bug!(StartsWithoutLog) => return Ok(None),
         // There is an identity file, but no log.
@@ -331,11 +333,12 @@ pub(crate) fn end_is_missing(
     last: Position,
 ) -> Option<MemoryLost> {
     let promised = witness.promised;
-    // `test_injects_bug!` is false except in tests that inject a bug on purpose. These two bugs let a node start without a log.
-    // This check must then accept an empty log as well, or it would hide the bug from the test.
+    let log_is_complete = promised.is_kept_by(term, last);
+    // Only in tests: injected bugs switch this check off. The first two let a node start without a log, so this check must then
+    // accept an empty log, or it would hide the bug from the test.
     let bug_accepts_empty_log =
         test_injects_bug!(WitnessIgnored) || test_injects_bug!(StartsWithoutLog);
-    let log_is_complete = promised.is_kept_by(term, last)
+    let log_is_complete = log_is_complete
         || test_injects_bug!(OlderCopyTaken)
         || (last == Position::ZERO && bug_accepts_empty_log);
     (!log_is_complete).then(|| MemoryLost {
@@ -359,13 +362,13 @@ pub(crate) type Promises = Arc<Mutex<Option<(ClusterId, Promised)>>>;
 pub struct WitnessKeeper {
     folder: Arc<dyn Disk>,
     node_id: NodeId,
-    log: Promises,
+    durable_progress: Promises,
     /// The content of the file, if it is of this node.
     written: Mutex<Option<Witness>>,
     /// What the disk lacks of what the node has told others.
-    lost: Mutex<Receipts>,
+    proofs_of_loss: Mutex<Receipts>,
     /// There is a witness. An atomic, because the thread of the log must not wait while the file is written.
-    is_there: AtomicBool,
+    file_exists: AtomicBool,
 }
 
 impl WitnessKeeper {
@@ -384,19 +387,19 @@ impl WitnessKeeper {
             folder,
             node_id,
             // A shared cell in which the log keeps its durable term and last entry.
-            log: log.promises(),
-            // Whether the file exists. The log's thread reads this without waiting for the lock on `written`.
-            is_there: AtomicBool::new(found.is_some()),
+            durable_progress: log.promises(),
+            // The log's thread reads this without waiting for the lock on `written`.
+            file_exists: AtomicBool::new(found.is_some()),
             written: Mutex::new(found),
             // Set later if peers prove that this node's disk has lost data.
-            lost: Mutex::default(),
+            proofs_of_loss: Mutex::default(),
         }
     }
 
     /// The disk lacks this, which the node itself has told others (rule: receipts). The next [`WitnessKeeper::renew`] writes it
     /// into the witness, and the next start finds that it is missing.
     pub fn remember(&self, lost: Receipts) {
-        *locked(&self.lost) = lost;
+        *locked(&self.proofs_of_loss) = lost;
     }
 
     /// Makes sure that there is a witness on the disk. Call this after each write of the log, and before the write is
@@ -405,7 +408,7 @@ impl WitnessKeeper {
     /// # Errors
     /// The disk refused: the node must stop.
     pub fn begin(&self) -> Result<(), DiskError> {
-        match self.is_there.load(Ordering::Acquire) {
+        match self.file_exists.load(Ordering::Acquire) {
             true => Ok(()),
             false => self.renew(),
         }
@@ -418,13 +421,13 @@ impl WitnessKeeper {
     /// The disk refused. What was written before is still valid, and the caller may try again.
     pub fn renew(&self) -> Result<(), DiskError> {
         let mut written = locked(&self.written);
-        let Some((cluster_id, mut promised)) = *locked(&self.log) else {
+        let Some((cluster_id, mut promised)) = *locked(&self.durable_progress) else {
             return Ok(()); // The log is empty.
         };
-        // Peers keep receipts of what this node has told them (rule: receipts). `self.lost` holds any that prove more than the
-        // disk has now: `start` says (count of starts, term), and `entry` says (term, index). Usually all four are 0. Recording
-        // the maximum makes the next start notice the loss.
-        let Receipts { start, entry } = *locked(&self.lost);
+        // Peers keep receipts of what this node has told them (rule: receipts). If a receipt proves more than the disk has now,
+        // record its higher numbers, so that the next start notices the loss. Usually there is no such proof, and all are 0.
+        // The receipt `start` says (count of starts, term), and the receipt `entry` says (term, index).
+        let Receipts { start, entry } = *locked(&self.proofs_of_loss);
         let (boot, term_at_start) = start.says;
         // `start` proves no entry, so its index is 0.
         for (term, index) in [(term_at_start, 0), entry.says] {
@@ -440,7 +443,7 @@ impl WitnessKeeper {
         if *written != Some(witness) || self.folder.open(WITNESS_FILE).is_err() {
             replace(&*self.folder, WITNESS_FILE, witness.to_text().as_bytes())?;
             *written = Some(witness);
-            self.is_there.store(true, Ordering::Release);
+            self.file_exists.store(true, Ordering::Release);
         }
         Ok(())
     }

@@ -193,6 +193,16 @@ struct JsonAnswer<'a> {
     base64: Option<String>,
 }
 
+/// The content of a JSON answer, from its field `text` or `base64`; empty if it has neither. `None` if it has both, or invalid Base64.
+fn json_content(answer: &JsonAnswer<'_>) -> Option<Vec<u8>> {
+    match (&answer.text, &answer.base64) {
+        (None, None) => Some(Vec::new()),
+        (Some(Text(text)), None) => Some(String::from_utf8_lossy(text).into_owned().into()),
+        (None, Some(text)) => BASE64.decode(text).ok(),
+        (Some(_), Some(_)) => None,
+    }
+}
+
 /// A text is taken as bytes, because a program may have cut a character in half: JavaScript then writes a `\ud83d` alone,
 /// which no `String` can hold.
 #[derive(serde::Deserialize)]
@@ -212,7 +222,7 @@ pub struct Program {
     /// Disconnected when all that the program wrote on standard error is in the log.
     errors_logged: Mutex<mpsc::Receiver<()>>,
     /// Set when the last snapshot took too long.
-    pause: Mutex<Option<Pause>>,
+    snapshot_pause: Mutex<Option<Pause>>,
 }
 
 /// A time without snapshots.
@@ -235,7 +245,7 @@ struct Supervisor {
     /// The program was killed because it did not answer in time.
     timed_out: AtomicBool,
     /// The program is no longer needed, or has failed.
-    is_over: AtomicBool,
+    stopping_on_purpose: AtomicBool,
 }
 
 /// What the program does now.
@@ -297,10 +307,11 @@ impl Program {
             // The request in progress, and its deadline; none yet.
             work: Mutex::default(),
             timed_out: false.into(),
-            // Set when the program is stopped on purpose, so that the watchdog does not report its exit.
-            is_over: false.into(),
+            // Once this is set, the watchdog does not report the program's exit.
+            stopping_on_purpose: false.into(),
         });
         supervisor.start_watchdog();
+        // This channel tells when the program's stderr has been copied to its end.
         let errors_logged = supervisor.clone().log_errors(errors);
         Ok(Self {
             options,
@@ -312,7 +323,7 @@ impl Program {
             supervisor,
             errors_logged: Mutex::new(errors_logged),
             // Set after a slow snapshot, to delay the next one.
-            pause: Mutex::new(None),
+            snapshot_pause: Mutex::new(None),
         })
     }
 
@@ -341,7 +352,9 @@ impl Program {
         let mut pipes = locked(&self.pipes);
         self.exchange(&mut pipes, request, &line).map_err(|fault| {
             // Tell the watchdog thread that this kill is intended.
-            self.supervisor.is_over.store(true, Ordering::Relaxed);
+            self.supervisor
+                .stopping_on_purpose
+                .store(true, Ordering::Relaxed);
             locked(&self.supervisor.group).signal(Signal::KILL);
             // Wait briefly until the program's remaining stderr is in the log, so that it appears before our error.
             let _ = locked(&self.errors_logged).recv_timeout(EXIT_GRACE_PERIOD);
@@ -361,7 +374,7 @@ impl Program {
         // Set the deadline after which the watchdog thread kills the program.
         self.supervisor.begin(request);
         // Output that is already waiting would be mistaken for the answer to this request.
-        let early_output = pipes.unasked();
+        let early_output = pipes.read_pending_output();
         if !early_output.is_empty() {
             return Err(format!(
                 "wrote {} before this request was sent. It must answer each line once, and write nothing else",
@@ -384,7 +397,7 @@ impl Program {
                 return Err(format!("cannot be reached ({error})"));
             }
             // End of output, or a broken pipe: the program has probably exited. Report its exit status.
-            _ => return Err(self.supervisor.end_of_program()),
+            _ => return Err(self.supervisor.describe_exit()),
         };
         let Some(outcome) = self.outcome_of(request, &answer, bytes_max) else {
             let form = match self.options.json {
@@ -418,23 +431,19 @@ impl Program {
         let parsed: JsonAnswer<'_>;
         let (kind, content) = if self.options.json {
             parsed = serde_json::from_slice(answer).ok()?;
-            let content = match (&parsed.text, &parsed.base64) {
-                (None, None) => Vec::new(),
-                // A JSON string may hold half a surrogate pair, which is not valid UTF-8. The next arm replaces such bytes. In
-                // a snapshot that would corrupt the state, so reject it.
-                (Some(Text(text)), None)
-                    if matches!(request, Request::Snapshot)
-                        && std::str::from_utf8(text).is_err() =>
-                {
-                    let sentence = "its text has half a character, which only `base64` can hold";
-                    return Some(Outcome::rejected(sentence));
-                }
-                (Some(Text(text)), None) => String::from_utf8_lossy(text).into_owned().into(),
-                (None, Some(text)) => BASE64.decode(text).ok()?,
-                (Some(_), Some(_)) => return None,
-            };
+            // A JSON string may hold half a surrogate pair, which is not valid UTF-8. `json_content` replaces such bytes. In a
+            // snapshot that would corrupt the state, so reject it.
+            if let (Some(Text(text)), None) = (&parsed.text, &parsed.base64)
+                && matches!(request, Request::Snapshot)
+                && std::str::from_utf8(text).is_err()
+            {
+                let sentence = "its text has half a character, which only `base64` can hold";
+                return Some(Outcome::rejected(sentence));
+            }
+            let content = json_content(&parsed)?;
             (parsed.kind.as_bytes(), content)
         } else {
+            // Plain text: the kind, a space, and the content. The line may have ended with CR LF.
             let answer = answer.strip_suffix(b"\r").unwrap_or(answer);
             let mut parts = answer.splitn(2, |byte| *byte == b' ');
             let kind = parts.next().unwrap_or_default();
@@ -487,7 +496,7 @@ impl StateMachine for Program {
     /// This trait method cannot return an error, so it panics instead. The SDK catches the panic, and reports a failed snapshot
     /// to the Raft daemon, which keeps its log and asks again later.
     fn snapshot(&self) -> Vec<u8> {
-        let last_pause = *locked(&self.pause);
+        let last_pause = *locked(&self.snapshot_pause);
         if let Some(remaining) = last_pause.and_then(|it| it.length.checked_sub(it.began.elapsed()))
         {
             panic!(
@@ -501,7 +510,7 @@ impl StateMachine for Program {
         let answer = self.ask(Request::Snapshot);
         let took = asked.elapsed();
         // Slow means: longer than the Raft daemon waits for an answer. A fast snapshot clears the pause.
-        *locked(&self.pause) = (took > ANSWER_TIMEOUT).then(|| {
+        *locked(&self.snapshot_pause) = (took > ANSWER_TIMEOUT).then(|| {
             let length = last_pause.map_or(SNAPSHOT_PAUSE, |it| it.length * 2);
             let length = length.min(SNAPSHOT_PAUSE_MAX);
             warn!(
@@ -537,7 +546,9 @@ impl StateMachine for Program {
 
 impl Drop for Program {
     fn drop(&mut self) {
-        self.supervisor.is_over.store(true, Ordering::Relaxed);
+        self.supervisor
+            .stopping_on_purpose
+            .store(true, Ordering::Relaxed);
         locked(&self.supervisor.group).end();
         let _ = fs::remove_dir_all(&self.folder);
     }
@@ -545,7 +556,7 @@ impl Drop for Program {
 
 impl Pipes {
     /// What the program has written without a request. Taken as an answer, it would shift all later ones.
-    fn unasked(&mut self) -> Vec<u8> {
+    fn read_pending_output(&mut self) -> Vec<u8> {
         let is_empty = self.output.buffer().is_empty()
             && ioctl_fionread(self.output.get_ref()).is_ok_and(|bytes| bytes == 0);
         if is_empty {
@@ -616,7 +627,7 @@ impl Supervisor {
     }
 
     /// How a program ended that has closed its output.
-    fn end_of_program(&self) -> String {
+    fn describe_exit(&self) -> String {
         let until = Instant::now() + EXIT_GRACE_PERIOD;
         loop {
             match locked(&self.group).try_wait() {
@@ -632,10 +643,10 @@ impl Supervisor {
     /// machine. It kills the program's process group if an answer is overdue. In two cases it exits this whole process, so that
     /// the service manager restarts both: the program has exited while idle, or the kill has not ended the wait for the answer.
     fn check(&self) {
-        // `is_over` means that the program is being stopped on purpose. It is set before the stopping thread takes this lock,
+        // A thread that stops the program sets the flag below before it takes this lock,
         // so an intended exit is never reported as a failure.
         let mut group = locked(&self.group);
-        if self.is_over.load(Ordering::Relaxed) {
+        if self.stopping_on_purpose.load(Ordering::Relaxed) {
             return;
         }
         // Without a deadline, no request is in progress.

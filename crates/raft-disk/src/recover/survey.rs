@@ -8,7 +8,7 @@ use crate::disk::{DiskError, NamedFile};
 use crate::format::{self, BATCH_HEADER_BYTES, BatchHeader, LogState, SegmentHeader};
 
 /// What lies after the last intact batch.
-pub(super) struct Rest {
+pub(super) struct Findings {
     /// A batch states that the bad bytes were durable before it was written.
     pub(super) was_durable: bool,
     /// The first intact place after the bad bytes.
@@ -26,7 +26,7 @@ pub(super) struct NextIntact {
     pub(super) log_state: LogState,
 }
 
-/// Called when no intact batch begins at the offset `bad` of a log segment. Scans the rest of the file, through the read buffer
+/// Called when no intact batch begins at the offset `bad_offset` of a log segment. Scans the rest of the file, through the read buffer
 /// `window`, for headers of later batches. `generation` is the random id that all batches of this segment carry. The header of
 /// the `next` segment, if there is one, says where this segment ends.
 ///
@@ -36,18 +36,18 @@ pub(super) struct NextIntact {
 pub(super) fn survey(
     window: &mut Window,
     generation: u64,
-    bad: u64,
+    bad_offset: u64,
     next: Option<&SegmentHeader>,
-) -> Result<Rest, DiskError> {
-    let mut rest = Rest {
+) -> Result<Findings, DiskError> {
+    let mut findings = Findings {
         was_durable: false,
         next_intact: None,
-        dirty_end: bad,
+        dirty_end: bad_offset,
     };
-    let length = next.map_or(window.length, |next| next.previous_end.min(window.length));
+    let scan_end = next.map_or(window.length, |next| next.previous_end.min(window.length));
     // Pieces overlap by one header, so that each header is seen whole.
     let step = READ_BYTES - format::align(BATCH_HEADER_BYTES as u64) as usize;
-    for piece_offset in (bad..length).step_by(step) {
+    for piece_offset in (bad_offset..scan_end).step_by(step) {
         let piece = window.read(piece_offset, READ_BYTES as u64)?;
         if piece.iter().all(|byte| *byte == 0) {
             continue; // Most files end with many zeros.
@@ -61,36 +61,37 @@ pub(super) fn survey(
             let Some(header) = header.filter(belongs_here) else {
                 continue;
             };
-            rest.dirty_end = offset + BATCH_HEADER_BYTES as u64;
+            findings.dirty_end = offset + BATCH_HEADER_BYTES as u64;
             // All bytes below `synced` were durable before this batch was written, so a valid `synced` is at most `offset`. The
-            // header at `bad` itself belongs to the bad batch, and proves nothing.
-            if offset > bad && header.synced <= offset {
-                rest.was_durable |= header.synced > bad;
-                if rest.next_intact.is_none() && is_intact(window, &header, length)? {
-                    rest.next_intact = Some(NextIntact {
+            // header at `bad_offset` itself belongs to the bad batch, and proves nothing.
+            if offset > bad_offset && header.synced <= offset {
+                findings.was_durable |= header.synced > bad_offset;
+                if findings.next_intact.is_none() && is_intact(window, &header, scan_end)? {
+                    findings.next_intact = Some(NextIntact {
                         offset,
                         previous: header.previous,
                         log_state: header.log_state,
                     });
                 }
-                if rest.was_durable && rest.next_intact.is_some() {
-                    return Ok(rest);
+                if findings.was_durable && findings.next_intact.is_some() {
+                    return Ok(findings);
                 }
             }
         }
     }
-    // Without an intact batch, reading can go on with the next segment.
-    if let (None, Some(next)) = (&rest.next_intact, next)
-        && next.previous_end > bad
+    // Without an intact batch, reading can go on with the next segment, if the end that its header names lies after the bad
+    // bytes and inside this file.
+    if let (None, Some(next)) = (&findings.next_intact, next)
+        && next.previous_end > bad_offset
         && next.previous_end <= window.length
     {
-        rest.next_intact = Some(NextIntact {
+        findings.next_intact = Some(NextIntact {
             offset: next.previous_end,
             previous: next.previous_checksum,
             log_state: LogState::new(next.last, &next.hard_state),
         });
     }
-    Ok(rest)
+    Ok(findings)
 }
 
 /// Whether all of the batch is there, and ends before `length`.

@@ -346,6 +346,7 @@ fn resume(
         // Damaged, or another snapshot: begin with an empty file.
         Ok(_) | Err(CheckError::Flaw(..)) => {}
     }
+    // Truncate the file after the bytes that were kept.
     partial
         .file
         .cut(partial.written)

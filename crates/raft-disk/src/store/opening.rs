@@ -6,7 +6,7 @@ use raft_core::{Position, Recovered, SnapshotMeta, Write, test_injects_bug};
 
 use super::{LogStore, MIN_SEGMENT_BYTES, Options, WriteError};
 use crate::disk::{Disk, DiskError, Doing};
-use crate::reader::{ReadError, SharedLog};
+use crate::reader::{LogReader, ReadError, SharedLog};
 use crate::recover::{OpenError, WithLost, recover};
 use crate::replay::Replay;
 use crate::segment::Supplier;
@@ -43,15 +43,16 @@ impl LogStore {
         // If the log lacks the newest snapshot's last entry, a crash has interrupted an install: the snapshot was stored, and
         // the log not yet replaced. Then the old entries do not count, and the install is completed below. The same happens
         // after a restore from a backup, which stores only a snapshot.
-        let half_installed = snapshot.as_ref().filter(|snapshot| {
-            !replay.holds(snapshot.position) && !test_injects_bug!(HalfInstallLeft)
-        });
+        let half_installed = snapshot.as_ref().filter(|it| !replay.holds(it.position));
+        // Only in tests: an injected bug leaves the install unfinished.
+        let half_installed = half_installed.filter(|_| !test_injects_bug!(HalfInstallLeft));
         if let Some(snapshot) = half_installed {
+            // Forget what was collected from the old entries (`facts`), such as the configurations.
             replay.drop_facts();
             replay.base_log_time_ms = snapshot.log_time_ms;
         }
-        // `facts` is what was collected from the entries, such as the configurations. Add the snapshot's configuration as the
-        // first one. `format` is the lowest format version that a program must understand to read these files.
+        // Add the snapshot's configuration as the first one. `format` is the lowest format version that a program must
+        // understand to read these files.
         let (mut facts, dissolved_at) = (replay.facts.clone(), replay.dissolved_at);
         if let Some(snapshot) = &snapshot {
             let (index, first) = (snapshot.configuration_index, snapshot.configuration.clone());
@@ -68,16 +69,14 @@ impl LogStore {
         let (reader, last) = (store.reader(), store.last());
         // The newest entries, for the core's cache.
         let tail = reader.tail(options.tail_cache_bytes).map_err(unreadable)?;
-        // The log's clock must continue from its latest timestamp. The last entry may be too large for `tail`, so read it
-        // separately: a limit of 0 bytes still returns one entry.
-        let last_entry = reader.read(last.index, last.index, 0).map_err(unreadable)?;
-        let entry_time = last_entry.last().map_or(0, |entry| entry.log_time_ms);
+        let entry_time = log_time_of(&reader, last)?;
         let snapshot_time = snapshot.as_ref().map_or(0, |snapshot| snapshot.log_time_ms);
         let recovered = Recovered {
             hard_state: store.hard_state.clone(),
             cluster_id: store.cluster_id(),
             base: store.base(),
             snapshot,
+            // The log's clock must continue from its latest timestamp.
             last_log_time_ms: entry_time.max(snapshot_time).max(base_log_time_ms),
             // The index of the first entry with a client's content, and that of an entry that has ended the cluster.
             client_entry: facts.client_entry,
@@ -170,4 +169,12 @@ fn unreadable(error: ReadError) -> OpenError {
             damaged_log: None,
         },
     }
+}
+
+/// The timestamp of the log's `last` entry; 0 if the log is empty. The entry is read separately, because it may be too large for
+/// the cache of the newest entries.
+fn log_time_of(reader: &LogReader, last: Position) -> Result<u64, OpenError> {
+    // A limit of 0 bytes still returns one entry.
+    let entries = reader.read(last.index, last.index, 0).map_err(unreadable)?;
+    Ok(entries.last().map_or(0, |entry| entry.log_time_ms))
 }

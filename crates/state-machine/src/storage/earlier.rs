@@ -173,14 +173,14 @@ fn read_tables(database: &Database, each: &mut EachItem<'_>) -> anyhow::Result<(
     // The `HEADER` record changes with each write batch. Versions that know about expiry also copy it into `ENDS`, under the
     // empty key `COPY`, which sorts first. If the copy differs, a version without expiry has written since, and the expiry
     // times may be wrong.
-    each_pair(&transaction, ENDS, &mut |key, end| {
+    each_pair(&transaction, ENDS, &mut |key, stored| {
         if key == COPY {
-            header_copy = Some(end.to_vec());
+            header_copy = Some(stored.to_vec());
             return Ok(());
         }
         let why = "an older program, which does not know that keys can end, has written to it";
         ensure!(header_copy == header, why);
-        let end_ms = u64::from_be_bytes(end.try_into().context(DAMAGED)?);
+        let end_ms = u64::from_be_bytes(stored.try_into().context(DAMAGED)?);
         Ok(each(Item::Timer(key, end_ms))?)
     })
 }
