@@ -36,7 +36,7 @@ impl Transaction<'_> {
             return encode_answer(self.perform(0, order));
         }
         let answer_key = numbered(records::USED, ticket);
-        // `test_removes_rule!` is false in production. A test sets it, to show that the rule is needed.
+        // Production always makes these two checks. One test leaves them out, to show that a command would then run twice.
         if !test_removes_rule!(TicketsOnce) {
             if let Some(earlier_answer) = self.state.get(&answer_key)? {
                 return Ok(earlier_answer);
@@ -77,8 +77,10 @@ impl Transaction<'_> {
         match order {
             Order::StoreStarted(started) => self.store_started(started),
             Order::Report(report) => self.report(report),
+            // An operator drains a store, takes that back, or removes the store.
             Order::StoreGoes(goes) => self.store_goes(goes),
-            Order::OpenTickets(by) => self.open_tickets(by),
+            // Issues a batch of new tickets.
+            Order::OpenTickets(requester) => self.open_tickets(requester),
             Order::RenewTickets(Ids { ids }) => {
                 check_most("tickets to renew", ids.len() as u64, RECORDS as u64)?;
                 for renewed in ids {

@@ -39,7 +39,7 @@ impl Transaction<'_> {
             records::MANIFEST => return self.expire_parts_of_file(id, most),
             // The list of the parts of a multipart upload that has ended.
             records::UPLOAD_PART => return self.expire_parts_of_upload(id, most),
-            // A batch of tickets (idempotency keys) that begins at `id`. The answers that were stored for retries are deleted with it.
+            // A batch of `TICKETS` idempotency keys that begins at `id`. The answers that were stored for retries are deleted with it.
             records::TICKETS_OPEN => {
                 for ticket in id..id + TICKETS {
                     self.state.delete(&numbered(records::USED, ticket))?;
@@ -54,6 +54,7 @@ impl Transaction<'_> {
                     self.retire_upload_parts(id);
                 }
             }
+            // No other record depends on this one.
             _ => {}
         }
         self.state.delete(key)?;
@@ -78,17 +79,17 @@ impl Transaction<'_> {
     /// uploaded parts, and returns how many. If the upload became a file, the *manifest* lists the parts of that file. Those parts
     /// stay, and the other parts expire.
     fn expire_parts_of_upload(&mut self, upload: u64, most: usize) -> Result<usize, StorageError> {
-        let list = numbered(records::UPLOAD_PART, upload);
+        let list_prefix = numbered(records::UPLOAD_PART, upload);
         let manifest = numbered(records::MANIFEST, upload);
         // An upload that never became a file has no manifest, so all its parts expire.
         let manifest: Manifest = records::get(self.state, &manifest)?.unwrap_or_default();
-        let in_file: BTreeSet<u64> = manifest.ids.into_iter().collect();
-        // The keys with the prefix `list`, from part number 0 on. They are copied, because the loop changes the state.
-        let rows = records::under(self.state, &list, &records::upload_part(upload, 0));
+        let parts_in_file: BTreeSet<u64> = manifest.ids.into_iter().collect();
+        // The keys with the prefix `list_prefix`, from part number 0 on. They are copied, because the loop changes the state.
+        let rows = records::under(self.state, &list_prefix, &records::upload_part(upload, 0));
         let rows: Vec<Vec<u8>> = rows.take(most).map(<[u8]>::to_vec).collect();
         for row in &rows {
             let part: UploadPart = records::get(self.state, row)?.unwrap_or_default();
-            if !in_file.contains(&part.id) {
+            if !parts_in_file.contains(&part.id) {
                 // No file has this part, so no download needs it: it expires without delay.
                 self.retire_part(part.id, Duration::ZERO)?;
             }
@@ -96,7 +97,7 @@ impl Transaction<'_> {
         }
         if rows.len() < most {
             // The list is empty, so cancel its timer. While rows are left, the timer stays due and this function is called again.
-            self.state.set_timer(&list, None);
+            self.state.set_timer(&list_prefix, None);
         }
         Ok(rows.len())
     }

@@ -106,9 +106,11 @@ impl Transaction<'_> {
         for (position, deletion) in (0..).zip(delete.files) {
             // `created` is the id of the bucket.
             let key = records::in_bucket(FILE, delete.bucket.created, &deletion.key);
+            // The switch is false in production. A test sets it, to delete by name alone.
+            let is_same_file =
+                |file: &File| file.id == deletion.id || test_removes_rule!(DeleteById);
             match records::get::<File>(self.state, &key)? {
-                // `test_removes_rule!` is true only in a test that takes this rule out.
-                Some(file) if file.id == deletion.id || test_removes_rule!(DeleteById) => {
+                Some(file) if is_same_file(&file) => {
                     self.state.delete(&key)?;
                     // Its bytes stay on the disks for a while, for running downloads.
                     self.retire_file(&file)?;
@@ -133,28 +135,28 @@ impl Transaction<'_> {
     /// Applies an S3 UploadPart to the file index: adds a part to a multipart upload. The bytes are already on the disks of the nodes
     /// `put.holders`. `ticket`, the unique idempotency key of the command, becomes the id of the part.
     ///
-    /// Two records are written: `stored` says where the bytes are, for reads and repairs; `row` lists the part in its upload.
+    /// Two records are written: one says where the bytes are, for reads and repairs; the other lists the part in its upload.
     pub fn put_part(&mut self, ticket: u64, put: PutPart) -> IndexResult {
         let (target, mut part) = (put.of, put.part);
         self.check_upload_is_open(&target)?;
         if !(1..=PARTS).contains(&part.number) {
             return refuse!(InvalidPart, "parts have numbers from 1 to {PARTS}");
         }
-        let stored = Part {
+        let part_record = Part {
             size: part.size,
             checksums: put.checksums,
             upload: target.upload,
             checksum: part.checksum.clone(),
             ..Part::default()
         };
-        self.record_part(ticket, stored, &put.holders)?;
-        let row = records::upload_part(target.upload, part.number);
+        self.record_part(ticket, part_record, &put.holders)?;
+        let key_in_upload = records::upload_part(target.upload, part.number);
         // An earlier part with the same number is replaced. No file has it, so it expires without delay.
-        if let Some(replaced) = records::get::<UploadPart>(self.state, &row)? {
+        if let Some(replaced) = records::get::<UploadPart>(self.state, &key_in_upload)? {
             self.retire_part(replaced.id, Duration::ZERO)?;
         }
         (part.id, part.date) = (ticket, self.date);
-        self.put(&row, &part)?;
+        self.put(&key_in_upload, &part)?;
         // An idle upload expires. Each new part restarts that timer.
         self.expire_in(&records::upload(&target), UPLOAD_TIME);
         let UploadPart { id, etag, date, .. } = part;
@@ -175,6 +177,7 @@ impl Transaction<'_> {
         let size = manifest.sizes.iter().sum();
         check_most("bytes of the file", size, FILE_BYTES)?;
         let (file_key, replaced) = self.find_under_condition(&target.path, &complete.condition)?;
+        // The id and the first headers of the file were set when the upload began.
         let mut file = File {
             size,
             etag: complete.etag.clone(),
@@ -243,10 +246,10 @@ impl Transaction<'_> {
             }
             previous = number;
             let found = records::get(self.state, &records::upload_part(upload, number))?;
-            // `test_removes_rule!` is true only in a test that takes this rule out.
-            let is_wanted =
+            // The switch is false in production. A test sets it, to accept any ETag.
+            let has_wanted_etag =
                 |part: &UploadPart| part.etag == wanted.etag || test_removes_rule!(PartsByETag);
-            let Some(UploadPart { id, size, .. }) = found.filter(is_wanted) else {
+            let Some(UploadPart { id, size, .. }) = found.filter(has_wanted_etag) else {
                 return refuse!(
                     InvalidPart,
                     "part {number} has not come, or has another ETag"

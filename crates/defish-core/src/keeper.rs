@@ -159,7 +159,7 @@ pub struct Keeper {
     /// Those of them that were missing for so long that their copies are made anew.
     given_up: BTreeSet<u64>,
     /// The stores of the log, and whether they leave.
-    listed: BTreeMap<u64, bool>,
+    known_stores: BTreeMap<u64, bool>,
     /// The disk comes from another cluster, or from before the state was restored. What it had when this store started is moved aside
     /// where the log does not want it, and not deleted. False after the first walk.
     is_foreign_disk: bool,
@@ -172,7 +172,7 @@ pub struct Keeper {
     page_to: u64,
     walk_ended: Duration,
     /// This walk copies only parts that at most so many reachable stores hold. With [`COPIES`] it is a full walk, which does everything.
-    most_holders: usize,
+    max_copies_to_repair: usize,
     /// What the log says about the parts of the page.
     page: BTreeMap<u64, Part>,
     /// Parts on the disk of which the page does not say that this store holds them.
@@ -293,31 +293,33 @@ impl Keeper {
         let is_given_up = |id: &u64| self.repair_begins(self.missing[id]) <= now;
         let given_up: BTreeSet<u64> = self.missing.keys().copied().filter(is_given_up).collect();
         let stores = &self.around.stores;
-        let listed = BTreeMap::from_iter(stores.iter().map(|it| (it.id, it.leaving)));
-        // The pause between walks is short (`pace.report`) while a store is being drained: an operator waits for that, and an upload
-        // may have brought that store more parts. It is also short if this disk is full, because a walk frees the space of deleted
-        // files.
-        let is_emptying = stores.iter().any(|it| it.leaving && self.can_reach(it.id));
+        let stores_now = BTreeMap::from_iter(stores.iter().map(|it| (it.id, it.leaving)));
+        // Pause only briefly between walks while a store is being drained (an operator waits for that), or while this disk is full (a
+        // walk frees the space of deleted files).
+        let is_draining = stores.iter().any(|it| it.leaving && self.can_reach(it.id));
         let is_disk_full = !self.has_room(0);
-        let pause = match is_emptying || is_disk_full {
-            true => self.pace.report,
-            false => self.pace.walk,
+        let (short_pause, long_pause) = (self.pace.report, self.pace.walk);
+        let pause = match is_draining || is_disk_full {
+            true => short_pause,
+            false => long_pause,
         };
         let is_walking = self.page_from.is_some();
-        if !given_up.is_subset(&self.given_up) {
+        let has_lost_a_store = !given_up.is_subset(&self.given_up);
+        let have_stores_changed = stores_now != self.known_stores;
+        if has_lost_a_store {
             // Copies were lost. Repair the parts with a single copy first.
             self.begin_walk(1);
-        } else if is_walking && listed != self.listed {
+        } else if is_walking && have_stores_changed {
             // Parts that were scanned already may belong on other stores now, so restart the walk with its present limit.
-            self.begin_walk(self.most_holders);
-        } else if !is_walking && (listed != self.listed || now >= self.walk_ended + pause) {
+            self.begin_walk(self.max_copies_to_repair);
+        } else if !is_walking && (have_stores_changed || now >= self.walk_ended + pause) {
             self.begin_walk(COPIES);
         }
-        (self.given_up, self.listed) = (given_up, listed);
+        (self.given_up, self.known_stores) = (given_up, stores_now);
     }
 
-    fn begin_walk(&mut self, most_holders: usize) {
-        (self.page_from, self.most_holders) = (Some(0), most_holders);
+    fn begin_walk(&mut self, max_copies_to_repair: usize) {
+        (self.page_from, self.max_copies_to_repair) = (Some(0), max_copies_to_repair);
     }
 
     /// Returns the task to append the status report of this *store* (a node's folder of file copies) to the Raft log, or, if no report
@@ -340,11 +342,13 @@ impl Keeper {
         }
         report.missing = missing;
         report.repair_in = repair_in.as_millis().try_into().unwrap_or(u64::MAX);
+        // The size of this disk, and its free space.
         (report.bytes, report.free) = self.around.disk;
         report.turn += 1;
-        // The new report is in doubt until it is answered. `test_removes_rule!` is true only in a test that takes this rule out.
-        (self.is_report_in_doubt, self.was_report_sent) =
-            (!test_removes_rule!(ReportsInOrder), true);
+        // Always true in production: the report is in doubt until it is answered. One test takes this rule out.
+        self.is_report_in_doubt = !test_removes_rule!(ReportsInOrder);
+        // Tells the next step that a refusal is about this report, and not about a query.
+        self.was_report_sent = true;
         Task::Send(report.clone())
     }
 
@@ -371,22 +375,24 @@ impl Keeper {
         let mut page = mem::take(&mut self.page);
         page.retain(|id, _| *id <= self.page_to);
         // For each part on the disk: the time since it was written or last verified.
-        let unread_for = BTreeMap::from_iter(disk.iter().map(|part| (part.id, part.unread)));
-        self.unrecorded.extend(unread_for.keys());
+        let time_since_check = BTreeMap::from_iter(disk.iter().map(|part| (part.id, part.unread)));
+        // Begin with all parts on the disk. The loop takes out those that the index records for this store.
+        self.unrecorded.extend(time_since_check.keys());
         // An urgent scan, which repairs only the parts with few copies, does not spend time on verification.
-        let is_full_walk = self.most_holders >= COPIES;
+        let is_full_walk = self.max_copies_to_repair >= COPIES;
+        let check_interval = self.pace.read;
         for (id, part) in page {
             let is_holder = part.is_on(self.store);
             if is_holder {
                 self.unrecorded.remove(&id);
             }
-            match unread_for.get(&id) {
+            match time_since_check.get(&id) {
                 // The part should be on this disk, and is lost.
                 None if is_holder => self.report.lacks.push(id),
                 // Other stores hold the part. Copy it if this store should hold it too.
                 None => self.plan_copy(id, part),
                 // The copy was not verified for too long: read it, and compare its checksums.
-                Some(unread) if is_holder && is_full_walk && *unread >= self.pace.read => {
+                Some(time) if is_holder && is_full_walk && *time >= check_interval => {
                     self.jobs.push((Job::Check(id, part), None));
                 }
                 Some(_) => {}
@@ -399,18 +405,19 @@ impl Keeper {
     fn plan_copy(&mut self, id: u64, part: Part) {
         let mut from = part.holders.clone();
         from.retain(|holder| self.around.reachable.contains(holder));
-        let is_its_turn = self.most_holders >= COPIES || from.len() <= self.most_holders;
+        let is_its_turn =
+            self.max_copies_to_repair >= COPIES || from.len() <= self.max_copies_to_repair;
         if !from.is_empty()
             && is_its_turn
             && self.has_room(part.size)
-            && let Some(take) = self.wish_to_hold(id, &part)
+            && let Some(take) = self.request_if_placed_here(id, &part)
         {
             self.jobs.push((Job::Copy(id, part, from), Some(take)));
         }
     }
 
     /// Whether this store should hold a part, and whose place it takes.
-    fn wish_to_hold(&self, id: u64, part: &Part) -> Option<Take> {
+    fn request_if_placed_here(&self, id: u64, part: &Part) -> Option<Take> {
         let holds = |store: &Store| part.holders.contains(&store.id);
         let due = preferred_stores(id, &self.around.stores)
             .into_iter()
@@ -420,7 +427,8 @@ impl Keeper {
         let others = part.holders.iter().filter(|holder| !due.contains(holder));
         let instead_of = others.max_by_key(|holder| !self.around.reachable.contains(holder));
         let is_wanted = part.holders.len() < COPIES || instead_of.is_some();
-        (due.contains(&self.store) && is_wanted).then(|| take(id, part, instead_of.copied()))
+        (due.contains(&self.store) && is_wanted)
+            .then(|| request_to_hold(id, part, instead_of.copied()))
     }
 
     /// Asks what may be deleted. The disk was read before, so a part that gets its name meanwhile is not taken for garbage.
@@ -434,37 +442,36 @@ impl Keeper {
         Task::Ask(Question::MayDelete(MayDelete { store, parts }))
     }
 
-    /// Decides what to do with a *part* (a piece of a file) that is on this node's disk, but was not seen in the file index as held by
-    /// this node. `disposal` is the index's answer about the part. `may_delete` is false if the index lists this node as a holder
-    /// after all, or if the upload may still finish. `ended` means that the part's file was deleted lately.
+    /// Decides whether to keep (`None`), delete or offer a *part* (a piece of a file) that is on this node's disk, but was not seen in
+    /// the file index as held by this node. An offer is a [`Take`]: a request to be listed as a holder, sent if the job succeeds.
     ///
-    /// Returns a job, and perhaps a [`Take`]: a request to be listed as a holder, which is sent if the job succeeds. `None`: keep the
-    /// part.
+    /// `disposal` is the index's answer about the part. It forbids deletion if this node is a holder after all, or if the upload may
+    /// still finish.
     fn job_for_unrecorded(&mut self, id: u64, disposal: Disposal) -> Option<(Job, Option<Take>)> {
         // `arrived` has the parts that were written to this disk lately, and about which the index is asked in each round.
-        let is_new = self.arrived.contains(&id);
+        let has_just_arrived = self.arrived.contains(&id);
         // Stop asking once the upload has failed or is recorded.
         if disposal.may_delete || disposal.part.is_some() {
             self.arrived.remove(&id);
         }
-        let delete = (Job::Delete(id), None);
+        let (delete, is_file_deleted) = ((Job::Delete(id), None), disposal.ended);
         if !disposal.may_delete {
             // The part of a deleted file is kept for running downloads, unless the disk is full.
-            return (disposal.ended && !self.has_room(0)).then_some(delete);
+            return (is_file_deleted && !self.has_room(0)).then_some(delete);
         }
-        // The disk was used by another cluster, whose ids mean other parts: move its old parts to a folder for an operator.
-        // `test_removes_rule!` is true only in a test that takes this rule out.
-        if self.is_foreign_disk && !is_new && !test_removes_rule!(StrangersAside) {
+        // Another cluster's ids mean other parts, so move its parts to a folder for an operator. Only a test turns this off.
+        let is_from_other_cluster = self.is_foreign_disk && !has_just_arrived;
+        if is_from_other_cluster && !test_removes_rule!(StrangersAside) {
             return Some((Job::Aside(id), None));
         }
         // No existing file has this part.
-        let Some(part) = disposal.part.filter(|_| !disposal.ended) else {
+        let Some(part) = disposal.part.filter(|_| !is_file_deleted) else {
             return Some(delete);
         };
         // Other nodes hold the part. Offer this copy if there are too few copies, or if the placement rule chooses this node.
         let offer = match part.holders.len() < COPIES {
-            true => Some(take(id, &part, None)),
-            false => self.wish_to_hold(id, &part),
+            true => Some(request_to_hold(id, &part, None)),
+            false => self.request_if_placed_here(id, &part),
         };
         match offer {
             // Verify the copy before it is offered, and delete it if it is damaged.
@@ -487,7 +494,7 @@ impl Keeper {
     /// long. If no job is left, the scan of the file index goes on to its next page.
     fn begin_jobs(&mut self, now: Duration) -> Task {
         if self.jobs.is_empty() {
-            return self.turn_page(now);
+            return self.advance_walk(now);
         }
         // The most urgent first. Removals (`Aside` moves a part to another folder) are quick. Then come the copies, those with the
         // fewest sources first. Verifications rank like a part that has all its `COPIES`.
@@ -531,16 +538,17 @@ impl Keeper {
         // repeat for ever, so go to the next page.
         match has_more_jobs && results.contains(&true) {
             true => Task::LookAround,
-            false => self.turn_page(now),
+            false => self.advance_walk(now),
         }
     }
 
     /// Advances the *walk*: the scan, page by page, that compares all part ids in the file index with this node's disk, and makes
     /// missing copies. `Task::LookAround` begins the work on the page at `page_from`.
     ///
-    /// A walk copies only parts with at most `most_holders` reachable copies. After the loss of a node this limit rises by one with
-    /// each walk, so that the parts in most danger come first. The walk with the limit [`COPIES`] covers all parts, and is the last.
-    fn turn_page(&mut self, now: Duration) -> Task {
+    /// A walk copies only parts with at most `max_copies_to_repair` reachable copies. After the loss of a node this limit rises by one
+    /// with each walk, so that the parts in most danger come first. The walk with the limit [`COPIES`] covers all parts, and is the
+    /// last.
+    fn advance_walk(&mut self, now: Duration) -> Task {
         if self.page_from.is_none() {
             // No walk is running.
             return Task::Rest(self.pace.rest);
@@ -552,13 +560,13 @@ impl Keeper {
         }
         // The whole disk has been compared with the index, so other nodes may rely on its copies, and delete their spare ones.
         self.report.compared = true;
-        if self.most_holders >= COPIES {
+        if self.max_copies_to_repair >= COPIES {
             (self.page_from, self.walk_ended) = (None, now);
         } else if self.given_up.is_empty() {
             // No node counts as lost, so no part is more urgent than another.
             self.begin_walk(COPIES);
         } else {
-            self.begin_walk(self.most_holders + 1);
+            self.begin_walk(self.max_copies_to_repair + 1);
         }
         // If another cluster used this disk before, the walk has moved its parts away. Now the disk gets this cluster's id.
         match mem::take(&mut self.is_foreign_disk) {
@@ -569,7 +577,7 @@ impl Keeper {
 }
 
 /// Asks that this store become a holder of a part: instead of another one, or in addition.
-fn take(id: u64, part: &Part, instead_of: Option<u64>) -> Take {
+fn request_to_hold(id: u64, part: &Part, instead_of: Option<u64>) -> Take {
     Take {
         part: id,
         holders: part.holders.clone(),

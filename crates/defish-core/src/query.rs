@@ -47,11 +47,11 @@ pub fn answer(keys: &dyn Keys, ask: Question) -> IndexResult {
         }
         // The access keys with which S3 clients sign their requests. An empty id asks for all of them.
         Question::Keys(id) => {
-            let keys = match id.is_empty() {
+            let access_keys = match id.is_empty() {
                 true => values(records::all(keys, records::KEY)?),
                 false => Vec::from_iter(records::get(keys, &records::named(records::KEY, &id))?),
             };
-            Reply::Keys(model::Keys { keys })
+            Reply::Keys(model::Keys { keys: access_keys })
         }
         Question::Status(()) => {
             let mut index: Index = records::get(keys, records::INDEX)?.unwrap_or_default();
@@ -223,10 +223,11 @@ fn disposals(keys: &dyn Keys, MayDelete { store, parts }: &MayDelete) -> IndexRe
     for id in parts {
         let part: Option<Part> = records::get(keys, &numbered(PART, *id))?;
         let is_holder = part.as_ref().is_some_and(|part| part.is_on(*store));
-        // `test_removes_rule!` is true only in a test that takes this rule out.
-        let is_open = records::is_open(keys, &index, *id)? && !test_removes_rule!(OpenTicketsKeep);
+        let is_ticket_open = records::is_open(keys, &index, *id)?;
+        // The switch is false in production. A test sets it, to ignore open tickets.
+        let may_still_finish = is_ticket_open && !test_removes_rule!(OpenTicketsKeep);
         disposals.push(Disposal {
-            may_delete: !is_holder && !is_open,
+            may_delete: !is_holder && !may_still_finish,
             // The part's file was deleted lately, and downloads may still be reading it.
             ended: is_deleted(keys, *id),
             part,

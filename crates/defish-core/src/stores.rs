@@ -33,12 +33,13 @@ impl Transaction<'_> {
         let key = numbered(STORE, store.id);
         let before: Store = records::get(self.state, &key)?.unwrap_or_default();
         // `process` is random for each process, so an equal value means a retry of this command. A new record has `start` 0.
-        let is_repeated = before.start != 0 && before.process == store.process;
-        // `turn` is the sequence number of the store's last status report. `take_ids` returns an unused number.
-        (store.start, store.turn) = match is_repeated {
-            true => (before.start, before.turn),
-            false => (self.take_ids(), 0),
-        };
+        let is_retry = before.start != 0 && before.process == store.process;
+        if is_retry {
+            (store.start, store.turn) = (before.start, before.turn);
+        } else {
+            // An unused incarnation number. The sequence numbers of status reports (`turn`) begin anew.
+            (store.start, store.turn) = (self.take_ids(), 0);
+        }
         // A store that is being drained stays so after a restart. `heard` is the time of its last message.
         (store.leaving, store.heard) = (before.leaving, self.date);
         self.put(&key, &store)?;
@@ -101,11 +102,11 @@ impl Transaction<'_> {
         holders.truncate(COPIES);
         // The keys of all registered stores.
         let stores = records::under(self.state, &[STORE], &[STORE]);
-        // `test_removes_rule!` is true only in a test that takes this rule out.
-        let is_meant_alone = self.index.alone || test_removes_rule!(TwoHolders);
+        // The switch is false in production. A test sets it, to show that one copy is too few otherwise.
+        let is_one_copy_allowed = self.index.alone || test_removes_rule!(TwoHolders);
         match holders.len() {
             LEAST_COPIES.. => Ok(holders),
-            1 if is_meant_alone && stores.count() == 1 => Ok(holders),
+            1 if is_one_copy_allowed && stores.count() == 1 => Ok(holders),
             count => refuse!(
                 TooFewHolders,
                 "{count} of the stores that have the bytes count, and {LEAST_COPIES} must: the file was not written. Start more stores"
@@ -119,8 +120,9 @@ impl Transaction<'_> {
     pub fn report(&mut self, report: Report) -> IndexResult {
         // Refuses a report from an earlier process of the store.
         let mut store = self.check_start(report.by)?;
-        // `test_removes_rule!` is true only in a test that takes this rule out.
-        if report.turn <= store.turn && !test_removes_rule!(ReportsInOrder) {
+        let is_outdated = report.turn <= store.turn;
+        // The switch is false in production. A test sets it, to accept outdated reports.
+        if is_outdated && !test_removes_rule!(ReportsInOrder) {
             return refuse!(Outdated, "a later report of this store has come before");
         }
         // Limits the work of one log entry: the two lists together may have twice `RECORDS` parts.

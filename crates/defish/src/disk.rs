@@ -49,7 +49,7 @@ const UNSYNCED_BYTES: usize = 64 << 20;
 
 /// Files that are synced one by one. If more are waiting, the whole disk is synced: that takes as long as two or three files, unless
 /// other programs have written much.
-const SYNCED_ALONE: usize = 3;
+const MAX_SEPARATE_SYNCS: usize = 3;
 
 /// How every file of a part ends, after the length of the label and its checksum.
 const ENDING: &[u8; 8] = b"defish1\n";
@@ -186,7 +186,7 @@ impl Disk {
         }
         let (to_store, arriving) = mpsc::channel();
         let parts_folder = File::open(folder.join("parts")).with_context(name)?;
-        std::thread::spawn(move || store_all(&parts_folder, &arriving));
+        std::thread::spawn(move || sync_parts_in_rounds(&parts_folder, &arriving));
         Ok(Disk {
             folder: folder.to_owned(),
             id,
@@ -250,12 +250,13 @@ impl Disk {
                 (unwritten, unwritten_bytes) = (Vec::new(), 0);
             }
         }
-        // Only a large part has a file by now. Sync it here, so that it does not delay the small parts in the background thread.
+        // Only a large part has a file by now. Sync it here, so that it does not delay the small parts in the background thread. A
+        // failed sync ends the process, because a second attempt could report success for lost data.
         if part.file.is_some() {
             let last = std::mem::take(&mut unwritten);
             let synced = spawn_blocking(move || {
                 part.write(&last)?;
-                part.sync();
+                part.sync_or_exit();
                 Ok::<_, NotStored>(part)
             });
             part = synced.await.map_err(io::Error::from)??;
@@ -276,9 +277,9 @@ impl Disk {
                 .folder
                 .join(format!("incoming/{}", rand::random::<u128>())),
             file: None,
-            counted: Label::default(),
+            computed: Label::default(),
             unsynced: 0,
-            ending: Vec::new(),
+            label_bytes: Vec::new(),
         }
     }
 
@@ -437,17 +438,17 @@ struct Arriving {
     /// Made by the first [`Arriving::write`].
     file: Option<File>,
     /// The size and the checksums of what has come.
-    counted: Label,
+    computed: Label,
     /// How many bytes were written since the last sync.
     unsynced: usize,
     /// What came after the part's own bytes.
-    ending: Vec<u8>,
+    label_bytes: Vec<u8>,
 }
 
 impl Arriving {
     /// Appends the next `pieces` of an upload to its temporary file, which is created for the first piece. An upload is `self.size`
-    /// bytes of data, followed by a *label*: a trailer with the sender's checksums. Both go to the file. For the later comparison,
-    /// `self.counted` computes the checksums of the data, and `self.ending` collects the label.
+    /// bytes of data, followed by a *label*: a trailer with the sender's checksums. Both go to the file. The checksums of the data are
+    /// computed on the way, and the label is collected, so that `check` can compare them at the end.
     fn write(&mut self, pieces: &[Bytes]) -> Result<(), NotStored> {
         if self.file.is_none() {
             // Refuse before the disk is completely full: the Raft log needs the remaining space, or files could not even be deleted.
@@ -457,12 +458,12 @@ impl Arriving {
             }
         }
         for piece in pieces {
-            let data_bytes_left = (self.size - self.counted.size) as usize;
+            let data_bytes_left = (self.size - self.computed.size) as usize;
             let (data, label_bytes) = piece.split_at(data_bytes_left.min(piece.len()));
-            self.counted.add(data);
-            self.ending.extend(label_bytes);
+            self.computed.add(data);
+            self.label_bytes.extend(label_bytes);
             // No label is so long: the sender has sent more data than it announced.
-            if self.ending.len() > LABEL_BYTES_MAX {
+            if self.label_bytes.len() > LABEL_BYTES_MAX {
                 return Err(NotStored::NotWhole);
             }
             let file = match &mut self.file {
@@ -473,22 +474,23 @@ impl Arriving {
             self.unsynced += piece.len();
             // Sync now and then, so that the final sync is short.
             if self.unsynced >= UNSYNCED_BYTES {
-                self.sync();
+                self.sync_or_exit();
             }
         }
         Ok(())
     }
 
-    fn sync(&mut self) {
+    /// Syncs the temporary file. A failure ends the process.
+    fn sync_or_exit(&mut self) {
         self.unsynced = 0;
         exit_unless_synced(self.file.as_ref().map_or(Ok(()), File::sync_all));
     }
 
     /// Checks that all bytes have come, and that the label has their checksums.
     fn check(&self) -> Result<(), NotStored> {
-        let (size, counted) = (self.size, &self.counted);
-        match Label::read(&self.ending) {
-            Some(label) if counted.size == size && label.is_of(size, &counted.sums) => Ok(()),
+        let (size, computed) = (self.size, &self.computed);
+        match Label::read(&self.label_bytes) {
+            Some(label) if computed.size == size && label.is_of(size, &computed.sums) => Ok(()),
             _ => Err(NotStored::NotWhole),
         }
     }
@@ -502,7 +504,7 @@ impl Arriving {
     }
 
     /// Tells the caller what has become of the part, and the keeper if it is stored.
-    fn finish(self, caller: Caller, result: Result<(), NotStored>) {
+    fn tell_result(self, caller: Caller, result: Result<(), NotStored>) {
         if result.is_ok() {
             locked(&self.disk.ids).insert(self.id);
             let mut arrived = locked(&self.disk.arrived);
@@ -544,41 +546,42 @@ type Caller = oneshot::Sender<Result<(), NotStored>>;
 ///
 /// A part needs two syncs: its file is synced, then hard-linked into `folder`, and then `folder` is synced. To share syncs among
 /// parts, each round syncs the files of the new parts (`written`) together with the links of the previous round (`linked`).
-fn store_all(folder: &File, queue: &Receiver<(Arriving, Vec<Bytes>, Caller)>) {
+fn sync_parts_in_rounds(folder: &File, queue: &Receiver<(Arriving, Vec<Bytes>, Caller)>) {
     // Old Linux kernels do not report errors of `syncfs`, so it is not used on them.
     let release = fs::read_to_string("/proc/sys/kernel/osrelease");
     let may_sync_whole_disk = release.is_ok_and(|it| reports_sync_errors(&it));
     let mut linked: Vec<(Arriving, Caller)> = Vec::new();
     loop {
         // Block for a new part only if no link is waiting for its sync.
-        let awaited = linked.is_empty().then(|| queue.recv());
-        let Ok(awaited) = awaited.transpose() else {
+        let first_part = linked.is_empty().then(|| queue.recv());
+        // An error means that the queue is closed.
+        let Ok(first_part) = first_part.transpose() else {
             return;
         };
         let mut written = Vec::new();
-        for (mut part, last_pieces, caller) in awaited.into_iter().chain(queue.try_iter()) {
+        for (mut part, last_pieces, caller) in first_part.into_iter().chain(queue.try_iter()) {
             match part.write(&last_pieces).and_then(|()| part.check()) {
                 Ok(()) => written.push((part, caller)),
-                failed => part.finish(caller, failed),
+                failed => part.tell_result(caller, failed),
             }
         }
         // For many files, one sync of the whole file system is faster. A failed sync ends the process, because a retry could report
         // success for lost data.
-        if written.len() + linked.len() > SYNCED_ALONE && may_sync_whole_disk {
+        if written.len() + linked.len() > MAX_SEPARATE_SYNCS && may_sync_whole_disk {
             exit_unless_synced(syncfs(folder).map_err(Into::into));
         } else {
-            written.iter_mut().for_each(|(part, _)| part.sync());
+            written.iter_mut().for_each(|(part, _)| part.sync_or_exit());
             if !linked.is_empty() {
                 exit_unless_synced(folder.sync_all());
             }
         }
         for (part, caller) in linked.drain(..) {
-            part.finish(caller, Ok(()));
+            part.tell_result(caller, Ok(()));
         }
         for (part, caller) in written {
             match part.link() {
                 Ok(()) => linked.push((part, caller)),
-                failed => part.finish(caller, failed),
+                failed => part.tell_result(caller, failed),
             }
         }
     }

@@ -70,44 +70,45 @@ impl Health {
     /// the counts of copies. `stores` has the last status report of each *store* (a node's folder of file bytes), with the stores that
     /// it could not reach (`missing`). `copies_short` in the result counts the copies that are missing or unreachable.
     fn at(now: u64, index: &model::Index, stores: &[Store]) -> Health {
-        // The stores whose reports are trusted: no later report calls them unreachable. A store is *away* if most of them miss it.
-        let witnesses = witnesses(stores);
-        let rows = stores.iter().map(|store| StoreHealth {
+        // A report is trusted unless a later one calls its sender unreachable. A store is *away* if most trusted reports of the others
+        // miss it.
+        let trusted_reports = witnesses(stores);
+        let store_rows = stores.iter().map(|store| StoreHealth {
             store: store.id,
             node: store.node.clone(),
-            is_away: is_away(store.id, &witnesses),
+            is_away: is_away(store.id, &trusted_reports),
             is_leaving: store.leaving,
             copies: index.held.get(&store.id).copied().unwrap_or(0),
             disk_percent: store.bytes.saturating_sub(store.free) * 100 / store.bytes.max(1),
         });
-        let rows: Vec<StoreHealth> = rows.collect();
+        let store_rows: Vec<StoreHealth> = store_rows.collect();
         // `index.held` is the number of copies on each store. Copies on stores that are away or removed count as missing.
-        let present = rows.iter().filter(|it| !it.is_away);
+        let present = store_rows.iter().filter(|it| !it.is_away);
         let reachable_copies: u64 = present.map(|it| it.copies).sum();
         let mut copies_short = index.held.values().sum::<u64>() - reachable_copies;
-        // Warnings for the operator.
-        let mut look = Vec::from_iter(rows.iter().filter_map(StoreHealth::advice));
+        let mut warnings = Vec::from_iter(store_rows.iter().filter_map(StoreHealth::advice));
         // In a cluster that is meant to have a single node, one copy is all there should be.
-        if !index.alone || stores.len() != 1 {
+        let is_single_node = index.alone && stores.len() == 1;
+        if !is_single_node {
             // Of its three copies, a part on one store lacks two, and a part on two stores lacks one.
             copies_short += 2 * index.on_one + index.on_two;
-            let staying = rows.iter().filter(|it| !it.is_leaving).count();
+            let staying = store_rows.iter().filter(|it| !it.is_leaving).count();
             if staying < COPIES {
-                look.push(format!(
+                warnings.push(format!(
                     "each file needs {COPIES} stores, and there are {staying}: add a node"
                 ));
             }
         }
         // `repair` is the time at which a store will begin to replace the copies of the stores that it misses.
-        let repairing = witnesses.iter().filter(|it| !it.missing.is_empty());
+        let repairing = trusted_reports.iter().filter(|it| !it.missing.is_empty());
         let first_repair_ms = repairing.map(|it| it.repair).min().unwrap_or(0);
         Health {
             files: index.files,
             bytes: index.bytes,
             copies_short,
             repair_begins_s: (first_repair_ms / 1000).saturating_sub(now),
-            stores: rows,
-            look,
+            stores: store_rows,
+            look: warnings,
         }
     }
 

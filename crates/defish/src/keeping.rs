@@ -33,9 +33,11 @@ impl Node {
                 Task::Send(report) => {
                     to_keeper_result(self.index.append(Order::Report(report)).await)
                 }
+                // Lists up to `most` parts on the disk, in this range of ids.
                 Task::List(first, last, most) => {
                     Done::Disk(disk.run(move |it| Ok(it.list(first..=last, most))).await?)
                 }
+                // Does the jobs one after another, and notes for each whether it has succeeded.
                 Task::Work(jobs) => Done::Worked(
                     stream::iter(jobs)
                         .then(|it| self.perform(it))

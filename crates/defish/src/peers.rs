@@ -38,7 +38,7 @@ const ANSWER_DEADLINE: Duration = Duration::from_secs(5);
 const IDLE_CONNECTIONS: usize = 32;
 
 /// The longest answer that is no block: a sentence, or a number.
-const SENTENCE_BYTES_MAX: usize = 4 << 10;
+const ERROR_MESSAGE_BYTES_MAX: usize = 4 << 10;
 
 /// The name of the header that holds proof that the caller knows the secret.
 const PROOF: &str = "x-defish-proof";
@@ -60,7 +60,7 @@ impl Secret {
         hex(hmac::sign(&self.0, format!("{method} {path}").as_bytes()))
     }
 
-    fn is_shown(&self, request: &Request) -> bool {
+    fn has_signed(&self, request: &Request) -> bool {
         let words = format!("{} {}", request.method(), request.uri().path());
         let tag = request.headers().get(PROOF).map(hex_simd::decode_to_vec);
         let tag = tag.and_then(Result::ok);
@@ -168,7 +168,7 @@ impl Peers {
         let is_ok = answer.status() == StatusCode::OK;
         let limit = match is_ok {
             true => BLOCK_BYTES as usize,
-            false => SENTENCE_BYTES_MAX,
+            false => ERROR_MESSAGE_BYTES_MAX,
         };
         let body = axum::body::to_bytes(Body::new(answer.into_body()), limit).await;
         let body = body.with_context(address)?;
@@ -216,7 +216,7 @@ async fn answer(
     let speaker = call.and_then(|call| call.connection().speaker());
     // Even with the secret, a caller is refused if it uses TLS with a client's certificate, or with none (`Newcomer`).
     let is_client = matches!(speaker, Some(Speaker::Newcomer | Speaker::Client(..)));
-    if is_client || !store.secret.is_shown(&request) {
+    if is_client || !store.secret.has_signed(&request) {
         let sentence = "only stores of this cluster may ask for parts";
         return (StatusCode::FORBIDDEN, sentence).into_response();
     }
@@ -237,6 +237,7 @@ async fn answer(
             disk.run(move |disk| disk.read(id, size_or_offset, length))
                 .await
         }
+        // `ending` encodes the label as it is stored on disk.
         (&Method::GET, "label") => disk.run(move |disk| Ok(disk.label(id)?.ending())).await,
         (&Method::GET, "store") => Ok(disk.id.to_string().into()),
         _ => return StatusCode::BAD_REQUEST.into_response(),

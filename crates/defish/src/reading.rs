@@ -123,7 +123,7 @@ impl Node {
         let checksum = part.checksums.get(number as usize).copied();
         let is_good =
             |block: &Bytes| block.len() == length && checksum == Some(crc32c::crc32c(block));
-        let (disk, mut holders, mut reasons) = (&self.own.disk, part.holders.clone(), Vec::new());
+        let (disk, mut holders, mut failures) = (&self.own.disk, part.holders.clone(), Vec::new());
         holders.sort_by_key(|holder| (self.has_failed(*holder), *holder != disk.id));
         let stores = self.index.stores().await?;
         for holder in holders {
@@ -140,14 +140,14 @@ impl Node {
                 Ok(_) => {
                     let reason = format!("store {holder:x} has a damaged copy");
                     tracing::error!("{reason} of part {id}: another one is read");
-                    reasons.push(reason);
+                    failures.push(reason);
                 }
                 Err(reason) => {
                     self.note_failure(holder);
-                    reasons.push(format!("{reason:#}"));
+                    failures.push(format!("{reason:#}"));
                 }
             }
         }
-        bail!("part {id} cannot be read now: {}", reasons.join("; "))
+        bail!("part {id} cannot be read now: {}", failures.join("; "))
     }
 }

@@ -53,7 +53,8 @@ impl S3Route for Node {
         let needed = needed_role(&method, is_file);
         self.authorize(&request.http, needed, &request.bucket)
             .await?;
-        // Requests for a setting, such as `?policy` or `?tagging`, have fixed answers.
+        // Requests for a setting, such as `?policy` or `?tagging`, have fixed answers. A HEAD always asks about the bucket or the file
+        // itself.
         if method != Method::HEAD
             && let Some(response) = self.answer_setting(&request).await?
         {

@@ -80,16 +80,16 @@ impl Security {
         let id = wire::id_from_bytes("node_id", &node.node_id)?;
         let names = [config.called_hosts(), vec![ip.to_string()]].concat();
         let newer = Arc::new(secrets.web_identity(id, &names)?);
-        let Some(present) = self.identity() else {
+        let Some(installed) = self.identity() else {
             // The first certificate. Also write the CA certificate to a file, with which S3 clients verify the node.
             std::fs::write(config.data_dir.join(AUTHORITY), secrets.authority())?;
             let _ = self.identity.set(newer);
             return Ok(());
         };
         // Never switch to another CA: somebody may have put the keys of another cluster into the directory.
-        let is_same_authority = present.fingerprint == newer.fingerprint;
-        if is_same_authority && present.left() <= newer.left() / 2 {
-            present.renew(&newer);
+        let is_same_authority = installed.fingerprint == newer.fingerprint;
+        if is_same_authority && installed.left() <= newer.left() / 2 {
+            installed.renew(&newer);
         }
         Ok(())
     }

@@ -102,16 +102,17 @@ async fn serve_node(config: Config, pace: Pace, for_files: &Handle) -> Result<()
         "this node has the state of another program, and nothing was changed: let StateMachineCommand name that one, or give all \
          nodes empty data directories"
     );
-    let files = for_files.spawn(serve_files(config, state.reader(), pace));
-    let mut end_of_files = Ok(Ok(()));
+    let files_task = for_files.spawn(serve_files(config, state.reader(), pace));
+    // Stays `Ok` after a signal. If the task ends first, this gets its error (inner) or its panic (outer).
+    let mut files_result = Ok(Ok(()));
     let shutdown = async {
         tokio::select! {
             () = termination => {}
-            ended = files => end_of_files = ended,
+            ended = files_task => files_result = ended,
         }
     };
     serve(state, listen, limits, shutdown).await?;
-    end_of_files?
+    files_result?
 }
 
 /// Runs the file side of a node. It opens the *store* (the folder of file bytes), waits until Raft has a cluster, and registers the
@@ -122,10 +123,11 @@ async fn serve_files(config: Config, state: Reader, pace: Pace) -> Result<()> {
     let disk = Arc::new(spawn_blocking(move || Disk::open(&folder)).await??);
     // The first of the local addresses at which this node's Raft daemon can be reached.
     let own_raft = wire::own_places(config.bind_ip, config.rpc_port)[0];
+    // This node's id and name, its address, and the cluster's id.
     let (member, ip, cluster) = await_cluster(&config, own_raft).await;
     let security = Security::read(&config, &member, ip)?;
     let mut index = connect_to_index(own_raft, &security, state)?;
-    let start = StoreStarted {
+    let registration = StoreStarted {
         store: describe_store(&disk, &member, ip)?,
         cluster: cluster.clone(),
         // In a cluster that was founded to have a single node, one copy of a file is enough.
@@ -133,7 +135,8 @@ async fn serve_files(config: Config, state: Reader, pace: Pace) -> Result<()> {
         // A proposal for the shared secret with which nodes authenticate each other. The index keeps the first that it gets.
         secret: rand::random::<[u8; 32]>().to_vec().into(),
     };
-    let started = announce(&index, start).await?;
+    // Commits the registration through Raft.
+    let started = announce(&index, registration).await?;
     // A new store gets the cluster's id at once. A store from another cluster gets it after the keeper has moved its old parts away.
     if disk.cluster.is_empty() {
         disk.enter_cluster(&cluster)?;

@@ -82,22 +82,22 @@ impl<'a> Outgoing<'a> {
         let Some((index, term)) = self.position.get() else {
             return Err(io::Error::other("the state was written before it was read"));
         };
-        // The error of the first chunk that could not be sent.
-        let mut refusal = self.refusal.borrow_mut();
-        if refusal.is_none() {
+        let mut first_error = self.refusal.borrow_mut();
+        if first_error.is_none() {
             let data = Bytes::from(self.buffer.take());
             let chunk = Chunk {
                 index,
                 term,
+                // Takes the present number, and counts on.
                 number: self.next.replace(self.next.get() + 1),
                 crc32c: crc32c::crc32c(&data),
                 data,
                 last,
             };
-            *refusal = (self.send)(chunk).err();
+            *first_error = (self.send)(chunk).err();
         }
-        match &*refusal {
-            Some(refusal) => Err(io::Error::other(refusal.to_string())),
+        match &*first_error {
+            Some(first_error) => Err(io::Error::other(first_error.to_string())),
             None => Ok(index),
         }
     }

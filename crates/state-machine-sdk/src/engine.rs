@@ -287,14 +287,13 @@ impl Engine {
     /// reply the Raft daemon sends entries again. Those are not run twice: their stored outcomes are looked up. The batch's
     /// `results_floor` is the index up to which the daemon no longer needs stored outcomes.
     ///
-    /// `test_injects_bug!` is false in production. A test sets it to check that the bug would be noticed.
-    ///
     /// # Errors
     /// The batch is from an earlier connection (`epoch`), leaves a gap, or its terms contradict the applied entries; or the machine
     /// failed.
     pub fn execute(&mut self, batch: &Batch) -> Result<Vec<Applied>, Failure> {
         self.check_epoch(batch.epoch)?;
         let applied = self.header.applied_index;
+        // Refuse a gap. The switch is false in production; a test sets it, to accept gaps.
         if let Some(first) = batch.entries.first()
             && first.entry.index > applied.saturating_add(1)
             && !test_injects_bug!(AppliedInAnyOrder)
@@ -303,9 +302,15 @@ impl Engine {
             return Err(Refusal::OutOfOrder { given, applied }.into());
         }
         // The indices are consecutive, so the entries that were applied before come first.
-        let old_count = batch.entries.partition_point(|entry| {
-            entry.entry.index <= applied && !test_injects_bug!(AppliedAgain)
-        });
+        let old_count = batch
+            .entries
+            .partition_point(|it| it.entry.index <= applied);
+        // False in production. The bug: all entries count as new.
+        let old_count = if test_injects_bug!(AppliedAgain) {
+            0
+        } else {
+            old_count
+        };
         let (old, new) = batch.entries.split_at(old_count);
         self.refuse_falling_term(new)?;
         let mut outcomes = self.stored_outcomes(old)?;
@@ -442,7 +447,8 @@ impl Engine {
         }
 
         let old_floor = self.header.results_floor;
-        // What the entries produce (outcomes, events, the next timer), or the error for a panic of the application's code.
+        // The closure can return only a storage error. So it leaves here what the entries produce (outcomes, events, the next timer),
+        // or the error for a panic of the application's code.
         let mut effects: Result<Effects, Refusal> = Ok(Effects::default());
         let transacted = self.machine.transact(&mut |transaction| {
             effects = match run_entries(transaction, new, header.results_floor) {
@@ -454,11 +460,10 @@ impl Engine {
                 return Ok(Finish::RollBack);
             }
             if header.results_floor > old_floor {
-                // A record has the outcomes of several entries, and its key is their last index. So one that is partly above the floor
-                // stays.
+                // Outcomes are stored in groups, each under the last index in it. So a group that is partly above the floor stays.
                 transaction.remove_records(old_floor.saturating_add(1), header.results_floor)?;
             }
-            // `test_injects_bug!` is false in production. The applied index must be committed together with the state.
+            // The applied index must be committed together with the state. Only a test sets the switch that leaves it out.
             if !test_injects_bug!(IndexNotWithState) {
                 transaction.put_record(HEADER_KEY, &header.encode())?;
             }
@@ -506,7 +511,7 @@ struct Effects {
 /// storage error, or on a panic of the application's code.
 ///
 /// The machine may set a *timer*: a time at which it wants to be woken. Each entry carries a time (`log_time`), so all replicas wake
-/// at the same entry. `test_injects_bug!` is false in production; tests set it to check that a bug would be noticed.
+/// at the same entry.
 fn run_entries(
     transaction: &mut dyn Transaction,
     entries: &[BatchEntry],
@@ -518,17 +523,22 @@ fn run_entries(
     let mut to_store = OutcomeWriter::default();
     for BatchEntry { entry, command } in entries {
         let index = entry.index;
-        let timer_is_due = effects.timer.is_some_and(|timer| timer <= entry.log_time)
-            && (effects.outcomes.is_empty() || !test_injects_bug!(TimerOfBatch));
+        let mut timer_is_due = effects.timer.is_some_and(|timer| timer <= entry.log_time);
+        // False in production. The bug: the timer is checked only at the first entry of a batch.
+        if test_injects_bug!(TimerOfBatch) && !effects.outcomes.is_empty() {
+            timer_is_due = false;
+        }
         let (outcome, events) = match command {
             // An entry without a command, such as a leader's no-op, has an empty outcome.
             None if !timer_is_due => (Outcome::Ok(Bytes::new()), Vec::new()),
             command => run_entry(transaction, entry, command.as_ref(), timer_is_due)?,
         };
+        // The entry may have set or cleared the timer.
         effects.timer = transaction.timer();
         if !events.is_empty() {
             effects.changes.push(Change { index, events });
         }
+        // The switch is false in production. The bug: no outcome is stored.
         if index > results_floor && !test_injects_bug!(OutcomesNotKept) {
             to_store.push((index, entry.term), &outcome, transaction)?;
         }
@@ -551,12 +561,12 @@ fn run_entry(
 ) -> Result<(Outcome, Vec<Event>), Failure> {
     // A prefix for the message of a panic, set only while `wake` runs. An operator can skip an entry whose command panics, but the
     // timer would still be due, so a panic in `wake` would happen again.
-    let mut advice = "";
+    let mut panic_prefix = "";
     let ran = catch_panic(|| {
         if timer_is_due {
-            advice = "in wake, so correct the program, for to skip the entry does not help: ";
+            panic_prefix = "in wake, so correct the program, for to skip the entry does not help: ";
             transaction.wake(entry)?;
-            advice = "";
+            panic_prefix = "";
         }
         let outcome = match command {
             // `bounded` replaces an outcome that is too large by a short message.
@@ -567,7 +577,7 @@ fn run_entry(
     });
     ran.map_err(|message| Refusal::Panicked {
         index: entry.index,
-        message: format!("{advice}{message}"),
+        message: format!("{panic_prefix}{message}"),
     })?
 }
 

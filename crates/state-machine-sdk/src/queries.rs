@@ -64,6 +64,7 @@ impl Service {
         self.wait_until_applied(epoch, min_index).await?;
         let shared = Queries {
             replies: Vec::with_capacity(queries.len()),
+            // The queries that no thread has taken yet, each with its position in the request.
             left: queries.into_iter().enumerate(),
             ..Queries::default()
         };
@@ -110,6 +111,7 @@ impl Answers {
             });
             let replies = locked(&self.queries).take_replies();
             match thread_result {
+                // A thread has ended because the storage has failed.
                 Ok(Some(Err(status))) => return Some(Err(status)),
                 // `epoch` numbers the Raft daemon's connections. If there is a newer one, answer with an error: the daemon asks again.
                 _ if !replies.is_empty() => {
@@ -121,6 +123,7 @@ impl Answers {
                     let refusal = locked(&self.queries).refusal.take();
                     return refusal.map(|refusal| Err(refusal.into()));
                 }
+                // No answer is ready yet.
                 _ => {}
             }
         }
@@ -160,7 +163,7 @@ fn answer_queries(
     epoch: u64,
     nonce: u64,
 ) -> Result<(), Failure> {
-    // The lock is not held while a query runs.
+    // A closure, so that the lock is released before the query runs. It also gives `None` when many bytes of replies wait.
     let next = || locked(queries).next();
     while let Some((number, query)) = next() {
         let answer = engine::query(machine, &query);

@@ -184,6 +184,7 @@ pub async fn serve(
     limits: Limits,
     shutdown: impl Future<Output = ()>,
 ) -> Result<(), ServeError> {
+    // Raises the limit of open files.
     descriptors::raise();
     let machine: Arc<dyn DurableStateMachine> = Arc::new(machine);
     let service = Service::open(machine.clone(), limits)?;
@@ -230,15 +231,20 @@ pub async fn serve(
         server.abort();
     }
     syncing.abort();
-    if let Listen::Unix(path) = &listen
+    remove_socket_file(&listen);
+    match failure {
+        Some(error) => Err(error.into()),
+        None => last_sync(&service).await,
+    }
+}
+
+/// Removes the file of a Unix socket, if `listen` is one. A failure is only logged.
+fn remove_socket_file(listen: &Listen) {
+    if let Listen::Unix(path) = listen
         && let Err(error) = std::fs::remove_file(path)
     {
         let path = path.display();
         warn!("[STATEMACHINE] the socket {path} could not be removed: {error}");
-    }
-    match failure {
-        Some(error) => Err(error.into()),
-        None => last_sync(&service).await,
     }
 }
 
@@ -281,9 +287,9 @@ async fn start_server(
 /// the disk is full, or if the storage has failed.
 async fn last_sync(service: &Service) -> Result<(), ServeError> {
     let synced = timeout(SHUTDOWN_SYNC_WAIT, service.sync()).await;
-    // `Ok(Some(_))` is a message that the disk is full. An `Err` of the sync is recorded in the service, and `failed` returns it
-    // below.
-    if let Ok(Some(reason)) = synced.map_err(|_| ServeError::StillBusy)? {
+    let synced = synced.map_err(|_timeout| ServeError::StillBusy)?;
+    // `Some` is a message that the disk is full.
+    if let Ok(Some(reason)) = synced {
         let (applied_index, durable_index) = service.indices().await;
         return Err(ServeError::NotSynced {
             reason,
@@ -291,6 +297,7 @@ async fn last_sync(service: &Service) -> Result<(), ServeError> {
             applied_index,
         });
     }
+    // If the sync has failed, the service has recorded its error.
     if let Some(error) = service.failed() {
         return Err(error.into());
     }

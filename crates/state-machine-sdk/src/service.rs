@@ -170,34 +170,34 @@ impl Service {
         }
     }
 
-    /// The background task that syncs the state machine's commits to disk. It runs until the storage fails.
-    ///
-    /// After a commit it waits for `pause`, so that one sync covers many batches; the wait ends early if much is unsynced. After each
-    /// sync it calls `tidy`, which compacts the machine's files, and returns after which time it wants to be called again, if at all.
-    /// While there are no commits, the task only makes those calls.
+    /// The background task that syncs the state machine's commits to disk, until the storage fails. Between syncs it calls `tidy`,
+    /// which compacts the machine's files, and returns after which time it wants to be called again, if at all.
     pub async fn sync_when_dirty(self) {
         let mut pause = self.shared.limits.sync_after;
         let mut unsynced = self.shared.unsynced.subscribe();
         // The previous process may have left files to compact.
-        let mut tidy_after = Some(pause);
+        let mut compact_after = Some(pause);
         loop {
             // Compaction also waits at least `pause`, which leaves the disk to the node's Raft log meanwhile.
-            let until_tidy = tidy_after.map_or(Duration::MAX, |after| after.max(pause));
-            let commit = unsynced.wait_for(|amount| *amount > Unsynced::Nothing);
-            if timeout(until_tidy, commit).await.is_err() {
-                tidy_after = self.tidy().await;
+            let idle_limit = compact_after.map_or(Duration::MAX, |after| after.max(pause));
+            let next_commit = unsynced.wait_for(|amount| *amount > Unsynced::Nothing);
+            // No commit came in time: compact instead.
+            if timeout(idle_limit, next_commit).await.is_err() {
+                compact_after = self.tidy().await;
                 continue;
             }
+            // Let more commits gather. The timeout is the normal way for this wait to end.
             let _ = timeout(pause, unsynced.wait_for(|amount| *amount >= Unsynced::Much)).await;
             let began = Instant::now();
             match self.sync().await {
                 Ok(None) => {
-                    tidy_after = self.tidy().await;
+                    compact_after = self.tidy().await;
                     // The slower the disk, the longer the next pause: `SYNC_REST` is a factor.
                     pause = (began.elapsed() * SYNC_REST).max(self.shared.limits.sync_after);
                 }
                 // The disk is full. Try again later.
                 Ok(Some(_no_room)) => tokio::time::sleep(pause).await,
+                // The storage has failed. The service has recorded that, and shuts down.
                 Err(_) => return,
             }
         }
@@ -208,7 +208,7 @@ impl Service {
     pub async fn sync(&self) -> Result<Option<String>, Status> {
         // The sync runs to its end, even if the caller gives up. So the next one begins after it, and only if it did
         // not fail.
-        let ended = tokio::spawn(self.clone().sync_in_turn()).await;
+        let ended = tokio::spawn(self.clone().sync_exclusively()).await;
         ended.unwrap_or_else(|error| Err(self.status(StorageError::new(error).into())))
     }
 
@@ -217,12 +217,13 @@ impl Service {
     ///
     /// The engine, which applies batches of log entries, is locked only twice and briefly: to ask which commits are unsynced, and to
     /// mark them as synced. During the slow sync in between, further batches can be applied.
-    async fn sync_in_turn(self) -> Result<Option<String>, Status> {
+    async fn sync_exclusively(self) -> Result<Option<String>, Status> {
         let _syncing = self.shared.syncing.lock().await;
         let engine = self.shared.engine.clone().lock_owned().await;
         // The machine may have failed while this waited.
         self.check_not_failed()?;
         let to_sync = self.with_engine(engine, |engine| Ok(engine.to_sync()));
+        // `?` passes on a failure of the machine. The inner `Err` is the message that the disk is full.
         let commits = match to_sync.await? {
             // Everything is synced already.
             Ok(None) => return Ok(None),
@@ -369,10 +370,12 @@ impl Service {
         let (epoch, nonce) = (batch.epoch, self.shared.nonce);
         let began = Instant::now();
         if *self.shared.unsynced.borrow() == Unsynced::TooMuch {
-            // Backpressure: too many commits are only in memory. Wait until the running sync releases its lock.
+            // Backpressure: too many commits are only in memory. Wait for the running sync, by taking its lock and releasing it at
+            // once.
             let synced = timeout(EXECUTE_WAIT, self.shared.syncing.lock()).await;
             drop(synced.map_err(|_| Refusal::Busy)?);
         }
+        // Both waits share one time limit, so that the daemon hears "busy" before it gives up the call.
         let wait = EXECUTE_WAIT.saturating_sub(began.elapsed());
         let engine = self.lock_engine(wait).await?;
         let is_small = bytes_of(&batch.entries) <= QUICK_BYTES;

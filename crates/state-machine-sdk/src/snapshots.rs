@@ -54,6 +54,7 @@ impl Service {
         spawn_blocking(move || {
             // Released when this thread ends.
             let _sending = sending;
+            // `export` holds the engine's lock only until the machine has opened a fixed view of its state.
             match service.export(engine, call.epoch, &sender) {
                 Ok(index) => info!("[STATEMACHINE] [SNAPSHOT] as of entry {index} was sent"),
                 Err(status) => {
@@ -76,20 +77,23 @@ impl Service {
         epoch: u64,
         sender: &mpsc::Sender<ChunkOrError>,
     ) -> Result<u64, Status> {
+        // In a `Cell`, so that `send`, which is an `Fn`, can drop the lock.
         let (runtime, engine) = (Handle::current(), Cell::new(Some(engine)));
         let send = |chunk: Chunk| {
             if chunk.last {
                 // After the last chunk the daemon may compact its log. So sync the state first: an older state after a crash would
-                // need this snapshot installed. A full disk is ignored, because the snapshot is valid anyway.
+                // need this snapshot installed. A full disk is ignored, because the snapshot is valid anyway. The next line reports
+                // any other failure.
                 let _no_room = runtime.block_on(self.sync());
                 self.check_not_failed()?;
             }
             let sent = runtime.block_on(self.send_chunk(epoch, sender, chunk));
+            // Releases the engine's lock after the first chunk. Later there is nothing to take.
             drop(engine.take());
             sent
         };
-        // `guarded` turns a panic into a storage error. `status` records such an error as fatal, before a lock that is still held is
-        // released.
+        // A panic becomes a storage error (`guarded`), and a storage error marks the machine as failed (`status`). If the lock is
+        // still held, that happens before it is released, so no batch runs in between.
         guarded(|| engine::export(&*self.shared.machine, &send)).map_err(|why| self.status(why))
     }
 

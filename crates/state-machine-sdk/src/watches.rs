@@ -43,16 +43,16 @@ pub(crate) struct Waiters {
     /// The task that looks for them runs.
     is_scanning: bool,
     /// That task has looked at all changes up to this index.
-    scanned: u64,
+    scanned_up_to: u64,
     waiters: Vec<Waiter>,
 }
 
 struct Waiter {
     filter: Arc<Filter>,
     /// The watch has read the changes up to this index, or its filter does not want them.
-    passed: Arc<AtomicU64>,
+    checked_up_to: Arc<AtomicU64>,
     /// The index of the last reply to its reader, when the watch began to wait.
-    reported: u64,
+    reported_up_to: u64,
     /// The watch goes on when this is dropped.
     wake: oneshot::Sender<()>,
 }
@@ -61,7 +61,7 @@ struct Waiter {
 #[derive(Default)]
 struct Scan {
     /// Some watch wanted none of them, and goes on waiting at a later index.
-    skipped: bool,
+    has_advanced_a_watch: bool,
     /// There may be more changes behind them.
     has_more: bool,
 }
@@ -74,13 +74,13 @@ struct Watcher {
     /// The history's `restores` at the last read, to notice that a snapshot replaced the state.
     restores: u64,
     /// The next index to read from the history.
-    next: u64,
+    next_index: u64,
     /// The index of the last reply. The reader has received all events up to it.
-    reported: u64,
-    /// When the next *mark* is due: a reply without events, which only tells the reader how far the watch has come.
-    mark_due: Instant,
+    reported_up_to: u64,
+    /// When the next progress reply (a *mark*) is due: a reply without events, which only tells the reader how far the watch has come.
+    progress_reply_due: Instant,
     sender: mpsc::Sender<Waiting>,
-    room: Arc<Semaphore>,
+    queue_bytes: Arc<Semaphore>,
 }
 
 impl Service {
@@ -117,18 +117,16 @@ impl Service {
             epoch,
             filter: Arc::new(filter),
             restores,
-            // The next index to read; the index of the last reply; and when a reply without events (a *mark*) may next report
-            // progress.
-            next: from,
-            reported: from.saturating_sub(1),
-            mark_due: Instant::now() + self.shared.limits.watch_mark_interval,
+            next_index: from,
+            reported_up_to: from.saturating_sub(1),
+            progress_reply_due: Instant::now() + self.shared.limits.watch_mark_interval,
             sender,
-            room: Arc::new(Semaphore::new(WATCH_WAITING_BYTES)),
+            queue_bytes: Arc::new(Semaphore::new(WATCH_WAITING_BYTES)),
         };
         watcher.start(permit)?;
-        // Each queued reply holds permits of `room` for its bytes. Dropping them here frees that share of the queue.
+        // Each queued reply holds permits of `queue_bytes` for its bytes. Dropping them here frees that share of the queue.
         let replies = ReceiverStream::new(receiver);
-        Ok(replies.map(|(reply, _room)| reply).boxed())
+        Ok(replies.map(|(reply, _byte_permits)| reply).boxed())
     }
 
     /// Starts the task that looks for the watches that wait, if it does not run yet.
@@ -139,19 +137,20 @@ impl Service {
     }
 
     /// The background task that checks new events for all idle *watches* (subscriptions to events), so that a commit need not wake
-    /// each of them. `scan_changes` wakes the watches whose filter matches an event. Removing a watch from `waiters` is what wakes it.
-    /// Runs until shutdown.
+    /// each of them. `scan_changes` wakes the watches whose filter matches an event. Runs until shutdown.
     ///
-    /// A watch that matches nothing must still tell its client now and then which log index it has reached, by a reply without events
-    /// (a *mark*). So it is woken `watch_mark_interval` after it has skipped changes.
+    /// A watch that matches nothing is woken after `watch_mark_interval`, to tell its client which log index it has reached.
     async fn scan_for_waiters(self) {
         let mut progress = self.shared.progress.subscribe();
-        let (mut marks_due, mut rounds_behind) = (None, 0);
+        let (mut progress_replies_due, mut rounds_behind) = (None, 0);
         loop {
-            // `skipped`: some watch has passed changes without a match. `has_more`: this round may not have reached the newest change.
-            let Scan { skipped, has_more } = self.scan_changes();
-            if skipped && marks_due.is_none() {
-                marks_due = Some(Instant::now() + self.shared.limits.watch_mark_interval);
+            let Scan {
+                has_advanced_a_watch,
+                has_more,
+            } = self.scan_changes();
+            if has_advanced_a_watch && progress_replies_due.is_none() {
+                progress_replies_due =
+                    Some(Instant::now() + self.shared.limits.watch_mark_interval);
             }
             rounds_behind = if has_more { rounds_behind + 1 } else { 0 };
             if rounds_behind >= MAX_ROUNDS_BEHIND {
@@ -168,11 +167,11 @@ impl Service {
                 // A batch was applied. This cannot fail, because its sender lives as long as the service.
                 _ = progress.changed() => {}
                 _ = self.stopping() => return,
-                () = sleep_until(marks_due.unwrap_or_else(Instant::now)), if marks_due.is_some() => {
-                    marks_due = None;
-                    // `passed` is the index that a watch has reached, and `reported` is the last index that its client was told.
-                    let needs_no_mark = |waiter: &Waiter| waiter.passed.load(Relaxed) <= waiter.reported;
-                    locked(&self.shared.waiters).waiters.retain(needs_no_mark);
+                () = sleep_until(progress_replies_due.unwrap_or_else(Instant::now)), if progress_replies_due.is_some() => {
+                    progress_replies_due = None;
+                    // Wake, by removing them, the watches that have come further than their clients know.
+                    let has_nothing_to_report = |waiter: &Waiter| waiter.checked_up_to.load(Relaxed) <= waiter.reported_up_to;
+                    locked(&self.shared.waiters).waiters.retain(has_nothing_to_report);
                 }
             }
         }
@@ -182,18 +181,19 @@ impl Service {
     fn wake_all(&self) {
         let mut waiters = locked(&self.shared.waiters);
         waiters.waiters.clear();
-        waiters.scanned = self.shared.history().applied();
+        waiters.scanned_up_to = self.shared.history().applied();
     }
 
     /// Checks the next changes in the history for all idle *watches* (subscriptions to events). A change is the events of one log
-    /// entry. A watch whose filter matches an event is removed from the list of waiters, which wakes it. For each other watch,
-    /// `passed` is advanced: the log index up to which it has nothing to send.
-    ///
-    /// Returns whether any `passed` was advanced (`skipped`), and whether more changes may follow.
+    /// entry. A watch whose filter matches an event is removed from the list of waiters, which wakes it. Each other watch stays, and
+    /// its `checked_up_to` advances past these changes.
     fn scan_changes(&self) -> Scan {
         let (piece, mut waiting) = {
             let mut waiters = locked(&self.shared.waiters);
-            let read = self.shared.history().read(waiters.scanned + 1, WATCH_PIECE);
+            let read = self
+                .shared
+                .history()
+                .read(waiters.scanned_up_to + 1, WATCH_PIECE);
             let Ok(piece) = read else {
                 drop(waiters);
                 // The history has dropped these changes, or a snapshot has replaced the state. Each watch finds out what that means for it.
@@ -201,27 +201,33 @@ impl Service {
                 return Scan::default();
             };
             // Set under the lock: from now on, only a watch that has read these changes itself can join the list.
-            waiters.scanned = piece.up_to;
+            waiters.scanned_up_to = piece.up_to;
             (piece, take(&mut waiters.waiters))
         };
-        let mut skipped = false;
+        let mut has_advanced_a_watch = false;
         // A filter may be slow, so the list is not locked meanwhile.
         waiting.retain(|waiter| {
-            let passed = waiter.passed.load(Relaxed);
-            let new = piece.changes.iter().filter(|change| change.index > passed);
+            let checked_up_to = waiter.checked_up_to.load(Relaxed);
+            let new = piece
+                .changes
+                .iter()
+                .filter(|change| change.index > checked_up_to);
             let mut events = new.flat_map(|change| &change.events);
             // If the filter panics, wake the watch: it runs the filter again, and reports the panic.
-            let wants = catch_panic(|| events.any(&*waiter.filter)).unwrap_or(true);
-            if !wants && piece.up_to > passed {
-                waiter.passed.store(piece.up_to, Relaxed);
-                skipped = true;
+            let has_match = catch_panic(|| events.any(&*waiter.filter)).unwrap_or(true);
+            if !has_match && piece.up_to > checked_up_to {
+                waiter.checked_up_to.store(piece.up_to, Relaxed);
+                has_advanced_a_watch = true;
             }
             // A closed channel means that the watch is no longer waiting.
-            !wants && !waiter.wake.is_closed()
+            !has_match && !waiter.wake.is_closed()
         });
         locked(&self.shared.waiters).waiters.append(&mut waiting);
         let has_more = piece.changes.len() == WATCH_PIECE;
-        Scan { skipped, has_more }
+        Scan {
+            has_advanced_a_watch,
+            has_more,
+        }
     }
 
     /// Gets the author's filter for a query. It runs on a thread that may block, because a machine in memory may be
@@ -247,7 +253,7 @@ impl Watcher {
         let slot_for_error = self.sender.clone().try_reserve_owned();
         let slot_for_error = slot_for_error.map_err(|_| Refusal::HungUp)?;
         let first = proto::WatchReply {
-            index: self.reported,
+            index: self.reported_up_to,
             events: Vec::new(),
             // A random id of this process, sent only in the first reply.
             nonce: self.service.nonce(),
@@ -280,11 +286,10 @@ impl Watcher {
             tokio::task::yield_now().await;
         };
         match why {
-            // The client did not read in time. This error has the index too. For the others, add the index after the last reply
-            // (`reported`).
+            // The client did not read in time. This error has the index too. The others get it here.
             slow @ Refusal::SlowWatcher { .. } => slow,
             why => Refusal::WatchEnded {
-                resume: self.reported.saturating_add(1),
+                resume: self.reported_up_to.saturating_add(1),
                 why: why.to_string(),
             },
         }
@@ -295,7 +300,7 @@ impl Watcher {
     fn read_piece(&mut self) -> Result<Piece, Refusal> {
         let history = self.service.shared.history();
         let was_restored = replace(&mut self.restores, history.restores()) != self.restores;
-        let resume = self.next;
+        let resume = self.next_index;
         history.read(resume, WATCH_PIECE).map_err(|Compacted(first)| {
             if !was_restored {
                 let kept_from = Some(first);
@@ -309,64 +314,63 @@ impl Watcher {
     }
 
     /// One round of a *watch*, a subscription to events: sends the events in `piece` that match its filter to the client, and then
-    /// waits until there may be more. `self.next` is the next log index to read, and `self.reported` is the index of the last reply.
-    ///
-    /// If the watch has read further than it has reported, it tells the client so at the time `mark_due`, by a reply without events (a
-    /// *mark*). The client can then resume from a later index.
+    /// waits until there may be more. If nothing matches for a while, it sends a reply without events that only reports the index
+    /// reached, so that the client can resume from there.
     async fn send_and_wait(&mut self, piece: Piece) -> Result<(), Refusal> {
         for change in piece.changes {
             let events = self.wanted(&change)?;
             if !events.is_empty() {
                 self.send(change.index, events).await?;
             }
-            self.next = change.index.saturating_add(1);
+            self.next_index = change.index.saturating_add(1);
         }
         // `piece` covers the log up to `up_to`, including entries without events.
-        self.next = self.next.max(piece.up_to.saturating_add(1));
-        let needs_mark = self.reported.saturating_add(1) < self.next;
-        // While this watch waits, a shared task checks new changes for it, and notes in `passed` up to which index nothing has
+        self.next_index = self.next_index.max(piece.up_to.saturating_add(1));
+        let has_unreported_progress = self.reported_up_to.saturating_add(1) < self.next_index;
+        // While this watch waits, a shared task checks new changes for it, and notes in `checked_up_to` up to which index nothing has
         // matched.
-        let (passed, woken) = self.join_waiters();
-        let mark_is_due = tokio::select! {
+        let (checked_up_to, woken) = self.join_waiters();
+        let must_report_progress = tokio::select! {
             biased;
             // The Raft daemon has opened a newer connection, or this process shuts down.
             refusal = self.service.epoch_ends(self.epoch) => return Err(refusal),
             () = self.sender.closed() => return Err(Refusal::HungUp),
             _ = woken => false,
-            () = sleep_until(self.mark_due), if needs_mark => true,
+            () = sleep_until(self.progress_reply_due), if has_unreported_progress => true,
         };
-        self.next = self.next.max(passed.load(Relaxed).saturating_add(1));
-        if mark_is_due {
-            let last_read = self.next.saturating_sub(1);
+        self.next_index = self
+            .next_index
+            .max(checked_up_to.load(Relaxed).saturating_add(1));
+        if must_report_progress {
+            let last_read = self.next_index.saturating_sub(1);
             self.send(last_read, Vec::new()).await?;
         }
         Ok(())
     }
 
-    /// Adds this *watch* (a subscription to events), which has read all changes before the log index `self.next`, to the list of idle
-    /// watches. A shared scanner task checks new changes for all of them. Returns `passed`, in which the scanner notes the index up to
-    /// which this watch's filter has matched nothing, and `woken`, which resolves when `wake` is dropped: then the watch must read on.
+    /// Adds this *watch* (a subscription to events), which has read all changes before `self.next_index`, to the list of idle watches.
+    /// A shared scanner task checks new changes for all of them. Returns the index up to which nothing has matched, which the scanner
+    /// advances, and `woken`, which resolves when `wake` is dropped: then the watch must read on.
     fn join_waiters(&self) -> (Arc<AtomicU64>, oneshot::Receiver<()>) {
-        let passed = Arc::new(AtomicU64::new(self.next.saturating_sub(1)));
+        let checked_up_to = Arc::new(AtomicU64::new(self.next_index.saturating_sub(1)));
         let (wake, woken) = oneshot::channel();
         let mut waiters = locked(&self.service.shared.waiters);
         // If the scanner is ahead of this watch, it would not check the changes in between. Then `wake` is dropped here, and the watch
         // reads them itself at once.
-        if waiters.scanned < self.next {
+        if waiters.scanned_up_to < self.next_index {
             // Watches that have stopped waiting leave their entries in the list. Remove those when the list gets long.
             if waiters.waiters.len() >= 2 * MAX_WATCHES {
                 waiters.waiters.retain(|waiter| !waiter.wake.is_closed());
             }
             waiters.waiters.push(Waiter {
                 filter: self.filter.clone(),
-                passed: passed.clone(),
-                // The last index that the client was told. The scanner wakes the watch now and then to report its progress beyond
-                // that.
-                reported: self.reported,
+                checked_up_to: checked_up_to.clone(),
+                // The scanner wakes the watch now and then to report its progress beyond this index.
+                reported_up_to: self.reported_up_to,
                 wake,
             });
         }
-        (passed, woken)
+        (checked_up_to, woken)
     }
 
     /// The data of those events that the filter wants.
@@ -377,8 +381,8 @@ impl Watcher {
     }
 
     /// Queues one reply for the client of this *watch* (a subscription to events): the events of the log entry `index`. Waits until
-    /// the queue has a free slot, and the semaphore `room` has permits for the bytes. Fails if the client is too slow or gone, if the
-    /// Raft daemon has opened a newer connection (`epoch_ends`), or at shutdown.
+    /// the queue has a free slot, and the semaphore `queue_bytes` has permits for the bytes. Fails if the client is too slow or gone,
+    /// if the Raft daemon has opened a newer connection (`epoch_ends`), or at shutdown.
     async fn send(&mut self, index: u64, events: Vec<Bytes>) -> Result<(), Refusal> {
         let bytes = events.iter().map(Bytes::len).sum::<usize>();
         let reply = proto::WatchReply {
@@ -390,8 +394,13 @@ impl Watcher {
         // A reply that is larger than the byte limit takes all permits; otherwise it could never be sent.
         let share = u32::try_from(bytes.min(WATCH_WAITING_BYTES)).unwrap_or(u32::MAX);
         let sent = async {
-            let room = self.room.clone().acquire_many_owned(share).await.ok();
-            self.sender.send((Ok(reply), room)).await
+            let permits = self
+                .queue_bytes
+                .clone()
+                .acquire_many_owned(share)
+                .await
+                .ok();
+            self.sender.send((Ok(reply), permits)).await
         };
         let limits = &self.service.shared.limits;
         tokio::select! {
@@ -403,14 +412,14 @@ impl Watcher {
                 Err(_) => {
                     // Tell the client from which index to resume. `kept_from` is only for a watch whose next changes were dropped from
                     // the history.
-                    let (resume, kept_from) = (self.reported.saturating_add(1), None);
+                    let (resume, kept_from) = (self.reported_up_to.saturating_add(1), None);
                     return Err(Refusal::SlowWatcher { resume, kept_from });
                 }
             },
         }
-        self.reported = index;
-        // Postpone the next *mark*: the reply without events that only reports progress.
-        self.mark_due = Instant::now() + limits.watch_mark_interval;
+        self.reported_up_to = index;
+        // This reply has told the client the progress, so postpone the next reply without events.
+        self.progress_reply_due = Instant::now() + limits.watch_mark_interval;
         Ok(())
     }
 }

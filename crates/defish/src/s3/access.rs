@@ -47,7 +47,8 @@ impl Node {
         // Refuses an old signature of version 2, against replay. The library checks the age of version 4.
         check_age(&request.headers)?;
         let key = self.key(&credentials.access_key).await?;
-        if key.role() < needed || !bucket.is_empty() && !is_for(&key, bucket) {
+        let is_wrong_bucket = !bucket.is_empty() && !is_for(&key, bucket);
+        if key.role() < needed || is_wrong_bucket {
             let sentence = format!(
                 "the key of {:?} does not allow this in {bucket:?}",
                 key.name
@@ -67,7 +68,7 @@ pub fn is_for(key: &Key, bucket: &str) -> bool {
 }
 
 /// Headers that ask for what is not here. If they were ignored, the client would believe that it has it.
-const UNKNOWN: [&str; 5] = [
+const UNSUPPORTED_HEADER_PREFIXES: [&str; 5] = [
     "x-amz-grant-",
     "x-amz-object-lock-",
     "x-amz-server-side-encryption",
@@ -82,7 +83,7 @@ const AGE_MAX: Duration = Duration::from_secs(15 * 60);
 const SIGNED_SECONDS_MAX: u64 = 7 * 24 * 3600;
 
 /// What every file is, so that it may be asked for.
-const USUAL_ACL: [&str; 3] = ["private", "bucket-owner-full-control", "bucket-owner-read"];
+const PRIVATE_ACLS: [&str; 3] = ["private", "bucket-owner-full-control", "bucket-owner-read"];
 
 /// Refuses a request with a signature of version 2, which begins with `AWS `, if its date is far from this clock, so that nobody can
 /// repeat it later. The library checks only the dates of version 4.
@@ -102,13 +103,15 @@ fn check_age(headers: &HeaderMap) -> S3Result<()> {
 }
 
 /// Refuses a request whose headers ask for an S3 feature that is not supported, such as encryption, tags or an ACL that is not
-/// private. If such a header were ignored, the client would believe that it has the feature. `UNKNOWN` has prefixes of such headers.
+/// private. If such a header were ignored, the client would believe that it has the feature.
 fn check_headers(headers: &HeaderMap) -> S3Result<()> {
     for (name, value) in headers {
-        let is_unknown = UNKNOWN.iter().any(|it| name.as_str().starts_with(it))
+        let is_unsupported = UNSUPPORTED_HEADER_PREFIXES
+            .iter()
+            .any(|it| name.as_str().starts_with(it))
             || name == "x-amz-tagging"
-            || name == "x-amz-acl" && !USUAL_ACL.iter().any(|it| value == it);
-        if is_unknown {
+            || name == "x-amz-acl" && !PRIVATE_ACLS.iter().any(|it| value == it);
+        if is_unsupported {
             let sentence = format!("this store does not know {name}: {value:?}");
             return Err(s3_error!(NotImplemented, "{sentence}"));
         }

@@ -137,9 +137,14 @@ impl Checks {
         };
         let (computed, trailers) = (sum.text(name), self.trailers.as_ref());
         let find = |headers: &HeaderMap| headers.get(format!("{CHECKSUM_PREFIX}{name}")).cloned();
+        // The client's value is in a header, or else in a trailer.
         let expected = find(&self.headers).or_else(|| trailers?.read(find)?);
-        // No expected value is fine for a server-side copy, which has no trailers. If there are trailers, they must have the value.
-        match expected.map_or(trailers.is_none(), |it| it == computed) {
+        let is_valid = match expected {
+            Some(expected) => expected == computed,
+            // A server-side copy has no value to compare, and no trailers. If there are trailers, they must have the value.
+            None => trailers.is_none(),
+        };
+        match is_valid {
             true => Ok((hex(md5), format!("{name}={computed}"))),
             false => Err(checksum_mismatch()),
         }

@@ -5,7 +5,7 @@ use defish_core::model::{Found, Path, Question, UploadOf};
 use s3s::{Body, S3Response, S3Result, dto, s3_error};
 
 use super::checks::as_header;
-use super::headers::{KEPT, check_read_conditions, checksums, describe, set};
+use super::headers::{STORED_HEADERS, check_read_conditions, checksums, describe, set};
 use super::request::{Request, Response, upload_id};
 use crate::{index::IndexError, node::Node, reading::Reading};
 
@@ -65,10 +65,10 @@ impl Node {
             let range = format!("bytes {start}-{}/{size}", end.saturating_sub(1));
             set(&mut headers, "content-range", range);
         }
-        // A query parameter such as `response-content-type=text/plain` overrides a header. `KEPT` lists the headers that allow this.
+        // A query parameter such as `response-content-type=text/plain` overrides one of the standard headers that a file can have.
         for (name, value) in &request.params {
             let name = name.strip_prefix("response-").unwrap_or_default();
-            if KEPT.contains(&name) {
+            if STORED_HEADERS.contains(&name) {
                 set(&mut headers, name, value);
             }
         }
@@ -90,7 +90,7 @@ impl Node {
         headers: &mut HeaderMap,
     ) -> S3Result<bool> {
         let (size, parts_count) = (reading.file.size, reading.file.parts);
-        let (mut sums, mut is_partial) = (checksums(&reading.file), false);
+        let (mut checksum_headers, mut is_partial) = (checksums(&reading.file), false);
         if request.has("partNumber") {
             let number = request.number_or("partNumber", 0)? as usize;
             // Clients count parts from 1 on.
@@ -103,18 +103,20 @@ impl Node {
                 set(headers, "x-amz-mp-parts-count", parts_count.to_string());
                 // The checksum of the part replaces that of the whole file.
                 let record = self.index.parts(vec![id]).await?.remove(&id);
-                sums.extend(record.and_then(|it| as_header(&it.checksum)));
+                checksum_headers.extend(record.and_then(|it| as_header(&it.checksum)));
             }
         } else if let Some(range) = request.header("range") {
-            let wrong = |_| s3_error!(InvalidArgument, "no range is written {range:?}");
+            let malformed = |_| s3_error!(InvalidArgument, "no range is written {range:?}");
             let outside = |_| s3_error!(InvalidRange, "the file has {size} bytes");
-            let range = dto::Range::parse(&range).map_err(wrong)?;
+            let range = dto::Range::parse(&range).map_err(malformed)?;
             (reading.range, is_partial) = (range.check(size).map_err(outside)?, true);
             // No checksum is stored for an arbitrary range.
-            sums.clear();
+            checksum_headers.clear();
         }
         if request.http.headers.contains_key("x-amz-checksum-mode") {
-            sums.iter().for_each(|(name, sum)| set(headers, name, sum));
+            checksum_headers
+                .iter()
+                .for_each(|(name, sum)| set(headers, name, sum));
         }
         Ok(is_partial)
     }

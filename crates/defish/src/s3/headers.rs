@@ -11,7 +11,7 @@ use super::checks::{CHECKSUM_PREFIX, CHECKSUM_TYPE};
 use super::request::Request;
 
 /// The headers of a writer that readers get back, besides `x-amz-meta-...`.
-pub const KEPT: [&str; 6] = [
+pub const STORED_HEADERS: [&str; 6] = [
     "cache-control",
     "content-disposition",
     "content-encoding",
@@ -29,12 +29,12 @@ pub fn set(headers: &mut HeaderMap, name: &str, value: impl AsRef<[u8]>) {
 }
 
 /// Selects the headers of an upload that are stored with the file and returned with its downloads: the user's metadata, and the
-/// standard headers in [`KEPT`], such as `content-type`.
+/// standard headers in [`STORED_HEADERS`], such as `content-type`.
 pub fn headers_to_keep(headers: &HeaderMap) -> Headers {
     let mut kept = Headers::new();
     for (name, value) in headers {
         let (name, value) = (name.as_str(), value.as_bytes());
-        if name.starts_with("x-amz-meta-") || KEPT.contains(&name) && !value.is_empty() {
+        if name.starts_with("x-amz-meta-") || STORED_HEADERS.contains(&name) && !value.is_empty() {
             kept.insert(name.to_owned(), value.to_vec());
         }
     }
@@ -109,8 +109,9 @@ pub fn check_read_conditions(request: &Request, prefix: &str, file: &File) -> S3
     };
     let precondition_holds = matches_either("if-match", "if-unmodified-since").unwrap_or(true);
     let client_has_file = matches_either("if-none-match", "if-modified-since").unwrap_or(false);
+    let is_copy = !prefix.is_empty();
     // For a server-side copy, S3 answers 412 in the place of 304.
-    if !precondition_holds || client_has_file && !prefix.is_empty() {
+    if !precondition_holds || client_has_file && is_copy {
         let sentence = "the file is not the one that the condition names";
         return Err(s3_error!(PreconditionFailed, "{sentence}"));
     }

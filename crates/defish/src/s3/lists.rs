@@ -47,11 +47,8 @@ impl Node {
                 }
             });
             // If more buckets follow, the last name of this page is the token for the next page.
-            if let Some(last) = buckets
-                .keys()
-                .take(most)
-                .next_back()
-                .filter(|_| buckets.len() > most)
+            if buckets.len() > most
+                && let Some(last) = buckets.keys().take(most).next_back()
             {
                 xml.add("ContinuationToken", last);
             }
@@ -61,38 +58,37 @@ impl Node {
     /// Answers four S3 operations that list one page of a bucket: ListMultipartUploads, ListObjectVersions (each file has one version
     /// here), ListObjectsV2 and ListObjects. They differ mostly in the names of their query parameters and XML elements.
     pub async fn list_names(&self, request: &Request) -> Response {
-        let (uploads, versions) = (request.has("uploads"), request.has("versions"));
-        // XML names of the root and of each item; then the query parameter and the XML name of the marker, after which the page
-        // begins.
-        let (root, item, marker_param, marker) = match (uploads, versions, is_v2(request)) {
-            (true, ..) => ("MultipartUploads", "Upload", "key-marker", "KeyMarker"),
-            (_, true, _) => ("Versions", "Version", "key-marker", "KeyMarker"),
-            (.., true) => ("Bucket", "Contents", "start-after", "StartAfter"),
-            _ => ("Bucket", "Contents", "marker", "Marker"),
-        };
-        // The XML name for the bucket; then the query parameter and the XML name of the page size.
-        let (bucket, limit_param, limit) = match uploads {
+        let (lists_uploads, lists_versions) = (request.has("uploads"), request.has("versions"));
+        // A `_tag` is the name of an XML element, and a `_param` that of a query parameter. The page begins after the *marker*.
+        let (root_tag, item_tag, marker_param, marker_tag) =
+            match (lists_uploads, lists_versions, is_v2(request)) {
+                (true, ..) => ("MultipartUploads", "Upload", "key-marker", "KeyMarker"),
+                (_, true, _) => ("Versions", "Version", "key-marker", "KeyMarker"),
+                (.., true) => ("Bucket", "Contents", "start-after", "StartAfter"),
+                _ => ("Bucket", "Contents", "marker", "Marker"),
+            };
+        let (bucket_tag, limit_param, limit_tag) = match lists_uploads {
             true => ("Bucket", "max-uploads", "MaxUploads"),
             false => ("Name", "max-keys", "MaxKeys"),
         };
         let most = request.number_or(limit_param, PAGE)?.min(PAGE);
         let (prefix, after) = (request.param("prefix"), request.param(marker_param));
         let page: Listing = self.index.query(page_query(request, after, most)?).await?;
-        Xml::response(&format!("List{root}Result"), |xml| {
-            xml.add(bucket, &request.bucket);
+        Xml::response(&format!("List{root_tag}Result"), |xml| {
+            xml.add(bucket_tag, &request.bucket);
             // `encoded` URL-encodes a name if the client has asked for that. Only ListObjectsV2 does so with the prefix.
             match is_v2(request) {
                 true => xml.add("Prefix", encoded(request, prefix)),
                 false => xml.add("Prefix", prefix),
             }
-            xml.add(marker, encoded(request, after));
-            xml.add(limit, most);
+            xml.add(marker_tag, encoded(request, after));
+            xml.add(limit_tag, most);
             xml.add("IsTruncated", page.more);
             xml.add_if_any("Delimiter", &encoded(request, request.param("delimiter")));
             xml.add_if_any("EncodingType", request.param("encoding-type"));
-            add_paging(xml, request, &page, marker);
+            add_paging(xml, request, &page, marker_tag);
             for listed in &page.files {
-                xml.group(item, |xml| add_listed(xml, request, listed));
+                xml.group(item_tag, |xml| add_listed(xml, request, listed));
             }
             for prefix in page.prefixes.iter().map(|it| encoded(request, it)) {
                 xml.group("CommonPrefixes", |xml| xml.add("Prefix", prefix));
@@ -228,9 +224,10 @@ fn add_paging(xml: &mut Xml, request: &Request, page: &Listing, marker: &str) {
         true => xml.add("NextContinuationToken", token),
         false => xml.add(&format!("Next{marker}"), encoded(request, &page.last)),
     }
-    // Listings of uploads and of versions have a second marker. The filter fails if the page ends with a common prefix, which has no
-    // upload id. "null" is S3's version id of a file without versions.
-    match page.files.last().filter(|it| it.key == page.last) {
+    // `None` if the page ends with a common prefix, which has no upload id.
+    let last_item = page.files.last().filter(|it| it.key == page.last);
+    // Listings of uploads and of versions have a second marker. "null" is S3's version id of a file without versions.
+    match last_item {
         Some(last) if request.has("uploads") => xml.add("NextUploadIdMarker", last.file.id),
         _ if request.has("versions") => xml.add("NextVersionIdMarker", "null"),
         _ => {}

@@ -61,7 +61,7 @@ async fn adapt(request: Request, next: Next) -> Response {
     };
     let mut response = next.run(request).await;
     if response.status().is_client_error() || response.status().is_server_error() {
-        response = complete_error(response).await;
+        response = rewrite_error(response).await;
     }
     if must_close {
         let close = HeaderValue::from_static("close");
@@ -72,7 +72,7 @@ async fn adapt(request: Request, next: Next) -> Response {
 
 /// Rewrites an S3 error response: adds a random request id, which clients display, and corrects some errors that the S3 library
 /// reports differently from Amazon S3. Those errors can be recognized only by their text.
-async fn complete_error(response: Response) -> Response {
+async fn rewrite_error(response: Response) -> Response {
     let (mut head, body) = response.into_parts();
     let id = rand::random::<u64>();
     head.headers.insert("x-amz-request-id", id.into());

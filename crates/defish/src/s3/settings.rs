@@ -9,7 +9,7 @@ use crate::node::Node;
 
 /// Each with its answer. Terraform asks for nearly all of it. An answer that does not begin with `<` is the code with which S3 says that
 /// there is none.
-const SAME_FOR_ALL: [(&str, &str); 21] = [
+const FIXED_ANSWERS: [(&str, &str); 21] = [
     ("accelerate", "<AccelerateConfiguration/>"),
     (
         "acl",
@@ -46,16 +46,21 @@ const SAME_FOR_ALL: [(&str, &str); 21] = [
 ];
 
 /// What cannot even be asked for.
-const NOT_HERE: &str = "analytics intelligent-tiering inventory metadataTable metrics session";
+const UNSUPPORTED_SETTINGS: &str =
+    "analytics intelligent-tiering inventory metadataTable metrics session";
 
 impl Node {
     /// Answers an S3 request for a setting of a bucket or a file, such as `?policy` or `?tagging`. Settings cannot be changed: the
-    /// table [`SAME_FOR_ALL`] has a fixed answer for each, and `NOT_HERE` lists those that cannot even be read. Returns `None` if the
-    /// request is not about a setting.
+    /// table [`FIXED_ANSWERS`] has a fixed answer for each, and `UNSUPPORTED_SETTINGS` lists those that cannot even be read. Returns
+    /// `None` if the request is not about a setting.
     pub async fn answer_setting(&self, request: &Request) -> S3Result<Option<S3Response<Body>>> {
-        let setting = SAME_FOR_ALL.iter().find(|(name, _)| request.has(name));
+        let setting = FIXED_ANSWERS.iter().find(|(name, _)| request.has(name));
         let is_change = setting.is_some() && request.http.method != Method::GET;
-        if is_change || NOT_HERE.split(' ').any(|name| request.has(name)) {
+        if is_change
+            || UNSUPPORTED_SETTINGS
+                .split(' ')
+                .any(|name| request.has(name))
+        {
             let sentence = "the file store has no such setting, and nothing was changed";
             return Err(s3_error!(NotImplemented, "{sentence}"));
         }

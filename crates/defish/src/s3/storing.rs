@@ -33,7 +33,7 @@ const SYNC_DEADLINE: Duration = Duration::from_secs(60);
 
 /// When enough stores have a part, the others have so long to be named with them, or as long as the first have taken: a part that is
 /// named later costs more work.
-const LATER_COPIES: Duration = Duration::from_millis(20);
+const WAIT_FOR_EXTRA_COPIES: Duration = Duration::from_millis(20);
 
 /// A file, or a part of an upload, that a request writes.
 #[derive(Default)]
@@ -129,31 +129,31 @@ impl Node {
             let sentence = "one request brings at most 5 GiB: send the file in parts";
             return Err(s3_error!(EntityTooLarge, "{sentence}"));
         }
-        // A `Spreading` sends each piece to all chosen nodes.
-        let mut part = match size <= INLINE_BYTES as u64 && is_whole_file {
+        let is_inline = size <= INLINE_BYTES as u64 && is_whole_file;
+        let mut replication = match is_inline {
             true => None,
-            false => Some(Spreading::begin(self, id, put).await?),
+            false => Some(Replication::begin(self, id, put).await?),
         };
         let (mut inline, mut received) = (BytesMut::new(), 0);
-        while let Some(piece) = body.try_next().await.map_err(broken)? {
+        while let Some(piece) = body.try_next().await.map_err(body_broke_off)? {
             received += piece.len() as u64;
             if received > size {
                 return Err(wrong_length(size));
             }
             checks.add(&piece);
-            match &mut part {
-                Some(part) => part.add(piece).await?,
+            match &mut replication {
+                Some(replication) => replication.add(piece).await?,
                 None => inline.extend_from_slice(&piece),
             }
         }
         if received != size {
             return Err(wrong_length(size));
         }
-        // Verify before `part.finish()`: after a mismatch the nodes never get the end of the part, and discard it.
+        // Verify before `replication.finish()`: after a mismatch the nodes never get the end of the part, and discard it.
         let (etag, checksum) = checks.finish()?;
         put.file.etag = etag;
-        match part {
-            Some(part) => (put.checksums, put.holders) = part.finish().await?,
+        match replication {
+            Some(replication) => (put.checksums, put.holders) = replication.finish().await?,
             None => put.file.inline = Some(inline.into()),
         }
         Ok(checksum)
@@ -173,7 +173,7 @@ impl Node {
     ) -> anyhow::Result<Holder> {
         let pieces = stream::poll_fn(move |context| pieces.poll_recv(context));
         let (store, pieces) = (to.id, pieces.map(Ok::<_, Infallible>));
-        let start = if store == self.own.disk.id {
+        let incarnation = if store == self.own.disk.id {
             let stored = self.own.disk.store(id, size, pieces).await;
             stored.map(|()| self.own.start).map_err(Into::into)
         } else {
@@ -181,13 +181,16 @@ impl Node {
             self.peers.store(&to.address, id, size, body).await
         };
         // After a failure, reads and writes prefer other stores for a while.
-        let start = start.inspect_err(|_| self.note_failure(store))?;
-        Ok(Holder { store, start })
+        let incarnation = incarnation.inspect_err(|_| self.note_failure(store))?;
+        Ok(Holder {
+            store,
+            start: incarnation,
+        })
     }
 }
 
-/// A part on its way to several stores. If this is dropped before [`Spreading::finish`], no store keeps it.
-struct Spreading {
+/// A part on its way to several stores. If this is dropped before [`Replication::finish`], no store keeps it.
+struct Replication {
     /// Of the bytes until now.
     label: Label,
     /// It is stored when so many stores have it.
@@ -197,11 +200,11 @@ struct Spreading {
     answers: JoinSet<anyhow::Result<Holder>>,
 }
 
-impl Spreading {
+impl Replication {
     /// Begins to replicate the uploaded *part* (piece of a file) `id`: chooses up to `COPIES` *stores* (one folder of parts on each
     /// node), and starts a task for each that streams the bytes to it. The order of preference comes from consistent hashing. Full
     /// stores are left out, and stores that have failed lately come last.
-    async fn begin(node: &Node, id: u64, put: &Put) -> S3Result<Spreading> {
+    async fn begin(node: &Node, id: u64, put: &Put) -> S3Result<Replication> {
         let stores = node.index.stores().await?;
         // How many copies must succeed. With a single store, try one copy: the index decides later whether this cluster allows that.
         let needed = stores.len().clamp(1, LEAST_COPIES);
@@ -232,7 +235,7 @@ impl Spreading {
             number: put.number,
             ..Label::default()
         };
-        Ok(Spreading {
+        Ok(Replication {
             label,
             needed,
             senders,
@@ -258,7 +261,7 @@ impl Spreading {
         }
         if self.senders.len() < self.needed {
             // This fails, with the reasons of those that have failed.
-            self.await_holders(LATER_COPIES).await?;
+            self.await_holders(WAIT_FOR_EXTRA_COPIES).await?;
         }
         Ok(())
     }
@@ -277,6 +280,7 @@ impl Spreading {
     /// `self.needed` acknowledgements, and then a while for the others. Returns the stores that have the bytes. If they are too few,
     /// returns an error with the failures of the other stores.
     async fn await_holders(&mut self, patience: Duration) -> S3Result<Vec<Holder>> {
+        // Dropping the senders ends the streams.
         self.senders.clear();
         let (mut holders, mut reasons, begun) = (Vec::new(), Vec::new(), Instant::now());
         let mut deadline = begun + patience;
@@ -288,8 +292,8 @@ impl Spreading {
             }
             if holders.len() == self.needed {
                 // There are enough copies, so a slow store must not delay the client much. Wait as long again as it took so far, and
-                // at least `LATER_COPIES`: a copy that is acknowledged now saves the work of recording it later.
-                deadline = Instant::now() + begun.elapsed().max(LATER_COPIES);
+                // at least `WAIT_FOR_EXTRA_COPIES`: a copy that is acknowledged now saves the work of recording it later.
+                deadline = Instant::now() + begun.elapsed().max(WAIT_FOR_EXTRA_COPIES);
             }
         }
         if holders.len() >= self.needed {
@@ -312,7 +316,7 @@ fn wrong_length(size: u64) -> S3Error {
     s3_error!(IncompleteBody, "{why}. Nothing was stored")
 }
 
-fn broken(error: impl std::fmt::Display) -> S3Error {
+fn body_broke_off(error: impl std::fmt::Display) -> S3Error {
     s3_error!(
         IncompleteBody,
         "the request broke off: {error}. Nothing was stored"

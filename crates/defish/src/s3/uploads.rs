@@ -40,6 +40,7 @@ impl Node {
             xml.add_path(request);
             xml.add("UploadId", upload.id);
         })?;
+        // As in S3, the response confirms the algorithm and the type of the checksum.
         if let Some(algorithm) = algorithm {
             set(&mut response.headers, "x-amz-checksum-algorithm", algorithm);
         }
@@ -98,18 +99,15 @@ impl Node {
         // Keep only the parts that the client has chosen for the file.
         let position = |number: &u32| complete.parts.binary_search_by_key(number, |it| it.number);
         parts.retain(|part| position(&part.number).is_ok());
-        // `FULL_OBJECT` is a checksum of all bytes. The other type is a checksum of the parts' checksums.
+        // The client chose the type when the upload began. `FULL_OBJECT` is a checksum of all bytes; the other type is a checksum of
+        // the parts' checksums.
         let is_full_object = file
             .headers
             .get(CHECKSUM_TYPE)
             .is_some_and(|it| it == b"FULL_OBJECT");
         if let Some((name, sum)) = combined(&parts, is_full_object).and_then(|it| as_header(&it)) {
-            if request
-                .http
-                .headers
-                .get(&name)
-                .is_some_and(|it| it.as_bytes() != sum)
-            {
+            let expected = request.http.headers.get(&name);
+            if expected.is_some_and(|it| it.as_bytes() != sum) {
                 return Err(checksum_mismatch());
             }
             complete.headers.insert(name, sum);

@@ -24,10 +24,10 @@ use super::xml::Xml;
 use crate::{index::expect_kind, node::Node, reading::Reading};
 
 /// How many files of one request are looked for at the same time.
-const FOUND_AT_ONCE: usize = 32;
+const PARALLEL_LOOKUPS: usize = 32;
 
 /// What a client hears about a file that is not the one that it means.
-const ANOTHER: &str = "another file is there: it was not deleted";
+const CONDITION_FAILED_MESSAGE: &str = "another file is there: it was not deleted";
 
 #[async_trait::async_trait]
 impl S3 for Node {
@@ -148,7 +148,7 @@ impl Node {
     /// are three cases. A part of a multipart upload (`put.upload` is not 0) may take a range of the source. A copy of a file onto
     /// itself only replaces its headers. Any other copy gets the source's headers, unless the client gives new ones.
     async fn copy(&self, request: &Request, mut source: Reading, mut put: Put) -> Response {
-        let (is_part, source_sums) = (put.upload != 0, checksums(&source.file));
+        let (is_part, source_checksums) = (put.upload != 0, checksums(&source.file));
         let has_new_headers = request.header("x-amz-metadata-directive") == Some("REPLACE".into());
         if is_part {
             if let Some(range) = request.header("x-amz-copy-source-range") {
@@ -160,15 +160,18 @@ impl Node {
                 return Err(s3_error!(InvalidRequest, "{sentence}"));
             }
             // The bytes stay the same, so their checksums stay too.
-            put.file.headers.extend(source_sums);
-            let new = ReplaceHeaders {
+            put.file.headers.extend(source_checksums);
+            let command = ReplaceHeaders {
                 path: put.path,
                 condition: put.condition,
                 id: source.file.id,
                 headers: put.file.headers,
             };
-            let named = self.index.append_once(Order::ReplaceHeaders(new)).await?;
-            return copied("CopyObjectResult", &expect_kind(named)?);
+            let named = self
+                .index
+                .append_once(Order::ReplaceHeaders(command))
+                .await?;
+            return copy_response("CopyObjectResult", &expect_kind(named)?);
         } else if !has_new_headers {
             // Take the source's headers without its checksums, which are computed again below.
             put.file.headers = mem::take(&mut source.file.headers);
@@ -178,14 +181,14 @@ impl Node {
         }
         put.file.size = source.range.end - source.range.start;
         // The checksum algorithm is the client's choice, or else the source's, which is the end of the name of its checksum header.
-        let source_kind = source_sums.into_keys().find(|it| it != CHECKSUM_TYPE);
-        let kind = request.header("x-amz-checksum-algorithm");
-        let kind = kind.or(source_kind.map(|it| it.replace(CHECKSUM_PREFIX, "")));
-        let checks = Checks::computing(&kind.unwrap_or_default());
+        let source_header = source_checksums.into_keys().find(|it| it != CHECKSUM_TYPE);
+        let algorithm = request.header("x-amz-checksum-algorithm");
+        let algorithm = algorithm.or(source_header.map(|it| it.replace(CHECKSUM_PREFIX, "")));
+        let checks = Checks::computing(&algorithm.unwrap_or_default());
         let (named, _) = self.store(put, download(source).await?, checks).await?;
         match is_part {
-            true => copied("CopyPartResult", &named),
-            false => copied("CopyObjectResult", &named),
+            true => copy_response("CopyPartResult", &named),
+            false => copy_response("CopyObjectResult", &named),
         }
     }
 
@@ -202,7 +205,7 @@ impl Node {
         };
         match self.delete(&request.bucket, &[wanted]).await?.is_empty() {
             true => Ok(()),
-            false => Err(s3_error!(PreconditionFailed, "{ANOTHER}")),
+            false => Err(s3_error!(PreconditionFailed, "{CONDITION_FAILED_MESSAGE}")),
         }
     }
 
@@ -228,7 +231,7 @@ impl Node {
                     xml.add_if_any("VersionId", file.version_id.as_deref().unwrap_or_default());
                     if element == "Error" {
                         xml.add("Code", "PreconditionFailed");
-                        xml.add("Message", ANOTHER);
+                        xml.add("Message", CONDITION_FAILED_MESSAGE);
                     }
                 });
             }
@@ -241,7 +244,7 @@ impl Node {
     async fn delete(&self, bucket: &str, wanted: &[ObjectIdentifier]) -> S3Result<Vec<usize>> {
         let lookups = Vec::from_iter(wanted.iter().map(|it| self.index.find(bucket, &it.key)));
         let found: Vec<Found> = stream::iter(lookups)
-            .buffered(FOUND_AT_ONCE)
+            .buffered(PARALLEL_LOOKUPS)
             .try_collect()
             .await?;
         // If none of the files exists, there is nothing to commit. Otherwise `first.created` gives the id of the bucket.
@@ -250,8 +253,10 @@ impl Node {
         };
         let (bucket, mut files) = (Path::new(bucket, first.created, ""), Vec::new());
         for (wanted, found) in wanted.iter().zip(&found) {
-            // `is_meant` checks the client's condition.
-            let file = found.file.as_ref().filter(|file| is_meant(wanted, file));
+            let file = found
+                .file
+                .as_ref()
+                .filter(|file| meets_condition(wanted, file));
             // No file has the id 0, so the command removes nothing for it, and reports its position as not removed.
             let (key, id) = (wanted.key.clone(), file.map_or(0, |file| file.id));
             files.push(Deletion { key, id });
@@ -266,7 +271,7 @@ impl Node {
 }
 
 /// What a client hears about a copy.
-fn copied(element: &str, named: &Named) -> Response {
+fn copy_response(element: &str, named: &Named) -> Response {
     Xml::response(element, |xml| {
         xml.add_date_and_etag(named.date, &named.etag)
     })
@@ -293,7 +298,7 @@ fn has_condition(wanted: &ObjectIdentifier) -> bool {
 }
 
 /// Whether this is the file that a client wants to remove.
-fn is_meant(wanted: &ObjectIdentifier, file: &File) -> bool {
+fn meets_condition(wanted: &ObjectIdentifier, file: &File) -> bool {
     let (etag, date) = (wanted.e_tag.as_ref(), wanted.last_modified_time.as_ref());
     let size = wanted.size.map(u64::try_from);
     etag.is_none_or(|it| it.value() == file.etag)

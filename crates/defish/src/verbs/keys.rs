@@ -59,6 +59,7 @@ pub async fn run(index: IndexClient, verb: Verb) -> anyhow::Result<()> {
                 role: role as i32,
                 bucket,
             };
+            // `append_once` uses an idempotency key, so that a late retry cannot bring back a key that was revoked meanwhile.
             Arc::new(index)
                 .append_once(Order::MakeKey(key.clone()))
                 .await?;
@@ -67,11 +68,8 @@ pub async fn run(index: IndexClient, verb: Verb) -> anyhow::Result<()> {
         }
         Verb::List => {
             // An empty id asks for all keys.
-            for key in index
-                .query::<Keys>(Question::Keys(String::new()))
-                .await?
-                .keys
-            {
+            let all: Keys = index.query(Question::Keys(String::new())).await?;
+            for key in all.keys {
                 let role = format!("{:?}", key.role()).to_lowercase();
                 let scope = match &*key.bucket {
                     "" => "all buckets".to_owned(),

@@ -19,24 +19,24 @@ const PAUSE: Duration = Duration::from_secs(1);
 /// otherwise the operator is told to stop the node. With `undo`, it only clears the mark.
 pub async fn run(index: &IndexClient, node: &str, undo: bool) -> Result<()> {
     let stores = Health::query(index).await?.stores;
-    let (store, held) = find_store(&stores, node).map(|it| (it.store, it.copies))?;
+    let (store, held_copies) = find_store(&stores, node).map(|it| (it.store, it.copies))?;
     // Builds the Raft command that sets the status of the store.
-    let order = |going: Going| {
+    let set_status = |going: Going| {
         let going = going.into();
         Order::StoreGoes(StoreGoes { store, going })
     };
     if undo {
-        index.append(order(Going::Stays)).await?;
+        index.append(set_status(Going::Stays)).await?;
         return Ok(writeln!(stdout(), "{node} stays")?);
     }
     let can_take_over = |it: &&StoreHealth| it.store != store && !it.is_leaving && !it.is_away;
     ensure!(
-        held == 0 || stores.iter().filter(can_take_over).count() >= COPIES,
+        held_copies == 0 || stores.iter().filter(can_take_over).count() >= COPIES,
         "{node} holds {}, and each file needs {COPIES} other stores: add a node first. Nothing was changed. Without {node}, each of its \
          files has a copy less",
-        copies(held)
+        copies(held_copies)
     );
-    index.append(order(Going::Leaves)).await?;
+    index.append(set_status(Going::Leaves)).await?;
     let is_away = loop {
         let stores = Health::query(index).await?.stores;
         match stores.iter().find(|it| it.store == store) {
@@ -44,14 +44,14 @@ pub async fn run(index: &IndexClient, node: &str, undo: bool) -> Result<()> {
                 show_progress(&format!("{node} still holds {}", copies(it.copies)))
             }
             // The store has no copies left, or is no longer listed, which counts as unreachable.
-            empty => break empty.is_none_or(|it| it.is_away),
+            drained => break drained.is_none_or(|it| it.is_away),
         }
         tokio::time::sleep(PAUSE).await;
     };
     // Clears the progress line.
     show_progress("");
     if is_away {
-        index.append(order(Going::Forgotten)).await?;
+        index.append(set_status(Going::Forgotten)).await?;
         return Ok(writeln!(stdout(), "{node} is off the list of stores")?);
     }
     let next = format!("`raft-client leave {node}` takes it out of the log, too");

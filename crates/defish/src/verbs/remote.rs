@@ -66,6 +66,7 @@ impl Options {
             "set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY: defish keys create me --role admin prints both"
         );
         let connector = HttpsConnectorBuilder::new()
+            // `believing` makes a TLS configuration that trusts this CA.
             .with_tls_config(believing(&authority)?)
             .https_or_http()
             .enable_http1()
@@ -167,10 +168,10 @@ pub async fn expect(expected: StatusCode, answer: Response<Body>) -> Result<Resp
     }
     let body = axum::body::to_bytes(answer.into_body(), ERROR_BYTES_MAX).await;
     let xml = String::from_utf8_lossy(body.as_deref().unwrap_or_default());
-    // The text of an XML element. `plain` undoes XML escapes.
+    // The text of an XML element.
     let element = |name: &str| {
         let (_, rest) = xml.split_once(&format!("<{name}>"))?;
-        Some(plain(rest.split_once("</")?.0))
+        Some(unescape_xml(rest.split_once("</")?.0))
     };
     Err(match (element("Code"), element("Message")) {
         (Some(code), Some(message)) => anyhow!("{message} ({code})"),
@@ -181,7 +182,7 @@ pub async fn expect(expected: StatusCode, answer: Response<Body>) -> Result<Resp
 }
 
 /// A text of XML without escapes.
-fn plain(text: &str) -> String {
+fn unescape_xml(text: &str) -> String {
     let unescaped = s3s::xml::Deserializer::new(text.as_bytes()).content();
     unescaped.unwrap_or_else(|_| text.to_owned())
 }
@@ -199,7 +200,7 @@ mod tests {
     #[test]
     fn errors_are_read_without_the_escapes_of_xml() {
         assert_eq!(
-            plain("no &quot;a&amp;lt;b&quot; &lt;here&gt;"),
+            unescape_xml("no &quot;a&amp;lt;b&quot; &lt;here&gt;"),
             "no \"a&lt;b\" <here>"
         );
     }

@@ -43,7 +43,8 @@ pub fn run(disk: &Path, out: &Path) -> Result<()> {
                 Ok(()) => written += 1,
                 Err(error) => writeln!(stdout(), "{name}: {error:#}")?,
             }
-            // The label (trailer) of a part has the id of its multipart upload, or 0. It does not say how many parts the file has.
+            // Warn about a file from a multipart upload (`upload` is not 0): nothing on the disk says how many parts it had, so its
+            // end may be missing.
             if let Some((last, (_, label))) = parts.last_key_value()
                 && label.upload != 0
             {

@@ -31,18 +31,18 @@ pub fn export(machine: &dyn DurableStateMachine, send: &SendChunk<'_>) -> Result
     // A writer that cuts the bytes into chunks, and passes them to `send`.
     let outgoing = Outgoing::new(send);
     // The machine calls this when it has opened a fixed view of its state. It sends a first, empty chunk with the index and term.
-    let mut begin = |snapshot: &dyn Snapshot| {
+    let mut on_view_opened = |snapshot: &dyn Snapshot| {
         let header = Header::read(snapshot)?;
         outgoing.begin((header.applied_index, header.applied_term));
         Ok(())
     };
-    let exported = catch_panic(|| machine.export(&mut begin, &mut &outgoing));
-    let panicked = |message| {
+    let exported = catch_panic(|| machine.export(&mut on_view_opened, &mut &outgoing));
+    let panic_to_error = |message| {
         Err(TransferError::Content(format!(
             "its code panicked: {message}"
         )))
     };
-    let exported = exported.unwrap_or_else(panicked);
+    let exported = exported.unwrap_or_else(panic_to_error);
     // Sends the last chunk.
     let exported = exported.and_then(|()| Ok(outgoing.finish()?));
     // If `send` has failed, the machine's error has only the text of that failure. Prefer the original, which `outgoing` has kept. A
@@ -129,14 +129,14 @@ impl Engine {
     ) -> Result<(), Failure> {
         // Checked for each chunk, because a write to a full disk would be fatal. Up to `RESTORE_ROOM_BYTES` of the received bytes may
         // not show in the free space yet.
-        let room = |received: u64| {
+        let check_room = |received: u64| {
             let room = self.machine.room_for(0, received.min(RESTORE_ROOM_BYTES));
             room.map_err(Refusal::NoRoom)
         };
-        let incoming = Incoming::new((call.index, call.term), next, &room);
+        let incoming = Incoming::new((call.index, call.term), next, &check_room);
         let mut commit_began = false;
         // The machine calls this in its transaction, after it has read the state.
-        let mut finish = |transaction: &mut dyn Transaction| {
+        let mut finish_transaction = |transaction: &mut dyn Transaction| {
             // The stream is incomplete, or has extra bytes. `incoming.refusal()` gives the reason below.
             if incoming.finish().is_err() {
                 return Ok(Finish::RollBack);
@@ -148,7 +148,10 @@ impl Engine {
             Ok(Finish::Commit)
         };
         let source = &mut &incoming;
-        let imported = self.machine.import(&call.format, source, &mut finish);
+        let imported = self
+            .machine
+            .import(&call.format, source, &mut finish_transaction);
+        // `incoming.refusal()` is a failure of the stream of chunks. It is preferred to the machine's error, which has only its text.
         match (imported, incoming.refusal()) {
             (Err(TransferError::Storage(error)), _) => Err(error.into()),
             (_, Some(refusal)) => Err(refusal.into()),
@@ -156,7 +159,7 @@ impl Engine {
             (Err(error), None) => Err(Refusal::BadSnapshot(error.to_string()).into()),
             (Ok(()), None) if commit_began => Ok(()),
             (Ok(()), None) => {
-                // A bug in the storage: it has reported success without running `finish` to its end.
+                // A bug in the storage: it has reported success without running `finish_transaction` to its end.
                 let why = "the storage did not run the end of the transaction that it was given";
                 Err(StorageError::new(why).into())
             }

@@ -74,7 +74,7 @@ const TIDY_BYTES: u64 = 32 << 20;
 const TIDY_INTERVAL: Duration = Duration::from_secs(2);
 
 /// A snapshot reads about so many bytes of keys and values at once.
-const EXPORTED_AT_ONCE: u64 = 16 << 20;
+const EXPORT_GROUP_BYTES: u64 = 16 << 20;
 
 /// The estimated memory for a key that a snapshot reads, in addition to its bytes.
 const MEMORY_PER_KEY: u64 = 128;
@@ -212,7 +212,7 @@ impl Stored {
     /// When another process uses the folder, or the files cannot be created, written or read.
     pub fn open(folder: impl AsRef<Path>, program: impl Program) -> Result<Self, StorageError> {
         let (disk, lock) = lock(folder.as_ref())?;
-        let opened = Self::with(Arc::new(disk), Box::new(program), PART_BYTES, None)?;
+        let opened = Self::open_on_disk(Arc::new(disk), Box::new(program), PART_BYTES, None)?;
         Ok(opened.locked_by(lock))
     }
 
@@ -239,7 +239,7 @@ impl Stored {
         let open = |program| {
             let disk = RealDisk::open(home.join(STATE)).map_err(StorageError::new)?;
             // `PART_BYTES` is the size of a full data file while the state is small. `None`: there is no other storage to copy from.
-            Self::with(Arc::new(disk), program, PART_BYTES, None)
+            Self::open_on_disk(Arc::new(disk), program, PART_BYTES, None)
         };
         let mut opened = open(Box::new(program))?;
         if let Some(retired) = retired_node_id(data)?
@@ -279,14 +279,14 @@ impl Stored {
         part_bytes: u64,
         source: Option<&mut Source<'_>>,
     ) -> Result<Self, StorageError> {
-        Self::with(disk, Box::new(program), part_bytes, source)
+        Self::open_on_disk(disk, Box::new(program), part_bytes, source)
     }
 
     /// Opens the key-value storage of the state machine `program` on `disk`. The state is in numbered, append-only data files, which
     /// are full at `part_bytes`, or later if the state is large. There are three cases: with a `source` (another storage, to migrate
     /// from), its state replaces the one on disk; otherwise the existing files are loaded; and if there are none, an empty state is
     /// written.
-    fn with(
+    fn open_on_disk(
         disk: Arc<dyn Disk>,
         program: Box<dyn Program>,
         part_bytes: u64,
@@ -350,26 +350,27 @@ impl Stored {
     /// copies the live values from the oldest part to the end of the newest, piece by piece, and removes the oldest parts once they
     /// have no live values. Stops after it has read about `max_bytes`, or when the disk has no room for the next step.
     fn clean(&self, files: &mut Files, max_bytes: u64) -> Result<(), StorageError> {
+        // How much of the oldest part one step reads.
         let piece_bytes = (self.state_mut().part_bytes / 4) as usize;
         let mut read_bytes = 0;
         while read_bytes < max_bytes && self.is_wasteful() {
             let state = self.state_mut();
-            // `unneeded` is the number of parts at the front that have no live values.
-            let (parts, unneeded) = (state.parts.clone(), state.unneeded_parts());
+            let (parts, dead_parts) = (state.parts.clone(), state.dead_parts_at_front());
+            // Release the lock: the steps below take it again.
             drop(state);
             let oldest = &parts[0];
             if parts.len() == 1 {
                 // The copies need another part to go to.
                 self.state_mut().begin_part();
-            } else if unneeded > 0 {
+            } else if dead_parts > 0 {
                 if !self.has_room_to_save(&parts) {
                     break;
                 }
                 // Syncs the copies, and then deletes the files that are not in this list.
-                files.save(&parts[unneeded..])?;
-                self.state_mut().remove_parts(unneeded);
+                files.save(&parts[dead_parts..])?;
+                self.state_mut().remove_parts(dead_parts);
             } else if self.has_room_to_copy(oldest) {
-                read_bytes += self.clean_piece(files, oldest, piece_bytes)?;
+                read_bytes += self.compact_piece(files, oldest, piece_bytes)?;
             } else {
                 break;
             }
@@ -397,24 +398,25 @@ impl Stored {
     /// One step of compaction: reads about `bytes` more bytes of `part`, the oldest append-only data file, and appends the values in
     /// them that are still live to the newest file. `files.cleaned_up_to` is the offset that compaction has reached. A *frame* is one
     /// commit in a file. Returns the number of bytes read.
-    fn clean_piece(
+    fn compact_piece(
         &self,
         files: &mut Files,
         part: &Part,
         bytes: usize,
     ) -> Result<u64, StorageError> {
-        // Some frames of this file may still be only in memory. Write them, so that they can be read. `None`: no file precedes this
-        // one.
+        // `written` counts the bytes that commits have added; the more they are, the more compaction is due later. Some frames of this
+        // file may still be only in memory, so write them before reading. `None`: no file precedes this one.
         files.written += part.write(None)?;
         let frames = part.read_frames(files.cleaned_up_to, bytes)?;
+        // Live values are left in this file, so a frame must follow.
         if frames.is_empty() {
             return Err(part.damaged(files.cleaned_up_to));
         }
-        let copied = self.copy_needed(part, files.cleaned_up_to, &frames)?;
+        let copied = self.copy_live_values(part, files.cleaned_up_to, &frames)?;
         files.cleaned_up_to += frames.len() as u32;
         // Syncs the copies.
         files.save(&self.parts())?;
-        // `written` decides how much compaction is due later, so the copies of compaction itself must not count.
+        // `save` has added the copies to `written`. Take them out, or compaction would cause more compaction.
         files.written -= copied;
         Ok(frames.len() as u64)
     }
@@ -431,7 +433,12 @@ impl Stored {
     /// Part of compaction. `frames` are old commits, read from the offset `start` of the append-only data file `part`. Each value in
     /// them that is still the latest of its key is committed again, to the newest file, so that the old file can be removed later.
     /// Returns the size of the copies in bytes.
-    fn copy_needed(&self, part: &Part, start: u32, frames: &[u8]) -> Result<u64, StorageError> {
+    fn copy_live_values(
+        &self,
+        part: &Part,
+        start: u32,
+        frames: &[u8],
+    ) -> Result<u64, StorageError> {
         let mut copied = 0;
         let mut changes = changes(frames).ok_or_else(|| part.damaged(start))?;
         // Lookups in the B-tree of keys are faster in the order of the keys.
@@ -673,9 +680,9 @@ impl DurableStateMachine for Stored {
     /// Checks by an estimate that the disk has room for a batch of so many log `entries` and `bytes` of commands. If it has not,
     /// compacts (`clean`) a little of the old data files, and checks again. The error is a message that the disk is full.
     fn room_for(&self, entries: u64, bytes: u64) -> Result<(), String> {
-        let entries = entries.saturating_mul(ROOM_PER_ENTRY);
-        let bytes = bytes.saturating_mul(ROOM_PER_BYTE);
-        let wanted = entries.saturating_add(bytes);
+        let room_for_entries = entries.saturating_mul(ROOM_PER_ENTRY);
+        let room_for_bytes = bytes.saturating_mul(ROOM_PER_BYTE);
+        let wanted = room_for_entries.saturating_add(room_for_bytes);
         let Err(full) = check_room(&*self.disk, wanted) else {
             return Ok(());
         };
@@ -724,12 +731,12 @@ impl DurableStateMachine for Stored {
     /// Returns after which time to call again; `None` means not before the next sync.
     fn tidy(&self) -> Result<Option<Duration>, StorageError> {
         let tidied = write_files(locked(&self.files), |files| {
-            let bytes = match files.bytes_to_clean.min(TIDY_BYTES) {
+            let step_bytes = match files.bytes_to_clean.min(TIDY_BYTES) {
                 0 => self.state_mut().part_bytes,
                 bytes_to_clean => bytes_to_clean,
             };
-            files.bytes_to_clean = files.bytes_to_clean.saturating_sub(bytes);
-            self.clean(files, bytes)?;
+            files.bytes_to_clean = files.bytes_to_clean.saturating_sub(step_bytes);
+            self.clean(files, step_bytes)?;
             if !self.is_wasteful() {
                 files.bytes_to_clean = 0;
             }
@@ -737,10 +744,12 @@ impl DurableStateMachine for Stored {
                 // Another process may fill the disk. Then no batch is accepted, and no sync triggers compaction. So check again later
                 // if there is garbage that would be worth compacting with 0 free bytes.
                 0 => (self.state_mut().is_wasteful(0)).then_some(TIDY_INTERVAL),
+                // A backlog is left: go on as soon as possible.
                 _ => Some(Duration::ZERO),
             })
         });
         match tidied {
+            // A full disk is not fatal: try again later.
             Err(error) if error.is_no_room() => Ok(Some(TIDY_INTERVAL)),
             tidied => tidied,
         }
@@ -777,7 +786,7 @@ impl DurableStateMachine for Stored {
             let mut bytes = 0;
             // The next group of keys, each with a placeholder for its value.
             let group = std::iter::from_fn(|| {
-                let (key, location) = keys.next_if(|_| bytes < EXPORTED_AT_ONCE)?;
+                let (key, location) = keys.next_if(|_| bytes < EXPORT_GROUP_BYTES)?;
                 bytes += MEMORY_PER_KEY + key.len() as u64 + u64::from(location.length);
                 Some((key, location, Bytes::new()))
             });
@@ -839,7 +848,8 @@ impl Stored {
         // The empty frame is the buffer for the transaction's changes.
         let mut open = OpenTransaction::after(new.state.clone(), Frame::new(), &*self.program);
         if work(&mut open)? == Finish::Commit {
-            if let (Some(changes), _) = open.finish()? {
+            let (changes, _spare_buffer) = open.finish()?;
+            if let Some(changes) = changes {
                 new.state.commit(changes)?;
             }
             let new = new.install()?;

@@ -104,6 +104,7 @@ impl<V: Clone> Node<V> {
     fn set(&mut self, key: &[u8], value: Option<V>) -> Option<V> {
         match self {
             Self::Leaf(keys) => {
+                // Where the key is, or where it would be inserted. `.1` of an entry is its value.
                 let index = keys.partition_point(&|other: &[u8]| other < key);
                 let is_there = index < keys.entries.len() && keys.key(index) == key;
                 match value {

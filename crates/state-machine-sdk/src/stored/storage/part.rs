@@ -127,35 +127,36 @@ impl Part {
     /// The errors of `each`, and when the file cannot be read or is damaged.
     pub fn load(&self, is_last: bool, each: &mut EachFrames<'_>) -> Result<(), StorageError> {
         let length = self.length()?;
-        let mut first_bytes = [0; HEAD_BYTES];
-        self.read_at(0, &mut first_bytes)?;
-        if !first_bytes.starts_with(MAGIC) || length > u64::from(u32::MAX) {
+        let mut header = [0; HEAD_BYTES];
+        self.read_at(0, &mut header)?;
+        if !header.starts_with(MAGIC) || length > u64::from(u32::MAX) {
             return Err(self.damaged(0));
         }
-        let mut end = FIRST_FRAME;
-        while u64::from(end) < length {
-            let left = (length - u64::from(end)) as usize;
+        let mut intact_end = FIRST_FRAME;
+        while u64::from(intact_end) < length {
+            let left = (length - u64::from(intact_end)) as usize;
             // Empty if the next frame is torn or damaged.
-            let frames = self.read_frames(end, left.min(READ_BYTES))?;
+            let frames = self.read_frames(intact_end, left.min(READ_BYTES))?;
             if frames.is_empty() {
                 break;
             }
-            each(end, &frames)?;
-            end += frames.len() as u32;
+            each(intact_end, &frames)?;
+            intact_end += frames.len() as u32;
         }
         // The file's header records up to which offset it was synced. `None`: a power cut has torn the header.
-        let synced = synced_in(&first_bytes);
+        let synced_end = synced_in(&header);
         // A bad frame before the synced offset is damage, not a torn write. An older file must be intact and synced up to its end.
         let is_complete = match is_last {
-            true => synced.is_none_or(|synced| synced <= end),
-            false => synced == Some(end) && length == u64::from(end),
+            true => synced_end.is_none_or(|synced_end| synced_end <= intact_end),
+            false => synced_end == Some(intact_end) && length == u64::from(intact_end),
         };
         if !is_complete {
-            return Err(self.damaged(end));
+            return Err(self.damaged(intact_end));
         }
-        self.frames().end = end;
+        // New frames are appended here.
+        self.frames().end = intact_end;
         if is_last {
-            self.repair_tail(synced.unwrap_or(FIRST_FRAME), end)?;
+            self.repair_tail(synced_end.unwrap_or(FIRST_FRAME), intact_end)?;
         }
         Ok(())
     }
@@ -166,12 +167,12 @@ impl Part {
     }
 
     /// The latest state needs so many more bytes.
-    pub fn need(&self, bytes: u64) {
+    pub fn add_live_bytes(&self, bytes: u64) {
         self.needed.fetch_add(bytes, Relaxed);
     }
 
     /// The latest state does not need so many bytes any more.
-    pub fn release(&self, bytes: u64) {
+    pub fn remove_live_bytes(&self, bytes: u64) {
         self.needed.fetch_sub(bytes, Relaxed);
     }
 
@@ -240,6 +241,7 @@ impl Part {
     /// The disk fails or is full. After a failure, written data may be lost, and nothing more may be written (rule: failed sync).
     /// Only after the error `no_room` may the call be repeated.
     pub fn write(&self, before: Option<&Self>) -> Result<u64, StorageError> {
+        // Frames that are added during this call wait for the next one.
         let end = self.end();
         if self.file.get().is_none() {
             // Only the last file may have a torn end, so the one before must be complete on the disk first.

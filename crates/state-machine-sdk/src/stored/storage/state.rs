@@ -104,7 +104,8 @@ impl StoredState {
         changes.sort_unstable_by_key(|change| (change.key, change.offset));
         for change in changes {
             let key = change.key;
-            // The first byte of a stored key is its kind. For the kind `TIMER`, the value is the time at which the timer is due.
+            // The first byte of a stored key is its kind. For the kind `TIMER`, the value is the time at which the timer is due. A
+            // timer is also indexed below like any key, so that compaction keeps it.
             if let Some((&TIMER, key)) = key.split_first() {
                 let time_ms = change.value.and_then(|bytes| bytes.try_into().ok());
                 self.timers.set(key, time_ms.map(u64::from_be_bytes));
@@ -116,11 +117,12 @@ impl StoredState {
                 length: value.len() as u32,
                 checksum: crc32c(value),
             });
-            let bytes = |of: Location| CHANGE_BYTES + key.len() as u64 + u64::from(of.length);
+            let size_on_disk =
+                |value: Location| CHANGE_BYTES + key.len() as u64 + u64::from(value.length);
             // The new value is live in this file, and the value that it replaces becomes garbage in its own file.
-            part.need(location.map_or(0, bytes));
+            part.add_live_bytes(location.map_or(0, size_on_disk));
             if let Some(old) = self.entries.set(key, location) {
-                self.part_of(&old).release(bytes(old));
+                self.part_of(&old).remove_live_bytes(size_on_disk(old));
             }
         }
         Ok(())
@@ -147,7 +149,7 @@ impl StoredState {
     }
 
     /// How many of the first parts have nothing that is needed. The last part does not count, because it gets the next frame.
-    pub fn unneeded_parts(&self) -> usize {
+    pub fn dead_parts_at_front(&self) -> usize {
         let before_last = self.parts[..self.parts.len() - 1].iter();
         before_last.take_while(|part| part.needed() == 0).count()
     }
