@@ -172,7 +172,7 @@ pub struct Keeper {
     page_to: u64,
     walk_ended: Duration,
     /// This walk copies only parts that at most so many reachable stores hold. With [`COPIES`] it is a full walk, which does everything.
-    max_copies_to_repair: usize,
+    max_reachable_holders: usize,
     /// What the log says about the parts of the page.
     page: BTreeMap<u64, Part>,
     /// Parts on the disk of which the page does not say that this store holds them.
@@ -311,15 +311,15 @@ impl Keeper {
             self.begin_walk(1);
         } else if is_walking && have_stores_changed {
             // Parts that were scanned already may belong on other stores now, so restart the walk with its present limit.
-            self.begin_walk(self.max_copies_to_repair);
+            self.begin_walk(self.max_reachable_holders);
         } else if !is_walking && (have_stores_changed || now >= self.walk_ended + pause) {
             self.begin_walk(COPIES);
         }
         (self.given_up, self.known_stores) = (given_up, stores_now);
     }
 
-    fn begin_walk(&mut self, max_copies_to_repair: usize) {
-        (self.page_from, self.max_copies_to_repair) = (Some(0), max_copies_to_repair);
+    fn begin_walk(&mut self, max_reachable_holders: usize) {
+        (self.page_from, self.max_reachable_holders) = (Some(0), max_reachable_holders);
     }
 
     /// Returns the task to append the status report of this *store* (a node's folder of file copies) to the Raft log, or, if no report
@@ -379,7 +379,7 @@ impl Keeper {
         // Begin with all parts on the disk. The loop takes out those that the index records for this store.
         self.unrecorded.extend(time_since_check.keys());
         // An urgent scan, which repairs only the parts with few copies, does not spend time on verification.
-        let is_full_walk = self.max_copies_to_repair >= COPIES;
+        let is_full_walk = self.max_reachable_holders >= COPIES;
         let check_interval = self.pace.read;
         for (id, part) in page {
             let is_holder = part.is_on(self.store);
@@ -406,7 +406,7 @@ impl Keeper {
         let mut from = part.holders.clone();
         from.retain(|holder| self.around.reachable.contains(holder));
         let is_its_turn =
-            self.max_copies_to_repair >= COPIES || from.len() <= self.max_copies_to_repair;
+            self.max_reachable_holders >= COPIES || from.len() <= self.max_reachable_holders;
         if !from.is_empty()
             && is_its_turn
             && self.has_room(part.size)
@@ -545,7 +545,7 @@ impl Keeper {
     /// Advances the *walk*: the scan, page by page, that compares all part ids in the file index with this node's disk, and makes
     /// missing copies. `Task::LookAround` begins the work on the page at `page_from`.
     ///
-    /// A walk copies only parts with at most `max_copies_to_repair` reachable copies. After the loss of a node this limit rises by one
+    /// A walk copies only parts with at most `max_reachable_holders` reachable copies. After the loss of a node this limit rises by one
     /// with each walk, so that the parts in most danger come first. The walk with the limit [`COPIES`] covers all parts, and is the
     /// last.
     fn advance_walk(&mut self, now: Duration) -> Task {
@@ -560,13 +560,13 @@ impl Keeper {
         }
         // The whole disk has been compared with the index, so other nodes may rely on its copies, and delete their spare ones.
         self.report.compared = true;
-        if self.max_copies_to_repair >= COPIES {
+        if self.max_reachable_holders >= COPIES {
             (self.page_from, self.walk_ended) = (None, now);
         } else if self.given_up.is_empty() {
             // No node counts as lost, so no part is more urgent than another.
             self.begin_walk(COPIES);
         } else {
-            self.begin_walk(self.max_copies_to_repair + 1);
+            self.begin_walk(self.max_reachable_holders + 1);
         }
         // If another cluster used this disk before, the walk has moved its parts away. Now the disk gets this cluster's id.
         match mem::take(&mut self.is_foreign_disk) {

@@ -37,7 +37,7 @@ const ANSWER_DEADLINE: Duration = Duration::from_secs(5);
 /// Open connections to one store that nobody uses now.
 const IDLE_CONNECTIONS: usize = 32;
 
-/// The longest answer that is no block: a sentence, or a number.
+/// The longest body of an answer whose status is not 200.
 const ERROR_MESSAGE_BYTES_MAX: usize = 4 << 10;
 
 /// The name of the header that holds proof that the caller knows the secret.

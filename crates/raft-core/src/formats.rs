@@ -109,7 +109,7 @@ impl Raft {
         let is_recent = |peer: &Progress| self.now.since(peer.last_contact) < max_silence;
         let peers = leading.progress.values().filter(|peer| is_recent(peer));
         let highest_of_all_peers = peers.map(|peer| peer.health.versions.highest).min();
-        // Without peers, this node's own highest version decides.
+        // If no peer counts, this node's own highest version is the candidate.
         let version = match highest_of_all_peers {
             Some(highest) if !test_injects_bug!(VersionsNotAsked) => highest.min(own.highest),
             _ => own.highest,

@@ -482,8 +482,8 @@ impl Raft {
             joinable: &joinable,
             leaving: &changes.leaves.keys().copied().collect(),
             stopping: &changes.stops.keys().copied().collect(),
-            // A node counts as reachable only if it has answered since the first leave. Without a leave this is `Duration::MAX`,
-            // which adds no condition.
+            // A node counts as reachable only if it has answered since the first undecided leave. Without such a leave this is
+            // `Duration::MAX`, which adds no condition.
             contact: since_first_leave,
             options: &options,
             // Whether the hourly limit allows another automatic change.

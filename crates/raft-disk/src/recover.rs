@@ -361,7 +361,7 @@ fn replay_segment(
                 // A power cut cannot tear these batches: a segment gets its name only after its first batch is durable, and the
                 // next segment begins only after all batches of this one are durable.
                 let must_be_intact = next.is_some() || offset == first_batch_offset;
-                // Only in tests: an injected bug overlooks the proof that the bad bytes were durable.
+                // Whether a later batch proves that the bad bytes were durable. In tests, an injected bug overlooks that proof.
                 let proven_durable =
                     || rest.was_durable && !test_injects_bug!(DamageTakenForTornTail);
                 if !must_be_intact && !proven_durable() {

@@ -203,7 +203,7 @@ impl Stopped {
         let (term, last) = (log.hard_state.current_term, log.last);
         let lost = witness.and_then(|witness| end_is_missing(&*folder, &witness, term, last));
         // The node may already have agreed to a recovery of this cluster, which is still unfinished. `binds`: the stored decision
-        // is about this node and this cluster.
+        // is about this node and this cluster, and the recovery has not ended.
         let promised = Recovery::read(&*data)?.filter(|it| it.binds(node, Some(cluster_id)));
         Ok(Some(Stopped {
             // Whether the node could still vote in the old cluster if it were started. A log in a renamed folder is no longer

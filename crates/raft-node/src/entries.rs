@@ -140,7 +140,7 @@ pub struct Entries<C: Callers> {
     last_request: RequestId,
     /// The entries of the next batch.
     waiting_entries: Vec<(Payload, C::Put)>,
-    /// For each entry of the batch that the core appends at this moment: whether it is in a session, and who waits
+    /// For each entry of the batch that the core appends at this moment: whether it is safe to retry, and who waits
     /// for it. The last one has the request id `last_request`.
     batch_callers: Vec<Option<(bool, C::Put)>>,
     reads: BTreeMap<RequestId, C::Read>,

@@ -82,8 +82,8 @@ impl Service {
         let send = |chunk: Chunk| {
             if chunk.last {
                 // After the last chunk the daemon may compact its log. So sync the state first: an older state after a crash would
-                // need this snapshot installed. A full disk is ignored, because the snapshot is valid anyway. The next line reports
-                // any other failure.
+                // need this snapshot installed. A full disk is ignored, because the snapshot is valid anyway. Any other failure
+                // is reported by `check_not_failed`.
                 let _no_room = runtime.block_on(self.sync());
                 self.check_not_failed()?;
             }

@@ -107,7 +107,8 @@ impl CertificateService {
     }
 
     /// Checks that `node` may get a TLS certificate for `public_key`, in one of four ways. `earlier_id` is the node id in an earlier
-    /// certificate that the caller has shown, and `secret` is that of its join token, or empty. A use of the token is counted.
+    /// certificate that the caller has shown, and `secret` is that of its join token, or empty.
+    /// If a token with limited uses is redeemed, that use is counted.
     async fn check_right_to_certificate(
         &self,
         node: NodeId,

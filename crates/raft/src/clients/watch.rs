@@ -212,6 +212,7 @@ impl Watches {
     ///
     /// # Errors
     /// A limit is exceeded, there is no leader, `from_index` is beyond the log, or the state machine is down or refuses the watch.
+    /// The error `WATCH_COMPACTED` names the first index that can be watched.
     pub async fn open(
         &self,
         mut request: pb::WatchRequest,

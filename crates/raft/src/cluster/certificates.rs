@@ -242,7 +242,7 @@ async fn update_gossip_keys(
                 Err(reason) => return Err(reason),
             }
         }
-        // Its keys are up to date.
+        // It knows of no newer keys that are committed.
         _ => return Ok(()),
     };
     let newer = secrets.with_gossip_keys(&keys)?;

@@ -235,8 +235,8 @@ impl<'a> Search<'a> {
     }
 
     /// A step of the search for a linearizable order of the operations on one key. `prefix` is the order so far, with the value
-    /// of the key after it (`state`). Adds to `found` the useful ways to extend it by one operation. The operation that returned
-    /// first is added first.
+    /// of the key after it (`state`). Adds to `found` the useful ways to extend it by one operation. Answered operations are
+    /// added first, in the order of their return.
     fn successors(&self, prefix: &Prefix, found: &mut Vec<Prefix>) {
         // First the answered operations that may come next, if a correct store would give their answer now.
         let (mut candidates, first_return) = self.candidates(&prefix.placed_answered);

@@ -273,7 +273,7 @@ impl Port {
             announced: AtomicUsize::new(0),
             // A protected connection is not closed to make room for another.
             is_protected: AtomicBool::new(false),
-            // Set when it makes a call without a certificate, so that `status` can list such callers.
+            // Set when a caller on another machine makes a call in plain text, so that `status` can list such callers.
             is_caller: AtomicBool::new(false),
             is_closing: AtomicBool::new(false),
             // Wakes the connection's task when the port closes the connection.
