@@ -523,9 +523,11 @@ fn without_cluster(answers: &[&StatusReply]) -> Vec<RatedTrouble> {
         let any_waits =
             |is_reason: fn(&str) -> bool| answers.iter().any(|it| is_reason(&it.founding));
         let advice = if any_waits(|it| it.ends_with("before one is founded")) {
+            // A node is ready to found a cluster, but first listens for a while whether one exists already.
             "one is founded within seconds"
         } else if any_waits(|it| it.starts_with("joining")) {
-            // `Introducers` is the configured list of seed nodes.
+            // A node will not found a cluster itself, and waits until a leader adds it. `Introducers` is the configured
+            // list of seed nodes.
             "start a node that has the cluster's data, or the first of Introducers"
         } else if answers.len() == 1 {
             "start a second node with an empty disk, and they found a cluster"

@@ -292,8 +292,8 @@ impl ApplyState {
     /// or whether the client's answer is known without the state machine (`Settled`), as for a retry or the opening of a
     /// session. The decision is kept until the state machine has answered the entry ([`ApplyState::record`]).
     fn admit_new(&mut self, entry: &Entry) {
-        // Nodes compare fingerprints to detect diverging state machines. At a *milestone*, about once a second, they also
-        // compare their states.
+        // The fingerprint is a hash of the entry. Nodes compare it, and the entry's outcome, to detect diverging state machines.
+        // At a *milestone*, about once a second, they also compare their states.
         let is_milestone = is_milestone(self.log_time_ms, entry.log_time_ms);
         let mut fingerprint = Noted::new(entry, is_milestone);
         self.log_time_ms = self.log_time_ms.max(entry.log_time_ms);
@@ -305,6 +305,7 @@ impl ApplyState {
             self.contradicted.push(index);
         }
         let admission = self.table.admit(entry);
+        // Set in advance: the fingerprint is published only after the state machine has answered the entry.
         fingerprint.has_run = matches!(admission, Admission::Execute(_));
         // One flag for each entry, which `is_command` reads. So the entry can be sent in the same way again after a restart of
         // the state machine.
@@ -324,15 +325,17 @@ impl ApplyState {
         let position = entry.position();
         match admission {
             Admission::Execute(_) => Decision::Command { session, sequence },
-            // An operator has skipped this very entry. (For a retry of a skipped entry, the outcome names the first attempt's
-            // index.)
+            // An operator has skipped this very entry. A client's retry of a skipped entry does not match: its outcome names the
+            // index of the first attempt, so the next arm answers it like any other retry.
             Admission::Known(outcome) if outcome == Outcome::skipped(entry.index) => {
                 Decision::Skipped { session, sequence }
             }
             Admission::Known(outcome) => Decision::Settled(Answer::Outcome(position, outcome)),
             Admission::Refused(refusal) => Decision::Settled(match refusal {
                 SessionRefusal::Expired => Answer::SessionExpired,
+                // The sequence number is too old: the client has acknowledged its outcome, or is far ahead of it.
                 SessionRefusal::Stale => Answer::Stale,
+                // The client has used this sequence number for a different command.
                 SessionRefusal::Taken => Answer::Refused(Refusal::NumberTaken),
             }),
             // Entries that have nothing for the state machine.

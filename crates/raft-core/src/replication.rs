@@ -326,10 +326,12 @@ impl Raft {
     /// 1, the term. A message that no correct leader sends is logged (`nonsense`) and dropped. The acknowledgement is sent when
     /// the entries are durable.
     pub(crate) fn on_append_entries(&mut self, from: NodeId, append: AppendEntries) {
+        // Another node is known to lead in this term. Raft allows only one, so the message is logged and dropped.
         if self.is_second_leader(from) {
             return;
         }
-        // Even a message that is rejected below resets the election timer (rule: heartbeats beside bulk). The condition is
+        // Even a message that is rejected below shows that the leader is alive, so it resets the election timer
+        // (rule: heartbeats beside bulk). `None`: only heartbeats carry the leader's restart counter. The condition is
         // always true, unless a test injects the bug.
         if !test_injects_bug!(RefusedAppendIsNoWord) || self.log.matches(append.previous) {
             self.hear_leader(from, None);

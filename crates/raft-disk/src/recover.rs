@@ -393,9 +393,11 @@ fn describe_damage(
 ) -> Damage {
     Damage {
         name: segment.file.name.clone(),
-        generation: segment.generation,
+        generation: segment.generation, // The segment's random id, which each of its batches carries.
         start: segment.end,
         end: intact.offset,
+        // Batches form a chain: each stores the checksum of the one before it. These are the two loose ends: the checksum of the last
+        // good batch before the damage, and the checksum that the first good batch after it expects of its predecessor.
         previous: segment.checksum,
         following: intact.previous,
         before: LogState::new(replay.terms.end(), &replay.hard_state),

@@ -166,7 +166,7 @@ pub struct Entries<C: Callers> {
     next_membership_check: Time,
     next_health_report: Time,
     /// Whether this node leads, and the index of its configuration, at the last call of [`Entries::kept_open`].
-    kept_for: (bool, Index),
+    streams_listed_for: (bool, Index),
 }
 
 impl<C: Callers> Deref for Entries<C> {
@@ -193,7 +193,9 @@ impl<C: Callers> Entries<C> {
             leaves: BTreeMap::new(), // Callers that wait for a node to be removed.
             stops: BTreeMap::new(),  // Callers that wait until a node may shut down.
             usual_write_bytes,
-            last_write: (0, true), // (number of the last disk write, whether it had at most `usual_write_bytes`)
+            // (number of the last disk write, whether it had at most `usual_write_bytes`). The next batch waits only for such a small
+            // write. After a large one it goes out at once, because only a small write can show that the disk hangs.
+            last_write: (0, true),
             last_persisted: 0,
             delivered_commit_index: 0,
             applied: 0,
@@ -202,7 +204,8 @@ impl<C: Callers> Entries<C> {
             notices_due: now,
             next_membership_check: now + KNOCK_INTERVAL, // When to ask "was I removed?", if this node is isolated.
             next_health_report: now,
-            kept_for: (false, 0), // (is leader, configuration index) when `kept_open` last listed the streams to keep open.
+            // (is leader, configuration index). The peers to which streams stay open are listed again only when this pair changes.
+            streams_listed_for: (false, 0),
         }
     }
 
@@ -221,7 +224,7 @@ impl<C: Callers> Entries<C> {
     pub fn kept_open(&mut self) -> Option<BTreeSet<NodeId>> {
         let (index, latest) = self.raft.configuration();
         let now = (self.leads(), index);
-        if std::mem::replace(&mut self.kept_for, now) == now {
+        if std::mem::replace(&mut self.streams_listed_for, now) == now {
             return None;
         }
         let members = now.0.then(|| latest.members());

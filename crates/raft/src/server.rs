@@ -380,16 +380,17 @@ impl Daemon {
             None => self.stop().await,
         };
         // Update the witness, the file that records how far this node has voted and acknowledged, so that the next start notices a
-        // lost log. `FAREWELL` is a short time limit for the steps of a shutdown.
+        // lost log. `FAREWELL` (half a second) is the time that one step of a shutdown gets: here as a limit, below as a pause.
         let _ = tokio::time::timeout(FAREWELL, self.disk.renew_witness()).await;
         if let Ending::Retired(_) = &ending {
-            // This node's id has left the cluster for good. Record that, so that the next start takes a new id.
+            // This id is finished, for example because the node has left, has lost data, or its cluster has dissolved. The node may
+            // come back: record that the next start must take a new id.
             directory::retire_async(shared.config.clone(), shared.id).await?;
-            // Give the reply to the client that has requested the removal time to be sent.
+            // A client may have requested the removal. Let the reply to it go out before the servers are aborted.
             tokio::time::sleep(FAREWELL).await;
         }
         if let Ending::TakenOut(_) = &ending {
-            // An operator has removed this node. Record that, so that it stays out after a restart, and wait as above.
+            // An operator has removed this node, so it must not come back by itself. Record that, and wait as above.
             taken_out::write(shared.config.clone(), shared.id).await?;
             tokio::time::sleep(FAREWELL).await;
         }

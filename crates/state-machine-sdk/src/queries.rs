@@ -104,7 +104,8 @@ impl Answers {
         loop {
             let thread_result = timeout(SLOW_QUERY, self.threads.next()).await;
             self.start_threads(match thread_result {
-                // A thread also ends when it has collected many answers. Replace it.
+                // A thread has ended, or none was running. Threads stop early when many answers wait, so start one for the queries
+                // that may be left. (If the thread has failed, the error is returned below.)
                 Ok(_) => 1,
                 // Timeout: double the threads.
                 Err(_) => self.threads.len(),
@@ -118,7 +119,8 @@ impl Answers {
                     let checked = self.service.check_epoch(self.epoch);
                     return Some(checked.map(|()| replies).map_err(Status::from));
                 }
-                // No thread is left. If a query has failed, its error is the last item.
+                // No thread was running, and no answer waits (see the arm above). No query is left either: the last thread to end
+                // would have been replaced. If a query has failed, its error is the last item.
                 Ok(None) => {
                     let refusal = locked(&self.queries).refusal.take();
                     return refusal.map(|refusal| Err(refusal.into()));

@@ -176,7 +176,8 @@ pub fn run(machine: impl DurableStateMachine, listen: Listen) -> Result<(), Serv
 ///
 /// # Errors
 /// [`ServeError::Listen`] when it cannot start; [`ServeError::NotSynced`] and [`ServeError::StillBusy`] when it ended
-/// without a last sync; [`ServeError::Storage`] when the storage fails or a machine in memory panics. In that case
+/// without a last sync; [`ServeError::Start`] also when the task of the gRPC server panics; [`ServeError::Storage`] when the
+/// storage fails, or when a state machine that keeps its state in memory panics, which may leave it half changed. After `Storage`
 /// this process must not serve the machine again: exit with a code other than 0, and start a new process.
 pub async fn serve(
     machine: impl DurableStateMachine,

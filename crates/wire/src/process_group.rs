@@ -53,6 +53,7 @@ impl ProcessGroup {
         Ok(ProcessGroup {
             guard,
             program: None,
+            // Only for the other kind of guard, a copy of this program. The pipe to a shell guard is its stdin, which `guard` holds.
             lifeline: None,
         })
     }

@@ -50,10 +50,13 @@ pub async fn run(index: &IndexClient, node: &str, undo: bool) -> Result<()> {
     };
     // Clears the progress line.
     show_progress("");
+    // An unreachable store is taken as gone for ever. One that still runs stays listed, because the entry holds the mark that
+    // keeps new copies away from it.
     if is_away {
         index.append(set_status(Going::Forgotten)).await?;
         return Ok(writeln!(stdout(), "{node} is off the list of stores")?);
     }
+    // "The log" is the Raft cluster: the node is still a member of that.
     let next = format!("`raft-client leave {node}` takes it out of the log, too");
     writeln!(stdout(), "{node} holds nothing any more: stop it. {next}")?;
     Ok(())

@@ -464,10 +464,14 @@ async fn streamed(trial: &mut Trial) -> Result<(), End> {
         return Err(End::NotTried("the program does not offer ExecuteStream"));
     }
     let step = "sent batches on one ExecuteStream";
+    let batch_length = FEW / 4; // Short batches: the test is about several of them on one stream.
+    let keep_all_results = 0; // The index up to which the state machine may forget its results.
     let (sender, batches) = tokio::sync::mpsc::channel(1);
-    let mut entries = machine.next_entries(FEW / 4);
+    let mut entries = machine.next_entries(batch_length);
     // The first batch is queued before the call begins: some servers do not open the stream before they have a message.
-    let _ = sender.send(machine.batch(entries.clone(), 0)).await;
+    let _ = sender
+        .send(machine.batch(entries.clone(), keep_all_results))
+        .await;
     let call = ReceiverStream::new(batches);
     let answer = with_deadline(machine.client().execute_stream(call)).await;
     let mut replies = machine.expect_answer(answer, step, "a stream").await?;
@@ -480,9 +484,11 @@ async fn streamed(trial: &mut Trial) -> Result<(), End> {
         if round == ROUNDS {
             break;
         }
-        entries = machine.next_entries(FEW / 4);
+        entries = machine.next_entries(batch_length);
         // If the stream is closed, reading the reply in the next round reports that.
-        let _ = sender.send(machine.batch(entries.clone(), 0)).await;
+        let _ = sender
+            .send(machine.batch(entries.clone(), keep_all_results))
+            .await;
     }
     // The answers to the test queries show whether the state is right, too.
     machine.ask_queries(step).await

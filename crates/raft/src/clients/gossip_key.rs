@@ -78,6 +78,7 @@ pub async fn answer(shared: &DaemonState, deadline: Instant) -> Result<pb::Secur
                 "the cluster only becomes secure. First end plain text (raft-client secure close). Nothing was changed",
             );
         }
+        // No key is made here: each key is derived from the CA's secret key and its number. `new_number` is the time in seconds.
         // After a restore from a snapshot, the list may be older than this node's `own_keys`. Then `add` continues from `own_keys`.
         add(&mut agreement.gossip_keys, &own_keys, new_number());
         if agreement.gossip_keys.len() > MAX_GOSSIP_KEYS {

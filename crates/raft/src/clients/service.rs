@@ -471,23 +471,26 @@ impl ClientService {
             let name = || snake_case(admitted.call);
             say!(debug, "PUTENTRY->", "REDIRECTING {} to {leader}", name());
             let mut request = request.clone();
-            // Not every type of request has this field, or the timeout below. It tells the leader which role the client has.
-            if let Some(forwarded) = request.forwarded() {
-                *forwarded = admitted.role.into();
+            // The field `forwarded` tells the leader the client's role (its access rights). Not every type of request has this field,
+            // or the timeout below.
+            if let Some(client_role) = request.forwarded() {
+                *client_role = admitted.role.into();
             }
-            let call = |raft, left_ms| {
+            let call = |grpc_client, left_ms| {
                 if let Some(timeout_ms) = request.timeout_ms() {
                     *timeout_ms = left_ms;
                 }
-                forward(raft, request)
+                forward(grpc_client, request)
             };
             let called = forwarder.call(leader, deadline, if_broken, call);
             // In a box, so that the future of a request that is answered here stays small.
             match Box::pin(called).await {
                 Ok(Ok(reply)) => break Ok(reply),
+                // This attempt has failed, but another one is allowed.
                 Ok(Err(retry)) => {
                     maybe_sent |= retry == Retry::MaybeSent && if_broken != IfBroken::Harmless;
                 }
+                // A final error: no retry.
                 Err(status) => break Err(status),
             }
             if Instant::now() >= deadline {

@@ -400,6 +400,7 @@ fn outcome(kind: ResultKind, data: Bytes, headers: LogHeaders, written: Written)
         }
         ResultKind::Rejected => (StatusCode::UNPROCESSABLE_ENTITY, "REJECTED", as_text()),
         ResultKind::NotFound => (StatusCode::NOT_FOUND, "NOT_FOUND", as_text()),
+        // `Unspecified` is protobuf's value for a missing or unknown kind. It shares this arm because the outcome is unknown, too.
         ResultKind::AlreadyApplied | ResultKind::Unspecified => {
             let sentence = "it was applied before, and its outcome is no longer known";
             (StatusCode::GONE, "ALREADY_APPLIED", sentence.to_owned())

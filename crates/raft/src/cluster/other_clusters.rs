@@ -108,7 +108,7 @@ async fn search(
         to_ask.extend(known.filter_map(|node| Some(shared.addresses.get(node)?.address)));
     }
     // Two rounds. In the first, members of `ours` may report IP addresses at which they have heard other clusters (`strangers`). The
-    // second round asks those addresses.
+    // second round asks those addresses. Without `ask_all` it is empty: the caller wants only the suspects asked.
     for _ in 0..2 {
         // Ask each address once, and limit the total. The chunks limit how many calls run at the same time.
         to_ask.retain(|address| asked.len() < MAX_LOOKED_AT && asked.insert(*address));
@@ -120,9 +120,10 @@ async fn search(
             });
             let answers = futures_util::future::join_all(answers).await;
             for (address, report) in answers.into_iter().flatten() {
-                // `report.ended` lists the dissolved clusters to which that node has belonged. One report for each node is enough.
-                let newest_of_ours = report.ended.iter().rfind(|ended| ended.cluster == ours);
-                found.ended.extend(newest_of_ours);
+                // `report.ended` lists the dissolved clusters to which that node has belonged. Take its last record about `ours`, if
+                // it has any: each node counts as one witness.
+                let our_dissolution = report.ended.iter().rfind(|ended| ended.cluster == ours);
+                found.ended.extend(our_dissolution);
                 if report.cluster.is_some_and(|theirs| theirs != ours) {
                     found.others.insert(address, report);
                 } else if ask_all && report.cluster.is_some() {

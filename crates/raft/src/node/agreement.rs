@@ -43,7 +43,7 @@ pub async fn change<T>(
 /// On the leader, changes the agreement: the security settings that all nodes share through the log. Unlike [`change`], this also
 /// works in an "open" cluster, which has no TLS certificates.
 ///
-/// It is a compare-and-swap. The closure `change` edits the committed agreement, and the Raft core appends the result only if no other
+/// It is a compare-and-swap. The closure `edit` changes the committed agreement, and the Raft core appends the result only if no other
 /// agreement was appended meanwhile. Otherwise this tries again until `deadline`. Returns the closure's result once the entry is
 /// committed.
 ///
@@ -52,7 +52,7 @@ pub async fn change<T>(
 pub async fn change_also_if_open<T>(
     shared: &DaemonState,
     deadline: Instant,
-    mut change: impl FnMut(&mut pb::Agreement) -> Result<T, CallError>,
+    mut edit: impl FnMut(&mut pb::Agreement) -> Result<T, CallError>,
 ) -> Result<T, CallError> {
     let failed = |kind, sentence: &str| Err((kind, sentence.to_owned()));
     let began = Instant::now();
@@ -66,9 +66,10 @@ pub async fn change_also_if_open<T>(
             shared.read_core(|raft, _| raft.committed_configuration().1.agreement.clone());
         let committed = committed.await.unwrap_or_default();
         let mut next = shared.decode_agreement(&committed)?;
-        let result = change(&mut next)?;
+        let result = edit(&mut next)?;
         // `closed` means that the cluster refuses connections without TLS for good. `authority_key`, the public key of the CA, is set
-        // only during the switch to TLS, while both kinds of connections are allowed.
+        // only during the switch to TLS, while both kinds of connections are allowed. An open cluster has no such key either, but
+        // is not closed by this: its only edit is the one that begins the switch, and that sets the key.
         next.closed = next.authority_key.is_empty();
         // The log format that all daemons must know, so that none drops a field of this agreement. 0: no special demand.
         let required_format = match next.gossip_keys.is_empty() {
@@ -106,7 +107,7 @@ pub async fn change_also_if_open<T>(
         let is_temporary = match refusal {
             // For example, the configuration is changing, or another agreement was appended first.
             Refusal::NotNow | Refusal::Overtaken => true,
-            // Some daemon may be too old for `required_format`. A new leader does not know the versions of the others yet, so wait a
+            // Not every daemon is known to read `required_format`. A new leader does not know their versions yet, so wait a
             // little.
             Refusal::NotRead => began.elapsed() < shared.config.elect_timeout_max,
             _ => false,

@@ -313,7 +313,7 @@ impl Driver {
                 return None;
             }
             Ask::Stop { done } => return Some(done),
-            // An operator sets the date that entries carry to the clocks of the voters.
+            // Entries carry a date. An operator asks to reset that date, so that it matches the clocks of most voters.
             Ask::SetDate { reply } => {
                 let arrived = Instant::now();
                 self.raft.set_date(now, Request { arrived, reply });
@@ -327,7 +327,7 @@ impl Driver {
                 let _ = reply.send(self.raft.agree(now, after, content));
             }
             Ask::Input(input) => self.raft.step(now, input),
-            // Like `Input`, but the sender waits until it is handled.
+            // Like `Input`, but the sender waits. `self.step` is `self.raft.step` plus `carry_out_all`, so `done` follows the actions.
             Ask::Tell { input, done } => {
                 self.step(input);
                 let _ = done.send(());
@@ -357,7 +357,7 @@ impl Driver {
             // The state machine has connected, disconnected, or changed the time at which it wants to be called. Read its status
             // again.
             Ask::MachineChanged => self.raft.look_at_machine(now, &self.parts),
-            // `node` is to be removed from the cluster for good.
+            // The id `node` is to be removed from the cluster for good. With `stay_out`, the node does not rejoin under a new id.
             Ask::Leave {
                 node,
                 stay_out,

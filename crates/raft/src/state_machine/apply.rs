@@ -78,9 +78,10 @@ impl Apply {
             session_expiry: None,
             session_reads: receiver,
             is_machine_disk_full: false,
-            // How often its state was found to differ from that of the other nodes.
+            // A deviation: the state machine's state was found to differ from that of the other nodes. `shared.machine` counts those
+            // that were found, and this field those to which this task has reacted.
             handled_deviations: 0,
-            // While this is set, it gets no queries until a comparison with the other nodes has passed.
+            // Set while the state machine gets no queries, because its state must first pass a comparison with the other nodes.
             awaits_comparison: false,
         }
     }

@@ -98,7 +98,7 @@ impl Founding {
         Ok(())
     }
 
-    /// The simulator calls this for each entry that node `id` stores. It keeps three indexes, for the checks of how clusters are
+    /// The simulator calls this for each entry that node `id` stores. It notes three log positions, to check how clusters are
     /// founded and dissolved. `second_node_at`: the first entry that gives the cluster a second node, after which clients may
     /// write. `dissolved_at`: the first Dissolve entry, which ends a cluster that was founded by mistake. `first_content`: this
     /// node's first entry with data that a dissolution would lose.
@@ -106,7 +106,8 @@ impl Founding {
         let (has_second_node, is_content) = match payload {
             // A cluster that is founded to run `alone` needs no second node.
             Payload::Founding { alone, .. } => (*alone, false),
-            // `agreement` is a replicated value inside the configuration. Its number is 0 until it is first set.
+            // `agreement` holds the operator's security settings, such as revoked credentials. A dissolution would lose them, so they
+            // count as content. Its number is 0 until it is first set.
             Payload::Configuration(next) => (next.members().len() > 1, next.agreement.number > 0),
             other => (false, is_of_client(other)),
         };

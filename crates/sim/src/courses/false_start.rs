@@ -66,7 +66,7 @@ impl Run<'_> {
         self.start_with_input(SECOND, Input::Found { cluster_id, alone });
         self.run_for(FOUNDING_TIME)?;
         // Rule: founding. The first cluster must refuse these entries, and so must the second unless it is `alone`. A cluster
-        // that is `alone` and shall stay empty gets none.
+        // that is `alone` and shall stay empty gets none. The checkers fail the run if a node stores what it must refuse.
         self.propose_client_entries(FIRST);
         if !alone || with_content {
             self.propose_client_entries(SECOND);
@@ -80,13 +80,14 @@ impl Run<'_> {
         // Rule: giving way. A cluster with an entry keeps it, and an empty one ends.
         let keeps_id = self.id(SECOND) == second_id;
         let error = "a cluster with content gives way, or an empty one does not";
-        ensure(keeps_id == with_content, "course", error)?;
+        ensure(keeps_id == with_content, "course", error)?; // "course" labels a failure of a scripted test.
         if with_content {
             // An operator empties the node, so that it joins the first cluster.
             self.kill(SECOND);
             self.wipe(SECOND);
         }
-        self.world.heal(); // `order_dissolve` has cut the second node off.
+        // `order_dissolve` has cut the second node off, because two founders that hear each other depose each other as leader.
+        self.world.heal();
         Ok(())
     }
 

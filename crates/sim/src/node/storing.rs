@@ -83,8 +83,9 @@ impl Process {
                 if self.storing.queue.is_empty() {
                     // If no write follows for a while, add a mark to the log that this group is complete. With that mark a
                     // later start can tell damage in this group from a write that a crash has cut off.
-                    let written = self.storing.written;
-                    env.host.after(IDLE_MARK, Task::MarkDurable(written));
+                    // The task gets the number of this group, and does nothing if another group was written meanwhile.
+                    let group_number = self.storing.written;
+                    env.host.after(IDLE_MARK, Task::MarkDurable(group_number));
                 }
                 self.begin_group(env, 0); // 0: without extra delay.
                 self.step(env, Input::Persisted(report));
@@ -95,6 +96,7 @@ impl Process {
                 for write in group.into_iter().rev() {
                     self.storing.queue.push_front(write);
                 }
+                // As in the daemon: a single write may still fit where the whole group does not.
                 self.storing.one_by_one = true;
                 self.begin_group(env, FULL_RETRY);
             }
