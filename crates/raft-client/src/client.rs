@@ -378,9 +378,10 @@ impl Client {
         }
     }
 
-    /// Sends the request to every address once: first to the node that is known already, because that needs no name lookup,
-    /// and then to all endpoints. If a node names the leader, the leader is next. `looked_up` has the addresses of the
-    /// endpoints, if the caller has just resolved them. Every failure is noted in `attempts`.
+    /// Tries the request at one address after the other: first at the node that is known already, because that needs no name
+    /// lookup, and then at the other endpoints. If a node names the leader, the leader is next, even if it was tried before.
+    /// `looked_up` has the addresses of the endpoints, if the caller has just resolved them. Every failure is noted in
+    /// `attempts`.
     ///
     /// Returns the reply, or a failure after which the request must not be sent again. `None`: no address gave either, or the
     /// time is nearly up.
@@ -392,17 +393,18 @@ impl Client {
         mut looked_up: Option<Resolved>,
     ) -> Option<Result<Reply, (SocketAddr, CallFailure)>> {
         // The addresses that are still to try. The last one is next.
-        let mut to_try = self.known_node();
-        let (mut tried, mut has_listed_endpoints, mut redirects) = (to_try.clone(), false, 0);
+        let mut to_try = Vec::from_iter(self.known_node());
+        let (mut tried, mut has_listed_endpoints, mut redirects) = (Vec::new(), false, 0);
         loop {
             if self.is_too_late_for_attempt(attempts, deadline) {
                 return None;
             }
             let Some(address) = to_try.pop() else {
                 // The first time, the list is filled with the addresses of the endpoints. The second time, all were tried.
-                if std::mem::replace(&mut has_listed_endpoints, true) {
+                if has_listed_endpoints {
                     return None;
                 }
+                has_listed_endpoints = true;
                 to_try = self
                     .endpoint_addresses(deadline, attempts, looked_up.take())
                     .await;
@@ -453,14 +455,14 @@ impl Client {
     }
 
     /// The leader if it is known, else the node that answered last.
-    fn known_node(&mut self) -> Vec<SocketAddr> {
+    fn known_node(&mut self) -> Option<SocketAddr> {
         if let Some(leader) = &self.connecting_leader
             && self.shared.connections.has(leader.address)
         {
             self.leader = self.connecting_leader.take();
         }
         let leader = self.leader.as_ref().map(|leader| leader.address);
-        Vec::from_iter(leader.or(self.last_answered))
+        leader.or(self.last_answered)
     }
 
     /// The addresses of all endpoints. They are looked up in each round, because a restarted container may have a new

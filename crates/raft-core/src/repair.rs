@@ -158,10 +158,11 @@ impl Repair {
     }
 
     /// Repair of a damaged section of this node's log: takes a peer's answer to [`Repair::question`], which asked for the
-    /// entries after `previous`, and returns the next step.
+    /// entries after `previous`, and returns the next step. `previous` is a cursor: it begins before the damage, and advances
+    /// with the entries that each answer brings.
     ///
     /// The *anchor* is a known entry of this log at or after the end of the damage. If the peer has it, the peer's entries are
-    /// exactly the missing ones (Log Matching, §5.3).
+    /// exactly the missing ones (Log Matching, §5.3). If not, `collect_entries` takes only committed entries.
     pub fn take(&mut self, answer: Answer) -> Step {
         let previous = self.question().previous;
         // The peer has compacted those entries. Try to continue from the start of its log.
@@ -172,8 +173,9 @@ impl Repair {
         if !answer.holds_previous {
             return self.look_further_back(previous, answer.hint);
         }
+        // In tests, an injected bug trusts a peer that lacks the anchor.
         let holds_anchor = answer.holds_anchor || test_injects_bug!(UnverifiedEntries);
-        // `previous` is the last missing entry, so nothing more is needed: `mend` fills the gap with what was collected.
+        // The cursor has reached the last missing entry, so nothing more is needed: `mend` fills the gap with what was collected.
         if holds_anchor && previous.index == self.lost.last {
             return self.mend();
         }

@@ -250,8 +250,10 @@ impl Process {
     /// does. `self.raft` wraps the Raft core. It is told when the round begins and ends, and at the end it appends the requests
     /// of clients as one batch. After each such call, `carry_out_all` performs the actions that the core has asked for.
     pub fn handle_event(&mut self, env: &mut NodeEnv, event: Event<Wire, Task>) {
-        env.step_begins(InputSummary::Other); // The checkers learn the time on this node's clock.
-        // Set the node's wall clock: the true date, plus the error that a fault has given it.
+        // A step is one input to the core, and a round may have several. This one has no content: it only tells the simulator's
+        // invariant checkers the time on this node's monotonic clock, which `env` knows.
+        env.step_begins(InputSummary::Other);
+        // Set the node's other clock, its wall clock: the true date, plus the error that a fault has given it.
         let date_ms = date_at(env.host.world_time());
         env.clock_ms = date_ms.saturating_add_signed(env.clock_ahead_ms);
         // What the core needs to know of the state machine, the disk and the clock.
