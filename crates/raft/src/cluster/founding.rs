@@ -212,16 +212,13 @@ fn facts_at_start(shared: &DaemonState, is_told_to_found: bool) -> FoundingFacts
     let config = &shared.config;
     // A join token or a certificate shows that the node is meant for an existing cluster.
     let is_to_join = !config.join_token.is_empty() || config.data_dir.join(NODE_FILE).exists();
-    let may_found = is_told_to_found || !is_to_join;
-    // Unless `is_told_to_found`, only an introducer (a seed node) may found a cluster, or a node that is configured to run alone.
-    let mut facts = FoundingFacts::new(
-        is_told_to_found || (may_found && config.introducer),
-        may_found && config.found_alone,
-        config.discovery_window,
-    );
+    // Only an introducer (a seed node) may found a cluster, or a node that is configured to run alone.
+    let is_introducer = is_told_to_found || (!is_to_join && config.introducer);
+    let may_found_alone = config.found_alone && (is_told_to_found || !is_to_join);
+    let mut facts = FoundingFacts::new(is_introducer, may_found_alone, config.discovery_window);
     if is_told_to_found {
-        // A founder normally waits until it has seen a second empty node. Pretend that it has: the other nodes get their certificates
-        // only when the cluster exists.
+        // A founder normally waits until it has seen a second node with an empty disk. Pretend that it saw one at its start (time
+        // zero). Otherwise it would wait for ever: the others cannot talk to it without certificates, which only a cluster gives.
         facts.see_empty(Duration::ZERO);
     }
     // An earlier cluster of this node dissolved itself in favour of another cluster. The node then first waits for that one.

@@ -90,13 +90,15 @@ impl Snapshots {
     }
 
     /// Downloads a snapshot from the peer `from`: asks which snapshot it offers, checks that this one is useful and fits on the disk,
-    /// receives the file, and validates it. `fetch` knows which snapshot this node needs. An interrupted download is resumed.
+    /// receives the file, and validates it. `fetch` knows which snapshot this node needs. A snapshot is useful if it reaches the
+    /// index `fetch.at_least()` or, if that is 0, ends after this node's commit index. An interrupted download is resumed.
     async fn pull_from(&self, from: NodeId, fetch: &Fetch) -> Result<SnapshotInfo, String> {
         // An earlier download may have completed it already. Then the caller only has to tell the Raft core.
         let newest = self.newest();
         if let Some(newest) = newest.filter(|newest| fetch.is_there(newest.meta.position)) {
             return Ok(newest);
         }
+
         // A new node has no cluster id on its disk yet, and takes it from the leader's incoming stream.
         let cluster_of_stream = || self.shared.inbound.cluster_heard();
         let cluster = self.shared.cluster_id().or_else(cluster_of_stream);
@@ -109,9 +111,12 @@ impl Snapshots {
         // The bytes of the incomplete file count as available space, because it is either continued or deleted.
         let partial_bytes = partial.map_or(0, |(_, bytes)| bytes);
         let partial_position = partial.map(|(offer, _)| offer.position);
+
+        // First call: ask for the offer.
         let mut client = connect(&self.shared, from, CONNECT_DEADLINE).await?;
         let mut request = pb::SnapshotRequest {
             cluster_id: wire::id_bytes(cluster.0),
+            // The node that is asked, since another node may have taken its address.
             node_id: wire::id_bytes(from.0),
             // Prefer the snapshot of the incomplete file, if it is still useful.
             position: convert::position(fetch.request(partial_position, commit_index)),
@@ -124,6 +129,8 @@ impl Snapshots {
         fetch.check_offer(offer.position, commit_index, self.shared.core().term)?;
         let missing_bytes = offer.file_bytes.saturating_sub(partial_bytes);
         self.disk.space.check_disk(missing_bytes)?;
+
+        // Second call: download the file that was offered.
         let store = self.store.clone();
         let receive = move || store.receive(offer, cluster, MAX_SNAPSHOT_BYTES);
         // Opens the file to write. Its `offset` is where the download continues.
@@ -140,6 +147,7 @@ impl Snapshots {
             request.offset
         );
         let file_writer = self.receive_file(&mut client, request, file_writer).await?;
+
         let snapshots = self.clone();
         // Validates the complete file, including its metadata and its table of client sessions.
         let finish = move || {
