@@ -197,6 +197,7 @@ fn wrong_dates(shared: &DaemonState, inspection: &Inspection) -> Vec<String> {
     let mut sentences: Vec<String> = wrong
         .map(|(node, shown_ms)| {
             let (name, shown) = (shared.reference(*node).name, wire::date(*shown_ms));
+            // The sentence calls the majority's clock "the log", since the dates in the log usually follow it.
             let log = wire::date(majority_clock_ms);
             format!(
                 "the clock of {name} shows {shown}, and by the log it is {log}. Set the clock right. If the log is wrong, set \

@@ -108,6 +108,8 @@ impl<B> RequestBody<B> {
             announced: 0,
             is_unbuffered: !is_grpc,
             had_message: false,
+            // Usually the first message comes with the request. `awaits_first_message` and `deadline` are set only when a read
+            // finds no bytes, and must wait.
             awaits_first_message: false,
             bytes_since_deadline_reset: 0,
             deadline: None,
