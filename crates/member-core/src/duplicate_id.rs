@@ -173,7 +173,8 @@ impl Member {
     /// Of the two, the process that started earlier must stop gossiping. Packets can be forged, so this member stops only after
     /// the duplicate has answered a PING.
     ///
-    /// The *boot epoch* counts the restarts of a node. The `boot_nonce` is a random number that identifies one process.
+    /// An `incarnation` is the version of a member's record. It contains the *boot epoch*, which counts the restarts of the
+    /// node. The `boot_nonce` is a random number that identifies one process.
     pub(crate) fn on_packet_of_own_id(&mut self, now: Duration, from: SocketAddr, packet: &Packet) {
         let (header, me) = (&packet.header, &self.me);
         // Ignore our own packets. A member that is leaving has nothing to decide.
@@ -194,7 +195,8 @@ impl Member {
                 self.send_to_duplicate(from, &Body::Ack { echo, origin });
                 self.report_duplicate(from, duplicate_is_newer);
             }
-            // The answer repeats the timestamp of one of our PINGs, so the duplicate really exists.
+            // The answer repeats the timestamp of one of our PINGs, so the duplicate really exists. It may be the older process:
+            // PINGs are also sent when gossip of others shows a foreign record with our id.
             Body::Ack { echo, .. } if self.has_asked_duplicate(echo) => {
                 self.report_duplicate(from, duplicate_is_newer);
                 // Either stop gossiping until the duplicate is gone, or go on with a record that overrides the duplicate's.
@@ -205,6 +207,7 @@ impl Member {
             }
             _ => {}
         }
+        // Reached for every packet but such an answer, also for a PING.
         if duplicate_is_newer {
             // This member may have to stop, so verify by a PING. Prefer the address that the duplicate announces.
             let mut records = packet.updates.iter().map(|update| &update.record);

@@ -63,8 +63,8 @@ impl Client {
     /// remembers the cluster id. The clones of a client share the result. With a single address there is nothing to compare, so
     /// it is asked only if `needs_cluster_id`: the request names a log index, which is only valid in one cluster.
     ///
-    /// Returns the addresses of the endpoints, with those that did not answer at the end. `None`: nothing was looked up, usually
-    /// because the check was done before.
+    /// Returns the addresses of the endpoints, with those that did not answer at the end. `None`: nothing was looked up,
+    /// because the check was done before, or the deadline has passed.
     ///
     /// # Errors
     /// [`ClientError::OtherCluster`] when the endpoints belong to several clusters.
@@ -73,6 +73,7 @@ impl Client {
         deadline: Instant,
         needs_cluster_id: bool,
     ) -> Result<Option<Resolved>, ClientError> {
+        // There are two reasons to ask: the endpoints were never compared, or the id is needed and still unknown.
         let needs_cluster_id = needs_cluster_id && self.cluster_id().is_empty();
         let shared = self.shared.clone();
         let is_done = || shared.endpoints_checked.get().is_some() && !needs_cluster_id;
@@ -97,6 +98,7 @@ impl Client {
         let wait_until = Instant::now() + FIRST_ANSWER.min(left / 4);
         let addresses = &resolved.addresses;
         let statuses = self.quick_statuses(addresses, wait_until, deadline).await;
+        // If the id is needed and no node serves, that of the cluster which they no longer serve is taken.
         let cluster_ids = Self::cluster_ids_in(statuses, needs_cluster_id);
         // Fails if the ids differ. The check is then not marked as done, so the next request repeats it.
         self.pin_all(&cluster_ids)?;

@@ -266,7 +266,8 @@ async fn renew(
         return Ok(false);
     };
     let newer = match &*present {
-        // The CA key is given only to a caller with an unexpired certificate. With an expired one, the next arm renews that first.
+        // The CA key is given only to a caller with an unexpired certificate (`left` is its remaining validity). With an
+        // expired one, the next arm renews that first.
         Secrets::Node(file) if is_voter && !identity.left().is_zero() => {
             let (credential, request) = (&identity.credential, CertifyRequest::default());
             let authority = ask(shared, credential, request, |reply| {
@@ -287,6 +288,7 @@ async fn renew(
         Secrets::Authority(_) if is_due => present.clone(),
         _ => return Ok(false),
     };
+    // In all three cases the node gets a new certificate, from the secrets that it has now.
     identity.renew(&newer.identity(shared.id.0)?);
     *locked(&shared.secrets) = Some(newer);
     Ok(true)
