@@ -1,13 +1,16 @@
 //! Requests of web pages. A browser lets every page send requests, even to 127.0.0.1, so a daemon refuses them wherever a
-//! request can change or tell something.
+//! request can change or tell something. Only a page that the same port has served may send them.
 
 use std::net::IpAddr;
 use std::sync::Arc;
 
 use axum::http::HeaderValue;
-use axum::http::header::{HOST, ORIGIN};
+use axum::http::header::{
+    CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, HOST, ORIGIN, X_CONTENT_TYPE_OPTIONS,
+};
 use axum::http::request::Parts;
 use axum::http::uri::Authority;
+use axum::response::{IntoResponse, Response};
 use tonic::transport::server::TcpConnectInfo;
 
 use crate::listen::Call;
@@ -18,6 +21,25 @@ const SITE_HEADER: &str = "sec-fetch-site";
 
 /// Nobody on the Internet can own a name that ends so. Kubernetes and clouds give such names.
 const PRIVATE_NAMES: [&str; 3] = [".local", ".internal", ".svc"];
+
+/// The style sheet that our own pages share.
+pub const STYLE: &str = include_str!("page.css");
+
+/// Our own pages load and call nothing but their own port, run no script that stands in HTML, and no other page may show them in a frame.
+const PAGE_POLICY: &str = "default-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
+
+/// The answer with a file of one of our own pages. `kind` is `html`, `css` or `javascript`.
+pub fn page_file(kind: &str, text: &'static str) -> Response {
+    let kind = format!("text/{kind}; charset=utf-8");
+    let headers = [
+        (CONTENT_TYPE, kind.as_str()),
+        (CONTENT_SECURITY_POLICY, PAGE_POLICY),
+        (X_CONTENT_TYPE_OPTIONS, "nosniff"),
+        // After an upgrade, the browser must not keep the script of the older program.
+        (CACHE_CONTROL, "no-cache"),
+    ];
+    (headers, text).into_response()
+}
 
 /// The names by which the configuration allows clients to call this node over HTTP.
 #[derive(Clone, Debug)]
