@@ -8,9 +8,12 @@ the child opens its own.
 from __future__ import annotations
 
 import ctypes
+import glob
 import os
+import re
 import threading
 import time
+from contextlib import suppress
 from typing import Any, Callable
 from weakref import WeakValueDictionary
 
@@ -23,6 +26,12 @@ from .errors import NotWritten
 
 #: So long a fork waits for calls that are under way. Nearly all end sooner: see ``ATTEMPT_SECONDS``.
 FORK_SECONDS = 5.0
+
+#: After that it waits at most so long for the threads of gRPC.
+WORKERS_SECONDS = 1.0
+
+#: How Linux describes such a thread: its number, its name, and a state other than asleep.
+_WORKING_THREAD = re.compile(rb"\d+ \((default-executo|resolver-execut|grpc_global_tim|event_engine)\) [RD]")
 
 #: gRPC puts itself in order at a fork, unless this variable says no.
 _FORKS_WELL = os.environ.get("GRPC_ENABLE_FORK_SUPPORT", "").lower() not in ("0", "f", "false", "n", "no")
@@ -155,6 +164,16 @@ def fork_to_write() -> int:
         _writers.discard(threading.get_ident())
 
 
+def _is_grpc_working() -> bool:
+    """Whether a thread that gRPC has started runs, or waits for a processor. Only Linux tells."""
+    for thread in glob.glob("/proc/self/task/*/stat"):
+        # The thread may have ended meanwhile.
+        with suppress(OSError), open(thread, "rb") as file:
+            if _WORKING_THREAD.match(file.read()):
+                return True
+    return False
+
+
 def _before_fork() -> None:
     _traffic.fork.acquire()
     # A signal handler may fork while its own thread waits for an answer: that call does not end meanwhile.
@@ -162,6 +181,11 @@ def _before_fork() -> None:
         _traffic.is_forking = True
         with _traffic.changed:
             _traffic.changed.wait_for(lambda: not _traffic.calls, FORK_SECONDS)
+        # Threads of gRPC go on working for a moment after a call has ended. If the fork begins meanwhile, older
+        # versions (seen with 1.50) wait for these threads, which wait for the fork. gRPC does not tell when they rest.
+        until = time.monotonic() + WORKERS_SECONDS
+        while _open and _is_grpc_working() and time.monotonic() < until:
+            time.sleep(0.001)
 
 
 def _after_fork_in_parent() -> None:
