@@ -56,6 +56,8 @@ pub struct Client {
     pub(crate) leader: Option<Leader>,
     /// The address that answered last. It is asked first while no leader is known.
     pub(crate) last_answered: Option<SocketAddr>,
+    /// The node that has answered the last entry of this client, and the index of that entry.
+    pub(crate) last_entry: Option<(SocketAddr, u64)>,
     /// An address that is asked last, because its node broke off an answer.
     pub(crate) avoided: Option<SocketAddr>,
     /// The leader that the last reply named, while there was no connection to it.
@@ -122,6 +124,7 @@ impl Client {
             }),
             leader: None,
             last_answered: None,
+            last_entry: None,
             avoided: None,
             connecting_leader: None,
             denied_by: None,
@@ -519,6 +522,9 @@ impl Client {
         // Fails if the reply comes from another cluster than the earlier replies.
         self.pin_cluster(address, reply.cluster_id())?;
         self.last_answered = Some(address);
+        if let Reply::PutEntry(reply) = &reply {
+            self.last_entry = Some((address, reply.index));
+        }
         // If another node leads, connects to it in the background, so that later requests can go there directly.
         self.preconnect_to_leader(address, reply.leader());
         Ok(reply)

@@ -107,17 +107,24 @@ pub struct Survey {
 impl Survey {
     /// What a survey finds if only this node answers.
     pub fn of_one(answer: StatusReply) -> Survey {
-        let node = answer.node.clone().unwrap_or_default();
-        let nowhere = SocketAddr::from(([0; 4], 0));
-        let mut survey = summary(&Answers {
-            answers: vec![(node.address.parse().unwrap_or(nowhere), answer)],
-            ..Answers::default()
-        });
+        let address = answer.node.as_ref().map(|node| printable(&node.address));
+        let mut survey = Survey::of_all(vec![answer]);
         // It may not know its own address yet.
         for row in survey.nodes.iter_mut().filter(|row| row.answered) {
-            row.address = printable(&node.address);
+            row.address = address.clone().unwrap_or_default();
         }
         survey
+    }
+
+    /// What a survey finds if these nodes answer, each at the address that it names as its own.
+    pub fn of_all(answers: Vec<StatusReply>) -> Survey {
+        let nowhere = SocketAddr::from(([0; 4], 0));
+        let address = |answer: &StatusReply| answer.node.as_ref().and_then(address_of);
+        let with_address = |answer| (address(&answer).unwrap_or(nowhere), answer);
+        summary(&Answers {
+            answers: answers.into_iter().map(with_address).collect(),
+            ..Answers::default()
+        })
     }
 }
 

@@ -41,6 +41,7 @@ pub mod setex;
 pub mod skip;
 pub mod snapshot;
 pub mod status;
+mod story;
 pub mod top;
 pub mod transfer;
 pub mod ttl;
@@ -56,6 +57,7 @@ Examples:
   raft-client PUT pizzatoppings peporoni peppr cheddar anchoves onn it
   raft-client GET pizzatoppings
   raft-client DELETE pizzatoppings
+  raft-client --story PUT pizza cheddar
   raft-client CAS door open shut
   raft-client INCR visitors
   raft-client SETEX oven 30m preheated
@@ -106,6 +108,10 @@ pub struct CommandLine {
     /// For a secure cluster: a file that `credentials create` has made, or the data directory of a node
     #[arg(long, global = true, value_name = "PATH", env = "RAFT_CREDENTIALS")]
     credentials: Option<OsString>,
+
+    /// Also tell the life of the entry that the verb writes: each step, and when it happened. Stands before the verb
+    #[arg(long)]
+    story: bool,
 
     #[command(subcommand)]
     verb: Verb,
@@ -185,7 +191,7 @@ impl CommandLine {
     /// The error of the call.
     pub fn run<'a>(&'a self, client: &'a mut Client) -> Running<'a> {
         Box::pin(async move {
-            match &self.verb {
+            let mut output = match &self.verb {
                 Verb::Put(put) => put.run(client).await,
                 Verb::Get(get) => get.run(client).await,
                 Verb::Delete(delete) => delete.run(client).await,
@@ -212,7 +218,11 @@ impl CommandLine {
                 Verb::Credentials(credentials) => credentials.run(client, self.credentials()).await,
                 Verb::Check(check) => check.run().await,
                 Verb::Bench(bench) => bench.run(client).await,
+            }?;
+            if self.story {
+                story::add(client, &mut output).await;
             }
+            Ok(output)
         })
     }
 }

@@ -12,7 +12,7 @@
 //! 2. [`out_of_service`]: a node whose core does not run, because its log is damaged or missing, or because a person took
 //!    the node out of the cluster. It answers `status`, and nothing else.
 //! 3. [`clients`]: what clients ask. Any node answers; what only the leader can do is forwarded.
-//! 4. [`reports`]: what people see. Status, health, metrics, and why requests are not served.
+//! 4. [`reports`]: what people see. Status, health, metrics, the story of an entry, and why requests are not served.
 //! 5. [`cluster`]: how the cluster begins, grows, ends, and is recovered; what `member` knows of it.
 //! 6. [`peers`]: what other nodes ask of this one, and what this one asks of them.
 //! 7. [`state_machine`]: hands it what is committed, takes its snapshots and gives them back.
@@ -70,6 +70,7 @@ mod clients {
     pub mod forward;
     pub mod gossip_key;
     pub mod listeners;
+    pub mod page;
     pub mod reads;
     pub mod securing;
     pub mod securing_steps;
@@ -98,6 +99,7 @@ mod node {
     pub mod driver;
     pub mod events;
     pub mod links;
+    pub mod news;
     pub mod probes;
 }
 
@@ -113,7 +115,9 @@ mod peers {
 mod reports {
     pub mod http;
     pub mod readiness;
+    pub mod service;
     pub mod status;
+    pub mod story;
 }
 
 /// The state machine beside this node.

@@ -319,6 +319,7 @@ impl Daemon {
             config.elect_timeout_max.as_millis(),
             began.elapsed().as_millis()
         );
+        shared.report(format!("{} has started.", shared.name_of(id)));
         let snapshots = Snapshots::new(opened.snapshots, shared.clone(), disk.clone());
         let fetcher = snapshots.clone();
         // What the driver needs besides the core.

@@ -6,12 +6,14 @@ pub mod connections;
 pub mod credentials;
 pub mod inbound;
 pub mod inbox;
+pub mod journal;
 pub mod metrics;
 pub mod ports;
 pub mod queries;
 pub mod receipts;
 pub mod securing;
 pub mod stages;
+pub mod timeline;
 pub mod waiters;
 
 use std::borrow::Cow;
@@ -43,6 +45,7 @@ use crate::shared::committed::Committed;
 use crate::shared::credentials::{is_revoked, under_authority};
 use crate::shared::inbound::Streams;
 use crate::shared::inbox::Ask;
+use crate::shared::journal::Journal;
 use crate::shared::metrics::Metrics;
 use crate::shared::ports::Ports;
 use crate::shared::queries::Queries;
@@ -255,6 +258,8 @@ pub struct DaemonState {
     pub others: OtherClusters,
     /// Counters for Prometheus.
     pub metrics: Metrics,
+    /// What this node has seen happen: see [`DaemonState::report`].
+    pub journal: Mutex<Journal>,
     /// The ports, and who is connected to them.
     pub ports: Ports,
     /// Makes the secret words of this process: see [`DaemonState::word_for`].
@@ -351,6 +356,7 @@ impl DaemonState {
             receipts: ReceiptBook::new((Secret(rand::random()), false), Book::default()),
             others: OtherClusters::default(),
             metrics: Metrics::default(),
+            journal: Mutex::default(),
             ports: Ports::new(identity.clone()),
             identity: identity.map_or_else(OnceLock::new, OnceLock::from),
             secrets: Mutex::new(secrets.map(Arc::new)),
@@ -572,11 +578,12 @@ impl DaemonState {
     /// With `until` it expires at that time. Only changes are logged, so callers may repeat the call. While [`MAX_ALARMS`] alarms are
     /// raised, new or changed texts are dropped.
     fn set_alarm(&self, name: Cow<'static, str>, sentence: Option<String>, until: Option<Instant>) {
-        let mut alarms = locked(&self.alarms);
+        let (mut alarms, own_name) = (locked(&self.alarms), &self.config.name);
         // Drop the expired alarms.
         alarms.retain(|_, alarm| !alarm.is_over());
         let Some(sentence) = sentence else {
-            if alarms.remove(&name).is_some() {
+            if let Some(Alarm { sentence, .. }) = alarms.remove(&name) {
+                self.report(format!("This alarm of {own_name} is over: {sentence}"));
                 tracing::info!(alarm = &*name, "an alarm is over");
             }
             return;
@@ -586,10 +593,19 @@ impl DaemonState {
             if alarms.len() >= MAX_ALARMS {
                 return;
             }
+            if !alarms.contains_key(&name) {
+                self.report(format!("Alarm of {own_name}: {sentence}"));
+            }
             tracing::warn!(alarm = &*name, "{sentence}");
         }
         // Also done for an unchanged text, to renew `until`.
         alarms.insert(name, Alarm { sentence, until });
+    }
+
+    /// Tells people who look at the page of any node that something has just happened.
+    pub fn report(&self, sentence: String) {
+        let unix_ms = wire::unix_ms();
+        locked(&self.journal).add(pb::ClusterEvent { unix_ms, sentence });
     }
 
     /// Whether the alarm of that name is raised.
@@ -641,6 +657,7 @@ impl DaemonState {
     /// The name of a node, or the beginning of its id.
     pub fn name_of(&self, node: NodeId) -> String {
         match self.addresses.get(node) {
+            _ if node == self.id && !self.config.name.is_empty() => self.config.name.clone(),
             Some(entry) if !entry.name.is_empty() => entry.name,
             _ => format!("{:.8}", node.to_string()),
         }

@@ -795,7 +795,9 @@ fn a_node_without_the_right_file_stays_outside_and_says_why() {
 const ROLES: [Role; 3] = [Role::Reader, Role::Writer, Role::Admin];
 
 /// The least role for each call of clients.
-const CALLS: [(&str, Role); 17] = [
+const CALLS: [(&str, Role); 19] = [
+    ("Reports/News", Role::Reader),
+    ("Reports/Story", Role::Reader),
     ("Raft/PutEntry", Role::Writer),
     ("Raft/Query", Role::Reader),
     ("Raft/CallMany", Role::Reader),
@@ -840,7 +842,7 @@ fn is_denied<T>(answer: &Result<T, Status>) -> bool {
 fn each_call_takes_its_role_at_each_node_until_it_is_revoked() {
     let mut cluster = secure(3);
     let authority = authority(&cluster);
-    let calls = calls("Raft/");
+    let calls = [calls("Raft/"), calls("Reports/")].concat();
     assert_eq!(
         calls.len(),
         CALLS.len(),

@@ -299,6 +299,14 @@ fn a_web_page_neither_writes_nor_reads() {
         ));
         assert_eq!(http.answer().refusal(), forbidden, "{name}");
     }
+    // Somebody in the same network can own the name of a node, too.
+    let name = cluster.status(1).unwrap().node.unwrap().name;
+    http.send(format!(
+        "POST /v1/sessions HTTP/1.1\r\nHost: {name}:6004\r\nOrigin: http://{name}:6004\r\n\r\n"
+    ));
+    assert_eq!(http.answer().refusal(), forbidden);
+    let to_the_page = http.ask("POST", "/", "", "PUT page 1");
+    assert_eq!(to_the_page.refusal(), refusal(405, "INVALID", "no"));
     // A call of gRPC in a body that a page can send: PutEntryRequest with the entry `PUT page 1`.
     let message = "\0\0\0\0\x0c\n\nPUT page 1";
     let path = "/leeky.raft.v1.Raft/PutEntry";
@@ -308,6 +316,62 @@ fn a_web_page_neither_writes_nor_reads() {
     }
     let found = cluster.query(1, "GET page", false).unwrap();
     assert_eq!(found.kind(), ResultKind::NotFound);
+}
+
+#[test]
+fn the_story_of_an_entry_has_each_step_in_order_at_the_leader_and_at_a_follower() {
+    let cluster = Cluster::started(3, 3);
+    let leader = leader_of(&cluster);
+    let at_leader = ["arrived", "appended", "committed", "applied", "answered"];
+    let at_follower = [
+        "arrived",
+        "forwarded",
+        "appended",
+        "committed",
+        "applied",
+        "returned",
+        "answered",
+    ];
+    for (number, expected) in [(leader, &at_leader[..]), (leader % 3 + 1, &at_follower)] {
+        let mut http = Http::connect(cluster.address(number));
+        let begun = Instant::now();
+        let index = http.put_entry("PUT pizza cheddar").headers["leeky-index"].clone();
+        let took = begun.elapsed();
+        let path = format!("/v1/story?index={index}");
+        let story = http.ask("GET", &path, "", "");
+        let steps: Vec<Value> = serde_json::from_str(&story.body).expect(&story.body);
+        let kinds: Vec<&str> = steps
+            .iter()
+            .map(|it| it["kind"].as_str().unwrap())
+            .collect();
+        let micros: Vec<u64> = steps
+            .iter()
+            .map(|it| it["micros"].as_u64().unwrap())
+            .collect();
+        let place = |kind| kinds.iter().position(|it| *it == kind).unwrap();
+        let others: Vec<&str> = kinds.iter().copied().filter(|it| *it != "synced").collect();
+        assert_eq!(others, expected);
+        let on_disks = kinds[place("appended")..place("committed")].len() - 1;
+        assert!(on_disks >= 2 && micros.is_sorted(), "{}", story.body);
+        assert!((1..=took.as_micros()).contains(&micros[place("answered")].into()));
+        // The third node has not seen the request.
+        let mut third = Http::connect(cluster.address((leader + 1) % 3 + 1));
+        assert_eq!(
+            third.ask("GET", &path, "", "").refusal(),
+            refusal(404, "INVALID", "no")
+        );
+    }
+    let told = cluster.says(&["--story", "INCR", "visitors"]);
+    assert!(
+        told.contains("it is committed\n") && told.ends_with("\n1"),
+        "{told}"
+    );
+    let read = cluster.raft_client(&["--story", "GET", "pizza"]);
+    assert_eq!(
+        (read.status.code(), &read.stdout[..]),
+        (Some(0), &b"cheddar"[..])
+    );
+    assert!(String::from_utf8_lossy(&read.stderr).contains("it wrote no entry"));
 }
 
 /// The leader dies with the answer, and the client sends the same request to another node.

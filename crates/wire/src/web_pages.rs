@@ -1,5 +1,5 @@
 //! Requests of web pages. A browser lets every page send requests, even to 127.0.0.1, so a daemon refuses them wherever a
-//! request can change or tell something. Only a page that the same port has served may send them.
+//! request can change or tell something. Only our own pages may send them, to the port that has served them.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -26,7 +26,15 @@ const PRIVATE_NAMES: [&str; 3] = [".local", ".internal", ".svc"];
 pub const STYLE: &str = include_str!("page.css");
 
 /// Our own pages load and call nothing but their own port, run no script that stands in HTML, and no other page may show them in a frame.
-const PAGE_POLICY: &str = "default-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
+const PAGE_POLICY: &str =
+    "default-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
+
+/// Tells a browser that an answer is data: it must not guess that it is a page, nor run a script that a client has stored in it.
+pub fn mark_as_data(response: &mut Response) {
+    let (headers, text) = (response.headers_mut(), HeaderValue::from_static);
+    headers.insert(CONTENT_SECURITY_POLICY, text("sandbox; default-src 'none'"));
+    headers.insert(X_CONTENT_TYPE_OPTIONS, text("nosniff"));
+}
 
 /// The answer with a file of one of our own pages. `kind` is `html`, `css` or `javascript`.
 pub fn page_file(kind: &str, text: &'static str) -> Response {
@@ -64,7 +72,7 @@ impl CalledNames {
         if headers.contains_key(ORIGIN) || headers.get(SITE_HEADER).is_some_and(is_other_origin) {
             return Some(
                 "a web page has sent this request, as the header Origin or Sec-Fetch-Site says, and may not: nothing \
-                 was done",
+                 was done. If it is the page of this node, open it by an IP address, or add its name to HTTPHosts",
             );
         }
         let call = request.extensions.get::<Arc<Call>>();
@@ -85,6 +93,14 @@ impl CalledNames {
             "this node does not know the name that it was called by: nothing was done. Use its IP address, or add the \
              name to HTTPHosts",
         )
+    }
+
+    /// Whether the page that this port has served sends the request. Such a page may write, so it must have been opened by an IP address,
+    /// as `localhost`, or by one of these names: somebody in the same network could own any other.
+    pub fn is_own_page(&self, request: &Parts) -> bool {
+        let header = |name| request.headers.get(name)?.to_str().ok();
+        let origin = header(ORIGIN).and_then(|origin| origin.split_once("://"));
+        origin.is_some_and(|(_, host)| Some(host) == header(HOST) && self.contains(host, true))
     }
 
     /// Whether this is a name for this node, and not one that a web page can have: an IP address, `localhost`, a name that ends with it, or one of
@@ -113,6 +129,28 @@ fn host(authority: &str) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_own_page_has_the_same_host_and_port_and_a_name_that_nobody_else_can_own() {
+        let names = CalledNames::new(["raft.example.com".to_owned()].iter());
+        for (host, origin, is_own) in [
+            ("10.0.0.1:6004", "http://10.0.0.1:6004", true),
+            ("raft.example.com", "https://raft.example.com", true),
+            ("10.0.0.1:6004", "http://10.0.0.1:6006", false),
+            ("10.0.0.1:6004", "http://10.0.0.2:6004", false),
+            ("10.0.0.1:6004", "null", false),
+            ("evil.example:6004", "http://evil.example:6004", false),
+            ("printer.local:6004", "http://printer.local:6004", false),
+        ] {
+            let request = axum::http::Request::post("/").header(HOST, host);
+            let request = request.header(ORIGIN, origin).body(()).expect("a request");
+            assert_eq!(
+                names.is_own_page(&request.into_parts().0),
+                is_own,
+                "{origin}"
+            );
+        }
+    }
 
     #[test]
     fn the_names_of_a_node() {

@@ -46,6 +46,11 @@ fn sorted(root: &Command, arguments: &[OsString]) -> Option<Vec<OsString>> {
             words.extend(rest.cloned());
             break;
         }
+        // `--story` belongs to no verb. It is a flag only where it cannot be a word, because scripts may have put that word before.
+        if word == "--story" && words.is_empty() && !is_positional_with_hyphen(command, 0, word) {
+            verb.insert(0, word.clone());
+            continue;
+        }
         let flag = flag_of(command, word);
         // Once a text has begun, `--help` is part of the text.
         let flag = flag.filter(|(flag, _)| !(within_text && asks_for_help(flag)));
@@ -284,6 +289,11 @@ mod tests {
             ("r PUT k git commit --help", "r put -- k git commit --help"),
             ("r lock l rsync --wait=3 a", "r lock -- l rsync --wait=3 a"),
             ("r PUT k a -- --timeout 3", "r put -- k a -- --timeout 3"),
+            ("r --story PUT k v", "r --story put -- k v"),
+            ("r PUT --story k v", "r --story put -- k v"),
+            ("r PUT k --story", "r put -- k --story"),
+            ("r PUT k v --story", "r put -- k v --story"),
+            ("r entry --story", "r entry -- --story"),
             ("r INCR k -5", "r incr -- k -5"),
             ("r INCR k --five", "r incr --five -- k"),
             ("r GET k --stael", "r get --stael -- k"),

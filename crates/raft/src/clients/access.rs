@@ -28,11 +28,11 @@ use raft_core::NodeId;
 use tonic::transport::server::TcpConnectInfo;
 use tonic::{Response, Status};
 use wire::listen::{Call, Routers};
-use wire::raft::{ErrorKind, Role, certificates_server, peer_server, raft_server};
+use wire::raft::{ErrorKind, Role, certificates_server, peer_server, raft_server, reports_server};
 use wire::tls::Speaker;
 
 use crate::clients::forward::error_status;
-use crate::clients::web;
+use crate::clients::{page, web};
 use crate::say;
 use crate::shared::DaemonState;
 use crate::shared::credentials::is_revoked;
@@ -202,7 +202,8 @@ fn needed(call: &str) -> Option<Role> {
 /// The role that a request over HTTP takes.
 fn needed_on_the_web(path: &str) -> Role {
     match path {
-        "/v1/query" | "/v1/status" | "/v1/watch" => Role::Reader,
+        "/v1/query" | "/v1/status" | "/v1/watch" | "/v1/overview" | "/v1/story" => Role::Reader,
+        _ if page::has_file(path) => Role::Reader,
         _ => Role::Writer,
     }
 }
@@ -227,7 +228,7 @@ fn check_client_call(speaker: Option<&Speaker>, role: Role, path: &str) -> Resul
         peer_server::SERVICE_NAME => return Err(no_node(speaker)),
         certificates_server::SERVICE_NAME if speaker == Some(&Speaker::Newcomer) => return Ok(()),
         raft_server::SERVICE_NAME => needed(call),
-        "grpc.health.v1.Health" => Some(Role::Reader),
+        reports_server::SERVICE_NAME | "grpc.health.v1.Health" => Some(Role::Reader),
         _ => None,
     };
     // Newer clients do without a call if they hear that it is not known.

@@ -8,10 +8,11 @@ use tonic::service::Routes;
 use tonic_health::server::HealthReporter;
 use wire::listen::Routers;
 use wire::raft::raft_server::Raft;
+use wire::raft::reports_server::ReportsServer;
 
-use crate::clients::access;
-use crate::clients::web;
+use crate::clients::{access, web};
 use crate::logging::LevelHandle;
+use crate::reports::service::Reporter;
 use crate::shared::DaemonState;
 
 /// The two ports of the daemon, which it has taken at its start.
@@ -24,8 +25,8 @@ pub struct Listeners {
     pub level: LevelHandle,
 }
 
-/// Starts a task that serves the port for clients and peers until `closing` resolves: the gRPC `routes`, and the HTTP API of `raft`.
-/// In a secure cluster, each caller is first checked for what it may ask.
+/// Starts a task that serves the port for clients and peers until `closing` resolves: the gRPC `routes`, the HTTP API of `raft`, and
+/// the page for browsers. In a secure cluster, each caller is first checked for what it may ask.
 ///
 /// `health` feeds the standard gRPC health service.
 pub fn serve_rpc(
@@ -36,9 +37,11 @@ pub fn serve_rpc(
     health: HealthReporter,
     closing: impl Future<Output = ()> + Send + 'static,
 ) -> JoinHandle<()> {
+    let reporter = Arc::new(Reporter::new(shared.clone(), raft.clone()));
+    let routes = routes.add_service(ReportsServer::from_arc(reporter.clone()));
     let routers = Routers {
         grpc: routes.prepare().into_axum_router(),
-        web: web::router(raft, &shared.config),
+        web: web::router(raft, reporter, &shared.config),
     };
     let (port, routers) = (shared.ports.rpc.clone(), access::guard(shared, routers));
     tokio::spawn(async move {

@@ -30,6 +30,7 @@ use crate::reports::status;
 use crate::say;
 use crate::shared::inbox::{Ask, kind_of};
 use crate::shared::stages::Stage;
+use crate::shared::timeline::Step;
 use crate::shared::waiters::{Answer, Waiting};
 use crate::shared::{CallError, DaemonState};
 use crate::state_machine::sessions::has_room;
@@ -596,6 +597,7 @@ impl ClientService {
             request.session,
             request.sequence
         );
+        let arrived = Instant::now();
         // Checks the client's role and the cluster id, and computes the deadline.
         let admitted = self.admit("PutEntry", role, &mut request).await?;
         self.check_entry(&request.entry)?;
@@ -611,7 +613,7 @@ impl ClientService {
         }
         let forward = |mut raft: Calls, request| async move { raft.put_entry(request).await };
         // The last closure runs if this node leads. Otherwise the request is forwarded.
-        self.at_leader(&admitted, &request, if_broken, forward, || async {
+        let answered = self.at_leader(&admitted, &request, if_broken, forward, || async {
             // Refuses a sequence that is too far ahead of one that was not applied yet.
             self.check_window(&request, admitted.deadline).await?;
             let payload = Payload::Command(Command {
@@ -630,8 +632,11 @@ impl ClientService {
                 cluster_id: wire::id_bytes(admitted.cluster.0),
                 leader: self.shared.leader_reference(),
             }))
-        })
-        .await
+        });
+        let reply = answered.await?;
+        let timeline = &self.shared.metrics.stages.timeline;
+        timeline.mark(Step::Answered { arrived }, reply.get_ref().index);
+        Ok(reply)
     }
 
     /// Has the leader hand its leadership over to the voter `request.to`, or to any other one if that is empty. `forward` sends the

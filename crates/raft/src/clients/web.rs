@@ -9,6 +9,7 @@
 //! - **Web pages send requests.** [`web_pages`](wire::web_pages) finds them, and they are refused.
 
 use std::convert::Infallible;
+use std::fmt::Display;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -36,10 +37,13 @@ use tonic::Status;
 use wire::hex;
 use wire::listen::Call;
 use wire::raft::raft_server::Raft;
+use wire::raft::reports_server::Reports as _;
 use wire::raft::{self as pb, ErrorKind, ResultKind};
 use wire::status::{detail_of, is_surely_unwritten, name_of};
-use wire::web_pages::CalledNames;
+use wire::web_pages::{CalledNames, mark_as_data};
 
+use crate::clients::page;
+use crate::reports::service::Reporter;
 use crate::reports::status::as_json;
 
 /// The cluster that has answered; in a request, the only one that may answer.
@@ -109,10 +113,12 @@ fn call<T>(Extension(caller): Caller, message: T) -> tonic::Request<T> {
     call
 }
 
-/// The routes of the HTTP API. Each is answered by means of `raft`, the gRPC service. Requests that a web page in a browser has sent are
-/// refused, and so are bodies over `MaxEntryBytes`.
-pub fn router<R: Raft>(raft: Arc<R>, config: &Config) -> Router {
+/// The routes of the HTTP API. Each is answered by means of a gRPC service, `raft` or `reporter`. Requests that a browser has sent for a
+/// page of somebody else are refused, and so are bodies over `MaxEntryBytes`.
+pub fn router<R: Raft>(raft: Arc<R>, reporter: Arc<Reporter>, config: &Config) -> Router {
     let max_entry_bytes = config.max_entry_bytes;
+    let for_own_page = CalledNames::new(config.http_hosts.iter());
+    let names = (CalledNames::new(config.called_names()), for_own_page);
     Router::new()
         .route("/v1/entry", post(put_entry::<R>))
         .route("/v1/query", post(query::<R>))
@@ -123,17 +129,17 @@ pub fn router<R: Raft>(raft: Arc<R>, config: &Config) -> Router {
         )
         .route("/v1/watch", get(watch::<R>))
         .route("/v1/status", get(status::<R>))
+        .route("/v1/overview", get(overview).with_state(reporter.clone()))
+        .route("/v1/story", get(story).with_state(reporter))
         .fallback(no_such_page)
         .method_not_allowed_fallback(wrong_method)
         .layer(DefaultBodyLimit::max(max_entry_bytes))
-        .layer(middleware::from_fn_with_state(
-            CalledNames::new(config.called_names()),
-            refuse_web_pages,
-        ))
+        .layer(middleware::from_fn_with_state(names, refuse_web_pages))
         .with_state(Arc::new(Web {
             raft,
             max_entry_bytes,
         }))
+        .merge(page::router().method_not_allowed_fallback(wrong_method))
 }
 
 // ---- requests ----
@@ -294,8 +300,29 @@ fn event_stream(events: impl Stream<Item = Event> + Send + 'static) -> Response 
 async fn status<R: Raft>(State(web): WebState<R>) -> Answer {
     let status = web.raft.status(tonic::Request::new(pb::StatusRequest {}));
     let status = status.await.map_err(of_read)?;
-    let page = format!("{:#}\n", as_json(status.get_ref()));
-    Ok(([(CONTENT_TYPE, "application/json")], page).into_response())
+    Ok(json_answer(as_json(status.get_ref())))
+}
+
+async fn overview(State(reporter): State<Arc<Reporter>>) -> Response {
+    json_answer(reporter.overview().await)
+}
+
+/// `GET /v1/story?index=N`: the steps of an entry that this node has just answered, as a JSON list.
+async fn story(State(reporter): State<Arc<Reporter>>, uri: Uri) -> Answer {
+    let index = parameter(&uri, "index").and_then(|it| str::from_utf8(&it).ok()?.parse().ok());
+    let index = index.ok_or_else(|| invalid("name the entry: /v1/story?index=N"))?;
+    let story = reporter.story(tonic::Request::new(pb::StoryRequest { index }));
+    let not_found = |status: Status| invalid(status.message()).with_code(StatusCode::NOT_FOUND);
+    let steps = story.await.map_err(not_found)?.into_inner().steps;
+    let as_json = |step: &pb::StoryStep| {
+        let node_id = hex(&step.node_id);
+        json!({ "micros": step.micros, "kind": step.kind, "node_id": node_id, "sentence": step.sentence })
+    };
+    Ok(json_answer(steps.iter().map(as_json).collect::<Value>()))
+}
+
+fn json_answer(json: impl Display) -> Response {
+    ([(CONTENT_TYPE, "application/json")], format!("{json:#}\n")).into_response()
 }
 
 async fn no_such_page(uri: Uri) -> Refusal {
@@ -513,18 +540,21 @@ fn code_of(kind: ErrorKind, effect: Effect) -> StatusCode {
 
 // ---- web pages ----
 
-/// Refuses a request by which a web page could write or read, or take the places of other clients.
+/// Refuses a request by which the web page of somebody else could write or read, or take the places of other clients. Our own page may
+/// write, so no answer must ever be taken for a part of it.
 async fn refuse_web_pages(
-    State(names): State<CalledNames>,
+    State((names, for_own_page)): State<(CalledNames, CalledNames)>,
     request: Request,
     next: Next,
 ) -> Response {
     let (parts, body) = request.into_parts();
-    let Some(sentence) = names.refusal(&parts) else {
-        return next.run(Request::from_parts(parts, body)).await;
+    let refusal = |sentence| invalid(sentence).with_code(StatusCode::FORBIDDEN);
+    let mut response = match names.refusal(&parts) {
+        Some(sentence) if !for_own_page.is_own_page(&parts) => refusal(sentence).into_response(),
+        _ => next.run(Request::from_parts(parts, body)).await,
     };
-    let refusal = invalid(sentence).with_code(StatusCode::FORBIDDEN);
-    refusal.into_response()
+    mark_as_data(&mut response);
+    response
 }
 
 #[cfg(test)]

@@ -271,6 +271,17 @@ impl Subscriber {
                 Some(address) => self.shared.addresses.set_own_ip(address.address.ip()),
                 None => {}
             }
+            let was_there = ["alive", "suspect"].contains(&self.view.borrow().health(id));
+            // All nodes notice that a member is gone. The leader tells people, or without a leader everybody.
+            let tells =
+                members.contains(id) && self.shared.leader().is_none_or(|it| it == reported_id);
+            if tells && was_there && ["dead", "left"].contains(&member.health) {
+                let (advice, name) = (
+                    "Start it again, or check the network",
+                    self.shared.name_of(id),
+                );
+                self.shared.report(format!("{name} is gone. {advice}."));
+            }
             new_view.nodes.insert(id, member);
         }
         self.view.send_if_modified(|view| {

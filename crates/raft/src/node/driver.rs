@@ -9,8 +9,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use raft_core::message::AppendOutcome;
 use raft_core::{
-    Effect, Index, Input, NodeId, Persisted, Position, Raft, Refusal, RoleName, Time, Versions,
+    Effect, Index, Input, Message, NodeId, Persisted, Position, Raft, Refusal, RoleName, Time,
+    Versions,
 };
 use raft_disk::ended;
 use raft_node::entries::{Action, Caller, Callers, Entries, Surroundings};
@@ -22,10 +24,11 @@ use crate::locked;
 use crate::node::disk::Disk;
 use crate::node::events;
 use crate::node::links::Links;
-use crate::node::probes;
+use crate::node::{news, probes};
 use crate::say;
 use crate::shared::inbox::Ask;
 use crate::shared::stages::Stage;
+use crate::shared::timeline::Step;
 use crate::shared::waiters::{Answer, TimedAnswer};
 use crate::shared::{DaemonState, Ending};
 
@@ -338,6 +341,13 @@ impl Driver {
                 permit,
             } => {
                 events::log_received(&self.parts.shared, from, &message);
+                // For the story of an entry: when this leader heard that a follower has it.
+                if let Message::AppendEntriesReply(reply) = &message
+                    && let AppendOutcome::Durable { index } = reply.outcome
+                {
+                    let timeline = &self.parts.shared.metrics.stages.timeline;
+                    timeline.mark(Step::SyncedBy(from), index);
+                }
                 self.raft.step(now, Input::Message { from, message });
                 // The permit limits the bytes of peer messages that wait in the queue.
                 drop(permit);
@@ -535,7 +545,10 @@ impl Driver {
             }
             // This node's own log says that it is no longer a member.
             Effect::Retired => self.retire(),
-            Effect::Event(event) => events::log(&self.parts.shared, &event),
+            Effect::Event(event) => {
+                events::log(&self.parts.shared, &event);
+                news::report_event(&self.parts.shared, &event);
+            }
             // These never arrive here: `Entries`, the wrapper around the core, turns them into actions for `carry_out`.
             Effect::Committed { .. }
             | Effect::Accepted { .. }
@@ -625,6 +638,10 @@ impl Driver {
         // Each configuration carries the cluster's security settings (the "agreement"). Apply those of a new one.
         if !Arc::ptr_eq(&latest, &self.parts.shared.core.borrow().latest) {
             self.parts.shared.adopt_agreement(&latest.agreement);
+            // Only the leader that has made a change reports it: a node that starts or catches up would take old ones for new.
+            if raft.role() == RoleName::Leader && self.parts.shared.leads() {
+                news::report_members(&self.parts.shared, &latest);
+            }
         }
         self.parts.shared.core.send_if_modified(|core| {
             let (old_role, old_term, old_leader) = (core.role, core.term, core.leader);

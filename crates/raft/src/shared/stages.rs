@@ -13,6 +13,7 @@ use raft_core::Index;
 use tokio::time::Instant;
 
 use crate::locked;
+use crate::shared::timeline::{Step, Timeline};
 
 /// What a client's entry waits for, in this order.
 #[derive(Clone, Copy)]
@@ -42,6 +43,8 @@ pub struct Stages {
     /// For each of [`OF_BATCHES`], the batches that are in it: the last index, and since when. The core limits how many
     /// entries are not committed, and how many are not applied.
     batches: Mutex<[VecDeque<(Index, Instant)>; OF_BATCHES.len()]>,
+    /// The times of single entries, for their stories.
+    pub timeline: Timeline,
 }
 
 /// From 20 microseconds to 2.6 seconds, in steps that are small enough for a median.
@@ -57,6 +60,7 @@ impl Stages {
         Stages {
             seconds: NAMES.map(|name| family.get_or_create_owned(&[("stage", name)])),
             batches: Mutex::default(),
+            timeline: Timeline::default(),
         }
     }
 
@@ -70,6 +74,7 @@ impl Stages {
     pub fn appended(&self, last: Index, since: Instant) {
         let now = Instant::now();
         self.observe(Stage::Append, since, now);
+        self.timeline.mark(Step::Appended, last);
         locked(&self.batches)[0].push_back((last, now));
     }
 
@@ -80,6 +85,12 @@ impl Stages {
         let batches = &mut *locked(&self.batches);
         while let Some((last, since)) = batches[place].pop_front_if(|(last, _)| *last <= index) {
             self.observe(stage, since, now);
+            match stage {
+                Stage::Sync => self.timeline.mark(Step::Synced, last),
+                Stage::Majority => self.timeline.mark(Step::Committed, last),
+                Stage::Execute => self.timeline.mark(Step::Applied, last),
+                Stage::Append | Stage::Queue | Stage::Answer => {}
+            }
             if let Some(next) = batches.get_mut(place + 1) {
                 next.push_back((last, now));
             }
