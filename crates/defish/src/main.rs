@@ -14,6 +14,7 @@ mod health;
 mod index;
 mod keeping;
 mod node;
+mod page;
 mod peers;
 mod reading;
 mod s3;

@@ -15,7 +15,8 @@ use s3s::config::{S3Config, StaticConfigProvider};
 use s3s::service::S3ServiceBuilder;
 use tokio::sync::Semaphore;
 
-use crate::node::Node;
+use super::headers::set;
+use crate::{node::Node, page};
 
 /// The largest file in the form of a browser. It is in memory as a whole, before anybody knows who sends it.
 const FORM_BYTES_MAX: u64 = 8 << 20;
@@ -26,19 +27,28 @@ const ERROR_BYTES_MAX: usize = 16 << 10;
 /// So many forms are read at the same time. The others wait.
 static FORMS: Semaphore = Semaphore::const_new(16);
 
-/// Answers all requests of S3.
+/// Answers all requests of S3, and those of the page for browsers.
 pub fn service(node: Node) -> Router {
+    let mut about = S3ServiceBuilder::new(node.clone());
+    about.set_validation(page::About(node.clone()));
+    about.set_route(page::About(node.clone()));
+    about.set_auth(node.clone());
     let mut s3 = S3ServiceBuilder::new(node.clone());
     s3.set_route(node.clone());
     s3.set_auth(node);
     let mut limits = S3Config::default();
     limits.post_object_max_file_size = FORM_BYTES_MAX;
     s3.set_config(Arc::new(StaticConfigProvider::new(Arc::new(limits))));
-    let s3 = HandleError::new(s3.build(), |error: HttpError| async move {
+    let unanswered = |error: HttpError| async move {
         tracing::warn!("a request of S3 was not answered: {error:?}");
         StatusCode::INTERNAL_SERVER_ERROR
-    });
-    Router::new().fallback_service(s3).layer(from_fn(adapt))
+    };
+    Router::new()
+        .route_service("/_page/about", HandleError::new(about.build(), unanswered))
+        .fallback_service(HandleError::new(s3.build(), unanswered))
+        .layer(from_fn(adapt))
+        // Outside of `adapt`, because the page is the only answer that may run scripts.
+        .layer(from_fn(page::serve))
 }
 
 /// Whether a browser sends a form, with the file in one of its fields.
@@ -48,7 +58,8 @@ pub fn is_form(method: &Method, headers: &HeaderMap) -> bool {
 }
 
 /// HTTP middleware around the S3 library. It limits how many browser form uploads run at once, because each is held in memory as a
-/// whole. It adds a request id to error responses, and works around a bug of boto3, the S3 client for Python.
+/// whole. It adds a request id to error responses, keeps browsers from running stored files, and works around a bug of boto3, the S3
+/// client for Python.
 async fn adapt(request: Request, next: Next) -> Response {
     let headers = request.headers();
     // With `Expect`, boto3 waits for "100 Continue". The server sends that when it begins to read a body, so never for an empty file.
@@ -63,6 +74,16 @@ async fn adapt(request: Request, next: Next) -> Response {
     if response.status().is_client_error() || response.status().is_server_error() {
         response = rewrite_error(response).await;
     }
+    // Stored files have the same origin as the page, which holds a visitor's key. In a sandbox, a file of HTML or SVG is shown
+    // without its scripts, and as if it came from another origin. Chromium plays films and sound only if they keep their origin.
+    // Scripts stay forbidden for them too, so a file gains nothing by a false type.
+    let kind = response.headers().get(CONTENT_TYPE);
+    let policy = match kind.and_then(|it| it.as_bytes().get(..6)) {
+        Some(b"video/" | b"audio/") => "sandbox allow-same-origin",
+        _ => "sandbox",
+    };
+    set(response.headers_mut(), "content-security-policy", policy);
+    set(response.headers_mut(), "x-content-type-options", "nosniff");
     if must_close {
         let close = HeaderValue::from_static("close");
         response.headers_mut().insert(CONNECTION, close);

@@ -1,0 +1,81 @@
+//! The page for browsers: its files, and the one question that it cannot ask by S3. For all else it is a client of S3 like any other.
+//!
+//! Its addresses begin with `/_page/`. No bucket can have that name.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use axum::http::{Extensions, HeaderMap, Method, Uri};
+use axum::{extract::Request, middleware::Next, response::Response};
+use defish_core::{limits::RECORDS, model::Role};
+use s3s::{Body, S3Request, S3Response, S3Result, route::S3Route, validation::NameValidation};
+use wire::web_pages::{STYLE, page_file};
+
+use crate::{health::Health, node::Node};
+
+/// Middleware that answers with the files of the page, and passes all other requests on. For a client of S3, `/` stays the list of
+/// buckets: it signs in a header or in the query string, or it does not ask for HTML.
+pub async fn serve(request: Request, next: Next) -> Response {
+    let (headers, uri) = (request.headers(), request.uri());
+    let accepted = headers.get("accept").and_then(|it| it.to_str().ok());
+    let is_unsigned = !headers.contains_key("authorization") && uri.query().is_none();
+    let is_visit = is_unsigned && accepted.is_some_and(|it| it.contains("text/html"));
+    match (request.method().as_str(), uri.path()) {
+        ("GET", "/") if is_visit => page_file("html", include_str!("page/index.html")),
+        ("GET", "/_page/shared.css") => page_file("css", STYLE),
+        ("GET", "/_page/files.css") => page_file("css", include_str!("page/files.css")),
+        ("GET", "/_page/files.js") => page_file("javascript", include_str!("page/files.js")),
+        ("GET", "/_page/s3.js") => page_file("javascript", include_str!("page/s3.js")),
+        ("GET", "/_page/sha256.js") => page_file("javascript", include_str!("page/sha256.js")),
+        _ => next.run(request).await,
+    }
+}
+
+/// Answers `/_page/about`: tells the page about the visitor's key, the health of the store, and the holders of a file.
+///
+/// It has a path of its own, and is no parameter of a file, because signatures of version 2 do not cover unknown parameters: whoever
+/// has a shared address could add one.
+pub struct About(pub Node);
+
+impl NameValidation for About {
+    /// The S3 library, which verifies the signature, takes the first word of each path for a bucket.
+    fn validate_bucket_name(&self, name: &str) -> bool {
+        name == "_page"
+    }
+}
+
+#[async_trait::async_trait]
+impl S3Route for About {
+    fn is_match(&self, _: &Method, _: &Uri, _: &HeaderMap, _: &mut Extensions) -> bool {
+        true
+    }
+
+    /// Answers in JSON. Every key hears how many copies are short. Only an admin of all buckets gets all of `defish status`. With the
+    /// parameters `bucket` and `key`, the answer has the nodes that hold a part of that file, if the caller may read it.
+    async fn call(&self, request: S3Request<Body>) -> S3Result<S3Response<Body>> {
+        let query = request.uri.query().unwrap_or_default().as_bytes();
+        let params = BTreeMap::from_iter(form_urlencoded::parse(query));
+        let [bucket, file] = ["bucket", "key"].map(|name| params.get(name).map_or("", |it| &**it));
+        let key = self.0.authorize(&request, Role::Reader, bucket).await?;
+        let (health, mut holders) = (Health::query(&self.0.index).await?, BTreeSet::new());
+        if !bucket.is_empty() {
+            for parts in self.0.find_file(bucket, file).await?.parts.chunks(RECORDS) {
+                let records = self
+                    .0
+                    .index
+                    .parts(parts.iter().map(|(id, _)| *id).collect());
+                holders.extend(records.await?.into_values().flat_map(|it| it.holders));
+            }
+        }
+        let holding = health
+            .stores
+            .iter()
+            .filter(|it| holders.contains(&it.store));
+        let answer = serde_json::json!({
+            "name": key.name, "role": format!("{:?}", key.role()).to_lowercase(), "bucket": key.bucket,
+            "holders": Vec::from_iter(holding.map(|it| (&it.node, it.is_away))),
+            "copies_short": health.copies_short,
+            "health": (key.role() == Role::Admin && key.bucket.is_empty()).then_some(&health),
+        });
+        Ok(S3Response::new(answer.to_string().into()))
+    }
+}
