@@ -28,14 +28,16 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use anyhow::anyhow;
-use clap::Parser;
+use clap::{CommandFactory as _, Parser};
 use defish_core::keeper::Pace;
+use raft_client::shell_files;
 
 /// A file store over all nodes, which speaks S3.
 ///
 /// Without a verb it serves its node: scripts/cluster up 3 --serve defish
 #[derive(Debug, Parser)]
-#[command(name = "defish", version = config::version!(), after_help = verbs::EXAMPLES)]
+#[command(name = "defish", version = config::version!())]
+#[command(after_help = format!("{}\n\n{}", verbs::EXAMPLES, shell_files::HELP))]
 struct CommandLine {
     #[command(flatten)]
     arguments: config::Arguments,
@@ -63,6 +65,7 @@ fn hex(bytes: impl AsRef<[u8]>) -> String {
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
+    shell_files::write_and_exit_if_asked(CommandLine::command);
     output::run(|| run(CommandLine::parse()).map_err(|error| (FAILED, format!("{error:#}"))))
 }
 

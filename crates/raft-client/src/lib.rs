@@ -73,6 +73,9 @@ mod request;
 mod retry;
 mod saving;
 mod sessions;
+/// For the programs of this project: nobody else may rely on it.
+#[doc(hidden)]
+pub mod shell_files;
 mod survey;
 pub mod verbs;
 pub mod verdict;

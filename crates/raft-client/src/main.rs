@@ -3,8 +3,9 @@
 use std::io::{self, Write};
 use std::process::ExitCode;
 
-use raft_client::ClientError;
+use clap::CommandFactory as _;
 use raft_client::verbs::{CommandLine, Output};
+use raft_client::{ClientError, shell_files};
 use tokio::runtime::Builder;
 use wire::ProcessGroup;
 
@@ -14,6 +15,7 @@ fn main() -> ExitCode {
     config::version!();
     // `lock` and `check` start this program once more, to watch over the program that they run. Then this does not return.
     ProcessGroup::guard_if_asked();
+    shell_files::write_and_exit_if_asked(CommandLine::command);
     let command_line = CommandLine::read(std::env::args_os()).unwrap_or_else(|error| error.exit());
     run(&command_line).and_then(print).unwrap_or_else(|error| {
         let _ = writeln!(io::stderr(), "{error}");

@@ -15,7 +15,7 @@ use crate::client::{Client, Options};
 use crate::credentials::Credentials;
 use crate::endpoints::parse_endpoints;
 use crate::error::ClientError;
-use crate::exit_codes;
+use crate::{exit_codes, shell_files};
 
 mod arguments;
 pub mod bench;
@@ -93,7 +93,7 @@ Examples:
 /// word. From its first word to its last one, a value is stored as it is, whatever looks like a flag there.
 #[derive(Debug, Parser)]
 #[command(name = "raft-client", version = config::version(), arg_required_else_help = true)]
-#[command(after_help = format!("{EXAMPLES}\n\nExit codes:\n{}", exit_codes::help()))]
+#[command(after_help = format!("{EXAMPLES}\n\n{}\n\nExit codes:\n{}", shell_files::HELP, exit_codes::help()))]
 pub struct CommandLine {
     /// The nodes: host[:port], separated by commas; a name may have many addresses
     #[arg(long, global = true, value_name = "HOSTS", env = "RAFT_ENDPOINTS")]

@@ -10,5 +10,6 @@ mod fake;
 mod lock;
 mod readme;
 mod saving;
+mod shell_files;
 mod strangers;
 mod watches;
