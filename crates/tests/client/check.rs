@@ -161,8 +161,7 @@ impl Adder {
                 (state.applied, state.term) = (index.max(state.applied), entry.term);
                 if self.has("entry by entry") {
                     self.save(state);
-                    // So even the smallest batch lasts long enough for a kill on a busy machine to hit it.
-                    std::thread::sleep(Duration::from_millis(10));
+                    std::thread::sleep(Duration::from_millis(1));
                 }
             }
             let is_known = index > state.floor && !self.has("forgets outcomes");

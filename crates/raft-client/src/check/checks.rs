@@ -515,26 +515,33 @@ async fn killed(trial: &mut Trial) -> Result<(), End> {
     Ok(())
 }
 
-/// Prepares the check that kills a state machine in the middle of a batch. Estimates how many entries a batch needs to run for
-/// about [`LARGE_BATCH_TIME`], which is long enough to be hit by a kill. Then sends [`KILLS`] batches of that size to `machine`,
-/// which is not killed. Its results are recorded as the reference for the killed process. Returns the number of entries, and how
-/// long the last batch took.
-async fn time_large_batches(machine: &mut Machine) -> Result<(u64, Duration), End> {
-    let begun = Instant::now();
-    machine.apply_next(FEW, "sent some entries").await?;
-    let time_per_entry = begun.elapsed() / u32::try_from(FEW).unwrap_or(1);
+/// Estimates how many entries a batch needs to run for about [`LARGE_BATCH_TIME`], which is long enough to be hit by a kill. For that
+/// it sends [`ROUNDS`] small batches to `machine`. The fastest one counts, because a busy computer can only make a batch slower.
+async fn large_batch_entries(machine: &mut Machine) -> Result<u64, End> {
+    let mut time_per_entry = Duration::MAX;
+    for _ in 0..ROUNDS {
+        let entries = machine.next_entries(FEW);
+        let begun = Instant::now();
+        machine.run(&entries, "sent some entries").await?;
+        time_per_entry = time_per_entry.min(begun.elapsed() / entries.len() as u32);
+    }
     // The `max` prevents a division by zero.
     let count = LARGE_BATCH_TIME.as_nanos() / time_per_entry.as_nanos().max(1);
-    let count = count.clamp(FEW.into(), BATCH_ENTRIES_MAX as u128) as u64;
-    let mut took = Duration::ZERO;
+    Ok(count.clamp(FEW.into(), BATCH_ENTRIES_MAX as u128) as u64)
+}
+
+/// Sends [`KILLS`] batches of `count` entries to `machine`, which is not killed. Its results are recorded as the reference for the
+/// killed process. Returns how long the fastest batch took.
+async fn time_large_batches(machine: &mut Machine, count: u64) -> Result<Duration, End> {
+    let mut fastest = Duration::MAX;
     for _ in 0..KILLS {
         let entries = machine.next_entries(count);
         let (begun, step) = (Instant::now(), "sent large batches");
         machine.run(&entries, step).await?;
-        took = begun.elapsed();
+        fastest = fastest.min(begun.elapsed());
         machine.ask_queries(step).await?;
     }
-    Ok((count, took))
+    Ok(fastest)
 }
 
 /// Checks that the state machine under test applies a batch of entries atomically: after `kill -9` in the middle of a batch and a
@@ -547,9 +554,12 @@ async fn cut_off(trial: &mut Trial) -> Result<(), End> {
     }
     // A process that is not killed gives the correct results, and shows how many entries a large batch needs and how long it
     // takes.
-    let (batch_entries, mut batch_time) = time_large_batches(&mut reference).await?;
+    let batch_entries = large_batch_entries(&mut reference).await?;
+    let warm_up = reference.applied;
+    let mut batch_time = time_large_batches(&mut reference, batch_entries).await?;
     let mut machine = trial.new_machine(Environment::Usual).await?;
-    machine.apply_next(FEW, "sent some entries").await?;
+    // The large batches of both processes must end at the same entries, because answers to queries are compared there.
+    machine.apply_next(warm_up, "sent some entries").await?;
     for round in 0..KILLS {
         let applied_before = machine.applied;
         let entries = machine.next_entries(batch_entries);
