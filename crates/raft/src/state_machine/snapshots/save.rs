@@ -117,7 +117,7 @@ impl Snapshots {
         if locked(&recent_clients).take(client)
             && let Some(meta) = for_older_clients(reader.meta())
         {
-            let copied = self.copy_in_temp_folder(reader, meta).await;
+            let copied = self.copy_in_temp_folder(reader, meta, deadline).await;
             reader = copied.map_err(|reason| (ErrorKind::NoSnapshot, reason))?;
         }
         // The closure runs when the whole file was sent, and notes this client for the check above.

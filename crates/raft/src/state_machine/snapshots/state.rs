@@ -13,6 +13,7 @@ use raft_disk::{
 };
 use tokio::sync::oneshot;
 use tokio::task::spawn_blocking;
+use tokio::time::{Instant, timeout_at};
 
 use super::{Snapshots, Taken};
 use crate::joined;
@@ -119,19 +120,25 @@ impl Snapshots {
     ///
     /// # Errors
     ///
-    /// The snapshot is damaged, or the disk is full.
+    /// The snapshot is damaged, the disk is full, or the copy is not ready at `deadline`.
     pub(super) async fn copy_in_temp_folder(
         &self,
         reader: SnapshotReader,
         meta: SnapshotMeta,
+        deadline: Instant,
     ) -> Result<SnapshotReader, String> {
+        const LATE: &str =
+            "the snapshot was not copied in time into a format that this client reads";
         // The temporary folder can be used by only one task at a time.
-        let permit = self.state.temp_folder_permit.acquire().await;
-        let _permit = permit.map_err(|error| error.to_string())?;
+        let permit = self.state.temp_folder_permit.clone().acquire_owned();
+        let permit = timeout_at(deadline, permit).await.map_err(|_| LATE)?;
+        let permit = permit.map_err(|error| error.to_string())?;
         let folder = self.shared.config.data_dir.join(STATE_FOLDER);
         let space = self.disk.space.clone();
         space.check_disk(reader.info().file_bytes)?;
         let copy = move || {
+            // This thread goes on when nobody waits for it any more, so it holds the permit itself.
+            let _permit = permit;
             let as_text = |error: SnapshotError| error.to_string();
             let store = open_temp_store(&folder).map_err(as_text)?;
             // Old clients cannot read the current format of sessions, and a cluster that is created from a backup needs none.
@@ -139,6 +146,9 @@ impl Snapshots {
             let begun = store.begin(Arc::new(meta), reader.format().to_owned(), sessions);
             let mut writer = begun.map_err(as_text)?;
             for chunk in reader.chunks() {
+                if Instant::now() >= deadline {
+                    return Err(LATE.to_owned());
+                }
                 let chunk = chunk.map_err(as_text)?;
                 // Fails if the disk is full.
                 space.admit_to_disk(chunk.len() as u64)?;
@@ -151,7 +161,8 @@ impl Snapshots {
             let _ = std::fs::remove_dir(folder);
             Ok::<_, String>(copied)
         };
-        joined(spawn_blocking(copy)).await
+        let copied = timeout_at(deadline, joined(spawn_blocking(copy))).await;
+        copied.map_err(|_| LATE)?
     }
 }
 
