@@ -194,9 +194,21 @@ pub async fn make_first_token(shared: Arc<DaemonState>, clients: Arc<ClientServi
     let Ok(encoded) = std::fs::read(&file) else {
         return;
     };
+    // An empty file decodes, too, but has no secret.
+    let made = JoinToken::decode(&*encoded).ok();
+    let made = made.filter(|token| !token.secret_hash.is_empty());
+    if made.is_none() {
+        say!(
+            warn,
+            "SELF",
+            "{} is damaged, and will be removed. No node can join with the token that `secure init` has printed. Make another one: \
+             raft-client secure token",
+            file.display()
+        );
+    }
     let request = pb::TokensRequest {
-        // The token to create. If the file is damaged there is none: the request then only lists tokens, and the file is removed.
-        made: JoinToken::decode(&*encoded).ok(),
+        // Without a token the request only lists tokens. So the file stays until the cluster exists: it is also the order to found one.
+        made,
         ..pb::TokensRequest::default()
     };
     while let Err(status) = clients.tokens_for(Role::Admin, request.clone()).await {
