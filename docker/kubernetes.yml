@@ -65,6 +65,7 @@ spec:
             # All pods get this, but only the first of LEEKY_INTRODUCERS may found a cluster.
             - {name: INTRODUCER, value: "1"}
             - {name: LEEKY_INTRODUCERS, value: "leeky-raft-0.leeky-raft-nodes,leeky-raft-nodes"}
+            - {name: LEEKY_ADVERTISE_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
             # The cluster is open. Only the NetworkPolicy below keeps other pods out.
             - {name: LEEKY_INSECURE, value: "true"}
             # The top of a volume belongs to root. In a folder of its own, the node can keep its data to itself.

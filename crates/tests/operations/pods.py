@@ -28,7 +28,7 @@ def name_of(pod):
     return f"{SET['metadata']['name']}-{pod}"
 
 
-def options_of(pod):
+def options_of(pod, address):
     """What the manifest says about a pod, for `docker run`."""
     user, limits, service = POD["securityContext"], CONTAINER["securityContext"], SET["spec"]["serviceName"]
     options = [f"--hostname={name_of(pod)}", f"--user={user['runAsUser']}:{user['runAsGroup']}"]
@@ -37,7 +37,11 @@ def options_of(pod):
     options += [f"--read-only={limits['readOnlyRootFilesystem']}"]
     options += [f"--security-opt=no-new-privileges={not limits['allowPrivilegeEscalation']}"]
     options += [f"--cap-drop={it}" for it in limits["capabilities"]["drop"]]
-    options += [f"--env={it['name']}={it['value']}" for it in CONTAINER["env"]]
+    options += [f"--ip={address}"]
+    fields = {"status.podIP": address}
+    for variable in CONTAINER["env"]:
+        value = variable["value"] if "value" in variable else fields[variable["valueFrom"]["fieldRef"]["fieldPath"]]
+        options.append(f"--env={variable['name']}={value}")
     options += [f"--publish=127.0.0.1::{port}" for port in {CONTAINER[it]["httpGet"]["port"] for it in PROBES}]
     return options
 
@@ -78,14 +82,15 @@ class Pods:
     def start(self, *pods):
         """Starts new containers at the same moment, each at an address that none had before."""
         for pod in pods:
-            options = [f"--name={self.id_of(pod)}", f"--network={self.network}", f"--ip={next(self.addresses)}"]
+            options = [f"--name={self.id_of(pod)}", f"--network={self.network}"]
+            options += options_of(pod, next(self.addresses))
             for mount in CONTAINER["volumeMounts"]:
                 is_claim, path = mount["name"] == CLAIM["metadata"]["name"], mount["mountPath"]
                 options.append(f"--volume={self.claim(pod)}:{path}:nocopy" if is_claim else f"--tmpfs={path}")
             command = CONTAINER.get("command", [])
             options += [f"--entrypoint={program}" for program in command[:1]]
             arguments = command[1:] + CONTAINER.get("args", [])
-            run("docker", "create", "--no-healthcheck", *options, *options_of(pod), CONTAINER["image"], *arguments)
+            run("docker", "create", "--no-healthcheck", *options, CONTAINER["image"], *arguments)
         run("docker", "start", *map(self.id_of, pods))
         for pod in pods:
             ports = run("docker", "inspect", "--format={{json .NetworkSettings.Ports}}", self.id_of(pod))

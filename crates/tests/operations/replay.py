@@ -1,6 +1,8 @@
 """Scrapes real nodes as docker/monitoring/prometheus.yml says, and lets `promtool` play the values in simulated time.
 So no test waits for the `for` of a rule."""
 
+from __future__ import annotations
+
 import json
 import re
 import tempfile
