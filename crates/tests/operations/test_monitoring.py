@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 import yaml
-from common import REPOSITORY, attempt, run, until
+from common import REPOSITORY, attempt, get, run, until
 from replay import MONITORING, STEP_SECONDS, Phase, Scrape, expect, expect_alarms, targets
 
 PROGRAMS = Path(os.environ.get("BIN_DIR") or REPOSITORY / "target" / "release")
@@ -146,6 +146,11 @@ def test_the_table_has_the_metrics_that_are_served_and_the_queries_use_no_others
     assert sorted(re.findall(metric, " ".join(first_cells))) == sorted(served - parts | histograms)
     used = set(re.findall(metric, " ".join(QUERIES + [rule["expr"] for rule in RULES])))
     assert used and used <= served
+
+    for address, _ in targets(cluster.network, has_files=True):
+        findings = attempt("promtool", "check", "metrics", input=get(address, "/metrics")).stderr.splitlines()
+        # promtool reads the older format here. In OpenMetrics, the help of a counter has its name without `_total`.
+        assert [line for line in findings if not line.endswith("_total no help text")] == []
 
 
 # ---- no reason to call anybody ----
