@@ -1,6 +1,7 @@
 //! Each rule has its schedule, which fails without the rule; and random worlds look for what nobody thought of.
 #![allow(clippy::unwrap_used)]
 
+mod bytes;
 mod clients;
 mod dice;
 mod index;

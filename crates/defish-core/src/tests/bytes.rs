@@ -1,0 +1,342 @@
+//! The bytes of entries, records, questions and answers. Logs and snapshots keep them for years, and nodes of two versions must
+//! compute the same state from the same log.
+//!
+//! `bytes.txt` has the history of a small store: each entry, its answer, and the records and timers that it changes. Never change a line
+//! of it. For a new field, command or record, add steps at the end of [`history`], and their lines at the end of the file.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, UNIX_EPOCH};
+
+use prost::Message as _;
+use state_machine_sdk::stored::{InMemory, Keys as _, Program as _};
+use state_machine_sdk::{Entry, Outcome};
+
+use crate::Defish;
+use crate::model::*;
+
+const PINNED: &str = include_str!("bytes.txt");
+
+/// The first ticket that the history opens, behind the starts of three stores. The bucket is made with it.
+const TICKET: u64 = 256;
+
+#[derive(Default)]
+struct History {
+    state: InMemory,
+    seconds: u64,
+    /// The value and the timer of each key, as the lines have told them until now.
+    told: BTreeMap<String, String>,
+    lines: Vec<String>,
+}
+
+fn hex(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+/// The name of a variant of an enum.
+fn name(variant: &impl std::fmt::Debug) -> String {
+    format!("{variant:?}").split('(').next().unwrap().to_owned()
+}
+
+impl History {
+    /// Lets time pass, and ends what is due, as it is done before each entry.
+    fn pass(&mut self, seconds: u64) -> Entry {
+        self.seconds += seconds;
+        let entry = Entry {
+            index: self.seconds,
+            term: 1,
+            log_time: Duration::from_secs(self.seconds),
+            date: UNIX_EPOCH + Duration::from_secs(1_700_000_000 + self.seconds),
+            version: crate::VERSION,
+        };
+        Defish.wake(&mut self.state, &entry).unwrap();
+        self.tell_changes();
+        entry
+    }
+
+    fn order(&mut self, ticket: u64, order: Order) {
+        let entry = self.pass(1);
+        let (name, bytes) = (name(&order), Command::entry(ticket, order));
+        self.lines.push(format!("entry {name} {}", hex(&bytes)));
+        let outcome = Defish.execute(&mut self.state, &entry, &bytes);
+        self.tell_answer(outcome.unwrap());
+        self.tell_changes();
+    }
+
+    fn ask(&mut self, question: Question) {
+        let (name, bytes) = (name(&question), Query::bytes(question));
+        self.lines.push(format!("question {name} {}", hex(&bytes)));
+        self.tell_answer(Defish.query(&self.state, &bytes).unwrap());
+    }
+
+    fn tell_answer(&mut self, outcome: Outcome) {
+        let Outcome::Ok(bytes) = outcome else {
+            panic!("{outcome:?}")
+        };
+        let name = name(&Answer::decode(&*bytes).unwrap().reply.unwrap());
+        self.lines.push(format!("  answer {name} {}", hex(&bytes)));
+    }
+
+    fn tell_changes(&mut self) {
+        let mut now = BTreeMap::new();
+        for key in self.state.walk(std::ops::Bound::Unbounded) {
+            let (kind, rest) = (char::from(key[0]), hex(&key[1..]));
+            let value = hex(&self.state.get(key).unwrap().unwrap_or_default());
+            now.insert(format!("record {kind} {rest}"), value);
+        }
+        // A timer needs no record, so all are taken out of a copy.
+        let mut timers = self.state.clone();
+        while let Some((at, key)) = timers.first_timer().map(|(at, key)| (at, key.to_vec())) {
+            let (kind, rest) = (char::from(key[0]), hex(&key[1..]));
+            now.insert(format!("timer {kind} {rest}"), format!("{at:?}"));
+            state_machine_sdk::stored::Changes::set_timer(&mut timers, &key, None);
+        }
+        for key in BTreeSet::from_iter(self.told.keys().chain(now.keys())) {
+            if self.told.get(key) != now.get(key) {
+                let value = now.get(key).map_or("gone", String::as_str);
+                self.lines.push(format!("  {key} = {value}"));
+            }
+        }
+        self.told = now;
+    }
+}
+
+// The fields of a message have different values, and are not empty, so that two which change places are noticed.
+
+fn headers(value: &str) -> Headers {
+    [(format!("x-amz-meta-{value}"), value.into())].into()
+}
+
+fn file(size: u64, inline: Option<&'static str>) -> File {
+    File {
+        size,
+        etag: "etag".into(),
+        headers: headers("first"),
+        inline: inline.map(Into::into),
+        ..File::default()
+    }
+}
+
+fn path(key: &str) -> Path {
+    Path::new("photos", TICKET, key)
+}
+
+fn holder(store: u64) -> Holder {
+    let start = store * 64;
+    Holder { store, start }
+}
+
+fn condition(is: &str) -> Condition {
+    let (is, is_not) = (is.into(), "other".into());
+    Condition { is, is_not }
+}
+
+fn start(id: u64, cluster: &'static str) -> Order {
+    Order::StoreStarted(StoreStarted {
+        store: Store {
+            id,
+            process: 10 + id,
+            node_id: vec![20 + id as u8].into(),
+            node: format!("n{id}"),
+            address: format!("host{id}:6006"),
+            zone: "cellar".into(),
+            bytes: 9000,
+            free: 8000,
+            ..Store::default()
+        },
+        cluster: cluster.into(),
+        alone: id == 2,
+        secret: "secret".into(),
+    })
+}
+
+fn put(key: &str, file: File, checksums: Vec<u32>) -> Order {
+    Order::PutFile(PutFile {
+        path: path(key),
+        condition: condition(""),
+        file,
+        checksums,
+        holders: vec![holder(1), holder(2)],
+    })
+}
+
+fn history() -> Vec<String> {
+    let mut log = History::default();
+    (1..=3).for_each(|id| log.order(0, start(id, "cluster")));
+    log.order(0, Order::OpenTickets(holder(1)));
+    log.order(TICKET, Order::MakeBucket("photos".into()));
+    files(&mut log);
+    uploads(&mut log);
+    keys_and_stores(&mut log);
+    let files = [("large", TICKET + 2), ("parts", TICKET + 4), ("small", 1)];
+    let files = files.map(|(key, id)| Deletion {
+        key: key.into(),
+        id,
+    });
+    let (bucket, files) = (path(""), files.into());
+    log.order(0, Order::Delete(Delete { bucket, files }));
+    log.order(0, Order::RemoveBucket(path("")));
+    let (store, parts) = (3, vec![TICKET + 2, TICKET + 8, TICKET + 9]);
+    log.ask(Question::MayDelete(MayDelete { store, parts }));
+    // Tickets and deleted parts end, and then the complete upload.
+    log.pass(3600);
+    log.pass(24 * 3600);
+    log.order(0, start(1, "restored"));
+    log.lines
+}
+
+fn files(log: &mut History) {
+    log.order(TICKET + 1, put("small", file(4, Some("cats")), Vec::new()));
+    log.order(TICKET + 2, put("large", file(5000, None), vec![0xc0ffee]));
+    let replace = ReplaceHeaders {
+        path: path("small"),
+        condition: condition("etag"),
+        id: TICKET + 1,
+        headers: headers("second"),
+    };
+    log.order(TICKET + 3, Order::ReplaceHeaders(replace));
+    log.order(TICKET + 8, Order::CloseTicket(()));
+    log.order(0, Order::RenewTickets(Ids { ids: vec![TICKET] }));
+    log.ask(Question::Buckets(()));
+    log.ask(Question::List(List {
+        bucket: "photos".into(),
+        delimiter: "g".into(),
+        after: "a".into(),
+        most: 9,
+        ..List::default()
+    }));
+}
+
+fn uploads(log: &mut History) {
+    let of = |upload| UploadOf {
+        path: path("parts"),
+        upload,
+    };
+    for upload in [TICKET + 4, TICKET + 5] {
+        let (path, file) = (path("parts"), file(0, None));
+        log.order(upload, Order::BeginUpload(BeginUpload { path, file }));
+    }
+    log.ask(Question::List(List {
+        bucket: "photos".into(),
+        prefix: "p".into(),
+        delimiter: "/".into(),
+        after: "parts".into(),
+        most: 1,
+        uploads: true,
+        after_upload: 7,
+    }));
+    log.order(0, Order::Abort(of(TICKET + 5)));
+    let part = UploadPart {
+        number: 3,
+        size: 6000,
+        etag: "part".into(),
+        checksum: "crc32=sum".into(),
+        ..UploadPart::default()
+    };
+    let put = PutPart {
+        of: of(TICKET + 4),
+        part: part.clone(),
+        checksums: vec![0xbeef],
+        holders: vec![holder(2), holder(3)],
+    };
+    log.order(TICKET + 6, Order::PutPart(put));
+    for (after, most) in [(2, 9), (1, 0)] {
+        let of = of(TICKET + 4);
+        log.ask(Question::UploadParts(ListParts { of, after, most }));
+    }
+    let complete = Complete {
+        of: of(TICKET + 4),
+        condition: condition(""),
+        parts: vec![part],
+        etag: "whole-1".into(),
+        headers: headers("third"),
+    };
+    log.order(TICKET + 7, Order::Complete(complete));
+    log.ask(Question::Find(path("parts")));
+    let ids = vec![TICKET + 6];
+    log.ask(Question::Parts(Ids { ids }));
+    log.ask(Question::PartsFrom(TICKET));
+}
+
+fn keys_and_stores(log: &mut History) {
+    for (ticket, role) in (TICKET + 10..).zip([Role::Reader, Role::Writer, Role::Admin]) {
+        let key = Key {
+            id: "ID".into(),
+            secret: "hidden".into(),
+            name: "anna".into(),
+            role: role.into(),
+            bucket: "photos".into(),
+        };
+        log.order(ticket, Order::MakeKey(key));
+    }
+    log.ask(Question::Keys("ID".into()));
+    log.order(0, Order::RevokeKey("ID".into()));
+    let report = Report {
+        by: holder(3),
+        turn: 5,
+        bytes: 7000,
+        free: 6000,
+        takes: vec![Take {
+            part: TICKET + 2,
+            holders: vec![1, 2],
+            instead_of: 2,
+        }],
+        lacks: vec![TICKET + 6],
+        compared: true,
+        missing: vec![2],
+        repair_in: 600_000,
+    };
+    log.order(0, Order::Report(report));
+    log.ask(Question::Stores(()));
+    log.ask(Question::Status(()));
+    for going in [Going::Leaves, Going::Stays, Going::Forgotten] {
+        let (store, going) = (2, going.into());
+        log.order(0, Order::StoreGoes(StoreGoes { store, going }));
+    }
+}
+
+#[test]
+fn the_bytes_of_the_log_and_of_the_state_never_change() {
+    let lines = history();
+    for (number, (now, pinned)) in (1..).zip(lines.iter().zip(PINNED.lines())) {
+        assert_eq!(now, pinned, "line {number} of bytes.txt");
+    }
+    let pinned = PINNED.lines().count();
+    let new = lines.get(pinned..).map(|new| new.join("\n"));
+    assert_eq!(lines.len(), pinned, "{}", new.unwrap_or_default());
+}
+
+/// Whatever can be decoded is in the history, so a new command, question or answer cannot be forgotten there.
+#[test]
+fn every_kind_is_pinned() {
+    let mut kinds = BTreeSet::new();
+    for tag in 1..100 {
+        // An empty message or text with this tag, and the number 0.
+        for wire_type in [2, 0] {
+            let mut field = Vec::new();
+            prost::encoding::encode_varint(tag << 3 | wire_type, &mut field);
+            field.push(0);
+            let order = Command::decode(&*field).unwrap_or_default().order;
+            let ask = Query::decode(&*field).unwrap_or_default().ask;
+            let reply = Answer::decode(&*field).unwrap_or_default().reply;
+            kinds.extend(order.map(|it| format!("entry {} ", name(&it))));
+            kinds.extend(ask.map(|it| format!("question {} ", name(&it))));
+            kinds.extend(reply.map(|it| format!("answer {} ", name(&it))));
+        }
+    }
+    assert!(kinds.len() >= 17 + 10 + 16, "{kinds:?}");
+    kinds.extend("bfikmprsux".chars().map(|it| format!("record {it} ")));
+    kinds.extend("mprtu".chars().map(|it| format!("timer {it} ")));
+    kinds.retain(|kind| !PINNED.contains(kind));
+    assert!(kinds.is_empty(), "not in bytes.txt: {kinds:?}");
+}
+
+/// The answer to a ticket is a record, also when it is a refusal.
+#[test]
+fn the_reasons_of_refusals_keep_their_numbers() {
+    let names = (0..=15).map(|number| name(&Why::try_from(number).unwrap()));
+    assert_eq!(
+        Vec::from_iter(names).join(" "),
+        "Other NoSuchBucket BucketExists BucketNotEmpty NoSuchFile Precondition NoSuchUpload InvalidPart InvalidPartOrder \
+         PartTooSmall TicketEnded TooFewHolders Outdated TooLarge InvalidName InvalidBucketName"
+    );
+}
