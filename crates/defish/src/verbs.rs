@@ -3,6 +3,7 @@
 mod held;
 mod keys;
 mod leave;
+mod put;
 mod remote;
 mod rescue;
 mod status;
@@ -34,17 +35,7 @@ Examples:
 #[derive(Debug, Subcommand)]
 pub enum Verb {
     /// Store a file: put LOCAL BUCKET/NAME
-    Put {
-        /// The file on this machine
-        local: PathBuf,
-        /// Its bucket, which is made if it is missing, and its name there
-        remote: String,
-        /// Only if there is no such file: of several callers one succeeds
-        #[arg(long)]
-        new: bool,
-        #[command(flatten)]
-        s3: remote::Options,
-    },
+    Put(put::Put),
     /// Fetch a file: get BUCKET/NAME LOCAL
     Get {
         /// Its bucket and its name
@@ -156,12 +147,7 @@ pub fn run(verb: Verb) -> Result<()> {
 /// through the S3 port, and the administrative commands use the file index through Raft.
 async fn perform(verb: Verb) -> Result<()> {
     match verb {
-        Verb::Put {
-            local,
-            remote,
-            new,
-            s3,
-        } => transfer::put(&s3.open()?, &local, &remote, new).await,
+        Verb::Put(put) => put.run().await,
         Verb::Get { remote, local, s3 } => transfer::get(&s3.open()?, &remote, &local).await,
         Verb::Delete { remote, s3 } => transfer::delete(&s3.open()?, &remote).await,
         Verb::Ls { remote, raft } => held::print_holders(&raft.index().await?, &remote).await,

@@ -8,8 +8,8 @@ use std::process::{Command, Output};
 use std::sync::Once;
 use std::time::Duration;
 
-use defish_core::model::{MayDelete, Part, Query, Question, Reply};
-use wire::raft::QueryRequest;
+use defish_core::model::{self, MayDelete, Order, Part, Query, Question, Reply};
+use wire::raft::{PutEntryRequest, QueryRequest};
 
 use crate::cluster::Cluster;
 
@@ -110,16 +110,21 @@ impl Files {
 
     /// Runs `defish` with these words at a node.
     pub fn run(&self, node: usize, words: &[&str]) -> Output {
+        self.command(node, words).output().unwrap()
+    }
+
+    /// The command that [`Files::run`] runs.
+    pub fn command(&self, node: usize, words: &[&str]) -> Command {
         let data = &self.cluster.node(node).data;
-        Command::new(defish())
+        let mut command = Command::new(defish());
+        command
             .env("AWS_ENDPOINT_URL", self.s3(node))
             .env("AWS_CA_BUNDLE", data.join(AUTHORITY))
             .env("RAFT_ENDPOINTS", self.cluster.address(node).to_string())
             .env("RAFT_CREDENTIALS", data)
             .envs(self.key.iter().cloned())
-            .args(words)
-            .output()
-            .unwrap()
+            .args(words);
+        command
     }
 
     /// What `defish` prints; it must succeed.
@@ -146,7 +151,7 @@ impl Files {
 // ---- what there is, beside what S3 says ----
 
 /// Asks the log, through any node that answers.
-fn ask(cluster: &Cluster, ask: &Question) -> Result<Reply, String> {
+pub fn ask(cluster: &Cluster, ask: &Question) -> Result<Reply, String> {
     let mut reason = "no node runs".to_owned();
     for node in running(cluster) {
         let request = QueryRequest {
@@ -165,13 +170,24 @@ fn ask(cluster: &Cluster, ask: &Question) -> Result<Reply, String> {
     Err(reason)
 }
 
+/// Puts an entry into the log, as a gateway does.
+pub fn order(cluster: &Cluster, ticket: u64, order: Order) -> Reply {
+    let request = PutEntryRequest {
+        entry: model::Command::entry(ticket, order).into(),
+        timeout_ms: SOON.as_millis() as u32,
+        ..PutEntryRequest::default()
+    };
+    let reply = cluster.block_on(cluster.client(1).put_entry(request));
+    Reply::open(&reply.unwrap().into_inner().data).unwrap()
+}
+
 fn running(cluster: &Cluster) -> impl Iterator<Item = usize> {
     let nodes = cluster.numbers();
     nodes.filter(|node| cluster.node(*node).is_up())
 }
 
 /// All parts that are of a file or an upload.
-fn parts(cluster: &Cluster) -> Result<BTreeMap<u64, Part>, String> {
+pub fn parts(cluster: &Cluster) -> Result<BTreeMap<u64, Part>, String> {
     let (mut parts, mut from) = (BTreeMap::new(), 0);
     loop {
         let Reply::Parts(page) = ask(cluster, &Question::PartsFrom(from))? else {

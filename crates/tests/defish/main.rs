@@ -7,6 +7,7 @@ mod clients;
 mod cluster;
 
 mod files;
+mod large;
 mod secure;
 
 use files::{Files, SOON};

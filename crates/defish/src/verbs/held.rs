@@ -5,16 +5,20 @@ use std::io::{Write as _, stdout};
 
 use anyhow::{Context as _, Result, bail};
 use defish_core::limits::RECORDS;
-use defish_core::model::{Buckets, List, Listed, Listing, Part, Question};
+use defish_core::model::{Buckets, Ids, List, Listed, Listing, Parts, Question};
 
 use super::remote::split_name;
 use crate::index::IndexClient;
 
-/// The records of any number of parts, by their ids.
-async fn parts(index: &IndexClient, ids: &[u64]) -> Result<BTreeMap<u64, Part>> {
+/// The holders of any number of parts, by the ids of the parts. The index answers page by page.
+async fn holders(index: &IndexClient, mut ids: Vec<u64>) -> Result<BTreeMap<u64, Vec<u64>>> {
+    ids.sort_unstable();
     let mut found = BTreeMap::new();
-    for ids in ids.chunks(RECORDS) {
-        found.extend(index.parts(ids.to_vec()).await?);
+    while !ids.is_empty() {
+        let asked = ids.iter().copied().take(RECORDS).collect();
+        let page: Parts = index.query(Question::Parts(Ids { ids: asked })).await?;
+        found.extend(page.parts.into_iter().map(|it| (it.id, it.part.holders)));
+        ids.retain(|id| *id > page.to);
     }
     Ok(found)
 }
@@ -36,8 +40,8 @@ pub async fn print_holders(index: &IndexClient, remote: &str) -> Result<()> {
     let (bucket, key) = split_name(remote)?;
     let ids = part_ids(index, bucket, key).await?;
     let ids = ids.with_context(|| format!("there is no file {key:?} in the bucket {bucket:?}"))?;
-    let (stores, parts) = (index.stores().await?, parts(index, &ids).await?);
-    let (count, holders) = (parts.len(), parts.into_values().map(|it| it.holders));
+    let (stores, parts) = (index.stores().await?, holders(index, ids).await?);
+    let (count, holders) = (parts.len(), parts.into_values());
     let groups: BTreeSet<BTreeSet<u64>> = holders.map(BTreeSet::from_iter).collect();
     let mut out = stdout();
     match groups.len() {
@@ -100,8 +104,8 @@ async fn print_held(
         ids_by_name.push((key, ids));
     }
     let all_ids = Vec::from_iter(ids_by_name.iter().flat_map(|(_, ids)| ids).copied());
-    let mut held = parts(index, &all_ids).await?;
-    held.retain(|_, part| part.holders.iter().any(|it| stores.contains(it)));
+    let mut held = holders(index, all_ids).await?;
+    held.retain(|_, holders| holders.iter().any(|it| stores.contains(it)));
     for (key, ids) in ids_by_name {
         if ids.iter().any(|id| held.contains_key(id)) {
             writeln!(stdout(), "{bucket}/{}", key.escape_debug())?;

@@ -21,11 +21,11 @@ use crate::s3::{UNRESERVED, iso_date};
 /// Any region will do: the signature only has to name the same one.
 const REGION: &str = "us-east-1";
 
-/// How much of an error of the server is shown, in bytes.
-const ERROR_BYTES_MAX: usize = 4 << 10;
+/// The longest answer in XML that is read.
+const XML_BYTES_MAX: usize = 16 << 10;
 
 /// Where S3 is, and who asks. The variables are those of other clients of S3.
-#[derive(Debug, Args)]
+#[derive(Debug, Clone, Args)]
 pub struct Options {
     /// The address of S3 on any node
     #[arg(long, value_name = "URL", env = "AWS_ENDPOINT_URL")]
@@ -85,46 +85,47 @@ pub struct Remote {
 
 impl Remote {
     fn host(&self) -> &str {
-        self.options
-            .endpoint
-            .split_once("://")
-            .unwrap_or_default()
-            .1
+        let endpoint = &self.options.endpoint;
+        endpoint.split_once("://").unwrap_or_default().1
     }
 
-    /// Begins a signed request, whose body has so many bytes. `path` is a bucket, or a bucket and a name.
-    pub fn request(&self, method: Method, path: &str, length: u64) -> Builder {
+    /// Begins a signed request. `path` is a bucket, or a bucket and a name. `query` is empty, or written as the signature has it:
+    /// `one=1&two=`, in the order of the names.
+    pub fn request(&self, method: Method, path: &str, query: &str) -> Builder {
         let path = format!("/{}", utf8_percent_encode(path, UNRESERVED));
         let date = date(SystemTime::now());
+        let authorization = self.authorization(&method, &path, query, &date);
+        let address = format!("{}{path}?{query}", self.options.endpoint);
         Request::builder()
-            .uri(format!("{}{path}", self.options.endpoint))
+            .uri(address.trim_end_matches('?'))
             .header("host", self.host())
             .header("x-amz-date", &date)
             .header("x-amz-content-sha256", UNSIGNED)
-            .header("authorization", self.authorization(&method, &path, &date))
-            .header("content-length", length)
+            .header("authorization", authorization)
             .method(method)
     }
 
-    pub async fn send(&self, request: Builder, body: Body) -> Result<Response<Body>> {
-        let answer = self.client.request(request.body(body)?).await;
+    /// Sends a request whose body has so many bytes.
+    pub async fn send(&self, request: Builder, length: u64, body: Body) -> Result<Response<Body>> {
+        let request = request.header("content-length", length).body(body)?;
+        let answer = self.client.request(request).await;
         let answer = answer.with_context(|| format!("no answer of {}", self.host()))?;
         Ok(answer.map(Body::new))
     }
 
     /// Sends a request without a body.
-    pub async fn ask(&self, method: Method, path: &str) -> Result<Response<Body>> {
-        self.send(self.request(method, path, 0), Body::empty())
-            .await
+    pub async fn ask(&self, method: Method, path: &str, query: &str) -> Result<Response<Body>> {
+        let request = self.request(method, path, query);
+        self.send(request, 0, Body::empty()).await
     }
 
-    /// The header `Authorization` of a request without a query string, as AWS Signature Version 4 defines it. `date` is like
+    /// The header `Authorization` of a request, as AWS Signature Version 4 defines it. `date` is like
     /// 20130524T010203Z. The body is not signed.
-    fn authorization(&self, method: &Method, path: &str, date: &str) -> String {
+    fn authorization(&self, method: &Method, path: &str, query: &str, date: &str) -> String {
         const SIGNED: &str = "host;x-amz-content-sha256;x-amz-date";
         let (host, Options { key, secret, .. }) = (self.host(), &self.options);
         let canonical_request = format!(
-            "{method}\n{path}\n\nhost:{host}\nx-amz-content-sha256:{UNSIGNED}\nx-amz-date:{date}\n\n{SIGNED}\n{UNSIGNED}"
+            "{method}\n{path}\n{query}\nhost:{host}\nx-amz-content-sha256:{UNSIGNED}\nx-amz-date:{date}\n\n{SIGNED}\n{UNSIGNED}"
         );
         let day = &date[.."20130524".len()];
         let scope = format!("{day}/{REGION}/s3/aws4_request");
@@ -166,14 +167,8 @@ pub async fn expect(expected: StatusCode, answer: Response<Body>) -> Result<Resp
     if status == expected {
         return Ok(answer);
     }
-    let body = axum::body::to_bytes(answer.into_body(), ERROR_BYTES_MAX).await;
-    let xml = String::from_utf8_lossy(body.as_deref().unwrap_or_default());
-    // The text of an XML element.
-    let element = |name: &str| {
-        let (_, rest) = xml.split_once(&format!("<{name}>"))?;
-        Some(unescape_xml(rest.split_once("</")?.0))
-    };
-    Err(match (element("Code"), element("Message")) {
+    let xml = read_xml(answer).await;
+    Err(match (element(&xml, "Code"), element(&xml, "Message")) {
         (Some(code), Some(message)) => anyhow!("{message} ({code})"),
         (Some(code), None) => anyhow!("refused: {code}"),
         _ if status == StatusCode::NOT_FOUND => anyhow!("there is no such file"),
@@ -181,10 +176,17 @@ pub async fn expect(expected: StatusCode, answer: Response<Body>) -> Result<Resp
     })
 }
 
-/// A text of XML without escapes.
-fn unescape_xml(text: &str) -> String {
+/// The body of a short answer. Empty: it cannot be read.
+pub async fn read_xml(answer: Response<Body>) -> String {
+    let body = axum::body::to_bytes(answer.into_body(), XML_BYTES_MAX).await;
+    String::from_utf8_lossy(&body.unwrap_or_default()).into_owned()
+}
+
+/// The text of the first element with this name, without the escapes of XML.
+pub fn element(xml: &str, name: &str) -> Option<String> {
+    let (text, _) = xml.split_once(&format!("<{name}>"))?.1.split_once("</")?;
     let unescaped = s3s::xml::Deserializer::new(text.as_bytes()).content();
-    unescaped.unwrap_or_else(|_| text.to_owned())
+    Some(unescaped.unwrap_or_else(|_| text.to_owned()))
 }
 
 #[cfg(test)]
@@ -200,8 +202,8 @@ mod tests {
     #[test]
     fn errors_are_read_without_the_escapes_of_xml() {
         assert_eq!(
-            unescape_xml("no &quot;a&amp;lt;b&quot; &lt;here&gt;"),
-            "no \"a&lt;b\" <here>"
+            element("<M>no &quot;a&amp;lt;b&quot; &lt;here&gt;</M>", "M").as_deref(),
+            Some("no \"a&lt;b\" <here>")
         );
     }
 }

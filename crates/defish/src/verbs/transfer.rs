@@ -1,22 +1,16 @@
-//! `defish put`, `get` and `delete`.
+//! `defish get` and `delete`, and how far a transfer is.
 
 use std::io::{IsTerminal as _, Write as _, stderr};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
-use axum::body::Body;
 use axum::http::{Method, StatusCode};
-use bytes::Bytes;
 use futures_util::TryStreamExt as _;
 use tokio::fs::{self, File};
 use tokio::io::AsyncWriteExt as _;
-use tokio_util::io::ReaderStream;
 
 use super::remote::{Remote, expect, split_name};
-
-/// How much of a file is read at once.
-const PIECE_BYTES: usize = 256 << 10;
 
 /// Takes the place of what a terminal was shown before; empty: clears it. Other readers need no progress.
 pub fn show_progress(line: &str) {
@@ -26,7 +20,8 @@ pub fn show_progress(line: &str) {
 }
 
 /// Tells a terminal how far a long transfer is, once in a second.
-struct Progress {
+pub struct Progress {
+    /// 0: nobody knows how many bytes will come.
     all: u64,
     done: u64,
     begun: Instant,
@@ -35,7 +30,7 @@ struct Progress {
 }
 
 impl Progress {
-    fn of(all: u64) -> Progress {
+    pub fn of(all: u64) -> Progress {
         Progress {
             all,
             done: 0,
@@ -44,7 +39,7 @@ impl Progress {
         }
     }
 
-    fn add(&mut self, piece: &Bytes) {
+    pub fn add(&mut self, piece: &[u8]) {
         self.done += piece.len() as u64;
         let time = self.begun.elapsed();
         if time.as_secs() > self.shown_at {
@@ -55,9 +50,12 @@ impl Progress {
 
     /// What there is to say after so long.
     fn line(&self, time: Duration) -> String {
+        if self.all == 0 {
+            return format!("{} MiB", self.done >> 20);
+        }
         let rate = (self.done as f64 / time.as_secs_f64()).max(1.0);
         let left = self.all.saturating_sub(self.done) as f64 / rate;
-        let percent = self.done * 100 / self.all.max(1);
+        let percent = self.done * 100 / self.all;
         let (all, rate) = (self.all >> 20, rate / f64::from(1 << 20));
         format!("{percent} % of {all} MiB, {rate:.1} MiB/s, {left:.0} s left")
     }
@@ -71,43 +69,11 @@ impl Drop for Progress {
     }
 }
 
-/// `defish put`: uploads the file `local` by S3 as `remote`, which is `BUCKET/NAME`. If `remote` ends with a slash, the name of the
-/// local file is appended. With `only_if_new`, the server refuses to overwrite an existing file.
-pub async fn put(s3: &Remote, local: &Path, remote: &str, only_if_new: bool) -> Result<()> {
-    let (bucket, key) = split_name(remote)?;
-    let mut path = format!("{bucket}/{key}");
-    if key.ends_with('/') {
-        path += &local.file_name().unwrap_or_default().to_string_lossy();
-    }
-    // Create a missing bucket first. Waiting for the PUT to fail is unreliable: its error response can be lost while the body is still
-    // being sent.
-    if s3.ask(Method::HEAD, bucket).await?.status() == StatusCode::NOT_FOUND {
-        let made = s3.ask(Method::PUT, bucket).await?;
-        // Conflict: somebody else has just made it.
-        if made.status() != StatusCode::CONFLICT {
-            let made = expect(StatusCode::OK, made).await;
-            made.with_context(|| format!("the bucket {bucket:?} could not be made"))?;
-        }
-    }
-    let file = File::open(local).await;
-    let file = file.with_context(|| format!("cannot read {}", local.display()))?;
-    let size = file.metadata().await?.len();
-    let mut request = s3.request(Method::PUT, &path, size);
-    if only_if_new {
-        request = request.header("if-none-match", "*");
-    }
-    let mut progress = Progress::of(size);
-    let pieces = ReaderStream::with_capacity(file, PIECE_BYTES);
-    let body = Body::from_stream(pieces.inspect_ok(move |piece| progress.add(piece)));
-    expect(StatusCode::OK, s3.send(request, body).await?).await?;
-    Ok(())
-}
-
 /// `defish get`: downloads the file `remote`, which is `BUCKET/NAME`, by S3. The bytes go to `local.unfinished`, which is synced and
 /// then renamed to `local`. After a failure, that temporary file is removed.
 pub async fn get(s3: &Remote, remote: &str, local: &Path) -> Result<()> {
     let (bucket, key) = split_name(remote)?;
-    let answer = s3.ask(Method::GET, &format!("{bucket}/{key}")).await?;
+    let answer = s3.ask(Method::GET, &format!("{bucket}/{key}"), "").await?;
     let answer = expect(StatusCode::OK, answer).await?;
     let size = answer.headers().get("content-length");
     let size = size.and_then(|it| it.to_str().ok()?.parse().ok());
@@ -134,7 +100,8 @@ pub async fn get(s3: &Remote, remote: &str, local: &Path) -> Result<()> {
 /// Removes a file.
 pub async fn delete(s3: &Remote, remote: &str) -> Result<()> {
     let (bucket, key) = split_name(remote)?;
-    let answer = s3.ask(Method::DELETE, &format!("{bucket}/{key}")).await?;
+    let path = format!("{bucket}/{key}");
+    let answer = s3.ask(Method::DELETE, &path, "").await?;
     expect(StatusCode::NO_CONTENT, answer).await.map(drop)
 }
 

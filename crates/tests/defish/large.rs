@@ -1,0 +1,134 @@
+//! The command line with large files.
+
+use std::io::Write as _;
+use std::process::{Child, Stdio};
+
+use defish_core::limits::{BLOCK_BYTES, PAGE_BYTES, PART_BYTES};
+use defish_core::model::{Holder, List, Order, Path, PutFile, Question, Reply};
+
+use crate::files::{Files, SOON, ask, order, parts};
+
+const PART: usize = 5 << 20;
+
+fn bytes(count: usize) -> Vec<u8> {
+    (0..count).map(|n| (n % 251) as u8).collect()
+}
+
+/// Starts `defish put` in parts of 5 MiB, and writes to its standard input, which stays open.
+fn piping(files: &Files, name: &str, bytes: &[u8]) -> Child {
+    let mut put = files.command(1, &["put", "--part-size", "5", "/dev/stdin", name]);
+    let mut put = put
+        .stdin(Stdio::piped())
+        .stderr(Stdio::piped())
+        .spawn()
+        .unwrap();
+    put.stdin.as_mut().unwrap().write_all(bytes).unwrap();
+    put
+}
+
+fn open_uploads(files: &Files) -> usize {
+    let mut list = List::default();
+    (list.bucket, list.most, list.uploads) = ("photos".to_owned(), 9, true);
+    match ask(&files.cluster, &Question::List(list)) {
+        Ok(Reply::Listing(page)) => page.files.len(),
+        other => panic!("{other:?}"),
+    }
+}
+
+#[test]
+fn a_file_or_a_pipe_of_any_size_arrives_whole() {
+    let files = Files::started(1);
+    let (here, back) = (files.file("here"), files.file("back"));
+    let check = |name: &str, bytes: &[u8], parts: u32| {
+        files.says(1, &["get", &format!("photos/{name}"), &back]);
+        assert!(std::fs::read(&back).unwrap() == bytes, "{name}");
+        let found = ask(
+            &files.cluster,
+            &Question::Find(Path::new("photos", 0, name)),
+        );
+        let Ok(Reply::Found(found)) = found else {
+            panic!("{found:?}")
+        };
+        assert_eq!(found.file.unwrap().parts, parts, "{name}");
+    };
+    for (size, parts_of_file, parts_of_pipe) in
+        [(0, 0, 0), (9, 0, 0), (PART, 0, 1), (2 * PART + 1, 3, 3)]
+    {
+        let bytes = bytes(size);
+        std::fs::write(&here, &bytes).unwrap();
+        files.says(1, &["put", "--part-size", "5", &here, "photos/a file?"]);
+        check("a file?", &bytes, parts_of_file);
+        let piped = piping(&files, "photos/pipe", &bytes)
+            .wait_with_output()
+            .unwrap();
+        assert!(piped.status.success(), "{piped:?}");
+        check("pipe", &bytes, parts_of_pipe);
+    }
+}
+
+#[test]
+fn an_upload_that_fails_leaves_nothing() {
+    let files = Files::started(1);
+    let (here, back) = (files.file("here"), files.file("back"));
+    let put_new = ["put", "--new", "--part-size", "5", &here, "photos/cat"];
+    std::fs::write(&here, bytes(PART + 1)).unwrap();
+    files.says(1, &put_new);
+    std::fs::write(&here, bytes(PART + 2)).unwrap();
+    let refused = files.run(1, &put_new);
+    let said = String::from_utf8_lossy(&refused.stderr);
+    assert!(
+        said.contains("nothing was stored") && said.contains("PreconditionFailed"),
+        "{said}"
+    );
+    assert_eq!((refused.status.code(), open_uploads(&files)), (Some(1), 0));
+
+    // More than a part and a pipe hold, so the first part is there when this returns.
+    let mut put = piping(&files, "photos/cat", &bytes(PART + PART / 2));
+    let _open_input = put.stdin.take();
+    assert_eq!(open_uploads(&files), 1);
+    let id = rustix::process::Pid::from_child(&put);
+    rustix::process::kill_process(id, rustix::process::Signal::INT).unwrap();
+    let interrupted = put.wait_with_output().unwrap();
+    assert_eq!(
+        (interrupted.status.code(), open_uploads(&files)),
+        (Some(1), 0)
+    );
+
+    files.says(1, &["get", "photos/cat", &back]);
+    assert!(std::fs::read(&back).unwrap() == bytes(PART + 1));
+    files
+        .cluster
+        .eventually("only its two parts are left", SOON, |cluster| {
+            (parts(cluster).ok()?.len() == 2).then_some(())
+        });
+}
+
+#[test]
+fn files_are_listed_whose_checksums_fill_more_than_a_page() {
+    let files = Files::started(1);
+    files.says(1, &["put", "/dev/null", "photos/empty"]);
+    let cluster = &files.cluster;
+    let (Ok(Reply::Stores(stores)), Ok(Reply::Buckets(buckets))) = (
+        ask(cluster, &Question::Stores(())),
+        ask(cluster, &Question::Buckets(())),
+    ) else {
+        panic!("no store, or no bucket")
+    };
+    let (store, start) = (stores.stores[0].id, stores.stores[0].start);
+    // Only the log has these files: `defish store` reads no bytes.
+    let mut put = PutFile::default();
+    put.file.size = PART_BYTES;
+    put.checksums = vec![7; (PART_BYTES / BLOCK_BYTES) as usize];
+    put.holders = vec![Holder { store, start }];
+    let count = PAGE_BYTES / size_of_val(&*put.checksums) + 9;
+    let tickets =
+        std::iter::repeat_with(|| order(cluster, 0, Order::OpenTickets(Holder { store, start })));
+    let tickets = tickets.map(|it| u64::try_from(it).unwrap());
+    for ticket in tickets.flat_map(|first| first..first + 64).take(count) {
+        // Names and ids are in opposite orders.
+        let name = (u64::MAX - ticket).to_string();
+        put.path = Path::new("photos", buckets.buckets["photos"].created, &name);
+        order(cluster, ticket, Order::PutFile(put.clone()));
+    }
+    assert_eq!(files.says(1, &["store", "n1"]).lines().count(), count);
+}
