@@ -32,6 +32,17 @@ use crate::placing::preferred_stores;
 /// One task ends when so many bytes were copied or checked, so that reports and deletions need not wait for long.
 const BYTES_AT_ONCE: u64 = 256 << 20;
 
+/// While any node serves clients, a store copies and checks at most so many bytes in a second.
+const BYTES_BESIDE_CLIENTS: f64 = (40 << 20) as f64;
+
+/// A smaller part counts as one of this size, since each part costs a request and a sync.
+const LEAST_COUNTED_BYTES: u64 = 256 << 10;
+
+/// How long a store pauses for so many bytes of one part that it copies or checks while clients are served.
+pub fn pause_beside_clients(bytes: u64) -> Duration {
+    Duration::from_secs_f64(bytes.max(LEAST_COUNTED_BYTES) as f64 / BYTES_BESIDE_CLIENTS)
+}
+
 /// When things begin. The default is for real disks; tests are in a hurry.
 #[derive(Debug, Clone)]
 pub struct Pace {
@@ -285,7 +296,7 @@ impl Keeper {
 
     /// Decides whether this *store* (a node's folder of file copies) starts a *walk*: a scan of all parts of files, which makes
     /// missing copies. A walk starts or restarts when a store is newly *given up* (unreachable for so long that its copies are
-    /// replaced), when the list of stores has changed, or when the last walk was long ago.
+    /// replaced), when such a store is back, when the list of stores has changed, or when the last walk was long ago.
     ///
     /// `begin_walk(n)` copies only parts that have at most `n` reachable copies. With [`COPIES`], the target number, it covers all
     /// parts.
@@ -298,14 +309,14 @@ impl Keeper {
         // walk frees the space of deleted files).
         let is_draining = stores.iter().any(|it| it.leaving && self.can_reach(it.id));
         let is_disk_full = !self.has_room(0);
-        let (short_pause, long_pause) = (self.pace.report, self.pace.walk);
         let pause = match is_draining || is_disk_full {
-            true => short_pause,
-            false => long_pause,
+            true => self.pace.report,
+            false => self.pace.walk,
         };
         let is_walking = self.page_from.is_some();
         let has_lost_a_store = !given_up.is_subset(&self.given_up);
-        let have_stores_changed = stores_now != self.known_stores;
+        // A store that was given up and is back may have the only copy of a part.
+        let have_stores_changed = stores_now != self.known_stores || given_up != self.given_up;
         if has_lost_a_store {
             // Copies were lost. Repair the parts with a single copy first.
             self.begin_walk(1);
@@ -380,7 +391,6 @@ impl Keeper {
         self.unrecorded.extend(time_since_check.keys());
         // An urgent scan, which repairs only the parts with few copies, does not spend time on verification.
         let is_full_walk = self.max_reachable_holders >= COPIES;
-        let check_interval = self.pace.read;
         for (id, part) in page {
             let is_holder = part.is_on(self.store);
             if is_holder {
@@ -392,7 +402,7 @@ impl Keeper {
                 // Other stores hold the part. Copy it if this store should hold it too.
                 None => self.plan_copy(id, part),
                 // The copy was not verified for too long: read it, and compare its checksums.
-                Some(time) if is_holder && is_full_walk && *time >= check_interval => {
+                Some(time) if is_holder && is_full_walk && *time >= self.pace.read => {
                     self.jobs.push((Job::Check(id, part), None));
                 }
                 Some(_) => {}

@@ -1,12 +1,17 @@
 //! How the file store is, as its stores have told the log: what `defish status` and `/metrics` say.
 
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::UNIX_EPOCH;
 
+use defish_core::keeper::{Pace, pause_beside_clients};
 use defish_core::limits::{COPIES, FULL_FOR_REPAIR, FULL_FOR_UPLOADS};
 use defish_core::model::{self, Question, Store, Stores};
 use serde::Serialize;
 
 use crate::index::{IndexClient, IndexResult};
+
+/// The warning when the stores that are away may be all holders of a part.
+pub const UNREADABLE: &str = "some files may have no copy on a node that answers, and then nobody can read or repair them: keep the \
+    disks of the nodes that are away, and start them. After `raft-client leave`, remove DATADIR/taken-out first";
 
 /// All of it.
 #[derive(Debug, Serialize)]
@@ -19,6 +24,8 @@ pub struct Health {
     pub copies_short: u64,
     /// The seconds until they begin to be made anew.
     pub repair_begins_s: u64,
+    /// An estimate of the seconds until no copy is short. `None`: a person must help, and `look` says how.
+    pub whole_in_s: Option<u64>,
     /// Each store.
     pub stores: Vec<StoreHealth>,
     /// What a person should do. Empty: all is well.
@@ -32,6 +39,8 @@ pub struct StoreHealth {
     pub store: u64,
     /// What people call its node.
     pub node: String,
+    /// Copies go to different zones if possible. Empty: it was given none.
+    pub zone: String,
     /// The others cannot reach it.
     pub is_away: bool,
     /// Others take over what it holds.
@@ -46,24 +55,15 @@ impl Health {
     /// Asks the index, with everything that was acknowledged before.
     pub async fn query(index: &IndexClient) -> IndexResult<Health> {
         let counts = index.query(Question::Status(())).await?;
-        Ok(Self::now(
-            &counts,
-            &index.query(Question::Stores(())).await?,
-        ))
+        let Stores { stores } = index.query(Question::Stores(())).await?;
+        Ok(Self::at(now(), &counts, &stores))
     }
 
     /// Asks the state of this node, which may be a moment old.
     pub async fn query_stale(index: &IndexClient) -> IndexResult<Health> {
         let counts = index.query_stale(Question::Status(())).await?;
-        Ok(Self::now(
-            &counts,
-            &index.query_stale(Question::Stores(())).await?,
-        ))
-    }
-
-    fn now(index: &model::Index, found: &Stores) -> Health {
-        let now = SystemTime::now().duration_since(UNIX_EPOCH);
-        Self::at(now.unwrap_or_default().as_secs(), index, &found.stores)
+        let Stores { stores } = index.query_stale(Question::Stores(())).await?;
+        Ok(Self::at(now(), &counts, &stores))
     }
 
     /// Computes the health summary of the file store for `defish status` and the metrics. `now` is in seconds since 1970. `index` has
@@ -76,6 +76,7 @@ impl Health {
         let store_rows = stores.iter().map(|store| StoreHealth {
             store: store.id,
             node: store.node.clone(),
+            zone: store.zone.clone(),
             is_away: is_away(store.id, &trusted_reports),
             is_leaving: store.leaving,
             copies: index.held.get(&store.id).copied().unwrap_or(0),
@@ -83,10 +84,15 @@ impl Health {
         });
         let store_rows: Vec<StoreHealth> = store_rows.collect();
         // `index.held` is the number of copies on each store. Copies on stores that are away or removed count as missing.
-        let present = store_rows.iter().filter(|it| !it.is_away);
-        let reachable_copies: u64 = present.map(|it| it.copies).sum();
-        let mut copies_short = index.held.values().sum::<u64>() - reachable_copies;
+        let mut absent = index.held.clone();
+        absent.retain(|id, _| store_rows.iter().all(|it| it.store != *id || it.is_away));
+        let mut copies_short = absent.values().sum();
         let mut warnings = Vec::from_iter(store_rows.iter().filter_map(StoreHealth::advice));
+        // The index counts copies, and does not say here which stores share a part. So this is a doubt, and no certainty.
+        let may_be_unreadable = absent.len() >= fewest_copies(index);
+        if may_be_unreadable {
+            warnings.push(UNREADABLE.to_owned());
+        }
         // In a cluster that is meant to have a single node, one copy is all there should be.
         let is_single_node = index.alone && stores.len() == 1;
         if !is_single_node {
@@ -99,14 +105,26 @@ impl Health {
                 ));
             }
         }
-        // `repair` is the time at which a store will begin to replace the copies of the stores that it misses.
+        // `repair` is the time at which a store will begin to replace the copies of the stores that it misses. Nobody waits for a store
+        // that leaves, or is off the list.
+        let is_awaited = |it: &StoreHealth| it.is_away && !it.is_leaving;
+        let is_any_awaited = store_rows.iter().any(is_awaited);
         let repairing = trusted_reports.iter().filter(|it| !it.missing.is_empty());
-        let first_repair_ms = repairing.map(|it| it.repair).min().unwrap_or(0);
+        let first_repair_ms = repairing.map(|it| it.repair).min();
+        let first_repair_ms = first_repair_ms.filter(|_| is_any_awaited).unwrap_or(0);
+        let repair_begins_s = (first_repair_ms / 1000).saturating_sub(now);
+        let takers = store_rows.iter().filter(|it| it.takes_copies()).count();
+        let whole_in_s = match copies_short {
+            0 => Some(0),
+            _ if may_be_unreadable || takers < COPIES => None,
+            short => Some(repair_begins_s + repair_seconds(index, short, takers)),
+        };
         Health {
             files: index.files,
             bytes: index.bytes,
             copies_short,
-            repair_begins_s: (first_repair_ms / 1000).saturating_sub(now),
+            repair_begins_s,
+            whole_in_s,
             stores: store_rows,
             look: warnings,
         }
@@ -131,13 +149,46 @@ impl Health {
             ("disk_percent", "The fullest disk", fullest.unwrap_or(0)),
             ("look", "What defish status tells a person to do", advice),
         ];
-        let lines = gauges.map(|(name, help, value)| {
+        // It is left out while a person must help.
+        let whole = self
+            .whole_in_s
+            .map(|it| ("whole_seconds", "Until no copy is short", it));
+        let lines = gauges.into_iter().chain(whole).map(|(name, help, value)| {
             format!(
                 "# HELP defish_{name} {help}.\n# TYPE defish_{name} gauge\ndefish_{name} {value}\n"
             )
         });
-        lines.concat()
+        lines.collect()
     }
+}
+
+/// In seconds since 1970.
+fn now() -> u64 {
+    UNIX_EPOCH.elapsed().unwrap_or_default().as_secs()
+}
+
+/// How many copies the rarest part has.
+fn fewest_copies(index: &model::Index) -> usize {
+    match (index.on_one, index.on_two) {
+        (1.., _) => 1,
+        (_, 1..) => 2,
+        _ => COPIES,
+    }
+}
+
+/// About how long so many stores need to make `short` copies of parts of the average size, if they go slowly beside clients.
+fn repair_seconds(index: &model::Index, short: u64, takers: usize) -> u64 {
+    let unrecorded = 2 * index.on_one + index.on_two;
+    let parts = (index.held.values().sum::<u64>() + unrecorded) / COPIES as u64;
+    let one_copy = pause_beside_clients(index.bytes / parts.max(1));
+    let copying = one_copy.as_secs_f64() * short.div_ceil(takers as u64) as f64;
+    // The loss of a store wakes the others. But a part with too few holders may wait for their next walk through the index.
+    let waiting = if unrecorded > 0 {
+        Pace::default().walk.as_secs()
+    } else {
+        0
+    };
+    waiting + copying.ceil() as u64
 }
 
 /// The stores whose reports count. What a store has reported before others missed it does not: it may have been cut off from all of them.
@@ -159,6 +210,11 @@ impl StoreHealth {
     /// Nobody needs it any more.
     pub fn has_left(&self) -> bool {
         self.is_leaving && self.copies == 0
+    }
+
+    /// Whether it can make copies that are short.
+    fn takes_copies(&self) -> bool {
+        !self.is_away && !self.is_leaving && self.disk_percent < FULL_FOR_REPAIR
     }
 
     /// What a person should do about this store.
@@ -216,6 +272,56 @@ mod tests {
         assert_eq!((health.copies_short, health.repair_begins_s), (5, 40));
         assert_eq!(health.look.len(), 1, "{:?}", health.look);
         assert!(health.metrics().contains("\ndefish_stores_away 1\n"));
+        assert!(!health.metrics().contains("whole_seconds"), "two are left");
+    }
+
+    /// Five stores with 1,000 parts of 1 GiB, of which the first ones are away. Repair begins at second 600.
+    fn five(away: &[u64]) -> (model::Index, Vec<Store>) {
+        let mut index = index(&[1, 2, 3, 4, 5].map(|id| (id, 600)));
+        index.bytes = 1000 << 30;
+        let stores = (1..=5).map(|id| match away.contains(&id) {
+            true => store(id, &[], 0),
+            false => store(id, away, 600_000),
+        });
+        (index, stores.collect())
+    }
+
+    #[test]
+    fn it_is_said_when_copies_are_whole_and_when_they_will_not_be() {
+        let whole_in = |index: &_, stores: &[_]| Health::at(0, index, stores).whole_in_s;
+        let (mut index, mut stores) = five(&[]);
+        assert_eq!(whole_in(&index, &stores), Some(0));
+        // Four stores copy 150 GiB each, at 40 MiB/s.
+        stores = five(&[1]).1;
+        assert_eq!(whole_in(&index, &stores), Some(600 + 3840));
+        let metrics = Health::at(0, &index, &stores).metrics();
+        assert!(metrics.contains("\ndefish_whole_seconds 4440\n"));
+        stores[0].leaving = true;
+        assert_eq!(whole_in(&index, &stores), Some(3840), "nobody waits for it");
+        (stores[1].free, stores[2].free) = (20, 20);
+        assert_eq!(whole_in(&index, &stores), None, "two have room");
+        index.on_two = 1;
+        assert_eq!(whole_in(&index, &five(&[]).1), Some(3600 + 26));
+    }
+
+    #[test]
+    fn nobody_is_calmed_when_the_only_copies_may_be_away() {
+        for (away, on_one, on_two, is_in_doubt) in [
+            (&[1][..], 0, 9, false),
+            (&[1], 9, 0, true),
+            (&[1, 2], 0, 0, false),
+            (&[1, 2], 0, 9, true),
+            (&[1, 2, 3], 0, 0, true),
+        ] {
+            let (mut index, stores) = five(away);
+            (index.on_one, index.on_two) = (on_one, on_two);
+            // Also when their disks were replaced, so that they are off the list.
+            for stores in [&stores, &stores[away.len()..]] {
+                let health = Health::at(0, &index, stores);
+                assert_eq!(health.look.contains(&UNREADABLE.to_owned()), is_in_doubt);
+                assert_eq!(health.whole_in_s.is_none(), is_in_doubt, "{health:?}");
+            }
+        }
     }
 
     #[test]

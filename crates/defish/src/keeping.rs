@@ -1,11 +1,12 @@
-//! Does what the keeper of this store decides: it copies, checks and deletes parts, one after the other, beside the clients.
+//! Does what the keeper of this store decides: it copies, checks and deletes parts, one after the other. While any node
+//! serves clients, it pauses after each block, so that disks and network have time for them.
 
 use std::time::Instant;
 
 use anyhow::Result;
 use bytes::Bytes;
-use defish_core::keeper::{Around, Done, Job, Keeper, Pace, Task};
-use defish_core::model::{Order, Part, Question, Reply, Started, Stores};
+use defish_core::keeper::{Around, Done, Job, Keeper, Pace, Task, pause_beside_clients};
+use defish_core::model::{Order, Part, Question, Reply, Started, Store, Stores};
 use futures_util::{StreamExt as _, future::join_all, stream};
 
 use crate::disk::Disk;
@@ -24,26 +25,21 @@ impl Node {
     pub async fn run_keeper(self, started: Started, pace: Pace) -> Result<()> {
         let (begun, disk) = (Instant::now(), &self.own.disk);
         let mut keeper = Keeper::new(disk.id, &started, &disk.cluster, pace);
-        let mut done = Done::Nothing;
+        let (mut done, mut reachable) = (Done::Nothing, Vec::new());
         loop {
             done = match keeper.next(begun.elapsed(), done) {
                 // Finds out which stores are reachable, how full the disk is, and which parts are new on it.
-                Task::LookAround => self.look_around().await.map_or(Done::Failed, Done::Around),
-                Task::Ask(ask) => to_keeper_result(self.index.query(ask).await),
-                Task::Send(report) => {
-                    to_keeper_result(self.index.append(Order::Report(report)).await)
+                Task::LookAround => {
+                    let around = self.look_around(&mut reachable).await;
+                    around.map_or(Done::Failed, Done::Around)
                 }
+                Task::Ask(ask) => to_keeper_result(self.index.query(ask).await),
+                Task::Send(it) => to_keeper_result(self.index.append(Order::Report(it)).await),
                 // Lists up to `most` parts on the disk, in this range of ids.
                 Task::List(first, last, most) => {
                     Done::Disk(disk.run(move |it| Ok(it.list(first..=last, most))).await?)
                 }
-                // Does the jobs one after another, and notes for each whether it has succeeded.
-                Task::Work(jobs) => Done::Worked(
-                    stream::iter(jobs)
-                        .then(|it| self.perform(it))
-                        .collect()
-                        .await,
-                ),
+                Task::Work(jobs) => Done::Worked(self.work(jobs, &reachable).await),
                 // The parts of an earlier cluster have been moved away, so write the id of the present cluster to the disk.
                 Task::EnterCluster => {
                     disk.enter_cluster(&started.index.cluster)?;
@@ -62,37 +58,54 @@ impl Node {
     }
 
     /// Tells the keeper which stores the log lists, which of them answer now, how full this disk is, and which parts have arrived.
-    async fn look_around(&self) -> Result<Around> {
+    /// `reachable` gets those that answer.
+    async fn look_around(&self, reachable: &mut Vec<Store>) -> Result<Around> {
         let Stores { stores } = self.index.query(Question::Stores(())).await?;
         let answers = stores.iter().map(|store| async {
             // Another store may have that address now.
             let answering = self.peers.store_at(&store.address).await.ok();
-            answering.filter(|id| *id == store.id)
+            (answering == Some(store.id)).then(|| store.clone())
         });
+        *reachable = join_all(answers).await.into_iter().flatten().collect();
         Ok(Around {
-            reachable: join_all(answers).await.into_iter().flatten().collect(),
+            reachable: reachable.iter().map(|store| store.id).collect(),
             stores,
             disk: self.own.disk.room()?,
             arrived: self.own.disk.take_arrived(),
         })
     }
 
+    /// Does the jobs one after another, and returns for each whether it has succeeded. They are a few seconds of work, or one large
+    /// part, so the `reachable` nodes are asked once whether they serve clients.
+    async fn work(&self, jobs: Vec<Job>, reachable: &[Store]) -> Vec<bool> {
+        let answers = reachable.iter().map(|it| self.serves_clients(&it.address));
+        let is_slow = join_all(answers).await.contains(&true);
+        let copies = jobs.iter().filter(|it| matches!(it, Job::Copy(..))).count();
+        if copies > 0 {
+            let speed = if is_slow { "slowly" } else { "at full speed" };
+            tracing::info!("copying {copies} parts {speed}");
+        }
+        let results = stream::iter(jobs).then(|job| self.perform(job, is_slow));
+        results.collect().await
+    }
+
     /// Does one job of the background repair on the *part* (piece of a file) `id` on this node's disk. Returns whether the job has
     /// succeeded; for a check, whether the copy has the right checksums.
-    async fn perform(&self, job: Job) -> bool {
+    async fn perform(&self, job: Job, is_slow: bool) -> bool {
         match job {
             // `holders` are the reachable nodes to copy from.
             Job::Copy(id, part, holders) => {
-                let copied = self.copy_part(id, &Part { holders, ..part }).await;
+                let copied = self.copy_part(id, &Part { holders, ..part }, is_slow).await;
                 if let Err(why) = &copied {
                     tracing::warn!("part {id} was not copied, and is tried again later: {why:#}");
                 }
                 copied.is_ok()
             }
-            Job::Check(id, part) => self.check(id, &part).await,
-            // A copy that the index does not list. If it is good, the caller offers it to the index.
+            Job::Check(id, part) => self.check(id, &part, is_slow).await,
+            // A copy that the index does not list. If it is good, the caller offers it to the index. Most are the third copies of
+            // what clients have just written, so this must be as fast as they are.
             Job::CheckOrDelete(id, part) => {
-                let is_good = self.check(id, &part).await;
+                let is_good = self.check(id, &part, false).await;
                 if !is_good {
                     self.on_disk(Disk::delete, id).await;
                 }
@@ -112,7 +125,7 @@ impl Node {
 
     /// Repair: copies the *part* (piece of a file) `id` to this node's disk from the nodes that hold it. Each block comes from any
     /// holder whose bytes have the right checksum; the part has one checksum for each block.
-    async fn copy_part(&self, id: u64, part: &Part) -> Result<()> {
+    async fn copy_part(&self, id: u64, part: &Part, is_slow: bool) -> Result<()> {
         // The label is the trailer that follows the bytes on disk: the name of the file, and the checksums.
         let label = self.label(id, part).await?;
         // The next block is read while the disk writes the last one.
@@ -120,6 +133,7 @@ impl Node {
         let reading = async move {
             for number in 0..part.checksums.len() as u64 {
                 let block = self.read_block(id, part, number).await?;
+                pause_if(is_slow, block.len()).await;
                 if sender.send(block).await.is_err() {
                     // `storing` has failed, and reports its own error.
                     break;
@@ -149,9 +163,10 @@ impl Node {
     }
 
     /// Reads a part of this store whole, and returns whether it has the checksums of the log.
-    async fn check(&self, id: u64, part: &Part) -> bool {
+    async fn check(&self, id: u64, part: &Part, is_slow: bool) -> bool {
         for (number, sum) in (0..).zip(&part.checksums) {
             let (begin, length) = block_at(part, number);
+            pause_if(is_slow, length).await;
             let block = self.own.disk.run(move |disk| disk.read(id, begin, length));
             if !block.await.is_ok_and(|it| crc32c::crc32c(&it) == *sum) {
                 tracing::error!(
@@ -161,6 +176,13 @@ impl Node {
             }
         }
         self.on_disk(Disk::note_good, id).await
+    }
+}
+
+/// Leaves time to clients, for a block of so many bytes.
+async fn pause_if(is_slow: bool, bytes: usize) {
+    if is_slow {
+        tokio::time::sleep(pause_beside_clients(bytes as u64)).await;
     }
 }
 

@@ -1,8 +1,11 @@
 //! What the store and the gateway of a node share.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
+
+use axum::{Router, extract::Request, http::StatusCode, middleware::map_request, routing::get};
+use wire::listen::Call;
 
 use crate::index::IndexClient;
 use crate::locked;
@@ -10,6 +13,9 @@ use crate::peers::{OwnStore, Peers};
 
 /// A store that has failed is asked last for so long.
 const AVOIDED: Duration = Duration::from_secs(10);
+
+/// A node counts as serving clients for so long after a request has begun, and until all its requests have ended.
+const CLIENTS_REMEMBERED: Duration = Duration::from_secs(2);
 
 /// With this, a node serves clients and looks after its files.
 #[derive(Clone)]
@@ -37,4 +43,43 @@ impl Node {
     pub fn note_failure(&self, store: u64) {
         locked(&self.failures).insert(store, Instant::now());
     }
+
+    /// Whether the node at this address serves clients now. The question is one for part 0, which does not exist: so a node of an
+    /// earlier version answers it with no.
+    pub async fn serves_clients(&self, address: &str) -> bool {
+        self.peers.read(address, 0, 0, 0).await.is_ok()
+    }
+}
+
+/// The requests of clients to this node.
+#[derive(Default)]
+struct Clients {
+    last: Option<Instant>,
+    /// Each lives until the last byte of its answer is sent. So the port's limit of connections is also one for this list.
+    calls: Vec<Weak<Call>>,
+}
+
+/// Watches the requests that `s3` gets, and answers [`Node::serves_clients`].
+pub fn watching_clients(s3: Router) -> Router {
+    let noted = Arc::new(Mutex::new(Clients::default()));
+    let asked = noted.clone();
+    let note = move |request: Request| {
+        let mut clients = locked(&noted);
+        clients.last = Some(Instant::now());
+        clients.calls.retain(|call| call.strong_count() > 0);
+        clients
+            .calls
+            .extend(request.extensions().get().map(Arc::downgrade));
+        std::future::ready(request)
+    };
+    let answer = move || async move {
+        let Clients { last, calls } = &*locked(&asked);
+        let is_recent = last.is_some_and(|at| at.elapsed() < CLIENTS_REMEMBERED);
+        match is_recent || calls.iter().any(|call| call.strong_count() > 0) {
+            true => StatusCode::OK,
+            false => StatusCode::NOT_FOUND,
+        }
+    };
+    let s3 = s3.layer(map_request(note));
+    s3.route("/_defish/part/0/0/0", get(answer))
 }

@@ -27,7 +27,7 @@ use wire::{raft::NodeReference, tls::Speaker};
 use crate::disk::Disk;
 use crate::health::Health;
 use crate::index::{IndexClient, IndexError, LocalState, expect_kind, raft_client};
-use crate::node::Node;
+use crate::node::{Node, watching_clients};
 use crate::peers::{self, OwnStore, Peers, Secret};
 use crate::s3::service;
 use crate::secure::Security;
@@ -206,6 +206,7 @@ fn describe_store(disk: &Disk, node: &NodeReference, ip: IpAddr) -> io::Result<S
         node_id: node.node_id.clone(),
         node: node.name.clone(),
         address: SocketAddr::new(ip, PORT).to_string(),
+        zone: std::env::var("DEFISH_ZONE").unwrap_or_default(),
         bytes,
         free,
         ..Store::default()
@@ -243,11 +244,9 @@ fn open_port(node: &Node, security: &Security) -> (Arc<Port>, axum::Router) {
         port: port.clone(),
         is_tls_only: security.is_tls_only,
     };
-    let router = peers::router(node.own.clone()).merge(service(node.clone()));
-    (
-        port,
-        router.layer(from_fn_with_state(Arc::new(screening), screen)),
-    )
+    let router = peers::router(node.own.clone()).merge(watching_clients(service(node.clone())));
+    let screen = from_fn_with_state(Arc::new(screening), screen);
+    (port, router.layer(screen))
 }
 
 /// What [`screen`] needs.

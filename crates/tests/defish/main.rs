@@ -8,6 +8,7 @@ mod cluster;
 
 mod files;
 mod large;
+mod repair;
 mod secure;
 
 use files::{Files, SOON};
@@ -141,6 +142,7 @@ fn a_node_leaves_when_others_have_its_files() {
         (status.status.code() == Some(22)).then(|| String::from_utf8(status.stdout).unwrap())
     });
     assert!(status.contains("\"copies_short\": 8"), "{status}");
+    assert!(status.contains("\"whole_in_s\": null"), "{status}");
     assert!(status.contains("n3 does not answer"), "{status}");
     let refused = files.run(1, &["leave", "n3"]);
     let said = String::from_utf8_lossy(&refused.stderr);

@@ -733,3 +733,16 @@ fn parts_that_a_client_does_not_want_go() {
     world.pass(HOUR, 4);
     assert!(world.nodes.iter().all(|node| node.disk.parts.is_empty()));
 }
+
+#[test]
+fn the_only_copy_is_copied_as_soon_as_it_is_back() {
+    let mut world = World::new(4, 1);
+    world.put("cat", 7);
+    (0..3).for_each(|at| world.crash(at));
+    world.pass(HOUR, 3);
+    assert!(world.nodes[3].disk.parts.is_empty());
+    world.start(0);
+    world.pass(MINUTE, 2);
+    world.crash(0);
+    all_read(&world, "cat", 7).unwrap();
+}

@@ -8,7 +8,7 @@ use defish_core::limits::COPIES;
 use defish_core::model::{Going, Order, StoreGoes};
 
 use super::{status::copies, transfer::show_progress};
-use crate::health::{Health, StoreHealth};
+use crate::health::{Health, StoreHealth, UNREADABLE};
 use crate::index::IndexClient;
 
 /// How often the log is asked how much is left.
@@ -18,7 +18,7 @@ const PAUSE: Duration = Duration::from_secs(1);
 /// other stores have taken over all its copies. If the node is unreachable (`is_away`), the store is then removed from the index;
 /// otherwise the operator is told to stop the node. With `undo`, it only clears the mark.
 pub async fn run(index: &IndexClient, node: &str, undo: bool) -> Result<()> {
-    let stores = Health::query(index).await?.stores;
+    let Health { stores, look, .. } = Health::query(index).await?;
     let (store, held_copies) = find_store(&stores, node).map(|it| (it.store, it.copies))?;
     // Builds the Raft command that sets the status of the store.
     let set_status = |going: Going| {
@@ -37,6 +37,9 @@ pub async fn run(index: &IndexClient, node: &str, undo: bool) -> Result<()> {
         copies(held_copies)
     );
     index.append(set_status(Going::Leaves)).await?;
+    if look.iter().any(|it| it == UNREADABLE) {
+        output::complain(format_args!("this may wait for ever: {UNREADABLE}"));
+    }
     let is_away = loop {
         let stores = Health::query(index).await?.stores;
         match stores.iter().find(|it| it.store == store) {

@@ -47,23 +47,41 @@ fn print_for_people(health: &Health) -> std::io::Result<()> {
         writeln!(out, "{node}: disk {percent} % full, {copies}{state}")?;
     }
     writeln!(out, "{} files, {} bytes", health.files, health.bytes)?;
-    let short = copies(health.copies_short);
-    match health.repair_begins_s {
-        _ if health.copies_short == 0 => {}
-        0 => writeln!(out, "{short} short, and being made")?,
-        left @ ..60 => writeln!(out, "{short} short, repair begins in {left} s")?,
-        left => writeln!(out, "{short} short, repair begins in {} min", left / 60)?,
+    if health.copies_short > 0 {
+        let short = copies(health.copies_short);
+        writeln!(out, "{short} short, {}", outlook(health))?;
+    }
+    for advice in &health.look {
+        writeln!(out, "LOOK: {advice}")?;
     }
     if health.look.is_empty() {
-        return writeln!(
+        writeln!(
             out,
             "OK. Whether all nodes of the log run: raft-client status"
-        );
+        )?;
     }
-    health
-        .look
-        .iter()
-        .try_for_each(|it| writeln!(out, "LOOK: {it}"))
+    Ok(())
+}
+
+/// What becomes of the copies that are short.
+fn outlook(health: &Health) -> String {
+    match (health.repair_begins_s, health.whole_in_s.map(time)) {
+        (_, None) => "and they may stay so until a person helps".to_owned(),
+        (0, Some(whole)) => format!("and being made: whole within about {whole}"),
+        (begins, Some(whole)) => format!(
+            "repair begins in {}: whole within about {whole}",
+            time(begins)
+        ),
+    }
+}
+
+/// So many seconds, for people.
+fn time(seconds: u64) -> String {
+    match seconds {
+        ..60 => format!("{seconds} s"),
+        60..7200 => format!("{} min", seconds / 60),
+        _ => format!("{} hours", seconds / 3600),
+    }
 }
 
 /// So many copies, for people.

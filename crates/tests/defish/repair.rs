@@ -1,0 +1,155 @@
+//! Where copies go, how fast they are made anew, and what `defish status` says meanwhile.
+
+use std::io::Write as _;
+use std::net::TcpStream;
+use std::process::Command;
+use std::time::Instant;
+
+use defish_core::keeper::pause_beside_clients;
+
+use crate::cluster::Process;
+use crate::files::{Files, SOON, have_copies};
+
+fn await_three_copies(files: &Files) {
+    files
+        .cluster
+        .eventually("three copies", SOON, |cluster| have_copies(cluster, 3).ok());
+}
+
+#[test]
+fn repair_is_slow_only_while_some_node_serves_a_client() {
+    const BYTES: usize = 40 << 20;
+    let mut files = Files::started(3);
+    let here = files.file("here");
+    std::fs::write(&here, vec![7; BYTES]).unwrap();
+    files.says(1, &["put", &here, "photos/film"]);
+    await_three_copies(&files);
+    // Empties the disk of node 3. Returns the last words of that node about copying, and the time from then until it has the file.
+    let refill = |files: &mut Files| {
+        files.cluster.kill_process(3, Process::StateMachine);
+        std::fs::remove_dir_all(files.cluster.data(3).join("files")).unwrap();
+        let begun = Instant::now();
+        files.cluster.start_process(3, Process::StateMachine);
+        await_three_copies(files);
+        let log = files.cluster.log(3, Process::StateMachine);
+        let said = log.lines().rfind(|line| line.contains("copying"));
+        (said.unwrap().to_owned(), begun.elapsed())
+    };
+    let serves_clients = |files: &Files| {
+        let mut node = TcpStream::connect((files.cluster.node(1).ip, 6006)).unwrap();
+        node.write_all(b"GET /_defish/part/0/0/0 HTTP/1.0\r\n\r\n")
+            .unwrap();
+        std::io::read_to_string(node).unwrap().contains(" 200 ")
+    };
+
+    // The download stops in the middle, because its file is a pipe that nobody reads.
+    let pipe = Command::new("mkfifo")
+        .arg(files.file("back.unfinished"))
+        .status();
+    assert!(pipe.unwrap().success());
+    let await_quiet = |files: &Files| {
+        files.cluster.eventually("no client", SOON, |_| {
+            (!serves_clients(files)).then_some(())
+        });
+    };
+    await_quiet(&files);
+    let mut download = files
+        .command(1, &["get", "photos/film", &files.file("back")])
+        .spawn()
+        .unwrap();
+    files
+        .cluster
+        .eventually("a client", SOON, |_| serves_clients(&files).then_some(()));
+    let (said, time) = refill(&mut files);
+    // The request has begun long ago by now, and still counts.
+    let (said_later, _) = refill(&mut files);
+    let is_still_served = serves_clients(&files);
+    download.kill().unwrap();
+    download.wait().unwrap();
+    assert!(
+        said.ends_with("slowly") && said_later.ends_with("slowly"),
+        "{said} {said_later}"
+    );
+    assert!(
+        is_still_served && time >= pause_beside_clients(BYTES as u64),
+        "{time:?}"
+    );
+
+    await_quiet(&files);
+    let (said, _) = refill(&mut files);
+    assert!(said.ends_with("at full speed"), "{said}");
+}
+
+#[test]
+fn each_zone_gets_a_copy() {
+    let mut files = Files::new(4);
+    files.cluster.set_for(4, "DEFISH_ZONE", "garage");
+    files.start();
+    let here = files.file("here");
+    std::fs::write(&here, [7; 5000]).unwrap();
+    // Without zones, a quarter of them would not go to node 4.
+    for number in 0..40 {
+        files.says(1, &["put", &here, &format!("photos/{number}")]);
+    }
+    files
+        .cluster
+        .eventually("all are in the garage", SOON, |_| {
+            (files.says(1, &["store", "n4"]).lines().count() == 40).then_some(())
+        });
+    let status = files.says(1, &["status", "--json"]);
+    assert!(status.contains("\"zone\": \"garage\""), "{status}");
+}
+
+#[test]
+fn a_node_that_left_the_log_with_the_only_copy_can_bring_it_back() {
+    let mut files = Files::started(1);
+    let (here, back) = (files.file("here"), files.file("back"));
+    std::fs::write(&here, [7; 5000]).unwrap();
+    files.says(1, &["put", &here, "photos/cat.jpg"]);
+    // Three nodes join. They cannot copy the file, because it is hidden until node 1 has left.
+    files.cluster.set("LEEKY_FOUND_ALONE", "false");
+    let others = [(); 3].map(|()| files.cluster.add());
+    let parts = files.cluster.data(1).join("files/parts");
+    let hidden = parts.with_file_name("hidden");
+    std::fs::rename(&parts, &hidden).unwrap();
+    others.iter().for_each(|node| files.cluster.start(*node));
+    others.iter().for_each(|node| files.await_stores(*node, 4));
+    files
+        .cluster
+        .eventually("node 1 leaves the log", SOON, |cluster| {
+            cluster
+                .raft_client(&["leave", "n1"])
+                .status
+                .success()
+                .then_some(())
+        });
+    assert_eq!(
+        files.cluster.exited(1, Process::Raft, SOON).code(),
+        Some(76)
+    );
+    files.cluster.kill(1);
+    std::fs::rename(&hidden, &parts).unwrap();
+
+    let status = files.cluster.eventually("it is missed", SOON, |_| {
+        let status = String::from_utf8(files.run(2, &["status"]).stdout).unwrap();
+        status.contains("n1 does not answer").then_some(status)
+    });
+    assert!(
+        status.contains("3 copies short, and they may stay so"),
+        "{status}"
+    );
+    assert!(status.contains("remove DATADIR/taken-out"), "{status}");
+    let unread = files.run(2, &["get", "photos/cat.jpg", &back]);
+    assert!(
+        String::from_utf8_lossy(&unread.stderr).contains("cannot be read now"),
+        "{unread:?}"
+    );
+
+    let introducer = files.cluster.node(2).ip.to_string();
+    files.cluster.set_for(1, "LEEKY_INTRODUCER", "false");
+    files.cluster.set_for(1, "LEEKY_INTRODUCERS", &introducer);
+    files.cluster.bring_back(1);
+    await_three_copies(&files);
+    files.says(2, &["get", "photos/cat.jpg", &back]);
+    assert_eq!(std::fs::read(&back).unwrap(), [7; 5000]);
+}
