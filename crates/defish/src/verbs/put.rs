@@ -174,7 +174,7 @@ impl Source {
     async fn next_part(&mut self) -> Result<Part> {
         let (file, progress) = (self.file.try_clone().await?, self.progress.clone());
         let Some(left) = self.left else {
-            let mut bytes = Vec::new();
+            let mut bytes = Vec::with_capacity(self.part_bytes as usize);
             let length = file.take(self.part_bytes).read_to_end(&mut bytes).await? as u64;
             self.has_ended = length < self.part_bytes;
             locked(&progress).add(&bytes);
