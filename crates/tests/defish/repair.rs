@@ -2,13 +2,23 @@
 
 use std::io::Write as _;
 use std::net::TcpStream;
-use std::process::Command;
+use std::process::{Child, Command};
 use std::time::Instant;
 
 use defish_core::keeper::pause_beside_clients;
 
 use crate::cluster::Process;
 use crate::files::{Files, SOON, have_copies};
+
+/// A process that ends when this is dropped, also if the test fails.
+struct Running(Child);
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
 
 fn await_three_copies(files: &Files) {
     files
@@ -53,10 +63,8 @@ fn repair_is_slow_only_while_some_node_serves_a_client() {
         });
     };
     await_quiet(&files);
-    let mut download = files
-        .command(1, &["get", "photos/film", &files.file("back")])
-        .spawn()
-        .unwrap();
+    let mut download = files.command(1, &["get", "photos/film", &files.file("back")]);
+    let download = Running(download.spawn().unwrap());
     files
         .cluster
         .eventually("a client", SOON, |_| serves_clients(&files).then_some(()));
@@ -64,8 +72,7 @@ fn repair_is_slow_only_while_some_node_serves_a_client() {
     // The request has begun long ago by now, and still counts.
     let (said_later, _) = refill(&mut files);
     let is_still_served = serves_clients(&files);
-    download.kill().unwrap();
-    download.wait().unwrap();
+    drop(download);
     assert!(
         said.ends_with("slowly") && said_later.ends_with("slowly"),
         "{said} {said_later}"
