@@ -14,6 +14,9 @@ use crate::model::{
 };
 use crate::records::{self, BUCKET, FILE, Transaction, numbered};
 
+/// From this version on, a command is refused if its [`Path::signer`] was revoked. Earlier programs do not know that field.
+const SIGNERS_CHECKED: u32 = 1001;
+
 impl Transaction<'_> {
     pub fn make_bucket(&mut self, ticket: u64, name: &str) -> IndexResult {
         check_bucket_name(name)?;
@@ -30,7 +33,7 @@ impl Transaction<'_> {
 
     /// Uploads to the bucket end by themselves: they know its creation, so they cannot come into one that is made anew.
     pub fn remove_bucket(&mut self, path: &Path) -> IndexResult {
-        self.check_bucket(path)?;
+        self.check_path(path)?;
         let (name, files) = (&path.bucket, numbered(FILE, path.created));
         if records::under(self.state, &files, &files).next().is_some() {
             return refuse!(BucketNotEmpty, "there are files in the bucket {name}");
@@ -39,8 +42,11 @@ impl Transaction<'_> {
         Ok(DONE)
     }
 
-    /// Checks that the bucket is still the one that the client's request has found.
-    fn check_bucket(&self, path: &Path) -> IndexResult<()> {
+    /// Checks that the client's key still exists, and that the bucket is still the one that its request has found.
+    fn check_path(&self, path: &Path) -> IndexResult<()> {
+        if self.version >= SIGNERS_CHECKED {
+            records::check_signer(self.state, path)?;
+        }
         let name = &path.bucket;
         let created = records::get_bucket(self.state, name)?.created;
         if created == path.created || test_removes_rule!(BucketsByCreation) {
@@ -84,7 +90,7 @@ impl Transaction<'_> {
     /// Gives a file new headers, and keeps its bytes. `new.id` is the file that the client's request has found: if
     /// somebody has written another one since, that stays as it is.
     pub fn replace_headers(&mut self, new: ReplaceHeaders) -> IndexResult {
-        self.check_bucket(&new.path)?;
+        self.check_path(&new.path)?;
         let (key, file) = self.find_under_condition(&new.path, &new.condition)?;
         let Some(mut file) = file.filter(|file| file.id == new.id) else {
             let sentence = "another file is there now, and nothing was changed";
@@ -100,7 +106,7 @@ impl Transaction<'_> {
     /// removed only if it still has that id: a delayed DELETE must not remove a newer file of the same name. The answer has the
     /// positions, in the request, of the files that were not removed.
     pub fn delete(&mut self, delete: Delete) -> IndexResult {
-        self.check_bucket(&delete.bucket)?;
+        self.check_path(&delete.bucket)?;
         check_most("files to delete", delete.files.len() as u64, RECORDS as u64)?;
         let mut not_removed = Ids::default();
         for (position, deletion) in (0..).zip(delete.files) {
@@ -208,13 +214,13 @@ impl Transaction<'_> {
     }
 
     fn check_new_file(&self, path: &Path, file: &File) -> IndexResult<()> {
-        self.check_bucket(path)?;
+        self.check_path(path)?;
         check_key(&path.key)?;
         check_headers(file)
     }
 
     fn get_upload(&self, of: &UploadOf) -> IndexResult<Upload> {
-        self.check_bucket(&of.path)?;
+        self.check_path(&of.path)?;
         match records::get(self.state, &records::upload(of))? {
             Some(upload) => Ok(upload),
             None => refuse!(NoSuchUpload, "there is no such upload, or it has ended"),

@@ -264,6 +264,8 @@ messages! {
         created: u64 = [uint64, tag = "2"],
         /// The name of the file.
         key: String = [string, tag = "3"],
+        /// The id of the [`Key`] that has signed the client's request. If that was revoked, the index refuses. Empty: none is needed.
+        signer: String = [string, tag = "4"],
     }
 
     /// A store that answered that it has the bytes.
@@ -602,6 +604,8 @@ pub enum Why {
     InvalidName = 14,
     /// The name of the bucket is not allowed.
     InvalidBucketName = 15,
+    /// The key that has signed the request was revoked.
+    Revoked = 16,
 }
 
 messages! {
@@ -769,6 +773,7 @@ impl Path {
             bucket,
             created,
             key,
+            signer: String::new(),
         }
     }
 }

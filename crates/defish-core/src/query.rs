@@ -71,8 +71,9 @@ fn text(bytes: &[u8]) -> String {
 }
 
 /// Looks up the file at `path` in the index. If the file came by a multipart upload (`parts > 0`), also returns its *manifest*, the
-/// list of its parts. A missing bucket is an error; a missing file is not.
+/// list of its parts. A revoked key and a missing bucket are errors; a missing file is not.
 fn find(keys: &dyn Keys, path: &Path) -> IndexResult<Found> {
+    records::check_signer(keys, path)?;
     // `created` is the id of the bucket: one that was deleted and created again has another id. `path.created` is the id that the
     // caller expects, or 0 for any.
     let created = records::get_bucket(keys, &path.bucket)?.created;

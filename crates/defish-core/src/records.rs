@@ -9,7 +9,7 @@ use state_machine_sdk::stored::{Changes, Keys};
 use state_machine_sdk::{Entry, StorageError};
 
 use crate::limits::TICKETS;
-use crate::model::{Bucket, Index, IndexResult, UploadOf};
+use crate::model::{Bucket, Index, IndexResult, Path, UploadOf};
 
 /// The [`Index`].
 pub const INDEX: &[u8] = b"i";
@@ -85,6 +85,14 @@ pub fn get_bucket(keys: &dyn Keys, name: &str) -> IndexResult<Bucket> {
     }
 }
 
+/// Refuses if the key that has signed a client's request is not there any more.
+pub fn check_signer(keys: &dyn Keys, Path { signer, .. }: &Path) -> IndexResult<()> {
+    if signer.is_empty() || keys.get(&named(KEY, signer))?.is_some() {
+        return Ok(());
+    }
+    refuse!(Revoked, "the key was revoked, and nothing was changed")
+}
+
 /// All keys with this prefix, from the key `from` on.
 pub fn under<'k>(
     keys: &'k dyn Keys,
@@ -118,6 +126,8 @@ pub struct Transaction<'a> {
     pub now: Duration,
     /// The date of the entry, in milliseconds since 1970.
     pub date: u64,
+    /// The version under which all nodes execute the entry.
+    pub version: u32,
     /// [`Transaction::finish`] writes it, if it differs from `index_before`.
     pub index: Index,
     index_before: Index,
@@ -131,6 +141,7 @@ impl<'a> Transaction<'a> {
             state,
             now: entry.log_time,
             date: u64::try_from(date.as_millis()).unwrap_or(u64::MAX),
+            version: entry.version,
             index_before: index.clone(),
             index,
         })

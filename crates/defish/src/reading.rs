@@ -10,7 +10,7 @@ use anyhow::{Context as _, Result, anyhow, bail};
 use axum::body::Body;
 use bytes::Bytes;
 use defish_core::limits::BLOCK_BYTES;
-use defish_core::model::{File, Found, Ids, Part, Parts, Path, Question};
+use defish_core::model::{File, Found, Ids, Part, Parts, Question};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 
 use crate::node::Node;
@@ -21,8 +21,6 @@ const BLOCKS_AT_ONCE: usize = 2;
 /// A file that somebody wants to read.
 pub struct Reading {
     node: Node,
-    /// Where it is.
-    pub path: Path,
     /// The file.
     pub file: File,
     /// Which of its bytes are wanted.
@@ -33,8 +31,8 @@ pub struct Reading {
 
 impl Reading {
     /// Prepares the download of a whole file: computes for each of its parts the id and the range of the file's bytes that it has.
-    /// `found` is the result of the lookup of `path` in the index. Returns `None` if there is no file.
-    pub fn new(node: &Node, path: Path, found: Found) -> Option<Reading> {
+    /// `found` is the result of its lookup in the index. Returns `None` if there is no file.
+    pub fn new(node: &Node, found: Found) -> Option<Reading> {
         let file = found.file?;
         let (mut parts, mut begin) = (Vec::with_capacity(file.parts as usize), 0);
         match found.manifest {
@@ -50,7 +48,6 @@ impl Reading {
         }
         Some(Reading {
             node: node.clone(),
-            path,
             range: 0..file.size,
             file,
             parts,

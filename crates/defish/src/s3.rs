@@ -23,6 +23,7 @@ use s3s::{Body, S3Error, S3ErrorCode as Code, S3Request, S3Response, S3Result, s
 pub use self::{lists::UNRESERVED, service::service, xml::iso_date};
 use crate::{index::IndexError, node::Node};
 use request::{Request, Response};
+use uploads::upload_of;
 
 #[async_trait::async_trait]
 impl S3Route for Node {
@@ -50,48 +51,49 @@ impl S3Route for Node {
                 _ => not_implemented(),
             };
         }
-        let needed = needed_role(&method, is_file);
-        self.authorize(&request.http, needed, &request.bucket)
-            .await?;
-        // Requests for a setting, such as `?policy` or `?tagging`, have fixed answers. A HEAD always asks about the bucket or the file
-        // itself.
-        if method != Method::HEAD
-            && let Some(response) = self.answer_setting(&request).await?
-        {
-            return Ok(response);
+        let (needed, bucket) = (needed_role(&method, is_file), &request.bucket);
+        let allowed = self.authorize(&request.http, needed, bucket, &request.key);
+        let mut path = allowed.await?;
+        // Such as `?policy` or `?tagging`.
+        let setting = settings::asked_for(&request)?;
+        match (method.as_str(), is_file) {
+            ("PUT", false) => return self.make_bucket(&mut request, path).await,
+            ("PUT", true) => return self.put(request, path).await,
+            _ => {}
         }
-        let no_content = || {
-            Ok(S3Response::with_status(
-                Body::empty(),
-                StatusCode::NO_CONTENT,
-            ))
-        };
+        // All other operations begin with this query. It fails if the key was revoked, or if the bucket does not exist.
+        let found = self.find(&mut path).await?;
+        let no_content = S3Response::with_status(Body::empty(), StatusCode::NO_CONTENT);
+        if let Some(setting) = setting {
+            return settings::answer(setting, is_file.then_some(found));
+        }
         match (method.as_str(), is_file) {
             ("GET", false) => self.list_names(&request).await,
-            ("HEAD", false) => {
-                // Fails if the bucket does not exist.
-                self.path(&request.bucket, "").await?;
-                Ok(S3Response::new(Body::empty()))
-            }
-            ("PUT", false) => self.make_bucket(&mut request).await,
+            ("HEAD", false) => Ok(S3Response::new(Body::empty())),
             ("DELETE", false) => {
-                let bucket = self.path(&request.bucket, "").await?;
-                self.index.append(Order::RemoveBucket(bucket)).await?;
-                no_content()
+                self.index.append(Order::RemoveBucket(path)).await?;
+                Ok(no_content)
             }
-            ("POST", false) if request.has("delete") => self.delete_many(&mut request).await,
-            ("GET", true) if request.has("attributes") => self.get_attributes(&request).await,
-            ("GET", true) if request.has("uploadId") => self.list_parts(&request).await,
-            ("GET" | "HEAD", true) => self.get_file(&request).await,
-            ("PUT", true) => self.put(request).await,
-            ("POST", true) if request.has("uploads") => self.begin_upload(&request).await,
-            ("POST", true) if request.has("uploadId") => self.complete_upload(&mut request).await,
+            ("POST", false) if request.has("delete") => self.delete_many(&mut request, path).await,
+            ("GET", true) if request.has("uploadId") => self.list_parts(&request, path).await,
+            ("GET" | "HEAD", true) => {
+                let reading = self.begin_reading(&request, "", &path, found)?;
+                match request.has("attributes") {
+                    true => self.get_attributes(&request, reading).await,
+                    false => self.get_file(&request, reading).await,
+                }
+            }
+            ("POST", true) if request.has("uploads") => self.begin_upload(&request, path).await,
+            ("POST", true) if request.has("uploadId") => self.complete(&mut request, path).await,
             ("DELETE", true) if request.has("uploadId") => {
-                let upload = self.upload_of(&request).await?;
+                let upload = upload_of(&request, path)?;
                 self.index.append(Order::Abort(upload)).await?;
-                no_content()
+                Ok(no_content)
             }
-            ("DELETE", true) => self.delete_one(&request).await.and(no_content()),
+            ("DELETE", true) => {
+                self.delete_one(&request, path, found).await?;
+                Ok(no_content)
+            }
             _ => not_implemented(),
         }
     }
@@ -130,6 +132,7 @@ impl From<IndexError> for S3Error {
                 Why::TicketEnded | Why::TooFewHolders | Why::Outdated => Code::ServiceUnavailable,
                 Why::TooLarge => Code::EntityTooLarge,
                 Why::InvalidBucketName => Code::InvalidBucketName,
+                Why::Revoked => Code::InvalidAccessKeyId,
                 Why::InvalidName | Why::Other => Code::InvalidArgument,
             },
         };

@@ -2,12 +2,12 @@
 
 use std::cell::Cell;
 use std::ops::Bound;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use bytes::Bytes;
 use prost::Message;
 use state_machine_sdk::stored::{Changes, InMemory, Keys, Program};
-use state_machine_sdk::{Outcome, StorageError};
+use state_machine_sdk::{Entry, Outcome, StorageError};
 
 use super::world::*;
 use crate::Defish;
@@ -56,6 +56,38 @@ fn put(world: &mut World, name: &str, is: &str, file: File) -> Reply {
         ..PutFile::default()
     };
     world.order(ticket, Order::PutFile(put))
+}
+
+#[test]
+fn a_revoked_key_is_refused_once_all_nodes_can_do_that() {
+    let mut world = with_names(&["a", "b", "c"]);
+    let (ticket, mut key) = (world.ticket(), Key::default());
+    key.id = "anna".to_owned();
+    world.order(ticket, Order::MakeKey(key));
+    let delete_under = |world: &mut World, version: u32, name: &str| {
+        let mut path = world.path(name);
+        let Reply::Found(found) = world.ask(Question::Find(path.clone())) else {
+            panic!("a query needs no signer");
+        };
+        path.signer = "anna".to_owned();
+        let entry = Entry {
+            index: 1000,
+            term: 1,
+            log_time: world.now,
+            date: UNIX_EPOCH,
+            version,
+        };
+        let command = Command::entry(0, delete(path, found.file.unwrap().id));
+        let Ok(Outcome::Ok(answer)) = Defish.execute(&mut world.state, &entry, &command) else {
+            panic!("no answer");
+        };
+        Reply::open(&answer).map(drop).map_err(|it| it.why())
+    };
+    assert_eq!(delete_under(&mut world, 1001, "a"), Ok(()));
+    world.order(0, Order::RevokeKey("anna".to_owned()));
+    assert_eq!(delete_under(&mut world, 1001, "b"), Err(Why::Revoked));
+    assert_eq!(delete_under(&mut world, 1000, "c"), Ok(()), "as old nodes");
+    assert_eq!(pages(&world, "", "", 9), ["b"]);
 }
 
 fn list(prefix: &str, delimiter: &str, after: &str, most: u32) -> List {

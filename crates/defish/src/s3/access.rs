@@ -1,9 +1,13 @@
-//! Who may do what: keys are in the log, so a revoked one is refused on every node.
+//! Who may do what.
+//!
+//! Signatures and roles are checked with the keys that this node knows, which costs no call to other nodes. But the node may not have
+//! heard yet that a key was revoked. So each [`Path`] names the key, and the index checks it again in the linearizable query, or in the
+//! command, that the request needs anyway.
 
 use std::time::Duration;
 
 use axum::http::{HeaderMap, Uri};
-use defish_core::model::{Key, Keys, Question, Role};
+use defish_core::model::{Key, Keys, Path, Question, Role};
 use s3s::auth::{S3Auth, SecretKey};
 use s3s::{S3Request, S3Result, s3_error};
 
@@ -18,29 +22,30 @@ impl S3Auth for Node {
 }
 
 impl Node {
+    /// The key with this id. One that this node does not know may have been made a moment ago, so the log is asked then.
     async fn key(&self, id: &str) -> S3Result<Key> {
-        let Keys { mut keys } = self
-            .index
-            .query_stale(Question::Keys(id.to_owned()))
-            .await?;
-        let missing = || {
-            s3_error!(
-                InvalidAccessKeyId,
-                "there is no key {id:?}, or it was revoked"
-            )
-        };
-        // For an empty id, the answer has all keys.
-        keys.pop_if(|_| !id.is_empty()).ok_or_else(missing)
+        let known = self.index.query_stale(Question::Keys(id.to_owned()));
+        match key_among(known.await?, id) {
+            Err(_) => self.current_key(id).await,
+            found => found,
+        }
     }
 
-    /// Authorizes an S3 request, and returns the access key that signed it. The key must have at least the role `needed`, and be valid
-    /// for `bucket`; an empty `bucket` checks only the role. The S3 library has verified the signature already.
+    /// The key with this id, by a linearizable query: for requests that show no [`Path`] to the index.
+    pub async fn current_key(&self, id: &str) -> S3Result<Key> {
+        key_among(self.index.query(Question::Keys(id.to_owned())).await?, id)
+    }
+
+    /// Authorizes an S3 request, and returns the path of the file `name` in `bucket`, with the access key as its signer. The key must
+    /// have at least the role `needed`, and be valid for `bucket`; an empty `bucket` checks only the role. The S3 library has verified
+    /// the signature already.
     pub async fn authorize<T>(
         &self,
         request: &S3Request<T>,
         needed: Role,
         bucket: &str,
-    ) -> S3Result<Key> {
+        name: &str,
+    ) -> S3Result<Path> {
         let Some(credentials) = &request.credentials else {
             return Err(s3_error!(AccessDenied, "the request is not signed"));
         };
@@ -58,8 +63,16 @@ impl Node {
         // These two refuse what is not supported, such as encryption, object versions, or a URL that is presigned for too long.
         check_headers(&request.headers)?;
         check_params(&request.uri)?;
-        Ok(key)
+        let mut path = Path::new(bucket, 0, name);
+        path.signer = key.id;
+        Ok(path)
     }
+}
+
+fn key_among(Keys { keys }: Keys, id: &str) -> S3Result<Key> {
+    let sentence = || format!("there is no key {id:?}, or it was revoked");
+    let key = keys.into_iter().find(|it| it.id == id);
+    key.ok_or_else(|| s3_error!(InvalidAccessKeyId, "{}", sentence()))
 }
 
 /// Whether a key is for this bucket, too.

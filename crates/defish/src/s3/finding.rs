@@ -1,57 +1,40 @@
-//! Finds the bucket, the upload or the file that a request names, and answers GET and HEAD.
+//! Finds the bucket or the file that a request names, and answers GET and HEAD.
 
 use axum::http::{HeaderMap, Method, StatusCode};
-use defish_core::model::{Found, Path, Question, UploadOf};
+use defish_core::model::{Found, Path, Question};
 use s3s::{Body, S3Response, S3Result, dto, s3_error};
 
 use super::checks::as_header;
 use super::headers::{STORED_HEADERS, check_read_conditions, checksums, describe, set};
-use super::request::{Request, Response, upload_id};
+use super::request::{Request, Response};
 use crate::{index::IndexError, node::Node, reading::Reading};
 
 impl Node {
-    /// A path in the bucket as it is at the beginning of a request. What the request changes is refused if the bucket was made anew since.
-    pub async fn path(&self, bucket: &str, key: &str) -> S3Result<Path> {
-        let created = self.index.find(bucket, key).await?.created;
-        Ok(Path::new(bucket, created, key))
+    /// Looks up a path by a linearizable query, and notes in it the creation of the bucket. So what the request changes later is refused
+    /// if the bucket was made anew since.
+    pub async fn find(&self, path: &mut Path) -> S3Result<Found> {
+        let found: Found = self.index.query(Question::Find(path.clone())).await?;
+        path.created = found.created;
+        Ok(found)
     }
 
-    /// The same for a request that brings bytes. What this node knows is enough: if the bucket was made anew, the log refuses, and the
-    /// client tries again.
-    pub async fn known_path(&self, bucket: &str, key: &str) -> S3Result<Path> {
-        let known = self
-            .index
-            .query_stale(Question::Find(Path::new(bucket, 0, key)));
-        match known.await {
-            Ok(Found { created, .. }) => Ok(Path::new(bucket, created, key)),
-            Err(_) => self.path(bucket, key).await,
-        }
-    }
-
-    /// The upload that a request names.
-    pub async fn upload_of(&self, request: &Request) -> S3Result<UploadOf> {
-        let upload = upload_id(request.param("uploadId"))?;
-        let path = self.path(&request.bucket, &request.key).await?;
-        Ok(UploadOf { path, upload })
-    }
-
-    /// The file that a request names, if the request's conditions hold.
-    pub async fn file_of(&self, request: &Request) -> S3Result<Reading> {
-        let reading = self.find_file(&request.bucket, &request.key).await?;
-        check_read_conditions(request, "", &reading.file)?;
+    /// The file that was found at a path, if the request's conditions hold. For `prefix`, see [`check_read_conditions`].
+    pub fn begin_reading(
+        &self,
+        request: &Request,
+        prefix: &str,
+        path: &Path,
+        found: Found,
+    ) -> S3Result<Reading> {
+        let (key, bucket) = (&path.key, &path.bucket);
+        let missing = || s3_error!(NoSuchKey, "there is no file {key:?} in {bucket:?}");
+        let reading = Reading::new(self, found).ok_or_else(missing)?;
+        check_read_conditions(request, prefix, &reading.file)?;
         Ok(reading)
     }
 
-    /// Finds a file that somebody wants to read.
-    pub async fn find_file(&self, bucket: &str, key: &str) -> S3Result<Reading> {
-        let missing = || s3_error!(NoSuchKey, "there is no file {key:?} in {bucket:?}");
-        let found = self.index.find(bucket, key).await?;
-        Reading::new(self, Path::new(bucket, found.created, key), found).ok_or_else(missing)
-    }
-
     /// Answers a GET or a HEAD of a file, or of some of its bytes. Both have the same headers, and a GET also has the bytes.
-    pub async fn get_file(&self, request: &Request) -> Response {
-        let mut reading = self.file_of(request).await?;
+    pub async fn get_file(&self, request: &Request, mut reading: Reading) -> Response {
         // The file's metadata: ETag, date, content type and so on.
         let mut headers = describe(&reading.file);
         // Narrows `reading.range` if the request has a `Range` header or a `partNumber`.

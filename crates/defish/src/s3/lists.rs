@@ -1,7 +1,9 @@
 //! Lists of buckets, files, uploads and parts, page by page.
 
 use defish_core::limits::PARTS;
-use defish_core::model::{Buckets, List, ListParts, Listed, Listing, Question, Role, UploadParts};
+use defish_core::model::{
+    Buckets, List, ListParts, Listed, Listing, Path, Question, Role, UploadParts,
+};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 use s3s::S3Result;
 
@@ -9,8 +11,9 @@ use super::access::is_for;
 use super::checks::as_header;
 use super::headers::checksums;
 use super::request::{Request, Response, upload_id};
+use super::uploads::upload_of;
 use super::xml::{Xml, date};
-use crate::node::Node;
+use crate::{node::Node, reading::Reading};
 
 /// The most names or parts on a page.
 const PAGE: u32 = 1000;
@@ -27,10 +30,11 @@ impl Node {
     /// Lists the buckets that the caller's key may use. A page has those whose names come after the `continuation-token`.
     pub async fn list_buckets(&self, request: &Request) -> Response {
         // An unsigned request gets an empty list, and no error. For a signed one, `""` means that no single bucket is checked.
-        let key = match request.http.credentials {
-            Some(_) => Some(self.authorize(&request.http, Role::Reader, "").await?),
-            None => None,
-        };
+        let mut key = None;
+        if request.http.credentials.is_some() {
+            let path = self.authorize(&request.http, Role::Reader, "", "").await?;
+            key = Some(self.current_key(&path.signer).await?);
+        }
         let Buckets { mut buckets } = self.index.query(Question::Buckets(())).await?;
         let (prefix, after) = (request.param("prefix"), request.param("continuation-token"));
         let most = request.number_or("max-buckets", u32::MAX)? as usize;
@@ -97,9 +101,8 @@ impl Node {
     }
 
     /// Answers S3's ListParts: one page of the parts that an unfinished multipart upload has so far, after `part-number-marker`.
-    pub async fn list_parts(&self, request: &Request) -> Response {
-        // The path and the id of the upload.
-        let of = self.upload_of(request).await?;
+    pub async fn list_parts(&self, request: &Request, path: Path) -> Response {
+        let of = upload_of(request, path)?;
         let (upload, after) = (of.upload, request.number_or("part-number-marker", 0)?);
         let most = request.number_or("max-parts", PAGE)?.min(PAGE);
         let list = Question::UploadParts(ListParts { of, after, most });
@@ -128,8 +131,7 @@ impl Node {
     /// Answers S3's GetObjectAttributes: the ETag, the checksum and the size of a file. If the file came by a multipart upload,
     /// `file.parts` is not 0, and the answer also has one page of its parts, after the part number `x-amz-part-number-marker`.
     /// Part numbers begin at 1.
-    pub async fn get_attributes(&self, request: &Request) -> Response {
-        let reading = self.file_of(request).await?;
+    pub async fn get_attributes(&self, request: &Request, reading: Reading) -> Response {
         let after = request.parse_header("x-amz-part-number-marker")?;
         // No file has more than `PARTS` parts, and the limit keeps the sums below from overflowing.
         let after = after.map_or(0, |it: u32| it.min(PARTS));

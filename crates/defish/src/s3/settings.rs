@@ -1,11 +1,11 @@
 //! What other stores have for each bucket and each file, and what is the same for all here: policies, tags, versions and more.
 
 use axum::http::{Method, StatusCode};
-use s3s::{Body, S3Error, S3ErrorCode, S3Response, S3Result, s3_error};
+use defish_core::model::Found;
+use s3s::{S3Error, S3ErrorCode, S3Result, s3_error};
 
-use super::request::Request;
+use super::request::{Request, Response};
 use super::xml::Xml;
-use crate::node::Node;
 
 /// Each with its answer. Terraform asks for nearly all of it. An answer that does not begin with `<` is the code with which S3 says that
 /// there is none.
@@ -49,41 +49,37 @@ const FIXED_ANSWERS: [(&str, &str); 21] = [
 const UNSUPPORTED_SETTINGS: &str =
     "analytics intelligent-tiering inventory metadataTable metrics session";
 
-impl Node {
-    /// Answers an S3 request for a setting of a bucket or a file, such as `?policy` or `?tagging`. Settings cannot be changed: the
-    /// table [`FIXED_ANSWERS`] has a fixed answer for each, and `UNSUPPORTED_SETTINGS` lists those that cannot even be read. Returns
-    /// `None` if the request is not about a setting.
-    pub async fn answer_setting(&self, request: &Request) -> S3Result<Option<S3Response<Body>>> {
-        let setting = FIXED_ANSWERS.iter().find(|(name, _)| request.has(name));
-        let is_change = setting.is_some() && request.http.method != Method::GET;
-        if is_change
-            || UNSUPPORTED_SETTINGS
-                .split(' ')
-                .any(|name| request.has(name))
-        {
-            let sentence = "the file store has no such setting, and nothing was changed";
-            return Err(s3_error!(NotImplemented, "{sentence}"));
-        }
-        let Some(&(name, mut answer)) = setting else {
-            return Ok(None);
-        };
-        // These lookups fail if the bucket or the file does not exist.
-        if request.key.is_empty() {
-            self.path(&request.bucket, "").await?;
-        } else {
-            self.file_of(request).await?;
-            // Without tags, S3 gives an empty set for a file, but an error for a bucket. The table has the answer for a bucket.
-            if name == "tagging" {
-                answer = "<Tagging><TagSet/></Tagging>";
-            }
-        }
-        // The table has either XML, or the code of the error that says that there is no such setting.
-        if answer.starts_with('<') {
-            return Xml(answer.to_owned()).into_response().map(Some);
-        }
-        let code = S3ErrorCode::from_bytes(answer.as_bytes()).unwrap_or(S3ErrorCode::NoSuchKey);
-        let mut error = S3Error::with_message(code, "there is none, and there can be none here");
-        error.set_status_code(StatusCode::NOT_FOUND);
-        Err(error)
+/// The row of [`FIXED_ANSWERS`] that a request asks for, if any. A HEAD always asks about the bucket or the file itself.
+///
+/// # Errors
+/// The request would change a setting, or names one of [`UNSUPPORTED_SETTINGS`].
+pub fn asked_for(request: &Request) -> S3Result<Option<(&'static str, &'static str)>> {
+    let (method, has) = (&request.http.method, |name: &str| request.has(name));
+    let setting = FIXED_ANSWERS.into_iter().find(|(name, _)| has(name));
+    let is_change = setting.is_some() && !method.is_safe();
+    if is_change || UNSUPPORTED_SETTINGS.split(' ').any(has) {
+        let sentence = "the file store has no such setting, and nothing was changed";
+        return Err(s3_error!(NotImplemented, "{sentence}"));
     }
+    Ok(setting.filter(|_| method == Method::GET))
+}
+
+/// Answers a request for a setting of a bucket, or of the file that was looked for.
+pub fn answer((name, answer): (&str, &str), of_file: Option<Found>) -> Response {
+    let answer = match of_file {
+        Some(Found { file: None, .. }) => {
+            return Err(s3_error!(NoSuchKey, "there is no such file"));
+        }
+        // Without tags, S3 gives an empty set for a file, but an error for a bucket. The table has the answer for a bucket.
+        Some(_) if name == "tagging" => "<Tagging><TagSet/></Tagging>",
+        _ => answer,
+    };
+    // The table has either XML, or the code of the error that says that there is no such setting.
+    if answer.starts_with('<') {
+        return Xml(answer.to_owned()).into_response();
+    }
+    let code = S3ErrorCode::from_bytes(answer.as_bytes()).unwrap_or(S3ErrorCode::NoSuchKey);
+    let mut error = S3Error::with_message(code, "there is none, and there can be none here");
+    error.set_status_code(StatusCode::NOT_FOUND);
+    Err(error)
 }

@@ -2,8 +2,8 @@
 
 use defish_core::limits::PARTS;
 use defish_core::model::{
-    BeginUpload, Complete, File, Headers, ListParts, Named, Order, Question, UploadPart,
-    UploadParts, Why,
+    BeginUpload, Complete, File, Headers, ListParts, Named, Order, Path, Question, UploadOf,
+    UploadPart, UploadParts, Why,
 };
 use md5::{Digest as _, Md5};
 use s3s::S3Result;
@@ -11,7 +11,7 @@ use s3s::dto::{CompletedMultipartUpload, ETag};
 
 use super::checks::{CHECKSUM_TYPE, as_header, checksum_mismatch, combined};
 use super::headers::{checksums, headers_to_keep, set, write_condition};
-use super::request::{Request, Response};
+use super::request::{Request, Response, upload_id};
 use super::xml::Xml;
 use crate::{hex, index::expect_kind, node::Node};
 
@@ -19,11 +19,8 @@ impl Node {
     /// Answers S3's CreateMultipartUpload: records a new upload in the file index, through Raft, and returns its id. The record has
     /// the headers that the file will get. One of them is the type of the file's checksum: over all bytes (`FULL_OBJECT`), or over the
     /// checksums of the parts (`COMPOSITE`).
-    pub async fn begin_upload(&self, request: &Request) -> Response {
-        let (path, mut file) = (
-            self.path(&request.bucket, &request.key).await?,
-            File::default(),
-        );
+    pub async fn begin_upload(&self, request: &Request, path: Path) -> Response {
+        let mut file = File::default();
         let algorithm = request.header("x-amz-checksum-algorithm");
         // S3's defaults: CRC64NVME exists only as `FULL_OBJECT`.
         let default_type = algorithm.as_deref().map(|it| match it {
@@ -52,10 +49,9 @@ impl Node {
 
     /// Answers S3's CompleteMultipartUpload: commits a Raft command that makes a file of the parts that the request's body lists. The
     /// file index checks that list against the uploaded parts when it applies the command.
-    pub async fn complete_upload(&self, request: &mut Request) -> Response {
+    pub async fn complete(&self, request: &mut Request, path: Path) -> Response {
+        let of = upload_of(request, path)?;
         let parts = listed_parts(request.xml().await?);
-        // The path and the id of the upload.
-        let of = self.upload_of(request).await?;
         // As in S3, the ETag is the MD5 of the MD5s of the parts, followed by their number.
         let mut md5 = Md5::new();
         for part in &parts {
@@ -114,6 +110,11 @@ impl Node {
         }
         Ok(())
     }
+}
+
+/// The upload that a request names.
+pub fn upload_of(request: &Request, path: Path) -> S3Result<UploadOf> {
+    upload_id(request.param("uploadId")).map(|upload| UploadOf { path, upload })
 }
 
 /// The numbers and ETags of the parts that a client lists.

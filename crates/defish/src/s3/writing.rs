@@ -6,7 +6,7 @@ use std::time::SystemTime;
 use axum::http::HeaderMap;
 use defish_core::limits::{PARTS, RECORDS};
 use defish_core::model::{
-    Delete, Deletion, File, Found, Ids, Named, Order, Path, ReplaceHeaders, Role, Why,
+    Delete, Deletion, File, Found, Ids, Named, Order, Path, Question, ReplaceHeaders, Role, Why,
 };
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use httpdate::HttpDate;
@@ -15,13 +15,11 @@ use s3s::{Body, S3, S3Request, S3Response, S3Result, s3_error};
 
 use super::checks::{CHECKSUM_PREFIX, CHECKSUM_TYPE, Checks, as_header};
 use super::finding::download;
-use super::headers::{
-    check_read_conditions, checksums, headers_to_keep, set, whole_seconds, write_condition,
-};
+use super::headers::{checksums, headers_to_keep, set, whole_seconds, write_condition};
 use super::request::{Request, Response, split_path, upload_id};
 use super::storing::Put;
 use super::xml::Xml;
-use crate::{index::expect_kind, node::Node, reading::Reading};
+use crate::{index::expect_kind, node::Node};
 
 /// How many files of one request are looked for at the same time.
 const PARALLEL_LOOKUPS: usize = 32;
@@ -34,8 +32,9 @@ impl S3 for Node {
     /// Answers S3's POST Object, the upload of a file from an HTML form. A form has fields where a PUT has headers, so the fields are
     /// converted to headers, and then the file is stored like that of a PUT.
     async fn post_object(&self, request: S3Request<PostObjectInput>) -> Response<PostObjectOutput> {
-        let bucket = &request.input.bucket;
-        self.authorize(&request, Role::Writer, bucket).await?;
+        let (mut put, bucket, key) = (Put::default(), &request.input.bucket, &request.input.key);
+        put.path = self.authorize(&request, Role::Writer, bucket, key).await?;
+        self.find(&mut put.path).await?;
         let (form, mut headers) = (request.input, HeaderMap::new());
         for (name, value) in [
             ("cache-control", form.cache_control),
@@ -55,11 +54,9 @@ impl S3 for Node {
         for (name, value) in form.metadata.into_iter().flatten() {
             set(&mut headers, &format!("x-amz-meta-{name}"), value);
         }
-        let mut put = Put::default();
         // The library gives an empty file no length.
         put.file.size = form.content_length.map_or(0, i64::unsigned_abs);
         put.file.headers = headers_to_keep(&headers);
-        put.path = self.path(&form.bucket, &form.key).await?;
         let body = form.body.map(Body::from).unwrap_or_default();
         // `Checks` verifies the checksums in the headers. `None`: a form has no HTTP trailers.
         let (named, _) = self.store(put, body, Checks::new(headers, None)).await?;
@@ -72,15 +69,12 @@ impl S3 for Node {
 
 impl Node {
     /// Answers S3's CreateBucket: commits a Raft command that makes the bucket. It is no error if the bucket exists already.
-    pub async fn make_bucket(&self, request: &mut Request) -> Response {
+    pub async fn make_bucket(&self, request: &mut Request, path: Path) -> Response {
+        self.current_key(&path.signer).await?;
         // The body may name a region. There is only one, so it is read and not used.
         request.body().await?;
         let name = &request.bucket;
-        match self
-            .index
-            .append_once(Order::MakeBucket(name.clone()))
-            .await
-        {
+        match self.index.append_once(Order::MakeBucket(path.bucket)).await {
             // In us-east-1, Amazon S3 reports success if the caller owns the bucket already. Here, whoever may make buckets owns all.
             Err(error) if error.is(Why::BucketExists) => {}
             made => drop(made?),
@@ -92,30 +86,27 @@ impl Node {
 
     /// Answers an S3 PUT, which writes a file, or with `uploadId` a part of a multipart upload. The bytes come from the request's
     /// body, or, with `x-amz-copy-source`, from an existing file.
-    pub async fn put(&self, request: Request) -> Response {
-        let (mut put, number) = (Put::default(), request.number_or("partNumber", 0)?);
-        // The id of the multipart upload; 0 for a whole file.
-        let upload = match request.param("uploadId") {
-            "" => 0,
-            id if (1..=PARTS).contains(&number) => upload_id(id)?,
-            _ => {
-                return Err(s3_error!(
-                    InvalidArgument,
-                    "parts have numbers from 1 to {PARTS}"
-                ));
+    pub async fn put(&self, request: Request, path: Path) -> Response {
+        let mut put = Put::default();
+        // This node's state is enough to find the bucket, and saves a call: the command checks the bucket and the key again.
+        let known = self.index.query_stale(Question::Find(path.clone())).await;
+        put.path = path;
+        match known {
+            Ok(Found { created, .. }) => put.path.created = created,
+            Err(_) => drop(self.find(&mut put.path).await?),
+        }
+        if request.has("uploadId") {
+            put.upload = upload_id(request.param("uploadId"))?;
+            put.number = request.number_or("partNumber", 0)?;
+            if !(1..=PARTS).contains(&put.number) {
+                return Err(s3_error!(InvalidArgument, "partNumber is 1 to {PARTS}"));
             }
-        };
-        // Looks up the bucket in this node's copy of the index. A stale answer is safe: the Raft command checks the bucket again.
-        put.path = self.known_path(&request.bucket, &request.key).await?;
-        if upload == 0 {
+        } else {
             put.condition = write_condition(&request);
             put.file.headers = headers_to_keep(&request.http.headers);
-        } else {
-            (put.upload, put.number) = (upload, number);
         }
         if let Some(source) = request.header("x-amz-copy-source") {
-            let source = self.copy_source(&request, &source).await?;
-            return self.copy(&request, source, put).await;
+            return self.copy(&request, &source, put).await;
         }
         // With the encoding `aws-chunked`, this header has the size of the data without the framing of the chunks.
         let decoded_length = request.parse_header("x-amz-decoded-content-length")?;
@@ -132,29 +123,25 @@ impl Node {
         Ok(S3Response::with_headers(Body::empty(), headers))
     }
 
-    /// The file that a copy reads, if the caller may read it, and if the conditions for it hold.
-    async fn copy_source(&self, request: &Request, source: &str) -> S3Result<Reading> {
-        let (path, "null") = source.split_once("?versionId=").unwrap_or((source, "null")) else {
-            return Err(s3_error!(NoSuchVersion, "files have no versions here"));
-        };
-        let (bucket, key) = split_path(path);
-        self.authorize(&request.http, Role::Reader, &bucket).await?;
-        let source = self.find_file(&bucket, &key).await?;
-        check_read_conditions(request, "x-amz-copy-source-", &source.file)?;
-        Ok(source)
-    }
-
     /// Answers S3's CopyObject and UploadPartCopy: reads the file `source`, and stores its bytes again at the destination `put`. There
     /// are three cases. A part of a multipart upload (`put.upload` is not 0) may take a range of the source. A copy of a file onto
     /// itself only replaces its headers. Any other copy gets the source's headers, unless the client gives new ones.
-    async fn copy(&self, request: &Request, mut source: Reading, mut put: Put) -> Response {
+    async fn copy(&self, request: &Request, source: &str, mut put: Put) -> Response {
+        let (from, "null") = source.split_once("?versionId=").unwrap_or((source, "null")) else {
+            return Err(s3_error!(NoSuchVersion, "files have no versions here"));
+        };
+        let (bucket, key) = split_path(from);
+        let allowed = self.authorize(&request.http, Role::Reader, &bucket, &key);
+        let mut from = allowed.await?;
+        let found = self.find(&mut from).await?;
+        let mut source = self.begin_reading(request, "x-amz-copy-source-", &from, found)?;
         let (is_part, source_checksums) = (put.upload != 0, checksums(&source.file));
         let has_new_headers = request.header("x-amz-metadata-directive") == Some("REPLACE".into());
         if is_part {
             if let Some(range) = request.header("x-amz-copy-source-range") {
                 source.range = copied_range(&range, source.file.size)?;
             }
-        } else if source.path == put.path {
+        } else if from == put.path {
             if !has_new_headers {
                 let sentence = "a file can be copied to itself only with other metadata";
                 return Err(s3_error!(InvalidRequest, "{sentence}"));
@@ -192,8 +179,8 @@ impl Node {
         }
     }
 
-    /// Removes one file.
-    pub async fn delete_one(&self, request: &Request) -> S3Result<()> {
+    /// Removes the file that was found at a path.
+    pub async fn delete_one(&self, request: &Request, path: Path, found: Found) -> S3Result<()> {
         let etag: Option<ETagCondition> = request.parse_header("if-match")?;
         let date: Option<HttpDate> = request.parse_header("x-amz-if-match-last-modified-time")?;
         let wanted = ObjectIdentifier {
@@ -203,7 +190,7 @@ impl Node {
             size: request.parse_header("x-amz-if-match-size")?,
             version_id: None,
         };
-        match self.delete(&request.bucket, &[wanted]).await?.is_empty() {
+        match self.delete(path, &[wanted], &[found]).await?.is_empty() {
             true => Ok(()),
             false => Err(s3_error!(PreconditionFailed, "{CONDITION_FAILED_MESSAGE}")),
         }
@@ -211,14 +198,18 @@ impl Node {
 
     /// Answers S3's DeleteObjects: removes the files that the request's body lists. The response says for each file that it is
     /// deleted, or that its condition (ETag, date or size) has failed. With `quiet`, the response has only the failures.
-    pub async fn delete_many(&self, request: &mut Request) -> Response {
+    pub async fn delete_many(&self, request: &mut Request, bucket: Path) -> Response {
         let wanted: dto::Delete = request.xml().await?;
         if wanted.objects.len() > RECORDS {
             let sentence = format!("one request deletes at most {RECORDS} files");
             return Err(s3_error!(MalformedXML, "{sentence}"));
         }
+        let names = wanted.objects.iter().map(|it| &it.key);
+        let lookups = Vec::from_iter(names.map(|it| self.index.find(&bucket.bucket, it)));
+        let lookups = stream::iter(lookups).buffered(PARALLEL_LOOKUPS);
+        let found: Vec<Found> = lookups.try_collect().await?;
         // The positions in `wanted.objects` of the files whose condition has failed.
-        let failed = self.delete(&request.bucket, &wanted.objects).await?;
+        let failed = self.delete(bucket, &wanted.objects, &found).await?;
         Xml::response("DeleteResult", |xml| {
             for (position, file) in wanted.objects.iter().enumerate() {
                 let element = match failed.contains(&position) {
@@ -238,25 +229,23 @@ impl Node {
         })
     }
 
-    /// Deletes the files `wanted` of a bucket; each may have a condition on its ETag, date or size. It first looks up the id of each
-    /// file, and then commits one Raft command with these ids, so that a file which is written in between is not deleted. Returns the
-    /// positions in `wanted` of the files that stay because their condition has failed.
-    async fn delete(&self, bucket: &str, wanted: &[ObjectIdentifier]) -> S3Result<Vec<usize>> {
-        let lookups = Vec::from_iter(wanted.iter().map(|it| self.index.find(bucket, &it.key)));
-        let found: Vec<Found> = stream::iter(lookups)
-            .buffered(PARALLEL_LOOKUPS)
-            .try_collect()
-            .await?;
-        // If none of the files exists, there is nothing to commit. Otherwise `first.created` gives the id of the bucket.
-        let Some(first) = found.iter().find(|it| it.file.is_some()) else {
+    /// Deletes the files `wanted` of a bucket; each may have a condition on its ETag, date or size. `found` has the lookup of each. One
+    /// Raft command names the ids that were found, so that a file which is written in between is not deleted. Returns the positions in
+    /// `wanted` of the files that stay because their condition has failed.
+    async fn delete(
+        &self,
+        mut bucket: Path,
+        wanted: &[ObjectIdentifier],
+        found: &[Found],
+    ) -> S3Result<Vec<usize>> {
+        // If none of the files exists, there is nothing to commit.
+        if found.iter().all(|it| it.file.is_none()) {
             return Ok(Vec::new());
-        };
-        let (bucket, mut files) = (Path::new(bucket, first.created, ""), Vec::new());
-        for (wanted, found) in wanted.iter().zip(&found) {
-            let file = found
-                .file
-                .as_ref()
-                .filter(|file| meets_condition(wanted, file));
+        }
+        bucket.key.clear();
+        let mut files = Vec::new();
+        for (wanted, Found { file, .. }) in wanted.iter().zip(found) {
+            let file = file.as_ref().filter(|file| meets_condition(wanted, file));
             // No file has the id 0, so the command removes nothing for it, and reports its position as not removed.
             let (key, id) = (wanted.key.clone(), file.map_or(0, |file| file.id));
             files.push(Deletion { key, id });
