@@ -286,14 +286,18 @@ impl Disk {
     /// Reads some bytes of a part. The caller checks them: it has the checksums from the log.
     ///
     /// # Errors
-    /// [`ErrorKind::NotFound`] when there is no such part, [`ErrorKind::UnexpectedEof`] when it is too short.
+    /// [`ErrorKind::NotFound`] when there is no such part, [`ErrorKind::UnexpectedEof`] when it is too short. A part that is there and
+    /// cannot be read is checked soon.
     pub fn read(&self, id: u64, from: u64, length: usize) -> io::Result<Bytes> {
         let file = File::open(self.path(id))?;
         let mut bytes = Vec::with_capacity(length);
         while bytes.len() < length {
             // To clear the memory first would take as long as to read.
             let at = from + bytes.len() as u64;
-            if pread(&file, spare_capacity(&mut bytes), at)? == 0 {
+            let read = pread(&file, spare_capacity(&mut bytes), at);
+            if matches!(read, Ok(0) | Err(_)) {
+                let _ = self.note_suspect(id);
+                read?;
                 return Err(ErrorKind::UnexpectedEof.into());
             }
         }
@@ -324,6 +328,14 @@ impl Disk {
     /// When the disk fails.
     pub fn note_good(&self, id: u64) -> io::Result<()> {
         File::open(self.path(id))?.set_modified(SystemTime::now())
+    }
+
+    /// Lets a part count as never checked, also after a restart. So the keeper reads it in its next walk, and replaces it if it is bad.
+    ///
+    /// # Errors
+    /// When the disk fails.
+    pub fn note_suspect(&self, id: u64) -> io::Result<()> {
+        File::open(self.path(id))?.set_modified(SystemTime::UNIX_EPOCH)
     }
 
     /// The label of a part.

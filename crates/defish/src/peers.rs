@@ -139,6 +139,11 @@ impl Peers {
         label.with_context(|| format!("{from} gave no label of part {id}"))
     }
 
+    /// Tells a store that it has given damaged bytes of a part. If it does not hear that, the next reader tells it again.
+    pub async fn suspect(&self, at: &str, id: u64) {
+        let _ = self.get(at, &format!("suspect/{id}/0/0")).await;
+    }
+
     /// Asks who is at an address.
     ///
     /// # Errors
@@ -206,6 +211,7 @@ pub fn router(store: OwnStore) -> Router {
 /// - `PUT part/ID/SIZE/0` stores a part, and answers with the incarnation number of this process (`start`).
 /// - `GET part/ID/BEGIN/LENGTH` reads up to one block of a part.
 /// - `GET label/ID/0/0` reads the trailer of a part, which has its checksums and the name of its file.
+/// - `GET suspect/ID/0/0` has this store check its copy of a part soon.
 /// - `GET store/0/0/0` answers with the id of this store.
 async fn answer(
     State(store): State<OwnStore>,
@@ -239,6 +245,10 @@ async fn answer(
         }
         // `ending` encodes the label as it is stored on disk.
         (&Method::GET, "label") => disk.run(move |disk| Ok(disk.label(id)?.ending())).await,
+        (&Method::GET, "suspect") => {
+            let noted = disk.run(move |disk| disk.note_suspect(id)).await;
+            noted.map(|()| Bytes::new())
+        }
         (&Method::GET, "store") => Ok(disk.id.to_string().into()),
         _ => return StatusCode::BAD_REQUEST.into_response(),
     };

@@ -1,7 +1,7 @@
 //! Reads the bytes of a file from the stores that hold its parts.
 //!
 //! Each block is checked against the log before anybody gets it. If a store is slow, gone or has a damaged copy, the block comes
-//! from the next one.
+//! from the next one. A store is told that its copy is damaged, so that it replaces it.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -124,10 +124,11 @@ impl Node {
         holders.sort_by_key(|holder| (self.has_failed(*holder), *holder != disk.id));
         let stores = self.index.stores().await?;
         for holder in holders {
+            let store = stores.iter().find(|it| it.id == holder);
             let read = if holder == disk.id {
                 let read = disk.run(move |disk| disk.read(id, begin, length)).await;
                 read.context("the store of this node")
-            } else if let Some(store) = stores.iter().find(|it| it.id == holder) {
+            } else if let Some(store) = store {
                 self.peers.read(&store.address, id, begin, length).await
             } else {
                 Err(anyhow!("store {holder:x} is not in the list of stores"))
@@ -138,6 +139,10 @@ impl Node {
                     let reason = format!("store {holder:x} has a damaged copy");
                     tracing::error!("{reason} of part {id}: another one is read");
                     failures.push(reason);
+                    // Also if it is this node's own store: that is rare enough.
+                    if let Some(store) = store {
+                        self.peers.suspect(&store.address, id).await;
+                    }
                 }
                 Err(reason) => {
                     self.note_failure(holder);
