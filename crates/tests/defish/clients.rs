@@ -1,11 +1,21 @@
-//! Clients that nobody here wrote, as anybody installs them: aws, boto3 and s3cmd from PyPI, rclone and restic from Debian.
+//! Clients that nobody here wrote, as anybody installs them: aws, boto3 and s3cmd from PyPI, rclone and restic from Debian. And what
+//! any client sees of a node that is behind, and of a damaged disk.
 
-use std::env;
+#[allow(dead_code)]
+#[path = "s3.rs"]
+mod s3;
+
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::{Mutex, PoisonError};
+use std::{env, fs};
 
-use super::Files;
+use rustix::process::{Pid, Signal, kill_process};
+
+use super::cluster::Process;
+use super::files::{defish, have_copies};
+use super::{Files, SOON};
+use s3::{Answer, Client, Key, Request};
 
 fn succeeds(command: &mut Command) {
     let output = command.output().unwrap();
@@ -42,7 +52,7 @@ pub fn installed() -> String {
         succeeds(Command::new("python3").args(make).arg(&python));
         let install = ["install", "--no-compile", "awscli", "boto3", "s3cmd"];
         succeeds(Command::new(python.join("bin/pip")).args(install));
-        std::fs::write(complete, "").unwrap();
+        fs::write(complete, "").unwrap();
     }
     format!("{}/bin:{path}", python.display())
 }
@@ -76,7 +86,124 @@ fn clients_that_nobody_here_wrote_find_everything_as_s3_has_it() {
         return;
     }
     use_by(&files, &path, "programs.py", &words("files", 1));
+    use_by(&files, &path, "programs.py", &words("webdav", 3));
     use_by(&files, &path, "programs.py", &words("backup", 2));
     files.cluster.kill(3);
     use_by(&files, &path, "programs.py", &words("restore", 1));
+}
+
+/// Begins a request like `GET /photos?uploads=` to a node, and does not wait for the answer.
+fn send(files: &Files, node: usize, key: &Key, line: &'static str, body: &[u8]) -> Sent {
+    let at = (files.cluster.node(node).ip, 6006).into();
+    let (mut client, body) = (Client::new(at, key.clone(), SOON), body.to_vec());
+    let (method, address) = line.split_once(' ').unwrap();
+    let (path, query) = address.split_once('?').unwrap_or((address, ""));
+    files.cluster.spawn(async move {
+        let request = Request {
+            method,
+            path,
+            query,
+            headers: "",
+            body: &body,
+        };
+        client.ask(request).await.unwrap()
+    })
+}
+
+type Sent = tokio::task::JoinHandle<Answer>;
+
+fn answer_to(files: &Files, sent: Sent) -> Answer {
+    files.cluster.block_on(sent).unwrap()
+}
+
+fn new_key(files: &Files, node: usize) -> Key {
+    let made = files.says(node, &["keys", "create", "anna", "--role", "admin"]);
+    let mut halves = made.lines().map(|it| it.split_once('=').unwrap().1.into());
+    let (id, secret) = (halves.next().unwrap(), halves.next().unwrap());
+    Key { id, secret }
+}
+
+/// The files of the parts on the disk of a node.
+fn parts_on(files: &Files, node: usize) -> Vec<PathBuf> {
+    let parts = fs::read_dir(files.cluster.data(node).join("files/parts"));
+    parts.unwrap().map(|it| it.unwrap().path()).collect()
+}
+
+#[test]
+fn a_node_that_is_behind_refuses_a_revoked_key_and_takes_a_new_one() {
+    let files = Files::started(3);
+    let leader = files.cluster.wait_for_voters(3, SOON);
+    let (behind, old) = (leader % 3 + 1, new_key(&files, leader));
+    let begin = |key: &Key, line, body: &[u8]| send(&files, behind, key, line, body);
+    for line in ["PUT /photos", "PUT /empty", "PUT /photos/cat"] {
+        assert_eq!(answer_to(&files, begin(&old, line, b"")).status, 200);
+    }
+    // The gateway of this node goes on, and hears nothing of the log.
+    let raft = files.cluster.node(behind).pid(Process::Raft).unwrap();
+    let raft = Pid::from_raw(raft.try_into().unwrap()).unwrap();
+    kill_process(raft, Signal::STOP).unwrap();
+    files.says(leader, &["keys", "revoke", &old.id]);
+    let new = new_key(&files, leader);
+
+    let allowed = begin(&new, "GET /photos/cat", b"");
+    let lines = [
+        "GET /",
+        "GET /photos",
+        "GET /photos/cat",
+        "GET /photos/cat?tagging=",
+        "DELETE /photos/cat",
+        "DELETE /empty",
+        "POST /photos/dog?uploads=",
+        "PUT /other",
+        "PUT /photos/small",
+    ];
+    let mut refused = Vec::from(lines.map(|line| (line, begin(&old, line, b""))));
+    refused.push(("a large PUT", begin(&old, "PUT /photos/large", &[7; 5000])));
+    let what = "the gateway has begun the last request with what it knows";
+    let has_begun = |_: &_| parts_on(&files, leader).pop();
+    files.cluster.eventually(what, SOON, has_begun);
+    kill_process(raft, Signal::CONT).unwrap();
+
+    let mut served = Vec::new();
+    for (line, sent) in refused {
+        let answer = answer_to(&files, sent);
+        if answer.between("Code").as_deref() != Some("InvalidAccessKeyId") {
+            served.push((line, answer.status));
+        }
+    }
+    let status_of_new = answer_to(&files, allowed).status;
+    assert_eq!((served, status_of_new), (vec![], 200));
+    let list = answer_to(&files, begin(&new, "GET /photos?list-type=2", b""));
+    assert_eq!(list.between("KeyCount").unwrap(), "1");
+    assert_eq!(list.between("Key").unwrap(), "cat");
+}
+
+#[test]
+fn damaged_copies_that_a_reader_has_met_are_replaced() {
+    let mut files = Files::new(3);
+    let program = format!("{} --replace-after 1", defish().display());
+    files.cluster.set("LEEKY_STATE_MACHINE_COMMAND", &program);
+    files.start();
+    let key = new_key(&files, 1);
+    let ask = |node, line, body: &[u8]| answer_to(&files, send(&files, node, &key, line, body));
+    let bytes: Vec<u8> = (0..50_000u32).map(|n| (n / 7) as u8).collect();
+    ask(1, "PUT /photos", b"");
+    assert_eq!(ask(1, "PUT /photos/cat", &bytes).status, 200);
+    let has_three = |cluster: &_| have_copies(cluster, 3).ok();
+    files.cluster.eventually("three copies", SOON, has_three);
+    let copies = [1, 2, 3].map(|node| parts_on(&files, node).remove(0));
+    let good = fs::read(&copies[0]).unwrap();
+    let mut changed = good.clone();
+    changed[100] ^= 1;
+
+    // A reader takes the copy of its own node first.
+    fs::write(&copies[0], &changed).unwrap();
+    fs::write(&copies[1], &good[..100]).unwrap();
+    for node in [1, 2] {
+        assert!(ask(node, "GET /photos/cat", b"").body == bytes, "{node}");
+    }
+    let is_good = |copy: &PathBuf| fs::read(copy).is_ok_and(|it| it == good);
+    files.cluster.eventually("all are good", 2 * SOON, |it| {
+        has_three(it).filter(|()| copies.iter().all(is_good))
+    });
 }

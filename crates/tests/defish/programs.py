@@ -1,13 +1,16 @@
 """Uses the file store with programs that know nothing of it: aws, s3cmd, rclone and restic.
 
-Takes what to do, and the address of S3 on a node; the key comes from the environment. `files` copies a tree with three of them, and
-`backup` makes a backup of it. `restore` reads that again, also from a cluster that has lost a node."""
+Takes what to do, and the address of S3 on a node; the key comes from the environment. `files` copies a tree with three of them,
+`webdav` uses rclone's copy through its WebDAV server, and `backup` makes a backup of the tree. `restore` reads that again, also from a
+cluster that has lost a node."""
 
 import os
 import pathlib
+import re
 import shutil
 import subprocess
 import sys
+import urllib.request
 
 what, address = sys.argv[1:]
 host = address.split("//")[1]
@@ -67,6 +70,29 @@ def files():
     same(pathlib.Path("copy"))
 
 
+def webdav():
+    # It writes its address when it listens. `timeout` ends it if this script cannot.
+    serve = "timeout 120 rclone serve webdav --addr 127.0.0.1:0 store:rclone/moved"
+    with subprocess.Popen(serve.split(), env={**os.environ, **settings}, stderr=subprocess.PIPE, text=True) as server:
+        try:
+            started = (re.search(r"http://127\.0\.0\.1:\d+", line) for line in server.stderr)
+            served = next(filter(None, started))[0]
+
+            def ask(method, name, data=None, **headers):
+                request = urllib.request.Request(f"{served}/{name}", data, headers, method=method)
+                return urllib.request.urlopen(request, timeout=60).read()
+
+            assert b"/deep/er/large" in ask("PROPFIND", "deep/er", Depth="1")
+            assert ask("GET", "deep/er/large", Range="bytes=9000000-9000099") == (tree / "deep/er/large").read_bytes()[9000000:9000100]
+            ask("PUT", "new", b"by WebDAV")
+            ask("MOVE", "new", Destination=f"{served}/deep/renamed")
+            ask("DELETE", "empty")
+        finally:
+            server.terminate()
+    assert run("rclone cat store:rclone/moved/deep/renamed") == "by WebDAV"
+    assert sorted(run("rclone lsf store:rclone/moved").splitlines()) == ["deep/", "small & <ü>"]
+
+
 def backup():
     run("restic init")
     run("restic backup tree")
@@ -78,4 +104,4 @@ def restore():
     same(pathlib.Path("copy/tree"))
 
 
-{"files": files, "backup": backup, "restore": restore}[what]()
+{"files": files, "webdav": webdav, "backup": backup, "restore": restore}[what]()
