@@ -159,10 +159,8 @@ pub struct IndexClient {
     pub owner: Holder,
     /// The command line has none.
     local: Option<LocalState>,
-    /// Tickets that nobody has taken, and when they were opened.
-    tickets: Mutex<Option<(Range<u64>, Instant)>>,
-    /// Held while one caller asks for more.
-    more_tickets: tokio::sync::Mutex<()>,
+    /// Tickets that nobody has taken, and when they were opened. It stays locked while a caller asks for more.
+    tickets: tokio::sync::Mutex<Option<(Range<u64>, Instant)>>,
     stores: Mutex<Option<(Instant, Arc<Vec<Store>>)>>,
 }
 
@@ -172,8 +170,7 @@ impl IndexClient {
             client: Mutex::new(client),
             owner: Holder::default(),
             local,
-            tickets: Mutex::default(),
-            more_tickets: tokio::sync::Mutex::default(),
+            tickets: tokio::sync::Mutex::default(),
             stores: Mutex::default(),
         }
     }
@@ -239,33 +236,24 @@ impl IndexClient {
 
     /// The right to make one file, part or upload, whose id it becomes. Nobody has used it.
     pub async fn ticket(&self) -> IndexResult<u64> {
-        if let Some(ticket) = self.kept_ticket() {
-            return Ok(ticket);
-        }
-        let _asking = self.more_tickets.lock().await;
-        if let Some(ticket) = self.kept_ticket() {
+        let mut kept = self.tickets.lock().await;
+        if let Some((tickets, opened)) = &mut *kept
+            && let Some(ticket) = tickets.next().filter(|_| opened.elapsed() < TICKET_KEPT)
+        {
             return Ok(ticket);
         }
         let opened = Instant::now();
         let first: u64 = expect_kind(self.append(Order::OpenTickets(self.owner)).await?)?;
-        *locked(&self.tickets) = Some((first + 1..first + TICKETS, opened));
+        *kept = Some((first + 1..first + TICKETS, opened));
         Ok(first)
-    }
-
-    fn kept_ticket(&self) -> Option<u64> {
-        let mut kept = locked(&self.tickets);
-        let (tickets, opened) = kept.as_mut()?;
-        tickets.next().filter(|_| opened.elapsed() < TICKET_KEPT)
     }
 
     /// Renews a ticket now and then, as long as somebody waits for this: beside a long upload.
     pub async fn renew(&self, ticket: u64) -> Infallible {
         loop {
             tokio::time::sleep(RENEWAL).await;
-            if let Err(error) = self
-                .append(Order::RenewTickets(Ids { ids: vec![ticket] }))
-                .await
-            {
+            let renewal = Order::RenewTickets(Ids { ids: vec![ticket] });
+            if let Err(error) = self.append(renewal).await {
                 tracing::warn!("the ticket of an upload was not renewed: {error}");
             }
         }
@@ -289,11 +277,8 @@ impl IndexClient {
         {
             return Ok(stores.clone());
         }
-        let stores = Arc::new(
-            self.query_stale::<Stores>(Question::Stores(()))
-                .await?
-                .stores,
-        );
+        let Stores { stores } = self.query_stale(Question::Stores(())).await?;
+        let stores = Arc::new(stores);
         *locked(&self.stores) = Some((Instant::now(), stores.clone()));
         Ok(stores)
     }
