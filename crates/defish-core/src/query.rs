@@ -239,8 +239,7 @@ fn disposals(keys: &dyn Keys, MayDelete { store, parts }: &MayDelete) -> IndexRe
 
 /// One page of the parts that an open upload has by now.
 fn upload_parts(keys: &dyn Keys, asked: &ListParts) -> IndexResult<UploadParts> {
-    let upload: Option<Upload> = records::get(keys, &records::upload(&asked.of))?;
-    let Some(Upload { file, done: None }) = upload else {
+    let Some(Upload { file, done: None }) = records::get(keys, &records::upload(&asked.of))? else {
         return refuse!(NoSuchUpload, "there is no such upload, or it has ended");
     };
     let list = numbered(records::UPLOAD_PART, asked.of.upload);

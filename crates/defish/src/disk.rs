@@ -269,13 +269,12 @@ impl Disk {
 
     /// Each attempt has a temporary file of its own.
     fn receive(self: &Arc<Disk>, id: u64, size: u64) -> Arriving {
+        let name = format!("incoming/{}", rand::random::<u128>());
         Arriving {
             disk: self.clone(),
             id,
             size,
-            path: self
-                .folder
-                .join(format!("incoming/{}", rand::random::<u128>())),
+            path: self.folder.join(name),
             file: None,
             computed: Label::default(),
             unsynced: 0,

@@ -130,6 +130,8 @@ impl From<IndexError> for S3Error {
                 // A retry can succeed: the idempotency key has expired, too few nodes have the bytes, or a node has restarted or the
                 // bucket was created anew meanwhile.
                 Why::TicketEnded | Why::TooFewHolders | Why::Outdated => Code::ServiceUnavailable,
+                // Nodes store their refusals, so this one cannot get a reason of its own.
+                Why::TooLarge if refusal.sentence.contains("metadata") => Code::MetadataTooLarge,
                 Why::TooLarge => Code::EntityTooLarge,
                 Why::InvalidBucketName => Code::InvalidBucketName,
                 Why::Revoked => Code::InvalidAccessKeyId,

@@ -7,6 +7,7 @@ import concurrent.futures
 import hashlib
 import os
 import sys
+import urllib.error
 import urllib.request
 
 import boto3
@@ -55,6 +56,9 @@ def files():
         got = other.get_object(Bucket="one", Key="large", Range=f"bytes={wanted}")
         assert body(got) == expected and got["ResponseMetadata"]["HTTPStatusCode"] == 206
     refused("InvalidRange", one.get_object, Bucket="one", Key="large", Range="bytes=9999999-")
+    for ignored in ("bytes=0-1,5-6", "lines=3"):
+        assert body(one.get_object(Bucket="one", Key="large", Range=ignored)) == large
+    refused("MetadataTooLarge", one.put_object, Bucket="one", Key="b", Body=b"", Metadata={"long": "x" * 3000})
     assert one.head_object(Bucket="one", Key="large")["ContentLength"] == len(large)
     refused("BadDigest", one.put_object, Bucket="one", Key="large", Body=b"x" * 5000, ContentMD5="1B2M2Y8AsgTpgAmY7PhCfg==")
     assert body(one.get_object(Bucket="one", Key="large")) == large
@@ -73,6 +77,9 @@ def conditions():
     refused(412, other.put_object, Bucket="one", Key="c", Body=b"2", IfMatch='"0"')
     other.put_object(Bucket="one", Key="c", Body=b"2", IfMatch=etag)
     refused(412, other.delete_object, Bucket="one", Key="c", IfMatch=etag)
+    one.put_object(Bucket="one", Key="any", Body=b"")
+    assert "Errors" not in one.delete_objects(Bucket="one", Delete={"Objects": [{"Key": "any", "ETag": "*"}]})
+    refused(404, other.head_object, Bucket="one", Key="any")
     # Of eight who want the lock, one gets it.
     for turn in range(25):
         def wants(number):
@@ -141,7 +148,31 @@ def addresses():
     refused("InvalidAccessKeyId", stranger.list_buckets)
 
 
+def refusals():
+    """What the store cannot do is refused, and is not taken for a PUT or a DELETE."""
+    one.create_bucket(Bucket="bare")
+    refused("NotImplemented", one.delete_bucket_metadata_configuration, Bucket="bare")
+    one.head_bucket(Bucket="bare")
+    refused("NotImplemented", one.rename_object, Bucket="one", Key="c", RenameSource="one/copy")
+    refused("NoSuchUpload", one.upload_part, Bucket="one", Key="c", UploadId="", PartNumber=1, Body=b"part")
+    assert body(one.get_object(Bucket="one", Key="c")) == b"2"
+    assert post_form("form") == 204 and body(other.get_object(Bucket="one", Key="form")) == b"meow"
+    assert post_form("${filename}") == 501
+
+
+def post_form(name):
+    """Sends a file as a browser does, and returns the status."""
+    form = one.generate_presigned_post("one", name)
+    fields = [(f'"{field}"', value) for field, value in form["fields"].items()] + [('"file"; filename="cat"', "meow")]
+    text = "".join(f"--cut\r\nContent-Disposition: form-data; name={field}\r\n\r\n{value}\r\n" for field, value in fields) + "--cut--\r\n"
+    request = urllib.request.Request(form["url"], text.encode(), {"Content-Type": "multipart/form-data; boundary=cut"})
+    try:
+        return urllib.request.urlopen(request, timeout=10).status
+    except urllib.error.HTTPError as error:
+        return error.code
+
+
 one.create_bucket(Bucket="one")
-for part in (files, conditions, listings, uploads, addresses):
+for part in (files, conditions, listings, uploads, addresses, refusals):
     part()
     print(part.__name__, "are as S3 has them", flush=True)

@@ -65,7 +65,7 @@ impl Node {
 
     /// For an S3 GET or HEAD: narrows `reading.range`, at first the whole file, to one part of a multipart upload (`partNumber`) or to
     /// the `Range` header. If the client asks for checksums, adds those of the selected bytes to the response's `headers`. Returns
-    /// whether the response is partial (206).
+    /// whether the response is partial (206). As in S3, a header with several ranges, or a malformed one, selects the whole file.
     async fn select_bytes(
         &self,
         request: &Request,
@@ -88,10 +88,8 @@ impl Node {
                 let record = self.index.parts(vec![id]).await?.remove(&id);
                 checksum_headers.extend(record.and_then(|it| as_header(&it.checksum)));
             }
-        } else if let Some(range) = request.header("range") {
-            let malformed = |_| s3_error!(InvalidArgument, "no range is written {range:?}");
+        } else if let Ok(range) = dto::Range::parse(&request.header("range").unwrap_or_default()) {
             let outside = |_| s3_error!(InvalidRange, "the file has {size} bytes");
-            let range = dto::Range::parse(&range).map_err(malformed)?;
             (reading.range, is_partial) = (range.check(size).map_err(outside)?, true);
             // No checksum is stored for an arbitrary range.
             checksum_headers.clear();
@@ -107,11 +105,8 @@ impl Node {
 
 /// The bytes of a file. If no store gives them, the error is never "no such key": a client that hears that might write the file anew.
 pub async fn download(reading: Reading) -> S3Result<Body> {
-    match reading
-        .into_body()
-        .await
-        .map_err(|it| it.downcast::<IndexError>())
-    {
+    let body = reading.into_body().await;
+    match body.map_err(|it| it.downcast::<IndexError>()) {
         Ok(body) => Ok(Body::http_body_unsync(body)),
         Err(Ok(of_index)) => Err(of_index.into()),
         Err(Err(error)) => {

@@ -138,14 +138,11 @@ impl Node {
         let most = request.parse_header("x-amz-max-parts")?;
         let most = most.map_or(PAGE, |it: u32| it.min(PAGE));
         let (file, sums) = (&reading.file, checksums(&reading.file));
-        let mut page = Vec::new();
-        if file.parts > 0 {
-            let ids = reading.parts.iter().map(|(id, _)| *id);
-            let ids: Vec<u64> = ids.skip(after as usize).take(most as usize).collect();
-            // The size and the checksum of each part are in its record in the index.
-            let mut records = self.index.parts(ids.clone()).await?;
-            page.extend(ids.iter().filter_map(|id| records.remove(id)));
-        }
+        let ids = reading.parts.iter().map(|(id, _)| *id);
+        let ids: Vec<u64> = ids.skip(after as usize).take(most as usize).collect();
+        // The size and the checksum of each part are in its record in the index.
+        let mut records = self.index.parts(ids.clone()).await?;
+        let page = Vec::from_iter(ids.iter().filter_map(|id| records.remove(id)));
         Xml::response("GetObjectAttributesResponse", |xml| {
             xml.add("ETag", &file.etag);
             if !sums.is_empty() {

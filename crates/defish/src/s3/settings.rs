@@ -45,9 +45,9 @@ const FIXED_ANSWERS: [(&str, &str); 21] = [
     ("website", "NoSuchWebsiteConfiguration"),
 ];
 
-/// What cannot even be asked for.
-const UNSUPPORTED_SETTINGS: &str =
-    "analytics intelligent-tiering inventory metadataTable metrics session";
+/// What cannot even be asked for. If it were ignored, a PUT or a DELETE of it would change the file or the bucket itself.
+const UNSUPPORTED_SETTINGS: &str = "abac analytics intelligent-tiering inventory metadataConfiguration metadataInventoryTable \
+                                    metadataJournalTable metadataTable metrics renameObject session";
 
 /// The row of [`FIXED_ANSWERS`] that a request asks for, if any. A HEAD always asks about the bucket or the file itself.
 ///

@@ -36,6 +36,11 @@ impl S3 for Node {
         put.path = self.authorize(&request, Role::Writer, bucket, key).await?;
         self.find(&mut put.path).await?;
         let (form, mut headers) = (request.input, HeaderMap::new());
+        // The library does not tell the name of the browser's file. All such uploads would overwrite one file.
+        if form.key.contains("${filename}") {
+            let sentence = "the field key must have the whole name, and no ${filename}";
+            return Err(s3_error!(NotImplemented, "{sentence}"));
+        }
         for (name, value) in [
             ("cache-control", form.cache_control),
             ("content-disposition", form.content_disposition),
@@ -154,11 +159,8 @@ impl Node {
                 id: source.file.id,
                 headers: put.file.headers,
             };
-            let named = self
-                .index
-                .append_once(Order::ReplaceHeaders(command))
-                .await?;
-            return copy_response("CopyObjectResult", &expect_kind(named)?);
+            let named = self.index.append_once(Order::ReplaceHeaders(command));
+            return copy_response(is_part, &expect_kind(named.await?)?);
         } else if !has_new_headers {
             // Take the source's headers without its checksums, which are computed again below.
             put.file.headers = mem::take(&mut source.file.headers);
@@ -173,10 +175,7 @@ impl Node {
         let algorithm = algorithm.or(source_header.map(|it| it.replace(CHECKSUM_PREFIX, "")));
         let checks = Checks::computing(&algorithm.unwrap_or_default());
         let (named, _) = self.store(put, download(source).await?, checks).await?;
-        match is_part {
-            true => copy_response("CopyPartResult", &named),
-            false => copy_response("CopyObjectResult", &named),
-        }
+        copy_response(is_part, &named)
     }
 
     /// Removes the file that was found at a path.
@@ -260,10 +259,12 @@ impl Node {
 }
 
 /// What a client hears about a copy.
-fn copy_response(element: &str, named: &Named) -> Response {
-    Xml::response(element, |xml| {
-        xml.add_date_and_etag(named.date, &named.etag)
-    })
+fn copy_response(is_part: bool, Named { date, etag, .. }: &Named) -> Response {
+    let element = match is_part {
+        true => "CopyPartResult",
+        false => "CopyObjectResult",
+    };
+    Xml::response(element, |xml| xml.add_date_and_etag(*date, etag))
 }
 
 /// The bytes that a copy takes out of a file of this size.
@@ -290,7 +291,7 @@ fn has_condition(wanted: &ObjectIdentifier) -> bool {
 fn meets_condition(wanted: &ObjectIdentifier, file: &File) -> bool {
     let (etag, date) = (wanted.e_tag.as_ref(), wanted.last_modified_time.as_ref());
     let size = wanted.size.map(u64::try_from);
-    etag.is_none_or(|it| it.value() == file.etag)
+    etag.is_none_or(|it| ["*", &file.etag].contains(&it.value()))
         && date.is_none_or(|it| *it == dto::Timestamp::from(whole_seconds(file.date)))
         && size.is_none_or(|it| it == Ok(file.size))
         && wanted.version_id.as_ref().is_none_or(|it| it == "null")
