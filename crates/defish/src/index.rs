@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use defish_core::Defish;
+use defish_core::limits::RECORDS;
 use defish_core::limits::TICKETS;
 use defish_core::model::{
     Command, Found, Holder, Ids, Order, Part, Parts, Path, Query, Question, Refusal, Reply, Store,
@@ -164,6 +165,15 @@ pub struct IndexClient {
     stores: Mutex<Option<(Instant, Arc<Vec<Store>>)>>,
 }
 
+/// The ids of the parts that a file has on disks. `None`: there is no such file.
+pub fn part_ids(found: Found) -> Option<Vec<u64>> {
+    found.file.map(|file| match found.manifest {
+        Some(manifest) => manifest.ids,
+        None if file.inline.is_some() => Vec::new(),
+        None => vec![file.id],
+    })
+}
+
 impl IndexClient {
     pub fn new(client: Client, local: Option<LocalState>) -> IndexClient {
         IndexClient {
@@ -265,9 +275,17 @@ impl IndexClient {
     }
 
     /// The records of parts by their ids, with everything that was acknowledged before.
-    pub async fn parts(&self, ids: Vec<u64>) -> IndexResult<BTreeMap<u64, Part>> {
-        let Parts { parts, .. } = self.query(Question::Parts(Ids { ids })).await?;
-        Ok(parts.into_iter().map(|it| (it.id, it.part)).collect())
+    pub async fn parts(&self, mut ids: Vec<u64>) -> IndexResult<BTreeMap<u64, Part>> {
+        ids.sort_unstable();
+        let mut found = BTreeMap::new();
+        // The index answers page by page.
+        while !ids.is_empty() {
+            let asked = ids.iter().copied().take(RECORDS).collect();
+            let page: Parts = self.query(Question::Parts(Ids { ids: asked })).await?;
+            found.extend(page.parts.into_iter().map(|it| (it.id, it.part)));
+            ids.retain(|id| *id > page.to);
+        }
+        Ok(found)
     }
 
     /// All stores, as they were a moment ago.

@@ -6,11 +6,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use axum::http::{Extensions, HeaderMap, Method, Uri};
 use axum::{extract::Request, middleware::Next, response::Response};
-use defish_core::{limits::RECORDS, model::Role};
-use s3s::{Body, S3Request, S3Response, S3Result, route::S3Route, validation::NameValidation};
+use defish_core::model::Role;
+use s3s::{Body, S3Request, S3Response, S3Result, s3_error};
+use s3s::{route::S3Route, validation::NameValidation};
 use wire::web_pages::{STYLE, page_file};
 
-use crate::{health::Health, node::Node};
+use crate::{health::Health, index::part_ids, node::Node};
 
 /// Middleware that answers with the files of the page, and passes all other requests on. For a client of S3, `/` stays the list of
 /// buckets: it signs in a header or in the query string, or it does not ask for HTML.
@@ -55,21 +56,17 @@ impl S3Route for About {
         let query = request.uri.query().unwrap_or_default().as_bytes();
         let params = BTreeMap::from_iter(form_urlencoded::parse(query));
         let [bucket, file] = ["bucket", "key"].map(|name| params.get(name).map_or("", |it| &**it));
-        let key = self.0.authorize(&request, Role::Reader, bucket).await?;
-        let (health, mut holders) = (Health::query(&self.0.index).await?, BTreeSet::new());
+        let About(node) = self;
+        let mut path = node.authorize(&request, Role::Reader, bucket, file).await?;
+        let key = node.current_key(&path.signer).await?;
+        let (health, mut holders) = (Health::query(&node.index).await?, BTreeSet::new());
         if !bucket.is_empty() {
-            for parts in self.0.find_file(bucket, file).await?.parts.chunks(RECORDS) {
-                let records = self
-                    .0
-                    .index
-                    .parts(parts.iter().map(|(id, _)| *id).collect());
-                holders.extend(records.await?.into_values().flat_map(|it| it.holders));
-            }
+            let ids = part_ids(node.find(&mut path).await?).ok_or_else(|| s3_error!(NoSuchKey))?;
+            let parts = node.index.parts(ids).await?;
+            holders.extend(parts.into_values().flat_map(|it| it.holders));
         }
-        let holding = health
-            .stores
-            .iter()
-            .filter(|it| holders.contains(&it.store));
+        let stores = health.stores.iter();
+        let holding = stores.filter(|it| holders.contains(&it.store));
         let answer = serde_json::json!({
             "name": key.name, "role": format!("{:?}", key.role()).to_lowercase(), "bucket": key.bucket,
             "holders": Vec::from_iter(holding.map(|it| (&it.node, it.is_away))),

@@ -1,47 +1,24 @@
 //! `defish ls` and `defish store`: which nodes hold which files.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::io::{Write as _, stdout};
 
 use anyhow::{Context as _, Result, bail};
 use defish_core::limits::RECORDS;
-use defish_core::model::{Buckets, Ids, List, Listed, Listing, Parts, Question};
+use defish_core::model::{Buckets, List, Listed, Listing, Question};
 
 use super::remote::split_name;
-use crate::index::IndexClient;
-
-/// The holders of any number of parts, by the ids of the parts. The index answers page by page.
-async fn holders(index: &IndexClient, mut ids: Vec<u64>) -> Result<BTreeMap<u64, Vec<u64>>> {
-    ids.sort_unstable();
-    let mut found = BTreeMap::new();
-    while !ids.is_empty() {
-        let asked = ids.iter().copied().take(RECORDS).collect();
-        let page: Parts = index.query(Question::Parts(Ids { ids: asked })).await?;
-        found.extend(page.parts.into_iter().map(|it| (it.id, it.part.holders)));
-        ids.retain(|id| *id > page.to);
-    }
-    Ok(found)
-}
-
-/// The ids of the parts that a file has on disks. `None`: there is no such file.
-async fn part_ids(index: &IndexClient, bucket: &str, key: &str) -> Result<Option<Vec<u64>>> {
-    let found = index.find(bucket, key).await?;
-    Ok(found.file.map(|file| match found.manifest {
-        Some(manifest) => manifest.ids,
-        None if file.inline.is_some() => Vec::new(),
-        None => vec![file.id],
-    }))
-}
+use crate::index::{IndexClient, part_ids};
 
 /// `defish ls`: prints the nodes that have a copy of the file `remote`, which is `BUCKET/NAME`. A file consists of *parts*. The
 /// *holders* of a part are the ids of the *stores* (one folder on each node) that have it. There is one line for each distinct set of
 /// holders.
 pub async fn print_holders(index: &IndexClient, remote: &str) -> Result<()> {
     let (bucket, key) = split_name(remote)?;
-    let ids = part_ids(index, bucket, key).await?;
+    let ids = part_ids(index.find(bucket, key).await?);
     let ids = ids.with_context(|| format!("there is no file {key:?} in the bucket {bucket:?}"))?;
-    let (stores, parts) = (index.stores().await?, holders(index, ids).await?);
-    let (count, holders) = (parts.len(), parts.into_values());
+    let (stores, parts) = (index.stores().await?, index.parts(ids).await?);
+    let (count, holders) = (parts.len(), parts.into_values().map(|it| it.holders));
     let groups: BTreeSet<BTreeSet<u64>> = holders.map(BTreeSet::from_iter).collect();
     let mut out = stdout();
     match groups.len() {
@@ -99,13 +76,13 @@ async fn print_held(
         // `parts` is 0 for a file from a single PUT. Such a file has at most one part, with the id of the file.
         let ids = match file.parts {
             0 => vec![file.id],
-            _ => part_ids(index, bucket, &key).await?.unwrap_or_default(),
+            _ => part_ids(index.find(bucket, &key).await?).unwrap_or_default(),
         };
         ids_by_name.push((key, ids));
     }
     let all_ids = Vec::from_iter(ids_by_name.iter().flat_map(|(_, ids)| ids).copied());
-    let mut held = holders(index, all_ids).await?;
-    held.retain(|_, holders| holders.iter().any(|it| stores.contains(it)));
+    let mut held = index.parts(all_ids).await?;
+    held.retain(|_, part| part.holders.iter().any(|it| stores.contains(it)));
     for (key, ids) in ids_by_name {
         if ids.iter().any(|id| held.contains_key(id)) {
             writeln!(stdout(), "{bucket}/{}", key.escape_debug())?;
