@@ -87,7 +87,8 @@ impl Health {
         let mut absent = index.held.clone();
         absent.retain(|id, _| store_rows.iter().all(|it| it.store != *id || it.is_away));
         let mut copies_short = absent.values().sum();
-        let mut warnings = Vec::from_iter(store_rows.iter().filter_map(StoreHealth::advice));
+        let mut warnings =
+            Vec::from_iter(store_rows.iter().filter_map(|it| it.advice(&store_rows)));
         // The index counts copies, and does not say here which stores share a part. So this is a doubt, and no certainty.
         let may_be_unreadable = absent.len() >= fewest_copies(index);
         if may_be_unreadable {
@@ -217,11 +218,16 @@ impl StoreHealth {
         !self.is_away && !self.is_leaving && self.disk_percent < FULL_FOR_REPAIR
     }
 
-    /// What a person should do about this store.
-    fn advice(&self) -> Option<String> {
+    /// What a person should do about this store, which is one of `all`.
+    fn advice(&self, all: &[StoreHealth]) -> Option<String> {
         let node = &self.node;
+        // A node that has lost its disk has a second store. Then only the id says which one is meant.
+        let word = match all.iter().filter(|it| it.node == *node).count() {
+            1 => node.clone(),
+            _ => format!("{:016x}", self.store),
+        };
         let advice = if self.is_away {
-            format!("{node} does not answer: start it. If it is gone for good: defish leave {node}")
+            format!("{node} does not answer: start it. If it is gone for good: defish leave {word}")
         } else {
             format!(
                 "the disk of {node} is nearly full: from {FULL_FOR_REPAIR} % on it takes no copies of other nodes, and from \

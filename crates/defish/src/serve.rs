@@ -179,6 +179,8 @@ async fn await_cluster(config: &Config, own_raft: SocketAddr) -> (NodeReference,
             && let Ok(mut raft) = raft_client(&own_raft.to_string(), credentials)
             && let Ok(node) = raft.node_behind_endpoint().await
             && let Ok(address) = node.address.parse::<SocketAddr>()
+            // Until gossip has found the address of this node, the daemon names the one that it listens on.
+            && !address.ip().is_unspecified()
             && let Ok(reply) = raft.query(query.clone().into(), is_stale).await
             && !reply.cluster_id.is_empty()
         {
