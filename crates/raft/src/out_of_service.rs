@@ -52,7 +52,7 @@ impl OutOfService {
             shared: Arc::new(shared),
             role,
             refusal,
-            why: Mutex::default(),
+            why: Mutex::new(refusal.to_owned()),
             view: watch::Sender::default(),
             closing: CancellationToken::new(),
         })

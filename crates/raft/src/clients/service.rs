@@ -206,6 +206,7 @@ impl ClientService {
     ) -> Result<(Position, Outcome), Status> {
         let arrived = Instant::now();
         let Some(_slot) = self.waiting.take(payload.encoded_len()) else {
+            self.shared.metrics.entries_refused.inc();
             return self.refuse(
                 ErrorKind::Overloaded,
                 "too much waits already: try again shortly",

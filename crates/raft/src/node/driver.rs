@@ -408,8 +408,10 @@ impl Driver {
             }
             // The entry was not appended, or its outcome is unknown.
             Action::Answer(caller, answer) => {
-                if let Answer::Refused(reason) = &answer {
+                if matches!(answer, Answer::Refused(_) | Answer::LogFull(_)) {
                     metrics.entries_refused.inc();
+                }
+                if let Answer::Refused(reason) = &answer {
                     say!(debug, "PUTENTRY-X", "refused: {reason}");
                 }
                 let _ = caller.reply.send((answer, Instant::now()));
