@@ -8,8 +8,7 @@ spec:
   clusterIP: None
   publishNotReadyAddresses: true
   selector: {app: leeky-raft}
-  ports:
-    - {name: health, port: 6003}
+  ports: [{name: health, port: 6003}]
 ---
 # For clients: only the pods that serve.
 apiVersion: v1
@@ -17,9 +16,7 @@ kind: Service
 metadata: {name: leeky-raft}
 spec:
   selector: {app: leeky-raft}
-  ports:
-    - {name: clients, port: 6004}
-    - {name: s3, port: 6006}
+  ports: [{name: clients, port: 6004}, {name: s3, port: 6006}]
 ---
 apiVersion: apps/v1
 kind: StatefulSet
@@ -31,11 +28,9 @@ spec:
   podManagementPolicy: Parallel
   # A node serves before it votes. This gives it the time for that, before an update stops the next one.
   minReadySeconds: 20
-  selector:
-    matchLabels: {app: leeky-raft}
+  selector: {matchLabels: {app: leeky-raft}}
   template:
-    metadata:
-      labels: {app: leeky-raft}
+    metadata: {labels: {app: leeky-raft}}
     spec:
       # Longer than init.sh gives raft (25 s) and the others (3 s).
       terminationGracePeriodSeconds: 30
@@ -49,14 +44,12 @@ spec:
         fsGroup: 10001
         fsGroupChangePolicy: OnRootMismatch
         seccompProfile: {type: RuntimeDefault}
-      affinity:
-        podAntiAffinity:
-          preferredDuringSchedulingIgnoredDuringExecution:
-            - weight: 100
-              podAffinityTerm:
-                topologyKey: kubernetes.io/hostname
-                labelSelector:
-                  matchLabels: {app: leeky-raft}
+      # On different machines, if there are enough.
+      topologySpreadConstraints:
+        - maxSkew: 1
+          topologyKey: kubernetes.io/hostname
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector: {matchLabels: {app: leeky-raft}}
       containers:
         - name: node
           image: leeky-raft
@@ -84,8 +77,7 @@ spec:
             httpGet: {path: /readyz, port: 6003}
             periodSeconds: 5
             timeoutSeconds: 4
-          resources:
-            requests: {cpu: 100m, memory: 512Mi}
+          resources: {requests: {cpu: 100m, memory: 512Mi}}
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
@@ -93,30 +85,26 @@ spec:
           volumeMounts:
             - {name: data, mountPath: /data}
             - {name: tmp, mountPath: /tmp}
-      volumes:
-        - {name: tmp, emptyDir: {}}
+      volumes: [{name: tmp, emptyDir: {}}]
   volumeClaimTemplates:
     - metadata: {name: data}
       spec:
         accessModes: [ReadWriteOnce]
-        resources:
-          # More than MaxLogBytes (10 GiB), for the state and its snapshots.
-          requests: {storage: 20Gi}
+        # More than MaxLogBytes (10 GiB), for the state and its snapshots.
+        resources: {requests: {storage: 20Gi}}
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata: {name: leeky-raft}
 spec:
   maxUnavailable: 1
-  selector:
-    matchLabels: {app: leeky-raft}
+  selector: {matchLabels: {app: leeky-raft}}
 ---
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata: {name: leeky-raft}
 spec:
-  podSelector:
-    matchLabels: {app: leeky-raft}
+  podSelector: {matchLabels: {app: leeky-raft}}
   ingress:
     - from: [{podSelector: {matchLabels: {app: leeky-raft}}}]
     - from: [{podSelector: {matchLabels: {leeky-raft-client: "true"}}}]

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::{env, fs, process};
 
 use clap::{Command, Parser};
-use clap_complete::Shell;
+use clap_complete::{Generator as _, Shell};
 
 use crate::ClientError;
 
@@ -15,9 +15,7 @@ Completion for bash, zsh and fish, and man pages:
   --shell-files DIR  as the only flag, writes them into DIR, such as /usr/local/share";
 
 /// The verbs that the guides write in capitals. All verbs may be written so, but to offer each one twice would not help.
-const CAPITALS: [&str; 9] = [
-    "PUT", "GET", "DELETE", "CAS", "INCR", "SETEX", "TTL", "LIST", "WATCH",
-];
+const CAPITALS: &str = "PUT GET DELETE CAS INCR SETEX TTL LIST WATCH";
 
 /// Writes completions for bash, zsh and fish, and man pages
 #[derive(Parser)]
@@ -47,15 +45,12 @@ pub fn write_and_exit_if_asked(program: fn() -> Command) {
 /// Writes each file at the place below `share` where its reader looks for it.
 fn write(program: Command, share: &Path) -> io::Result<()> {
     let name = program.get_name();
-    for (shell, folder, file) in [
-        (Shell::Bash, "bash-completion/completions", name.to_owned()),
-        (Shell::Zsh, "zsh/site-functions", format!("_{name}")),
-        (
-            Shell::Fish,
-            "fish/vendor_completions.d",
-            format!("{name}.fish"),
-        ),
+    for (shell, folder) in [
+        (Shell::Bash, "bash-completion/completions"),
+        (Shell::Zsh, "zsh/site-functions"),
+        (Shell::Fish, "fish/vendor_completions.d"),
     ] {
+        let file = shell.file_name(name).replace(".bash", "");
         fs::create_dir_all(share.join(folder))?;
         fs::write(share.join(folder).join(file), completion(&program, shell))?;
     }
@@ -69,7 +64,7 @@ fn completion(program: &Command, shell: Shell) -> String {
     let (name, mut program) = (program.get_name(), program.clone());
     // `defish` has no verbs in capitals.
     if name == "raft-client" {
-        for verb in CAPITALS {
+        for verb in CAPITALS.split(' ') {
             program = program.mut_subcommand(verb.to_lowercase(), |it| it.visible_alias(verb));
         }
     }

@@ -363,7 +363,7 @@ fn the_story_of_an_entry_has_each_step_in_order_at_the_leader_and_at_a_follower(
     }
     let told = cluster.says(&["--story", "INCR", "visitors"]);
     assert!(
-        told.contains("it is committed\n") && told.ends_with("\n1"),
+        told.contains("it is committed\n") && told.ends_with("\n1\n"),
         "{told}"
     );
     let read = cluster.raft_client(&["--story", "GET", "pizza"]);

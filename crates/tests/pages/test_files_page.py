@@ -54,7 +54,7 @@ class Visitor:
         self.page.keyboard.press("Enter")
 
     def change_key(self, *words):
-        self.press("Forget my key")
+        self.press("Sign out")
         expect(self.page.get_by_label("AWS_ACCESS_KEY_ID")).to_be_visible()
         assert self.page.evaluate("sessionStorage.length + localStorage.length + document.cookie.length") == 0
         self.type_key(*self.new_key(*words))

@@ -29,13 +29,6 @@ pub const STYLE: &str = include_str!("page.css");
 const PAGE_POLICY: &str =
     "default-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 
-/// Tells a browser that an answer is data: it must not guess that it is a page, nor run a script that a client has stored in it.
-pub fn mark_as_data(response: &mut Response) {
-    let (headers, text) = (response.headers_mut(), HeaderValue::from_static);
-    headers.insert(CONTENT_SECURITY_POLICY, text("sandbox; default-src 'none'"));
-    headers.insert(X_CONTENT_TYPE_OPTIONS, text("nosniff"));
-}
-
 /// The answer with a file of one of our own pages. `kind` is `html`, `css` or `javascript`.
 pub fn page_file(kind: &str, text: &'static str) -> Response {
     let kind = format!("text/{kind}; charset=utf-8");

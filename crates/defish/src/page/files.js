@@ -44,7 +44,7 @@ async function showHealth() {
   $("health").replaceChildren(copies_short ? warning(`Copies missing: ${copies_short}. The store makes them anew when it can.`) : whole);
   if (!health) return;
   $("health").append(...health.look.map(warning), element("p", `Files in all buckets: ${health.files} (${sizeText(health.bytes)})`));
-  const stores = health.stores.map((it) => `${it.node}: disk ${it.disk_percent} % full, copies: ${it.copies}`);
+  const stores = health.stores.map((it) => `${it.node}: disk ${it.disk_percent} % full`);
   $("health").append(...stores.sort().map((line) => element("div", line, { className: "faint" })));
 }
 

@@ -32,7 +32,7 @@ use wire::raft::{ErrorKind, Role, certificates_server, peer_server, raft_server,
 use wire::tls::Speaker;
 
 use crate::clients::forward::error_status;
-use crate::clients::{page, web};
+use crate::clients::web;
 use crate::say;
 use crate::shared::DaemonState;
 use crate::shared::credentials::is_revoked;
@@ -203,7 +203,7 @@ fn needed(call: &str) -> Option<Role> {
 fn needed_on_the_web(path: &str) -> Role {
     match path {
         "/v1/query" | "/v1/status" | "/v1/watch" | "/v1/overview" | "/v1/story" => Role::Reader,
-        _ if page::has_file(path) => Role::Reader,
+        "/" | "/script.js" | "/cluster.css" | "/shared.css" => Role::Reader,
         _ => Role::Writer,
     }
 }

@@ -5,22 +5,15 @@ use axum::Router;
 use axum::routing::get;
 use wire::web_pages::{STYLE, page_file};
 
-/// Path, kind and text of each file.
-const FILES: [(&str, &str, &str); 4] = [
-    ("/", "html", include_str!("page/index.html")),
-    ("/script.js", "javascript", include_str!("page/script.js")),
-    ("/cluster.css", "css", include_str!("page/cluster.css")),
-    ("/shared.css", "css", STYLE),
-];
-
 pub fn router() -> Router {
-    let mut router = Router::new();
-    for (path, kind, text) in FILES {
-        router = router.route(path, get(move || async move { page_file(kind, text) }));
-    }
-    router
-}
-
-pub fn has_file(path: &str) -> bool {
-    FILES.iter().any(|(known, ..)| *known == path)
+    let file = |kind, text| get(move || async move { page_file(kind, text) });
+    let script = include_str!("page/script.js");
+    Router::new()
+        .route("/", file("html", include_str!("page/index.html")))
+        .route("/script.js", file("javascript", script))
+        .route(
+            "/cluster.css",
+            file("css", include_str!("page/cluster.css")),
+        )
+        .route("/shared.css", file("css", STYLE))
 }

@@ -40,7 +40,7 @@ use wire::raft::raft_server::Raft;
 use wire::raft::reports_server::Reports as _;
 use wire::raft::{self as pb, ErrorKind, ResultKind};
 use wire::status::{detail_of, is_surely_unwritten, name_of};
-use wire::web_pages::{CalledNames, mark_as_data};
+use wire::web_pages::CalledNames;
 
 use crate::clients::page;
 use crate::reports::service::Reporter;
@@ -549,12 +549,12 @@ async fn refuse_web_pages(
 ) -> Response {
     let (parts, body) = request.into_parts();
     let refusal = |sentence| invalid(sentence).with_code(StatusCode::FORBIDDEN);
-    let mut response = match names.refusal(&parts) {
+    let response = match names.refusal(&parts) {
         Some(sentence) if !for_own_page.is_own_page(&parts) => refusal(sentence).into_response(),
         _ => next.run(Request::from_parts(parts, body)).await,
     };
-    mark_as_data(&mut response);
-    response
+    let policy = ("content-security-policy", "sandbox; default-src 'none'");
+    ([policy, ("x-content-type-options", "nosniff")], response).into_response()
 }
 
 #[cfg(test)]

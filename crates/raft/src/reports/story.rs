@@ -11,7 +11,7 @@ use crate::shared::DaemonState;
 use crate::shared::timeline::Step;
 
 /// A client has its answer when a majority has the entry. For the story, the leader waits so long for the other members.
-const MEMBERS_WAIT: Duration = Duration::from_millis(250);
+const SYNCS_WAIT: Duration = Duration::from_millis(250);
 
 /// Meanwhile it looks so often. If it were woken instead, each write would pay for that.
 const LOOK_PAUSE: Duration = Duration::from_millis(10);
@@ -32,20 +32,17 @@ pub async fn tell(shared: &DaemonState, index: Index) -> Option<Vec<StoryStep>> 
         let of_leader = timeout(LEADER_DEADLINE, ask_leader(shared, index, total));
         story.extend(of_leader.await.ok()??);
     } else {
-        let members = shared.core().latest.members().len();
-        let is_sync = |(step, _): &&(Step, u64)| matches!(step, Step::Synced | Step::SyncedBy(_));
-        while steps.iter().filter(is_sync).count() < members && arrived.elapsed() < MEMBERS_WAIT {
+        let followers = shared.core().latest.members().len().saturating_sub(1);
+        let is_sync = |(step, _): &&(Step, u64)| matches!(step, Step::SyncedBy(_));
+        while steps.iter().filter(is_sync).count() < followers && arrived.elapsed() < SYNCS_WAIT {
             sleep(LOOK_PAUSE).await;
             steps = timeline.steps_of(index).map_or(steps, |(_, newer)| newer);
         }
     }
     for (step, micros) in steps {
         let (kind, node) = match step {
-            Step::Appended => ("appended", shared.id),
-            Step::Synced => ("synced", shared.id),
+            Step::Here(kind) => (kind, shared.id),
             Step::SyncedBy(follower) => ("synced", follower),
-            Step::Committed => ("committed", shared.id),
-            Step::Applied => ("applied", shared.id),
             Step::Answered { .. } => ("answered", shared.id),
         };
         story.push((micros, kind.into(), node));

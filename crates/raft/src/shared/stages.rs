@@ -38,6 +38,9 @@ const NAMES: [&str; 6] = ["append", "sync", "majority", "queue", "execute", "ans
 /// The stages through which a batch goes as a whole, after it was appended.
 const OF_BATCHES: [Stage; 4] = [Stage::Sync, Stage::Majority, Stage::Queue, Stage::Execute];
 
+/// What the story of an entry calls the end of each of these.
+const STEPS: [Option<&str>; 4] = [Some("synced"), Some("committed"), None, Some("applied")];
+
 pub struct Stages {
     seconds: [Histogram; NAMES.len()],
     /// For each of [`OF_BATCHES`], the batches that are in it: the last index, and since when. The core limits how many
@@ -74,7 +77,7 @@ impl Stages {
     pub fn appended(&self, last: Index, since: Instant) {
         let now = Instant::now();
         self.observe(Stage::Append, since, now);
-        self.timeline.mark(Step::Appended, last);
+        self.timeline.mark(Step::Here("appended"), last);
         locked(&self.batches)[0].push_back((last, now));
     }
 
@@ -85,11 +88,8 @@ impl Stages {
         let batches = &mut *locked(&self.batches);
         while let Some((last, since)) = batches[place].pop_front_if(|(last, _)| *last <= index) {
             self.observe(stage, since, now);
-            match stage {
-                Stage::Sync => self.timeline.mark(Step::Synced, last),
-                Stage::Majority => self.timeline.mark(Step::Committed, last),
-                Stage::Execute => self.timeline.mark(Step::Applied, last),
-                Stage::Append | Stage::Queue | Stage::Answer => {}
+            if let Some(kind) = STEPS[place] {
+                self.timeline.mark(Step::Here(kind), last);
             }
             if let Some(next) = batches.get_mut(place + 1) {
                 next.push_back((last, now));

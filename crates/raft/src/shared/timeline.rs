@@ -15,16 +15,11 @@ const MAX_MARKS: usize = 16_384;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Step {
     /// The client has its answer, or the follower that has forwarded the entry. The request had `arrived` at that time.
-    Answered {
-        arrived: Instant,
-    },
-    Appended,
-    /// On the disk of this node.
-    Synced,
-    /// This follower has reported that it is on its disk.
+    Answered { arrived: Instant },
+    /// This follower has reported that the entry is on its disk.
     SyncedBy(NodeId),
-    Committed,
-    Applied,
+    /// A step of the leader itself, with its kind as `StoryStep` in `raft.proto` has it.
+    Here(&'static str),
 }
 
 /// Marks, the oldest first. `Answered` is about the entry at the index. The other steps are about all entries up to it.
@@ -63,7 +58,7 @@ impl Timeline {
             }
         }
         // If this node has not appended the entry, it has forwarded it. Its other marks come from a later time as the leader.
-        if steps.first()?.0 != Step::Appended {
+        if steps.first()?.0 != Step::Here("appended") {
             steps.retain(|(step, _)| matches!(step, Step::Answered { .. }));
         }
         Some((arrived, steps))
@@ -81,28 +76,28 @@ mod tests {
             let (_, steps) = timeline.steps_of(index)?;
             Some(steps.iter().map(|(step, _)| *step).collect::<Vec<_>>())
         };
-        timeline.mark(Step::Committed, 9);
+        timeline.mark(Step::Here("committed"), 9);
         let earlier = locked(&timeline.0)[0].2;
         while Instant::now() == earlier {}
         let arrived = Instant::now();
         let answered = Step::Answered { arrived };
-        timeline.mark(Step::Appended, 8);
+        timeline.mark(Step::Here("appended"), 8);
         timeline.mark(peer, 6);
-        timeline.mark(Step::Synced, 8);
+        timeline.mark(Step::Here("synced"), 8);
         timeline.mark(peer, 8);
         timeline.mark(peer, 9);
         timeline.mark(answered, 7);
-        let all = vec![Step::Appended, Step::Synced, peer, answered];
+        let all = vec![Step::Here("appended"), Step::Here("synced"), peer, answered];
         assert_eq!(
             (steps_of(7), steps_of(6), steps_of(8)),
             (Some(all), None, None)
         );
         let (arrived, index) = (Instant::now(), 20);
         timeline.mark(Step::Answered { arrived }, index);
-        timeline.mark(Step::Appended, index + 1);
+        timeline.mark(Step::Here("appended"), index + 1);
         assert_eq!(steps_of(index), Some(vec![Step::Answered { arrived }]));
         for _ in 0..MAX_MARKS - 4 {
-            timeline.mark(Step::Applied, 10);
+            timeline.mark(Step::Here("applied"), 10);
         }
         assert_eq!((steps_of(7), locked(&timeline.0).len()), (None, MAX_MARKS));
     }

@@ -10,7 +10,7 @@ const GAP = 0.11;
 
 // Each state has a sign and words, so that nobody needs the colours.
 const STATES = {
-  leader: ["★", "leads"], voter: ["✓", "votes"], candidate: ["↑", "asks for votes"], learner: ["○", "has no vote"], behind: ["…", "is behind"],
+  leader: ["★", "leads"], voter: ["✓", "follows"], candidate: ["↑", "asks for votes"], learner: ["○", "follows, no vote"], behind: ["…", "is behind"],
   idle: ["!", "out of service"], outside: ["+", "not taken in"], silent: ["?", "is silent"], dead: ["✕", "is dead"],
 };
 
@@ -21,8 +21,8 @@ let places = new Map();
 let earlierCommit = 0;
 let knownNodes = [];
 
-function html(tag, children, attributes = {}) {
-  const element = Object.assign(document.createElement(tag), attributes);
+function html(tag, children, properties) {
+  const element = Object.assign(document.createElement(tag), properties);
   element.append(...children);
   return element;
 }
@@ -92,8 +92,7 @@ function spread(turns) {
 function showRing(overview) {
   const nodes = [...overview.nodes].sort((one, other) => turnOf(one) - turnOf(other));
   places = new Map(spread(nodes.map(turnOf)).map((turn, number) => [nodes[number].node_id, pointAt(turn)]));
-  const marks = nodes.map(turnOf).map(pointAt).map(([cx, cy]) => svg("circle", { class: "pid", cx, cy, r: 3 }));
-  const discs = nodes.map((node) => {
+  show("ring", nodes.map((node) => {
     const [state, [x, y]] = [stateOf(node, overview), places.get(node.node_id)];
     // The words stand outside of the ring: above a node in its upper half, and otherwise below.
     const wordsAt = y < 0 ? -44 : 37;
@@ -103,22 +102,19 @@ function showRing(overview) {
       svg("text", { class: "sign" }, STATES[state][0]),
       svg("text", { y: wordsAt, "font-weight": "bold" }, node.node.length > 14 ? `…${node.node.slice(-13)}` : node.node),
       svg("text", { y: wordsAt + 16 }, STATES[state][1]));
-  });
-  show("ring", [...marks, ...discs, svg("text", { y: 5 }, "you, the client")]);
+  }));
 }
 
 function showOverview(overview) {
-  const { verdict } = overview;
-  say("summary", verdict.state === "ok" ? "good" : "bad", overview.summary);
+  const { state, troubles, remains } = overview.verdict;
+  say("summary", state === "ok" ? "good" : "bad", overview.summary);
   // The summary has the first trouble.
-  const troubles = [...verdict.troubles.slice(1), ...verdict.remains];
-  show("troubles", troubles.map(({ what, advice }) => html("li", [advice ? `${what}: ${advice}` : what])));
+  const more = [...troubles.slice(1), ...remains];
+  show("troubles", more.map(({ what, advice }) => html("li", [advice ? `${what}: ${advice}` : what])));
   say("served-by", "", `, from ${overview.served_by}`);
   showRing(overview);
-  show("nodes", overview.nodes.map((node) => {
-    const numbers = node.answered ? [node.term, node.applied] : ["", ""];
-    return row(node.node, STATES[stateOf(node, overview)].join(" "), ...numbers);
-  }));
+  const numbersOf = (node) => (node.answered ? [node.term, node.applied] : ["", ""]);
+  show("nodes", overview.nodes.map((node) => row(node.node, STATES[stateOf(node, overview)].join(" "), ...numbersOf(node))));
   show("events", overview.events.reverse().map(({ unix_ms, sentence }) => row(timeOf(new Date(unix_ms)), sentence)));
   earlierCommit = Math.max(...overview.nodes.map((node) => node.commit));
   knownNodes = overview.nodes.filter((node) => node.answered && node.node !== overview.served_by);
@@ -166,20 +162,12 @@ async function playStory(steps) {
 // Browsers may send a request again by themselves. In a session, that writes no second entry.
 async function write(entry) {
   const session = (await call("POST", "v1/sessions")).text;
-  let answer;
-  try {
-    answer = await call("PUT", `v1/sessions/${session}/entries/1`, entry);
-    say("answer", "good", `Written. The state machine answers: ${answer.text}`);
-  } catch (error) {
-    // An entry that the state machine has rejected is in the log, too, and has a story.
-    if (error.written !== "yes") throw error;
-    answer = error;
-    say("answer", "bad", `It is in the log, but the state machine answers: ${error.message}`);
-  }
-  const story = await call("GET", `v1/story?index=${answer.index}`).catch((error) => {
-    byId("story").append(row("", `There is no story: ${error.message}.`));
-  });
-  if (story) await playStory(JSON.parse(story.text));
+  // An entry that the state machine has rejected is in the log, too, and has a story.
+  const rejected = (error) => (error.written === "yes" ? error : Promise.reject(error));
+  const answer = await call("PUT", `v1/sessions/${session}/entries/1`, entry).catch(rejected);
+  say("answer", answer.error ? "bad" : "good", `It is in the log. The state machine answers: ${answer.message ?? answer.text}`);
+  const story = call("GET", `v1/story?index=${answer.index}`);
+  await story.then(({ text }) => playStory(JSON.parse(text)), (error) => show("story", [row("", `No story: ${error.message}.`)]));
 }
 
 async function submit(event) {
