@@ -2,9 +2,7 @@
 services:
   introducer:
     image: leeky-raft-counter
-    build:
-      context: ../..
-      dockerfile: docker/counter/Dockerfile
+    build: {context: ../.., dockerfile: docker/counter/Dockerfile}
     environment: {INTRODUCER: "1", LEEKY_INSECURE: "true"}
     ports: ["127.0.0.1:${RAFT_PORT:-6004}:6004"]
     stop_grace_period: 30s

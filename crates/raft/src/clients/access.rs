@@ -362,7 +362,7 @@ mod tests {
 
     #[test]
     fn over_http_readers_only_read() {
-        for path in ["/v1/query", "/v1/status", "/v1/watch"] {
+        for path in ["/v1/query", "/v1/status", "/v1/watch", "/v1/story", "/"] {
             assert_eq!(needed_on_the_web(path), Role::Reader);
         }
         for path in [

@@ -82,8 +82,7 @@ function spread(turns) {
       const next = (one + 1) % turns.length;
       const distance = turns[next] - turns[one] + (next === 0 ? 1 : 0);
       const push = Math.max(gap - distance, 0) / 2;
-      turns[one] -= push;
-      turns[next] += push;
+      [turns[one], turns[next]] = [turns[one] - push, turns[next] + push];
     }
   }
   return turns;
