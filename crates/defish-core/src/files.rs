@@ -16,6 +16,7 @@ use crate::records::{self, BUCKET, FILE, Transaction, numbered};
 
 /// From this version on, a command is refused if its [`Path::signer`] was revoked. Earlier programs do not know that field.
 const SIGNERS_CHECKED: u32 = 1001;
+const _: () = assert!(SIGNERS_CHECKED <= crate::VERSION);
 
 impl Transaction<'_> {
     pub fn make_bucket(&mut self, ticket: u64, name: &str) -> IndexResult {

@@ -46,7 +46,8 @@ impl History {
             term: 1,
             log_time: Duration::from_secs(self.seconds),
             date: UNIX_EPOCH + Duration::from_secs(1_700_000_000 + self.seconds),
-            version: crate::VERSION,
+            // The first version of the store: its log must give the same state for ever.
+            version: 1000,
         };
         Defish.wake(&mut self.state, &entry).unwrap();
         self.tell_changes();

@@ -338,11 +338,11 @@ fn the_first_over_a_limit_is_refused() {
 #[test]
 fn later_versions_are_understood_or_refused() {
     let mut world = World::new(2, 1);
-    let entry = state_machine_sdk::Entry {
+    let entry = Entry {
         index: 1,
         term: 1,
         log_time: world.now,
-        date: std::time::UNIX_EPOCH,
+        date: UNIX_EPOCH,
         version: 1,
     };
     let mut execute = |bytes: &[u8]| Defish.execute(&mut world.state, &entry, bytes).unwrap();

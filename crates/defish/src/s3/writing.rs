@@ -75,9 +75,9 @@ impl S3 for Node {
 impl Node {
     /// Answers S3's CreateBucket: commits a Raft command that makes the bucket. It is no error if the bucket exists already.
     pub async fn make_bucket(&self, request: &mut Request, path: Path) -> Response {
-        self.current_key(&path.signer).await?;
         // The body may name a region. There is only one, so it is read and not used.
         request.body().await?;
+        self.current_key(&path.signer).await?;
         let name = &request.bucket;
         match self.index.append_once(Order::MakeBucket(path.bucket)).await {
             // In us-east-1, Amazon S3 reports success if the caller owns the bucket already. Here, whoever may make buckets owns all.
