@@ -9,7 +9,7 @@ use axum::extract::Request;
 use axum::http::header::{CONNECTION, CONTENT_LENGTH, CONTENT_TYPE, EXPECT, HeaderValue};
 use axum::http::{HeaderMap, Method, StatusCode};
 use axum::middleware::{Next, from_fn};
-use axum::response::Response;
+use axum::{response::Response, routing::get_service};
 use s3s::HttpError;
 use s3s::config::{S3Config, StaticConfigProvider};
 use s3s::service::S3ServiceBuilder;
@@ -43,8 +43,10 @@ pub fn service(node: Node) -> Router {
         tracing::warn!("a request of S3 was not answered: {error:?}");
         StatusCode::INTERNAL_SERVER_ERROR
     };
+    // Only GET: for a route of ours, the library takes the signature of a form without looking at what the form allows.
+    let about = get_service(HandleError::new(about.build(), unanswered));
     Router::new()
-        .route_service("/_page/about", HandleError::new(about.build(), unanswered))
+        .route("/_page/about", about)
         .fallback_service(HandleError::new(s3.build(), unanswered))
         .layer(from_fn(adapt))
         // Outside of `adapt`, because the page is the only answer that may run scripts.
@@ -53,8 +55,11 @@ pub fn service(node: Node) -> Router {
 
 /// Whether a browser sends a form, with the file in one of its fields.
 pub fn is_form(method: &Method, headers: &HeaderMap) -> bool {
-    let kind = headers.get(CONTENT_TYPE);
-    method == Method::POST && kind.is_some_and(|it| it.as_bytes().starts_with(b"multipart/"))
+    // The S3 library takes it for a form in any case of letters.
+    let kind = headers
+        .get(CONTENT_TYPE)
+        .and_then(|it| it.as_bytes().get(..10));
+    method == Method::POST && kind.is_some_and(|it| it.eq_ignore_ascii_case(b"multipart/"))
 }
 
 /// HTTP middleware around the S3 library. It limits how many browser form uploads run at once, because each is held in memory as a
@@ -110,4 +115,20 @@ async fn rewrite_error(response: Response) -> Response {
     }
     text = text.replace("</Error>", &format!("<RequestId>{id}</RequestId></Error>"));
     Response::from_parts(head, text.into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_form_is_known_in_any_case_of_letters() {
+        for (kind, expected) in [
+            ("Multipart/Form-Data; boundary=a", true),
+            ("text/xml", false),
+        ] {
+            let headers = HeaderMap::from_iter([(CONTENT_TYPE, HeaderValue::from_static(kind))]);
+            assert_eq!(is_form(&Method::POST, &headers), expected, "{kind}");
+        }
+    }
 }
