@@ -529,9 +529,8 @@ impl Keeper {
     /// requests to be listed as a holder of a *part* (a piece of a file), and `lacks` are parts whose copy here is bad. `results` says
     /// for the first jobs in `self.jobs` whether each has succeeded. The other jobs were not begun.
     fn finish_jobs(&mut self, now: Duration, results: &[bool]) -> Task {
-        let jobs = mem::take(&mut self.jobs);
-        let has_more_jobs = results.len() < jobs.len();
-        for ((job, take), has_succeeded) in jobs.into_iter().zip(results) {
+        let done = results.len().min(self.jobs.len());
+        for ((job, take), has_succeeded) in self.jobs.drain(..done).zip(results) {
             match job {
                 // This store has a good copy, and asks to become a holder.
                 Job::Copy(id, ..) | Job::CheckOrDelete(id, _) if *has_succeeded => {
@@ -544,11 +543,14 @@ impl Keeper {
                 _ => {}
             }
         }
-        // `LookAround` scans the same page of the index again, and finds the jobs that are left. If no job has succeeded, that could
-        // repeat for ever, so go to the next page.
-        match has_more_jobs && results.contains(&true) {
-            true => Task::LookAround,
-            false => self.advance_walk(now),
+        // If no job has succeeded, a new look at the page would find the same ones first, and those behind them would never be done.
+        if done > 0 && !results.contains(&true) {
+            return self.begin_jobs(now);
+        }
+        // `LookAround` scans the same page of the index again, and finds the jobs that are left.
+        match mem::take(&mut self.jobs).is_empty() || done == 0 {
+            true => self.advance_walk(now),
+            false => Task::LookAround,
         }
     }
 
@@ -592,5 +594,27 @@ fn request_to_hold(id: u64, part: &Part, instead_of: Option<u64>) -> Take {
         part: id,
         holders: part.holders.clone(),
         instead_of: instead_of.unwrap_or(0),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_large_part_that_cannot_be_copied_does_not_keep_others_from_their_repair() {
+        let part = Part {
+            size: BYTES_AT_ONCE,
+            ..Part::default()
+        };
+        let copy = |id| Job::Copy(id, part.clone(), vec![7]);
+        let mut keeper = Keeper {
+            jobs: vec![(copy(1), None), (copy(2), None)],
+            ..Keeper::default()
+        };
+        let now = Duration::ZERO;
+        assert_eq!(keeper.begin_jobs(now), Task::Work(vec![copy(1)]));
+        assert_eq!(keeper.finish_jobs(now, &[false]), Task::Work(vec![copy(2)]));
+        assert!(!matches!(keeper.finish_jobs(now, &[false]), Task::Work(_)));
     }
 }
