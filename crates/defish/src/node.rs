@@ -64,6 +64,10 @@ pub fn watching_clients(s3: Router) -> Router {
     let noted = Arc::new(Mutex::new(Clients::default()));
     let asked = noted.clone();
     let note = move |request: Request| {
+        // The probe of a load balancer is no client. Clients sign, in a header or in the query string.
+        if !request.headers().contains_key("authorization") && request.uri().query().is_none() {
+            return std::future::ready(request);
+        }
         let mut clients = locked(&noted);
         clients.last = Some(Instant::now());
         clients.calls.retain(|call| call.strong_count() > 0);

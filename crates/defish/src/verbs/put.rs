@@ -101,7 +101,11 @@ impl Put {
             let etag = answer.headers().get("etag").context("a part got no ETag")?;
             let etag = etag.to_str()?;
             list += &format!("<Part><PartNumber>{number}</PartNumber><ETag>{etag}</ETag></Part>");
+            if source.has_ended {
+                break;
+            }
             part = source.next_part().await?;
+            // A pipe may end exactly behind a part.
             if part.0 == 0 {
                 break;
             }

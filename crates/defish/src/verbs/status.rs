@@ -67,11 +67,10 @@ fn print_for_people(health: &Health) -> std::io::Result<()> {
 fn outlook(health: &Health) -> String {
     match (health.repair_begins_s, health.whole_in_s.map(time)) {
         (_, None) => "and they may stay so until a person helps".to_owned(),
-        (0, Some(whole)) => format!("and being made: whole within about {whole}"),
-        (begins, Some(whole)) => format!(
-            "repair begins in {}: whole within about {whole}",
-            time(begins)
-        ),
+        (0, Some(whole)) => format!("and being made: whole in about {whole}"),
+        (begins, Some(whole)) => {
+            format!("repair begins in {}: whole in about {whole}", time(begins))
+        }
     }
 }
 
