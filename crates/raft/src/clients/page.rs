@@ -8,12 +8,10 @@ use wire::web_pages::{STYLE, page_file};
 pub fn router() -> Router {
     let file = |kind, text| get(move || async move { page_file(kind, text) });
     let script = include_str!("page/script.js");
+    let style = include_str!("page/cluster.css");
     Router::new()
         .route("/", file("html", include_str!("page/index.html")))
         .route("/script.js", file("javascript", script))
-        .route(
-            "/cluster.css",
-            file("css", include_str!("page/cluster.css")),
-        )
+        .route("/cluster.css", file("css", style))
         .route("/shared.css", file("css", STYLE))
 }
