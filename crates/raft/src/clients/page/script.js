@@ -1,6 +1,7 @@
 // The page of a cluster. All that comes from nodes or clients is set as text, never as HTML.
 
-const POLL_MS = 1000;
+// The pause before the page asks again: while all is well, and otherwise.
+const [CALM_POLL_MS, POLL_MS] = [2000, 700];
 const ANSWER_DEADLINE_MS = 15000;
 // How long the whole life of an entry is shown.
 const STORY_MS = matchMedia("(prefers-reduced-motion)").matches ? 0 : 6000;
@@ -132,7 +133,7 @@ async function poll() {
     say("summary", "bad", ...(error.written ? [error.message] : [silent, ...links]));
     byId("cluster").className = "outdated";
   }
-  setTimeout(() => requestAnimationFrame(poll), POLL_MS);
+  setTimeout(() => requestAnimationFrame(poll), byId("summary").querySelector(".good") ? CALM_POLL_MS : POLL_MS);
 }
 
 // ---- the life of an entry ----
