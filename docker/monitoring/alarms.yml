@@ -43,6 +43,7 @@ groups:
           summary: "{{ $labels.instance }} runs, but has no leader, or its state machine does not follow the log."
           description: Read the reason at http://{{ $labels.instance }}/readyz and in the log of the node.
 
+      # Such as a missing voter, a slow disk, or a log with 90 % of MaxLogBytes.
       - alert: LeekyStatusHasAlarm
         expr: leeky_raft_alarms > 0
         for: 5m
@@ -59,14 +60,6 @@ groups:
         annotations:
           summary: The cluster {{ $labels.cluster }} has fewer than three voters, so the loss of one stops it.
           description: Start or add nodes until three run. If you want a single node, remove this rule.
-
-      - alert: LeekyLogNearlyFull
-        expr: leeky_raft_log_bytes > 0.8 * (leeky_raft_max_log_bytes > 0)
-        for: 5m
-        labels: {severity: warning}
-        annotations:
-          summary: The log of {{ $labels.instance }} has more than 80 % of MaxLogBytes. At 100 % writes are refused.
-          description: Let your program take snapshots, or raise MaxLogBytes on one node after the other.
 
       - alert: LeekyDiskNearlyFull
         expr: leeky_raft_disk_free_bytes < 2^30

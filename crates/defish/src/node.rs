@@ -64,8 +64,10 @@ pub fn watching_clients(s3: Router) -> Router {
     let noted = Arc::new(Mutex::new(Clients::default()));
     let asked = noted.clone();
     let note = move |request: Request| {
-        // The probe of a load balancer is no client. Clients sign, in a header or in the query string.
-        if !request.headers().contains_key("authorization") && request.uri().query().is_none() {
+        // The probe of a load balancer is no client, nor is a page that is left open. Clients sign, in a header or in the query string.
+        let (uri, headers) = (request.uri(), request.headers());
+        let is_signed = headers.contains_key("authorization") || uri.query().is_some();
+        if !is_signed || uri.path().starts_with("/_page/") {
             return std::future::ready(request);
         }
         let mut clients = locked(&noted);

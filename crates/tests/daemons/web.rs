@@ -371,7 +371,25 @@ fn the_story_of_an_entry_has_each_step_in_order_at_the_leader_and_at_a_follower(
         (read.status.code(), &read.stdout[..]),
         (Some(0), &b"cheddar"[..])
     );
-    assert!(String::from_utf8_lossy(&read.stderr).contains("it wrote no entry"));
+    assert!(String::from_utf8_lossy(&read.stderr).contains("there was no entry"));
+}
+
+#[test]
+fn a_node_without_its_log_shows_the_cluster_as_the_others_see_it() {
+    let mut cluster = Cluster::new(3);
+    // So it waits for its folder, and does not join as a new node.
+    cluster.set("LEEKY_DEAD_SERVER_TIMEOUT", "600000");
+    cluster.start_all();
+    let leader = cluster.wait_for_voters(3, SOON);
+    let lost = leader % 3 + 1;
+    cluster.kill(lost);
+    std::fs::remove_dir_all(cluster.data(lost).join("raft")).unwrap();
+    cluster.start(lost);
+    cluster.eventually("two of three voters in its overview", SOON, |cluster| {
+        cluster.status(lost)?;
+        let overview = Http::connect(cluster.address(lost)).ask("GET", "/v1/overview", "", "");
+        overview.body.contains("LOOK: 2 of 3").then_some(())
+    });
 }
 
 /// The leader dies with the answer, and the client sends the same request to another node.

@@ -251,7 +251,7 @@ def test_a_full_log(cluster):
     )
     until("a refusal", lambda: "MaxLogBytes" in cluster.attempt("client", "entry", "x" * 100_000).stderr)
     full = cluster.when_settled("an alarm", lambda it: all(it.all("leeky_raft_alarms")))
-    expect_alarms([well, Phase(LONG, full)], "LeekyNoRoomForWrites", "LeekyLogNearlyFull", "LeekyStatusHasAlarm")
+    expect_alarms([well, Phase(LONG, full)], "LeekyNoRoomForWrites", "LeekyStatusHasAlarm")
 
 
 @pytest.mark.parametrize("size, further_alarms", [("900m", []), ("120m", ["LeekyNoRoomForWrites"])])

@@ -4,7 +4,7 @@ import { ADVICE, encodePath, list, presign, send } from "./s3.js";
 const NAMES_PER_PAGE = 200;
 const SHARE_SECONDS = 24 * 3600;
 // How often a page that somebody can see asks whether all files have their copies.
-const HEALTH_SECONDS = 30;
+const HEALTH_SECONDS = 5;
 // What one request of S3 can bring.
 const UPLOAD_BYTES_MAX = 5 * 2 ** 30;
 

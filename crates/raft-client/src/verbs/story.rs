@@ -20,16 +20,13 @@ const STORY_DEADLINE: Duration = Duration::from_secs(3);
 pub(super) async fn add(client: &Client, output: &mut Output) {
     match story(client).await {
         Ok(lines) => output.stdout = [lines.as_bytes(), &output.stdout].concat(),
-        Err(reason) => {
-            let sentence = format!("The command was carried out, but has no story: {reason}.\n");
-            output.stderr.extend(sentence.bytes());
-        }
+        Err(why) => output.stderr.extend(format!("No story: {why}.\n").bytes()),
     }
 }
 
 /// Asks the node that has answered the last entry, and returns a line for each step.
 async fn story(client: &Client) -> Result<String, String> {
-    let (address, index) = client.last_entry.ok_or("it wrote no entry")?;
+    let (address, index) = client.last_entry.ok_or("there was no entry")?;
     let silent = format!("{address} does not answer any more");
     let channel = connect(&client.options.credentials, address, STORY_DEADLINE).await;
     let mut reports = ReportsClient::new(channel.map_err(|_| &silent)?);

@@ -22,10 +22,10 @@ use crate::limits::{
     MEMBER_PAUSE_MIN, MEMBER_REMINDER,
 };
 use crate::locked;
-use crate::net;
 use crate::say;
 use crate::shared::addresses::Address;
 use crate::shared::{DaemonState, Ending};
+use crate::{net, node::news};
 
 /// A program that reads this format of the log also reads sealed gossip (rule: sealed gossip).
 const FORMAT_WITH_SEALS: Format = 4;
@@ -273,14 +273,9 @@ impl Subscriber {
             }
             let was_there = ["alive", "suspect"].contains(&self.view.borrow().health(id));
             // All nodes notice that a member is gone. The leader tells people, or without a leader everybody.
-            let tells =
-                members.contains(id) && self.shared.leader().is_none_or(|it| it == reported_id);
-            if tells && was_there && ["dead", "left"].contains(&member.health) {
-                let (advice, name) = (
-                    "Start it again, or check the network",
-                    self.shared.name_of(id),
-                );
-                self.shared.report(format!("{name} is gone. {advice}."));
+            let tells = self.shared.leader().is_none_or(|it| it == reported_id);
+            if tells && was_there && members.contains(id) {
+                news::report_health(&self.shared, id, member.health);
             }
             new_view.nodes.insert(id, member);
         }

@@ -46,6 +46,21 @@ pub fn report_members(shared: &DaemonState, new: &Configuration) {
             ((false, _), _) => "has joined, and gets the log",
             _ => "has no vote any more",
         };
-        shared.report(format!("{} {what}.", shared.name_of(node)));
+        report_member(shared, node, what);
     }
+}
+
+/// Reports a member that was there a moment ago, if it is gone. `health` is what gossip says of it now.
+pub fn report_health(shared: &DaemonState, node: NodeId, health: &str) {
+    match health {
+        "dead" => report_member(shared, node, "is dead. Start it, or check the network"),
+        "left" => report_member(shared, node, "was stopped"),
+        _ => {}
+    }
+}
+
+/// The sentence has the id, too: a node that has lost its data comes back under its name, as another node.
+fn report_member(shared: &DaemonState, node: NodeId, what: &str) {
+    let (name, id) = (shared.name_of(node), node.to_string());
+    shared.report(format!("{name} ({id:.8}) {what}."));
 }

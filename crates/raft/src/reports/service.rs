@@ -19,11 +19,10 @@ use wire::raft::reports_client::ReportsClient;
 use wire::raft::reports_server::Reports;
 use wire::raft::{ClusterEvent, NewsReply, StatusReply, StatusRequest, StoryReply, StoryRequest};
 
-use crate::logging::pid;
 use crate::reports::story;
 use crate::shared::DaemonState;
 use crate::shared::journal::Journal;
-use crate::{locked, net};
+use crate::{limits::MAX_DISCOVERED, locked, logging::pid, net};
 
 /// An overview is used again for so long. So many open pages cost the cluster little more than one.
 const OVERVIEW_AGE: Duration = Duration::from_millis(500);
@@ -74,6 +73,11 @@ impl Reporter {
         let mut last = self.last.lock().await;
         if last.made_at.is_none_or(|at| at.elapsed() >= OVERVIEW_AGE) {
             let mut nodes = self.shared.core().latest.members();
+            // A node that is new, or has lost its log, knows no members. It asks those that it has heard of.
+            if nodes.is_empty() {
+                let heard_of = self.shared.addresses.nodes();
+                nodes.extend(heard_of.into_iter().take(MAX_DISCOVERED));
+            }
             nodes.insert(self.shared.id);
             locked(&self.channels).retain(|node, _| nodes.contains(node));
             let answers = join_all(nodes.into_iter().map(|node| self.news_of(node))).await;

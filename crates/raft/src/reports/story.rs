@@ -87,7 +87,7 @@ fn words_for(kind: &str, index: Index) -> String {
     match kind {
         "arrived" => "receives the entry from the client".into(),
         "forwarded" => "is the leader, so the entry is passed on to it".into(),
-        "appended" => format!("appends it to the log as entry {index}, and sends it to all"),
+        "appended" => format!("appends it to the log as entry {index}, and sends it on"),
         "synced" => "has it on its disk".into(),
         "committed" => "counts a majority, itself included: it is committed".into(),
         "applied" => "has applied it to the state machine".into(),

@@ -49,10 +49,8 @@ impl Timeline {
         let mut steps: Vec<(Step, u64)> = Vec::new();
         // An earlier mark may be about another entry, which had this index in an earlier term.
         for &(step, marked, at) in marks.range(marks.partition_point(|mark| mark.2 < arrived)..) {
-            let is_about_it = match step {
-                Step::Answered { .. } => marked == index,
-                _ => marked >= index,
-            };
+            let is_of_batch = !matches!(step, Step::Answered { .. });
+            let is_about_it = marked == index || (is_of_batch && marked > index);
             if is_about_it && steps.iter().all(|(known, _)| *known != step) {
                 steps.push((step, (at - arrived).as_micros().try_into().ok()?));
             }

@@ -22,19 +22,14 @@ let places = new Map();
 let earlierCommit = 0;
 let knownNodes = [];
 
-function html(tag, children, properties) {
-  const element = Object.assign(document.createElement(tag), properties);
-  element.append(...children);
-  return element;
-}
-
-function svg(tag, attributes, ...children) {
-  const element = document.createElementNS("http://www.w3.org/2000/svg", tag);
+function fill(element, attributes, children) {
   for (const [name, value] of Object.entries(attributes)) element.setAttribute(name, value);
   element.append(...children);
   return element;
 }
 
+const html = (tag, children, attributes = {}) => fill(document.createElement(tag), attributes, children);
+const svg = (tag, attributes, ...children) => fill(document.createElementNS("http://www.w3.org/2000/svg", tag), attributes, children);
 const row = (...cells) => html("tr", cells.map((cell) => html("td", [cell])));
 
 // Replaces only the children that have changed, so that a person can select and copy text.
@@ -48,7 +43,7 @@ function show(id, children) {
   while (parent.childNodes.length > children.length) parent.lastChild.remove();
 }
 
-const say = (id, className, ...children) => show(id, [html("span", children, { className })]);
+const say = (id, className, ...children) => show(id, [html("span", children, { class: className })]);
 
 // Calls the node that has served this page. A refusal is thrown as an Error, with the fields of its JSON.
 async function call(method, path, body) {
@@ -107,7 +102,9 @@ function showRing(overview) {
 
 function showOverview(overview) {
   const { state, troubles, remains } = overview.verdict;
-  say("summary", state === "ok" ? "good" : "bad", overview.summary);
+  // The verdict waits some seconds before it counts a silent node as lost.
+  const isWell = overview.nodes.every((node) => node.answered || node.standing !== "voter");
+  say("summary", state !== "ok" ? "bad" : isWell ? "good" : "faint", overview.summary);
   // The summary has the first trouble.
   const more = [...troubles.slice(1), ...remains];
   show("troubles", more.map(({ what, advice }) => html("li", [advice ? `${what}: ${advice}` : what])));
@@ -150,12 +147,14 @@ async function playStory(steps) {
   const [first, leader] = [steps[0].node_id, steps.find((step) => step.kind === "appended")?.node_id];
   const synced = steps.filter((step) => step.kind === "synced").map((step) => step.node_id);
   for (const { kind, node_id: node, micros, sentence } of steps) {
-    byId("story").append(row(`${micros.toLocaleString()} µs`, sentence));
+    const line = byId("story").appendChild(row(`${micros.toLocaleString()} µs`, sentence));
     const ways = {
       arrived: [[null, node]], forwarded: [[first, node]], appended: synced.map((other) => [node, other]),
       synced: [[node, leader]], returned: [[node, first]], answered: [[node, null]],
     };
     await Promise.all((ways[kind] ?? [[node, node]]).map(([from, to]) => move(from, to, STORY_MS / steps.length)));
+    // The visitor has sent something else meanwhile.
+    if (!line.isConnected) return;
   }
 }
 
@@ -165,25 +164,26 @@ async function write(entry) {
   // An entry that the state machine has rejected is in the log, too, and has a story.
   const rejected = (error) => (error.written === "yes" ? error : Promise.reject(error));
   const answer = await call("PUT", `v1/sessions/${session}/entries/1`, entry).catch(rejected);
-  say("answer", answer.error ? "bad" : "good", `It is in the log. The state machine answers: ${answer.message ?? answer.text}`);
-  const story = call("GET", `v1/story?index=${answer.index}`);
-  await story.then(({ text }) => playStory(JSON.parse(text)), (error) => show("story", [row("", `No story: ${error.message}.`)]));
+  if (answer.error) say("answer", "bad", `It is in the log, but the state machine rejects it: ${answer.message}`);
+  else say("answer", "good", `It is in the log. The state machine answers: ${answer.text}`);
+  const untold = (error) => show("story", [row("", `No story: ${error.message}.`)]);
+  await call("GET", `v1/story?index=${answer.index}`).then(({ text }) => void playStory(JSON.parse(text)), untold);
 }
 
 async function submit(event) {
   event.preventDefault();
-  const [text, reads] = [byId("entry").value, event.submitter?.id === "read"];
-  byId("write").disabled = byId("read").disabled = true;
+  const [text, reads] = [byId("entry").value, event.submitter?.id === "query"];
+  byId("write").disabled = byId("query").disabled = true;
   show("story", []);
   say("answer", "faint", "Waiting for the answer …");
   try {
     if (reads) say("answer", "good", `The state machine answers: ${(await call("POST", "v1/query", text)).text}`);
     else await write(text);
   } catch (error) {
-    const outcome = reads ? "" : error.written === "no" ? "Nothing was written. " : "It may have been written: read before you try again. ";
+    const outcome = reads ? "" : error.written === "no" ? "Nothing was written. " : "It may have been written: ask a query before you try again. ";
     say("answer", "bad", outcome + (error.written ? error.message : "The node of this page does not answer."));
   }
-  byId("write").disabled = byId("read").disabled = false;
+  byId("write").disabled = byId("query").disabled = false;
 }
 
 byId("form").addEventListener("submit", submit);
