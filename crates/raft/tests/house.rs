@@ -331,11 +331,14 @@ fn the_top_level_is_as_it_was_drawn() {
 }
 
 /// The files that people read first, and those that they are sent to.
-const GUIDES: [&str; 8] = [
+const GUIDES: [&str; 11] = [
     "README.md",
     "crates/README.md",
     "crates/config/README.md",
     "crates/raft-client/README.md",
+    "crates/defish/README.md",
+    "docker/KUBERNETES.md",
+    "docker/MONITORING.md",
     "docker/README.md",
     "proto/HTTP.md",
     "proto/README.md",
@@ -372,7 +375,8 @@ fn the_links_of_the_guides_lead_somewhere() {
             };
             let linked = match fs::read_to_string(&path) {
                 Ok(linked) => linked,
-                Err(_) if path.is_dir() => String::new(),
+                // A folder, or a picture.
+                Err(_) if path.exists() => String::new(),
                 Err(_) => {
                     wrong.push(format!("{guide}: there is no {target}"));
                     continue;
