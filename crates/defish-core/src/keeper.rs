@@ -158,6 +158,16 @@ pub enum Job {
     Aside(u64),
 }
 
+impl Job {
+    /// The id of its part.
+    fn id(&self) -> u64 {
+        match *self {
+            Job::Copy(id, ..) | Job::Check(id, _) | Job::CheckOrDelete(id, _) => id,
+            Job::Delete(id) | Job::Aside(id) => id,
+        }
+    }
+}
+
 /// The decisions of one store, from one start to the next.
 #[derive(Debug, Default)]
 pub struct Keeper {
@@ -190,6 +200,8 @@ pub struct Keeper {
     unrecorded: BTreeSet<u64>,
     /// What is to be done on this page, each with what the log is to hear when it is done.
     jobs: Vec<(Job, Option<Take>)>,
+    /// Parts of this page whose job has failed. They wait for the next walk: otherwise a large one would come first again and again.
+    failed: BTreeSet<u64>,
 
     /// The next report. It is sent until it is answered.
     report: Report,
@@ -330,6 +342,7 @@ impl Keeper {
     }
 
     fn begin_walk(&mut self, max_reachable_holders: usize) {
+        self.failed.clear();
         (self.page_from, self.max_reachable_holders) = (Some(0), max_reachable_holders);
     }
 
@@ -503,6 +516,8 @@ impl Keeper {
     /// *part* (a piece of a file). A task reads or copies only about [`BYTES_AT_ONCE`], so that reports and deletions need not wait
     /// long. If no job is left, the scan of the file index goes on to its next page.
     fn begin_jobs(&mut self, now: Duration) -> Task {
+        self.jobs
+            .retain(|(job, _)| !self.failed.contains(&job.id()));
         if self.jobs.is_empty() {
             return self.advance_walk(now);
         }
@@ -529,8 +544,12 @@ impl Keeper {
     /// requests to be listed as a holder of a *part* (a piece of a file), and `lacks` are parts whose copy here is bad. `results` says
     /// for the first jobs in `self.jobs` whether each has succeeded. The other jobs were not begun.
     fn finish_jobs(&mut self, now: Duration, results: &[bool]) -> Task {
-        let done = results.len().min(self.jobs.len());
-        for ((job, take), has_succeeded) in self.jobs.drain(..done).zip(results) {
+        let jobs = mem::take(&mut self.jobs);
+        let has_more_jobs = results.len() < jobs.len();
+        for ((job, take), has_succeeded) in jobs.into_iter().zip(results) {
+            if !has_succeeded {
+                self.failed.insert(job.id());
+            }
             match job {
                 // This store has a good copy, and asks to become a holder.
                 Job::Copy(id, ..) | Job::CheckOrDelete(id, _) if *has_succeeded => {
@@ -543,14 +562,10 @@ impl Keeper {
                 _ => {}
             }
         }
-        // If no job has succeeded, a new look at the page would find the same ones first, and those behind them would never be done.
-        if done > 0 && !results.contains(&true) {
-            return self.begin_jobs(now);
-        }
         // `LookAround` scans the same page of the index again, and finds the jobs that are left.
-        match mem::take(&mut self.jobs).is_empty() || done == 0 {
-            true => self.advance_walk(now),
-            false => Task::LookAround,
+        match has_more_jobs && !results.is_empty() {
+            true => Task::LookAround,
+            false => self.advance_walk(now),
         }
     }
 
@@ -561,6 +576,7 @@ impl Keeper {
     /// with each walk, so that the parts in most danger come first. The walk with the limit [`COPIES`] covers all parts, and is the
     /// last.
     fn advance_walk(&mut self, now: Duration) -> Task {
+        self.failed.clear();
         if self.page_from.is_none() {
             // No walk is running.
             return Task::Rest(self.pace.rest);
@@ -608,13 +624,17 @@ mod tests {
             ..Part::default()
         };
         let copy = |id| Job::Copy(id, part.clone(), vec![7]);
-        let mut keeper = Keeper {
-            jobs: vec![(copy(1), None), (copy(2), None)],
-            ..Keeper::default()
+        let (mut keeper, now) = (Keeper::default(), Duration::ZERO);
+        // Each look at the page finds both again.
+        let look = |keeper: &mut Keeper| {
+            keeper.jobs = vec![(copy(1), None), (copy(2), None)];
+            keeper.begin_jobs(now)
         };
-        let now = Duration::ZERO;
-        assert_eq!(keeper.begin_jobs(now), Task::Work(vec![copy(1)]));
-        assert_eq!(keeper.finish_jobs(now, &[false]), Task::Work(vec![copy(2)]));
-        assert!(!matches!(keeper.finish_jobs(now, &[false]), Task::Work(_)));
+        assert_eq!(look(&mut keeper), Task::Work(vec![copy(1)]));
+        assert_eq!(keeper.finish_jobs(now, &[false]), Task::LookAround);
+        assert_eq!(look(&mut keeper), Task::Work(vec![copy(2)]));
+        keeper.finish_jobs(now, &[true]);
+        // The next walk tries it again.
+        assert_eq!(look(&mut keeper), Task::Work(vec![copy(1)]));
     }
 }
