@@ -91,9 +91,11 @@ impl CalledNames {
     /// Whether the page that this port has served sends the request. Such a page may write, so it must have been opened by an IP address,
     /// as `localhost`, or by one of these names: somebody in the same network could own any other.
     pub fn is_own_page(&self, request: &Parts) -> bool {
-        let header = |name| request.headers.get(name)?.to_str().ok();
-        let origin = header(ORIGIN).and_then(|origin| origin.split_once("://"));
-        origin.is_some_and(|(_, host)| Some(host) == header(HOST) && self.contains(host, true))
+        let header = |name: &str| request.headers.get(name)?.to_str().ok();
+        let origin = header("origin").and_then(|origin| origin.split_once("://"));
+        // Behind a proxy, only the browser knows whether the scheme is the same, too.
+        header(SITE_HEADER).is_none_or(|site| site == "same-origin")
+            && origin.is_some_and(|(_, it)| Some(it) == header("host") && self.contains(it, true))
     }
 
     /// Whether this is a name for this node, and not one that a web page can have: an IP address, `localhost`, a name that ends with it, or one of
@@ -137,6 +139,10 @@ mod tests {
         ] {
             let request = axum::http::Request::post("/").header(HOST, host);
             let request = request.header(ORIGIN, origin).body(()).expect("a request");
+            let (mut from_elsewhere, ()) = request.clone().into_parts();
+            let site = HeaderValue::from_static("same-site");
+            from_elsewhere.headers.insert(SITE_HEADER, site);
+            assert!(!names.is_own_page(&from_elsewhere));
             assert_eq!(
                 names.is_own_page(&request.into_parts().0),
                 is_own,

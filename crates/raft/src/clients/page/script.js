@@ -114,7 +114,7 @@ function showOverview(overview) {
   show("nodes", overview.nodes.map((node) => row(node.node, STATES[stateOf(node, overview)].join(" "), ...numbersOf(node))));
   show("events", overview.events.reverse().map(({ unix_ms, sentence }) => row(timeOf(new Date(unix_ms)), sentence)));
   earlierCommit = Math.max(...overview.nodes.map((node) => node.commit));
-  knownNodes = overview.nodes.filter((node) => node.answered && node.node !== overview.served_by);
+  knownNodes = overview.nodes.filter((node) => node.node !== overview.served_by);
 }
 
 const timeOf = (date) => (date.toDateString() === new Date().toDateString() ? date.toLocaleTimeString() : date.toLocaleString());
