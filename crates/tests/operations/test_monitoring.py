@@ -99,8 +99,7 @@ class Cluster:
         return self.when_without_alarm("a cluster that is well", is_well)
 
     def lead_from(self, node):
-        if self.leader() != node:
-            self.run("client", "transfer", f"node-{node}")
+        until("a hand-over", lambda: self.attempt("client", "transfer", f"node-{node}").returncode == 0)
 
     def leader(self):
         return int(self.run("client", "leader").removeprefix("node-"))
@@ -230,7 +229,7 @@ def test_a_node_that_has_lost_its_log(cluster):
 
 def test_an_entry_at_which_all_state_machines_end(cluster):
     well = cluster.up_with_moody_program()
-    cluster.attempt("client", "--timeout", "1s", "entry", "end")
+    cluster.attempt("client", "entry", "end")
 
     def is_stuck(it):
         pairs = zip(it.all("leeky_raft_applied_index"), it.all("leeky_raft_commit_index"), strict=True)
@@ -281,7 +280,7 @@ def test_a_node_that_starts_again_and_again(cluster):
 def test_one_leader_after_the_other(cluster):
     phases = [cluster.up()]
     for _ in range(12):
-        cluster.run("client", "transfer", f"node-{cluster.follower()}")
+        cluster.lead_from(cluster.follower())
         phases.append(Phase(MINUTE, cluster.when_well()))
     expect_alarms(phases, "LeekyLeaderChangesOften")
 

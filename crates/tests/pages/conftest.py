@@ -27,6 +27,9 @@ class Cluster:
             "BIN_DIR": str(PROGRAMS),
             "CLUSTER_DIR": str(folder),
             "CLUSTER_NET": network,
+            # A browser can keep the processors busy, and these tests must know who leads.
+            "LEEKY_ELECT_TIMEOUT_MIN": "2000",
+            "LEEKY_ELECT_TIMEOUT_MAX": "4000",
         }
 
     def run(self, *words):

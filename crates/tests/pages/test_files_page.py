@@ -56,6 +56,7 @@ class Visitor:
     def change_key(self, *words):
         self.press("Sign out")
         expect(self.page.get_by_label("AWS_ACCESS_KEY_ID")).to_be_visible()
+        self.page.wait_for_load_state()
         assert self.page.evaluate("sessionStorage.length + localStorage.length + document.cookie.length") == 0
         self.type_key(*self.new_key(*words))
         expect(self.page.locator("#who")).to_contain_text(words[0])
