@@ -8,11 +8,13 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::future::{BoxFuture, join_all};
+use tokio::net::TcpSocket;
 use tokio::net::lookup_host;
-use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::transport::Endpoint;
 
+use crate::connect::{Opening, connect};
 use crate::raft::peer_client::PeerClient;
 use crate::raft::{DiscoverRequest, ErrorKind};
 use crate::status::detail_of;
@@ -93,21 +95,43 @@ async fn addresses_of(introducers: &[(String, u16)], own: SocketAddr) -> Option<
 }
 
 /// Asks all of them at the same time. Those without a valid answer are left out.
-async fn ask(addresses: Vec<SocketAddr>, from: IpAddr) -> BTreeMap<SocketAddr, Answer> {
-    let mut asking = JoinSet::new();
-    for address in addresses {
-        asking.spawn(async move { Some((address, ask_one(address, from).await?)) });
-    }
-    asking.join_all().await.into_iter().flatten().collect()
+///
+/// This is no `async fn`: the compiler would build HTTP/2 once more in each crate that calls it.
+fn ask(
+    addresses: Vec<SocketAddr>,
+    from: IpAddr,
+) -> BoxFuture<'static, BTreeMap<SocketAddr, Answer>> {
+    let ask = move |address| async move { Some((address, ask_one(address, from).await?)) };
+    Box::pin(async move {
+        join_all(addresses.into_iter().map(ask))
+            .await
+            .into_iter()
+            .flatten()
+            .collect()
+    })
 }
 
 async fn ask_one(address: SocketAddr, from: IpAddr) -> Option<Answer> {
     // Like all connections of the node, this one comes from `BindIp`, if that is a single address.
     let has_source = !from.is_unspecified() && from.is_ipv4() == address.is_ipv4();
     let endpoint = Endpoint::from_shared(format!("http://{address}")).ok()?;
-    let endpoint = endpoint.local_address(has_source.then_some(from));
+    let open = move || -> Opening {
+        Box::pin(async move {
+            let socket = if address.is_ipv4() {
+                TcpSocket::new_v4()?
+            } else {
+                TcpSocket::new_v6()?
+            };
+            if has_source {
+                socket.bind((from, 0).into())?;
+            }
+            let stream = socket.connect(address).await?;
+            stream.set_nodelay(true)?;
+            Ok(Box::new(stream) as _)
+        })
+    };
     let asked = async {
-        let mut peer = PeerClient::new(endpoint.connect().await.ok()?);
+        let mut peer = PeerClient::new(connect(endpoint, Box::new(open)).await.ok()?);
         match peer.discover(DiscoverRequest::default()).await {
             Ok(reply) => Some(Answer::Open(reply.into_inner().cluster_id)),
             Err(status) if detail_of(&status)?.kind() == ErrorKind::Denied => Some(Answer::Secure),

@@ -42,11 +42,16 @@ pub use patience::{patience, patience_ms};
 mod process_group;
 pub use process_group::{ProcessGroup, explain_start};
 
+mod unary;
+
 pub mod calls;
 pub mod connect;
 pub mod gather;
 pub mod introducers;
 pub mod listen;
 pub mod status;
+/// For the programs of this project: nobody else may rely on it.
+#[doc(hidden)]
+pub mod task;
 pub mod tls;
 pub mod web_pages;

@@ -213,7 +213,7 @@ impl Port {
 
 /// Gives a connection a task of its own. It is not generic, so the task is compiled only once for all kinds of listeners.
 fn spawn_connection(io: Box<dyn Socket>, slot: Slot, routers: &Routers, closing: &Closing) {
-    tokio::spawn(serve_connection(io, slot, routers.clone(), closing.clone()));
+    crate::task::spawn(serve_connection(io, slot, routers.clone(), closing.clone()));
 }
 
 /// Changes when the port closes. The port waits until every copy is dropped.

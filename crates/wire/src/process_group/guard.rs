@@ -211,7 +211,7 @@ async fn guard(report: &OsStr, group: i32, argv: &[OsString]) -> io::Result<Exit
 /// Starts tasks that send each signal that these `handlers` receive on to the process group of `child`.
 fn forward_signals(handlers: Vec<(Signal, unix::Signal)>, child: Pid) {
     for (number, mut signals) in handlers {
-        tokio::spawn(async move {
+        crate::task::spawn(async move {
             while signals.recv().await.is_some() {
                 // This fails if the child leads no group. Then it is in the first guard's group, which `ProcessGroup::signal` reaches.
                 let _ = kill_process_group(child, number);
