@@ -85,7 +85,7 @@ impl LocalState {
     /// `raft` is where that of this node listens.
     pub fn new(state: Reader, credentials: Credentials, raft: SocketAddr) -> LocalState {
         let (waiting, callers) = mpsc::channel(CONFIRMED_AT_ONCE);
-        tokio::spawn(confirm_reads(credentials, raft, callers));
+        wire::task::spawn(confirm_reads(credentials, raft, callers));
         LocalState { state, waiting }
     }
 
@@ -224,7 +224,7 @@ impl IndexClient {
         let answer = until_known(DOUBT_DEADLINE, false, send).await;
         if let Err(IndexError::Unknown(_)) = answer {
             let index = self.clone();
-            tokio::spawn(async move {
+            wire::task::spawn(async move {
                 let close = || index.put_entry(ticket, Order::CloseTicket(()));
                 until_known(CLOSING_DEADLINE, true, close).await
             });

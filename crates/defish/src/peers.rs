@@ -302,7 +302,7 @@ mod tests {
         };
         let listener = TcpListener::bind((here, 0)).await.unwrap();
         let address = listener.local_addr().unwrap();
-        tokio::spawn(port.serve(listener, router(served), std::future::pending()));
+        wire::task::spawn(port.serve(listener, router(served), std::future::pending()));
 
         let ask = async |tls: ClientConfig| {
             let peers = Peers::new(secret.clone(), here, security.scheme(), tls);

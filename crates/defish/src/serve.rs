@@ -20,8 +20,8 @@ use state_machine_sdk::stored::{Reader, Stored};
 use state_machine_sdk::{Limits, Listen, serve, termination};
 use tokio::net::TcpListener;
 use tokio::runtime::{Builder, Handle};
-use tokio::task::spawn_blocking;
 use wire::listen::{self, Call, Port, Protocol, exposition};
+use wire::task::spawn_blocking;
 use wire::{raft::NodeReference, tls::Speaker};
 
 use crate::disk::Disk;

@@ -248,7 +248,7 @@ async fn remember_members(home: Arc<Home>, mut driver: DriverHandle) -> anyhow::
         }
         stored.clone_from(&members);
         let home = home.clone();
-        let written = tokio::task::spawn_blocking(move || home.store_last_known(&members)).await?;
+        let written = wire::task::spawn_blocking(move || home.store_last_known(&members)).await?;
         if let Err(error) = written {
             tracing::warn!("[MEMBER] the known members were not written down: {error:#}");
         }

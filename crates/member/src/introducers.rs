@@ -53,7 +53,7 @@ impl Introducers {
     /// out, that name keeps its old addresses.
     pub(crate) async fn resolve(&mut self) {
         let lookups = self.names.iter().cloned().map(|(host, port)| {
-            tokio::spawn(async move {
+            wire::task::spawn(async move {
                 let found = timeout(RESOLVE_TIMEOUT, tokio::net::lookup_host((host, port))).await;
                 let mut found: Vec<SocketAddr> = found.ok()?.ok()?.take(MAX_ADDRESSES).collect();
                 // DNS may change the order of its answers. That must not look like a change of the addresses.

@@ -86,7 +86,7 @@ impl Membership for MembershipService {
         let (mut driver, introducers) = (self.driver.clone(), self.introducers.clone());
         // So that the present state is the first reply.
         driver.published.mark_changed();
-        tokio::spawn(async move {
+        wire::task::spawn(async move {
             let follow = async {
                 while driver.published.changed().await.is_ok() {
                     // The gossip loop's clock, by which the reply turns times into ages.

@@ -56,7 +56,7 @@
 use std::fmt::Display;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use tokio::task::JoinHandle;
+use wire::task::JoinHandle;
 
 pub use server::run;
 pub use shared::Ending;
@@ -145,7 +145,9 @@ fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 /// Waits for work on another thread. Its error, or its panic, becomes a sentence.
-async fn joined<T, E: Display>(work: JoinHandle<Result<T, E>>) -> Result<T, String> {
+async fn joined<T: 'static, E: Display + 'static>(
+    work: JoinHandle<Result<T, E>>,
+) -> Result<T, String> {
     let done = work.await.map_err(|error| error.to_string())?;
     done.map_err(|error| error.to_string())
 }

@@ -12,7 +12,6 @@ use std::sync::{Arc, Mutex};
 use anyhow::Context as _;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
-use tokio::task::JoinHandle;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::server::NamedService as _;
@@ -20,6 +19,7 @@ use tonic::service::Routes;
 use tonic::{Request, Response, Status, Streaming};
 use wire::raft::raft_server::{Raft, RaftServer};
 use wire::raft::{self as pb, ErrorKind};
+use wire::task::JoinHandle;
 
 use crate::clients::listeners::{Listeners, serve_rpc};
 use crate::cluster::certificates;
@@ -76,9 +76,9 @@ impl OutOfService {
         // Closes the ports also if this future is dropped.
         let _closes = self.closing.clone().drop_guard();
         // Follows the gossip daemon, to learn the addresses of the other nodes.
-        let members = tokio::spawn(membership::run(shared.clone(), self.view.clone()));
+        let members = wire::task::spawn(membership::run(shared.clone(), self.view.clone()));
         // Renews the TLS certificate, which may have expired while the node was down.
-        let certificate = tokio::spawn(certificates::keep(shared.clone()));
+        let certificate = wire::task::spawn(certificates::keep(shared.clone()));
         let rpc = self.serve(&listeners.rpc).await?;
         // The socket is cloned, because the daemon uses it again when it goes into service.
         let web = TcpListener::from_std(listeners.web.try_clone()?)?;
@@ -92,7 +92,7 @@ impl OutOfService {
             listeners.level.clone(),
         );
         let closing = self.closing.clone().cancelled_owned();
-        let web = tokio::spawn(shared.ports.web.clone().serve(web, pages, closing));
+        let web = wire::task::spawn(shared.ports.web.clone().serve(web, pages, closing));
         let result = tokio::select! {
             result = work => result,
             ending = shared.wait_for_ending() => match ending {

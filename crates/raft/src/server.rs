@@ -15,7 +15,6 @@ use raft_disk::{Identity, RealDisk};
 use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{mpsc, watch};
-use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use tonic::service::Routes;
 use wire::introducers::find_open_cluster;
@@ -24,6 +23,7 @@ use wire::raft::certificates_server::CertificatesServer;
 use wire::raft::peer_server::PeerServer;
 use wire::raft::raft_server::RaftServer;
 use wire::raft::{self as pb, Role};
+use wire::task::JoinHandle;
 use wire::tls::newcomers::Secrets;
 
 use crate::clients::certify::CertificateService;
@@ -247,7 +247,7 @@ async fn open_or_repair(
     loop {
         let (folder, settings) = (directory.clone(), config.clone());
         let open = move || directory::open(&folder, &settings, new_id);
-        let error = match tokio::task::spawn_blocking(open).await? {
+        let error = match wire::task::spawn_blocking(open).await? {
             Ok(opened) => return Ok(Continue((opened, repairs))),
             Err(error) => error,
         };
@@ -306,8 +306,8 @@ impl Daemon {
         let (disk, durable) = Disk::start(identity, opened.store, opened.witness, shared.clone())?;
         // These two tasks keep the files up to date by which lost data is detected: the witness for this node's own log, and the
         // receipts for the logs of its peers.
-        tokio::spawn(disk.clone().keep_witness(durable.clone()));
-        tokio::spawn(receipts::write(shared.clone(), directory.disk()));
+        wire::task::spawn(disk.clone().keep_witness(durable.clone()));
+        wire::task::spawn(receipts::write(shared.clone(), directory.disk()));
         say!(
             info,
             "ONLINE",
@@ -370,7 +370,7 @@ impl Daemon {
         };
         let pages = http::router(shared.clone(), clients.clone(), not_ready, level);
         // `pending()` as the shutdown signal: this server runs until it is aborted below.
-        let web = tokio::spawn(shared.ports.web.clone().serve(web, pages, pending()));
+        let web = wire::task::spawn(shared.ports.web.clone().serve(web, pages, pending()));
         let ended_by_itself = tokio::select! {
             ending = shared.wait_for_ending() => ending,
             () = shutdown => None,
@@ -404,10 +404,10 @@ impl Daemon {
     /// out a switch to TLS.
     fn spawn_security_tasks(&self) {
         let (shared, clients) = (&self.shared, &self.clients);
-        tokio::spawn(certificates::keep(shared.clone()));
-        tokio::spawn(gossip_key::run(shared.clone()));
-        tokio::spawn(make_first_token(shared.clone(), clients.clone()));
-        tokio::spawn(securing_steps::run(shared.clone(), clients.clone()));
+        wire::task::spawn(certificates::keep(shared.clone()));
+        wire::task::spawn(gossip_key::run(shared.clone()));
+        wire::task::spawn(make_first_token(shared.clone(), clients.clone()));
+        wire::task::spawn(securing_steps::run(shared.clone(), clients.clone()));
     }
 
     /// Starts the task that serves all gRPC services on `listener`, for clients and peers, and returns the task. The standard health
@@ -544,31 +544,34 @@ fn spawn_tasks(
     let guard = |name, task| end_on_panic(name, task, shared.clone());
     // The event loop of the Raft core. `drive` keeps it passive if a disaster recovery replaces this node's cluster.
     let driver = recovery::drive(shared.clone(), driver);
-    guard("the driver", tokio::spawn(driver));
+    guard("the driver", wire::task::spawn(driver));
     // Gives committed entries to the state machine.
-    guard("digest_commits", tokio::spawn(apply.run()));
+    guard("digest_commits", wire::task::spawn(apply.run()));
     // Follows the gossip daemon, and fills `view`.
     let members = membership::run(shared.clone(), view_sender);
-    guard("the view of the members", tokio::spawn(members));
+    guard("the view of the members", wire::task::spawn(members));
     // Tells the core about the nodes in `view`, so that a leader can adjust the membership.
     let newcomers = newcomers::run(shared.clone(), view.clone());
-    guard("the hints for the reconciler", tokio::spawn(newcomers));
+    guard("the hints for the reconciler", wire::task::spawn(newcomers));
     // While this node has no cluster, waits to be added to one, or creates one.
     let founding = founding::run(shared.clone(), view.clone());
-    guard("the lobby", tokio::spawn(founding));
+    guard("the lobby", wire::task::spawn(founding));
     // Checks that this node's state machine gives the same results as the others.
     let comparison = Comparison::new(shared.clone(), disk);
-    guard("the comparison of outcomes", tokio::spawn(comparison.run()));
+    guard(
+        "the comparison of outcomes",
+        wire::task::spawn(comparison.run()),
+    );
     // Looks for other clusters among the known addresses.
     let others = other_clusters::run(shared.clone(), view.clone());
-    guard("the watch for other clusters", tokio::spawn(others));
+    guard("the watch for other clusters", wire::task::spawn(others));
     view
 }
 
 /// Ends the daemon when one of its tasks panics. Then an invariant is broken, and going on could spread the damage. A
 /// crash is safe.
 fn end_on_panic(name: &'static str, task: JoinHandle<()>, shared: Arc<DaemonState>) {
-    tokio::spawn(async move {
+    wire::task::spawn(async move {
         if let Err(error) = task.await
             && error.is_panic()
         {

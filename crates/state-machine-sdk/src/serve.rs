@@ -13,13 +13,13 @@ use futures_util::FutureExt as _;
 use tokio::net::{TcpListener, TcpStream, UnixListener};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::oneshot;
-use tokio::task::JoinHandle;
 use tokio::time::timeout;
 use tonic::service::Routes;
 use tracing::{debug, info, warn};
 use wire::is_local;
 use wire::listen::{self, Ends, Listener, Port, Protocol, descriptors};
 use wire::state_machine::state_machine_server::StateMachineServer;
+use wire::task::JoinHandle;
 
 use crate::limits::{
     HELD_BYTES, Limits, MAX_CONNECTIONS, MAX_STREAMS, MESSAGE_MARGIN_BYTES, SHUTDOWN_SYNC_WAIT,
@@ -207,7 +207,7 @@ pub async fn serve(
     );
 
     // Serve until the caller asks for the end, or the machine fails.
-    let syncing = tokio::spawn(service.clone().sync_when_dirty());
+    let syncing = wire::task::spawn(service.clone().sync_when_dirty());
     let failure = tokio::select! {
         () = shutdown => None,
         error = service.failure() => Some(error),
@@ -278,9 +278,11 @@ async fn start_server(
         Listen::Tcp(address) => {
             // `OfThisMachine` closes connections from other hosts: only the local Raft daemon may call.
             let listener = OfThisMachine(listen_locally(*address).await?);
-            tokio::spawn(port.serve(listener, routes, stop.map(drop)))
+            wire::task::spawn(port.serve(listener, routes, stop.map(drop)))
         }
-        Listen::Unix(path) => tokio::spawn(port.serve(bind_unix(path)?, routes, stop.map(drop))),
+        Listen::Unix(path) => {
+            wire::task::spawn(port.serve(bind_unix(path)?, routes, stop.map(drop)))
+        }
     })
 }
 

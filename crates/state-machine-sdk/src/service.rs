@@ -11,7 +11,6 @@ use bytes::Bytes;
 use crc32c::Crc32cReader;
 use futures_util::stream::{self, BoxStream, StreamExt};
 use tokio::sync::{Mutex, OwnedMutexGuard, Semaphore, watch};
-use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
@@ -19,6 +18,7 @@ use tracing::{debug, info, warn};
 use wire::listen::Call;
 use wire::state_machine as proto;
 use wire::state_machine::state_machine_server::StateMachine;
+use wire::task::spawn_blocking;
 
 use crate::engine::{
     self, Applied, Batch, BatchEntry, Engine, Failure, Handshake, PROTOCOL, Unsynced, bytes_of,
@@ -208,7 +208,7 @@ impl Service {
     pub async fn sync(&self) -> Result<Option<String>, Status> {
         // The sync runs to its end, even if the caller gives up. So the next one begins after it, and only if it did
         // not fail.
-        let ended = tokio::spawn(self.clone().sync_exclusively()).await;
+        let ended = wire::task::spawn(self.clone().sync_exclusively()).await;
         ended.unwrap_or_else(|error| Err(self.status(StorageError::new(error).into())))
     }
 

@@ -4,12 +4,12 @@ use std::cell::Cell;
 
 use tokio::runtime::Handle;
 use tokio::sync::{OwnedMutexGuard, mpsc, watch};
-use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 use tracing::{info, warn};
 use wire::state_machine as proto;
+use wire::task::spawn_blocking;
 
 use crate::chunks::Chunk;
 use crate::engine::{self, Engine, Restore};

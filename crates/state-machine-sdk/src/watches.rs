@@ -10,12 +10,12 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use bytes::Bytes;
 use futures_util::stream::{BoxStream, StreamExt as _};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
-use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep_until, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 use tracing::debug;
 use wire::state_machine as proto;
+use wire::task::spawn_blocking;
 
 use crate::Filter;
 use crate::history::{Change, Compacted, Piece};
@@ -132,7 +132,7 @@ impl Service {
     /// Starts the task that looks for the watches that wait, if it does not run yet.
     fn start_scanning(&self) {
         if !replace(&mut locked(&self.shared.waiters).is_scanning, true) {
-            tokio::spawn(self.clone().scan_for_waiters());
+            wire::task::spawn(self.clone().scan_for_waiters());
         }
     }
 
@@ -260,7 +260,7 @@ impl Watcher {
         };
         // The channel is new, so it has room. `None`: this reply holds no share of the queue's byte limit.
         let _ = self.sender.try_send((Ok(first), None));
-        tokio::spawn(async move {
+        wire::task::spawn(async move {
             let _permit = permit;
             let refusal = self.run().await;
             debug!("[STATEMACHINE] [WATCH-X] {refusal}");

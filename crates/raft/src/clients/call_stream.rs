@@ -78,7 +78,7 @@ pub fn serve(
         deadline: wire::patience(requests.metadata()).map(|it| Instant::now() + it),
     };
     let requests = requests.into_inner();
-    tokio::spawn(answer_all(clients, caller, requests, sender));
+    wire::task::spawn(answer_all(clients, caller, requests, sender));
     // Each message comes with guards that count its memory. The `map` drops them when gRPC takes the message.
     let replies = ReceiverStream::new(replies);
     replies

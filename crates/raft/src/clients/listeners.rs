@@ -3,12 +3,12 @@
 use std::sync::Arc;
 
 use tokio::net::TcpListener;
-use tokio::task::JoinHandle;
 use tonic::service::Routes;
 use tonic_health::server::HealthReporter;
 use wire::listen::Routers;
 use wire::raft::raft_server::Raft;
 use wire::raft::reports_server::ReportsServer;
+use wire::task::JoinHandle;
 
 use crate::clients::{access, web};
 use crate::logging::LevelHandle;
@@ -44,7 +44,7 @@ pub fn serve_rpc(
         web: web::router(raft, reporter, &shared.config),
     };
     let (port, routers) = (shared.ports.rpc.clone(), access::guard(shared, routers));
-    tokio::spawn(async move {
+    wire::task::spawn(async move {
         // Dropping the reporter would end the streams of those who watch the health.
         let _health = health;
         port.serve(listener, routers, closing).await;

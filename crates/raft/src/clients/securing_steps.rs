@@ -133,7 +133,7 @@ async fn get_certificate(shared: &Arc<DaemonState>) -> anyhow::Result<()> {
         "this node has a certificate, and speaks TLS to all nodes that can"
     );
     // This task renews the certificate from now on.
-    tokio::spawn(certificates::keep(shared.clone()));
+    wire::task::spawn(certificates::keep(shared.clone()));
     Ok(())
 }
 

@@ -195,7 +195,7 @@ impl Watches {
             let (sender, receiver) = watch::channel(None);
             (*watched_epoch, *reason) = (epoch, receiver);
             let shared = self.shared.clone();
-            tokio::spawn(async move {
+            wire::task::spawn(async move {
                 sender.send_replace(Some(must_end(&shared, epoch).await));
             });
         }
@@ -273,7 +273,7 @@ impl Watches {
             permit: Some(permit),
         }));
         if let Some(call) = call {
-            tokio::spawn(end_if_unread(Arc::downgrade(&watch), call));
+            wire::task::spawn(end_if_unread(Arc::downgrade(&watch), call));
         }
         Ok(Replies {
             shared: self.shared.clone(),

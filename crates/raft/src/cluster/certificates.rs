@@ -126,7 +126,7 @@ pub async fn write(data: &Path, name: &'static str, text: String) -> anyhow::Res
         disk.rename(&half_made, folder)?;
         Ok(disk.sync_dir()?)
     };
-    tokio::task::spawn_blocking(write).await?
+    wire::task::spawn_blocking(write).await?
 }
 
 /// Background task of a node with a TLS certificate (`identity`; `left()` is its remaining lifetime). Renews the certificate when half

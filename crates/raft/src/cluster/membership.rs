@@ -327,7 +327,7 @@ impl Subscriber {
 
     async fn save(&self) {
         let shared = self.shared.clone();
-        let saved = tokio::task::spawn_blocking(move || shared.addresses.save()).await;
+        let saved = wire::task::spawn_blocking(move || shared.addresses.save()).await;
         if let Ok(Err(error)) = saved {
             tracing::warn!("the addresses of the other nodes could not be saved: {error}");
         }

@@ -461,7 +461,7 @@ async fn store(shared: &DaemonState, recovery: Option<Recovery>) -> Result<(), C
             None => Recovery::withdraw(&data),
         }
     };
-    let stored = joined(tokio::task::spawn_blocking(write)).await;
+    let stored = joined(wire::task::spawn_blocking(write)).await;
     stored.map_err(|sentence| (ErrorKind::NoRecovery, sentence))?;
     show(shared, recovery.as_ref());
     *locked(&shared.others.recovery) = recovery;
@@ -517,7 +517,7 @@ async fn describe(
 /// the new cluster from that file. The snapshot is retried until it succeeds, because a recovery that has begun cannot be cancelled.
 pub fn carry_out(shared: &Arc<DaemonState>, snapshots: &Snapshots) {
     let (shared, snapshots) = (shared.clone(), snapshots.clone());
-    tokio::spawn(async move {
+    wire::task::spawn(async move {
         // Treat the whole log as committed: its last entries may have been acknowledged to clients.
         shared.tell_core(Input::TakeWhole).await;
         let Some(last) = shared.read_core(|raft, _| raft.last().index).await else {

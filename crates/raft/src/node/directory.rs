@@ -234,5 +234,5 @@ pub fn retire(config: &Config, node: NodeId) -> anyhow::Result<()> {
 
 /// [`retire`], on a thread that may block.
 pub async fn retire_async(config: Arc<Config>, node: NodeId) -> anyhow::Result<()> {
-    tokio::task::spawn_blocking(move || retire(&config, node)).await?
+    wire::task::spawn_blocking(move || retire(&config, node)).await?
 }

@@ -8,7 +8,7 @@ use raft_core::{ClusterId, Entry, Index, Persisted, Position, Write};
 use raft_disk::witness::WitnessKeeper;
 use raft_disk::{DiskThread, Identity, IdentityError, LogReader, LogStore, RealDisk, WriteError};
 use tokio::sync::watch;
-use tokio::task::JoinHandle;
+use wire::task::JoinHandle;
 
 use crate::limits::{ROOM_INTERVAL, WITNESS_INTERVAL};
 use crate::locked;
@@ -97,7 +97,7 @@ impl Disk {
     /// entry.
     pub fn read(&self, from: Index, to: Index, max_bytes: usize) -> JoinHandle<Vec<Entry>> {
         let (reader, shared) = (self.reader.clone(), self.shared.clone());
-        tokio::task::spawn_blocking(move || match reader.read(from, to, max_bytes) {
+        wire::task::spawn_blocking(move || match reader.read(from, to, max_bytes) {
             Ok(entries) => {
                 shared.alarm(READ_ALARM, None);
                 entries
@@ -117,7 +117,7 @@ impl Disk {
             loop {
                 let identity = identity.clone();
                 let bind = move || locked(&identity).bind(cluster_id);
-                let written = tokio::task::spawn_blocking(bind).await;
+                let written = wire::task::spawn_blocking(bind).await;
                 match written.map_err(|error| error.to_string())? {
                     // The disk is full, or too many files are open.
                     Err(IdentityError::Disk(failure)) if failure.is_for_want_of_room() => {
@@ -151,7 +151,7 @@ impl Disk {
         if let Some(lost) = self.shared.receipts.lost.get() {
             witness.remember(*lost);
         }
-        let renewed = tokio::task::spawn_blocking(move || {
+        let renewed = wire::task::spawn_blocking(move || {
             // This creates the folder again if somebody has removed it.
             RealDisk::open(data.join(WITNESS_FOLDER))?;
             witness.renew()

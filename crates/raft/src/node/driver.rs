@@ -501,7 +501,7 @@ impl Driver {
             } => {
                 let shared = self.parts.shared.clone();
                 let read = self.parts.disk.read(from, to, max_bytes);
-                tokio::spawn(async move {
+                wire::task::spawn(async move {
                     // If nothing could be read, the core asks again.
                     let entries = read.await.unwrap_or_default();
                     let fetched = Input::Fetched {
@@ -582,9 +582,9 @@ impl Driver {
         say!(warn, "SELF", "cluster {cluster} has given way to another");
         // Keep the record in memory and on the disk, to tell nodes that are down now and ask later.
         locked(&shared.others.ended).push(dissolution);
-        tokio::spawn(async move {
+        wire::task::spawn(async move {
             let data = shared.config.data_dir.clone();
-            let saved = tokio::task::spawn_blocking(move || ended::keep(&data, dissolution)).await;
+            let saved = wire::task::spawn_blocking(move || ended::keep(&data, dissolution)).await;
             if let Ok(Err(error)) = saved {
                 tracing::warn!(
                     "nodes that are switched off now will not learn from this one that the cluster has ended: {error}"
@@ -740,7 +740,7 @@ impl Driver {
         self.is_bound_to_cluster = true;
         let shared = self.parts.shared.clone();
         let written = self.parts.disk.bind(cluster_id);
-        tokio::spawn(async move {
+        wire::task::spawn(async move {
             match written.await {
                 Ok(()) => {
                     say!(info, "SELF", "this node belongs to cluster {cluster_id}");

@@ -481,7 +481,7 @@ mod tests {
             name: String::new(),
         };
         let port = shared.ports.rpc.clone();
-        tokio::spawn(port.serve(listener, axum::Router::new(), std::future::pending()));
+        wire::task::spawn(port.serve(listener, axum::Router::new(), std::future::pending()));
         // Node 1 answers at the addresses of both.
         for node in [1, 2] {
             let members = Configuration::default();

@@ -17,7 +17,7 @@ use crate::shared::DaemonState;
 /// `term` and has not restarted (`boot` is its restart counter), and gives the answer to the Raft core. An error or a timeout counts
 /// as no. So an election can begin without waiting for the election timeout (rule: lost leader).
 pub fn probe(shared: Arc<DaemonState>, peer: NodeId, boot: Boot, term: Term) {
-    tokio::spawn(async move {
+    wire::task::spawn(async move {
         // With a certificate (`identity`), the TLS handshake needs more time.
         let deadline = match shared.identity() {
             None => PROBE_DEADLINE,
@@ -57,7 +57,7 @@ pub fn probe(shared: Arc<DaemonState>, peer: NodeId, boot: Boot, term: Term) {
 /// acknowledged data, for example through a restored backup (rule: rolled-back disk). A background task gives the answer to the core,
 /// with `number`, by which the core matches it to its question. Without an answer, the core asks again later.
 pub fn challenge(shared: Arc<DaemonState>, peer: NodeId, number: u64) {
-    tokio::spawn(async move {
+    wire::task::spawn(async move {
         // The same RPC can also verify an authentication token ("word"). 0: there is none to verify.
         let (addresses, no_word) = (shared.addresses.all_of(peer), 0);
         // Calls `Discover`. Receipts are a node's signed statements about its disk, which peers keep as proof.

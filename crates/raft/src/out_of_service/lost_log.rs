@@ -190,7 +190,7 @@ impl Waiting<'_> {
 /// whether somebody has changed the folder.
 async fn files(folder: &Path) -> anyhow::Result<Vec<(OsString, u64, Option<SystemTime>)>> {
     let folder = folder.to_owned();
-    let listed = tokio::task::spawn_blocking(move || {
+    let listed = wire::task::spawn_blocking(move || {
         // A missing folder counts as empty.
         let entries = std::fs::read_dir(folder).into_iter().flatten().flatten();
         let mut files: Vec<_> = entries

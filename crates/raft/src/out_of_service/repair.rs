@@ -125,7 +125,7 @@ impl Damage {
                 let repair = move || {
                     damaged_log.repair(log_folder, &RealDisk::open(witness_folder)?, answer)
                 };
-                match tokio::task::spawn_blocking(repair).await? {
+                match wire::task::spawn_blocking(repair).await? {
                     Ok(description) => {
                         say!(warn, "REPAIR", "{name} {description}");
                         return Ok(());

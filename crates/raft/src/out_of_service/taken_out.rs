@@ -28,7 +28,7 @@ pub fn read(config: &Config) -> anyhow::Result<Standing> {
 /// Writes down that this node was taken out.
 pub async fn write(config: Arc<Config>, node: NodeId) -> anyhow::Result<()> {
     let write = move || taken_out::write(&config.data_dir, FOLDER, node);
-    Ok(tokio::task::spawn_blocking(write).await??)
+    Ok(wire::task::spawn_blocking(write).await??)
 }
 
 /// A person wants this node back: it gives up its id, and the whole node must start again.

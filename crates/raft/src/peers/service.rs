@@ -103,7 +103,7 @@ impl PeerService {
     /// and the task can still tell the core that the stream has ended.
     async fn serve(&self, kind: StreamKind, request: PeerStream) -> Answer<pb::PeerGoodbye> {
         let service = self.clone();
-        let stream = tokio::spawn(async move { service.stream(kind, request).await });
+        let stream = wire::task::spawn(async move { service.stream(kind, request).await });
         stream.await.map_err(internal)?
     }
 
@@ -565,7 +565,7 @@ impl Peer for PeerService {
         let asked = request.position.map(convert::from_position);
         let snapshots = self.snapshots.clone();
         // `offer` may read from the disk.
-        let offer = tokio::task::spawn_blocking(move || snapshots.offer(asked, request.at_least));
+        let offer = wire::task::spawn_blocking(move || snapshots.offer(asked, request.at_least));
         let offer = offer
             .await
             .map_err(internal)?
@@ -594,7 +594,7 @@ impl Peer for PeerService {
         };
         let snapshots = self.snapshots.clone();
         // `parts` opens the file, which may block.
-        let parts = tokio::task::spawn_blocking(move || {
+        let parts = wire::task::spawn_blocking(move || {
             snapshots.parts(position, request.checksum, request.offset)
         });
         let parts = parts.await.map_err(internal)??;

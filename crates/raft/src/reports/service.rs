@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use raft_client::Survey;
 use futures_util::FutureExt as _;
 use futures_util::future::{BoxFuture, join_all};
-use raft_client::Survey;
 use raft_core::NodeId;
 use serde_json::json;
 use tokio::time::{Instant, timeout};

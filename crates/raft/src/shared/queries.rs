@@ -48,7 +48,7 @@ impl Queries {
             nonce: hello.nonce,
             batch_max: hello.max_queries as usize,
         };
-        tokio::spawn(epoch.run(queue));
+        wire::task::spawn(epoch.run(queue));
         Queries(sender)
     }
 
@@ -106,7 +106,7 @@ impl Epoch {
                 continue;
             }
             let connection = self.clone();
-            tokio::spawn(async move {
+            wire::task::spawn(async move {
                 connection.ask(batch).await;
                 drop(permit);
             });

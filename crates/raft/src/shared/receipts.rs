@@ -101,7 +101,7 @@ pub async fn write(shared: Arc<DaemonState>, folder: Arc<RealDisk>) {
             }
             raft_disk::receipts::write(&*folder, &book)
         };
-        let Ok(written) = tokio::task::spawn_blocking(write).await else {
+        let Ok(written) = wire::task::spawn_blocking(write).await else {
             return; // The blocking task was cancelled at shutdown, or has panicked.
         };
         let failure = written.err();

@@ -84,7 +84,7 @@ impl Answers {
         };
         // The first group is sent at once. A task sends the rest, so that the caller does not wait.
         if send_some() {
-            tokio::spawn(async move {
+            wire::task::spawn(async move {
                 tokio::task::yield_now().await;
                 while send_some() {
                     tokio::task::yield_now().await;

@@ -13,10 +13,10 @@ use raft_core::{
 };
 use raft_node::commits::{Batch, Commits, Hello, Next, Over};
 use tokio::sync::mpsc;
-use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use tonic::Streaming;
 use wire::state_machine as pb;
+use wire::task::JoinHandle;
 
 use crate::limits::{MAX_TITLE_CHARS, SMALL_QUEUE, SNAPSHOT_BEGIN_DEADLINE};
 use crate::locked;

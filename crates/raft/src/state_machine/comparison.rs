@@ -253,7 +253,7 @@ impl Comparison {
                 let shared = self.shared.clone();
                 let question =
                     async move { Peer::reach(&shared, node).await?.ask(after, index).await };
-                asked.push((node, tokio::spawn(timeout(COMPARE_DEADLINE, question))));
+                asked.push((node, wire::task::spawn(timeout(COMPARE_DEADLINE, question))));
             }
         }
         let mut marks = BTreeMap::new();

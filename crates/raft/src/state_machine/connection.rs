@@ -119,7 +119,7 @@ pub async fn open(
     // A watchdog task drops `alive` when the connection has ended or health checks time out. That resolves `ended_or_hangs`.
     let (alive, ended_or_hangs) = oneshot::channel();
     let interval_and_timeout = (MACHINE_CHECK_INTERVAL, MACHINE_SILENCE);
-    tokio::spawn(end_if_it_hangs(channel, ended, alive, interval_and_timeout));
+    wire::task::spawn(end_if_it_hangs(channel, ended, alive, interval_and_timeout));
     Ok(Connection {
         client,
         ended: ended_or_hangs,

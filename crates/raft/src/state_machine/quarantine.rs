@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use raft_core::{ClusterId, Index, NodeId};
 use raft_disk::RealDisk;
-use tokio::task::spawn_blocking;
+use wire::task::spawn_blocking;
 
 use crate::node::directory::FOLDER;
 use crate::say;

@@ -10,8 +10,8 @@ use std::time::Duration;
 use raft_core::{Index, Payload, Refusal, SessionTable};
 use raft_node::commits::Commits;
 use tokio::sync::oneshot;
-use tokio::task::JoinHandle;
 use tokio::time::{Instant, Interval, MissedTickBehavior, timeout_at};
+use wire::task::JoinHandle;
 
 use crate::limits::{END_PATIENCE, SESSION_SWEEP_INTERVAL, SESSION_SWEEPS};
 use crate::say;
@@ -130,7 +130,7 @@ pub fn end(
         answers.push(answer);
     }
     // The answers are not needed. But a proposal is discarded if its receiver is dropped, so this task keeps the receivers alive.
-    tokio::spawn(async move {
+    wire::task::spawn(async move {
         let answered = async {
             for answer in answers {
                 let _ = answer.await;

@@ -24,10 +24,10 @@ use raft_core::{Index, Input, Position, SnapshotMeta, Time};
 use raft_disk::{SnapshotError, SnapshotInfo, SnapshotStore};
 use raft_node::commits::{self, Log, Newest, SNAPSHOT_BACKOFF, Taking};
 use tokio::sync::{Notify, Semaphore, mpsc, watch};
-use tokio::task::spawn_blocking;
 use tokio::time::Instant;
 use tonic::Streaming;
 use wire::state_machine as machine;
+use wire::task::spawn_blocking;
 
 use crate::joined;
 use crate::limits::{
@@ -191,7 +191,7 @@ impl Snapshots {
     /// has begun to send. On failure, `note_failed_attempt` raises an alarm and schedules another attempt.
     pub fn write(&self, taken: Taken) {
         let snapshots = self.clone();
-        tokio::spawn(async move {
+        wire::task::spawn(async move {
             let (Position { index, term }, began) = (taken.meta.position, Instant::now());
             match snapshots.write_all(taken, &snapshots.store).await {
                 Ok(info) => {
@@ -221,7 +221,7 @@ impl Snapshots {
     pub fn note_failed_attempt(&self, reason: &str) {
         locked(&self.state.schedule).not_taken(self.now());
         let state = self.state.clone();
-        tokio::spawn(async move {
+        wire::task::spawn(async move {
             tokio::time::sleep(SNAPSHOT_BACKOFF).await;
             state.wake_applier.notify_one();
         });

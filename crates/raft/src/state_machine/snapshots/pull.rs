@@ -5,10 +5,10 @@ use raft_core::{Index, Input, NodeId, Position};
 use raft_disk::{SnapshotInfo, SnapshotOffer, SnapshotReceiver};
 use raft_node::commits::{Fetch, check_fetched};
 use tokio::sync::mpsc;
-use tokio::task::spawn_blocking;
 use tonic::transport::Channel;
 use wire::raft as pb;
 use wire::raft::peer_client::PeerClient;
+use wire::task::spawn_blocking;
 
 use super::{DAMAGE_ALARM, Snapshots};
 use crate::convert;
@@ -44,7 +44,7 @@ impl Snapshots {
             return;
         };
         let snapshots = self.clone();
-        tokio::spawn(async move {
+        wire::task::spawn(async move {
             while let Some(peer) = fetch.next_peer() {
                 match snapshots.pull_from(peer, &fetch).await {
                     Ok(info) => {

@@ -3,9 +3,9 @@
 use raft_core::Position;
 use raft_disk::{SnapshotError, SnapshotStore};
 use tokio::sync::{mpsc, watch};
-use tokio::task::spawn_blocking;
 use tokio_stream::wrappers::ReceiverStream;
 use wire::state_machine as machine;
+use wire::task::spawn_blocking;
 
 use super::Snapshots;
 use crate::limits::{RESTORE_DEADLINE, SNAPSHOT_PART_DEADLINE, SNAPSHOT_PARTS};

@@ -11,11 +11,11 @@ use std::time::Duration;
 use raft_core::{Calendar, Configuration, Index, OLDEST_FORMAT, Position, SnapshotMeta};
 use raft_disk::{SnapshotError, SnapshotReader};
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
-use tokio::task::spawn_blocking;
 use tokio::time::{Instant, timeout_at};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 use wire::raft::{self as pb, ErrorKind};
+use wire::task::spawn_blocking;
 
 use super::Snapshots;
 use super::serve::send_parts;

@@ -4,11 +4,11 @@ use raft_core::{Index, Position};
 use raft_disk::{SnapshotOffer, SnapshotReader};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
-use tokio::task::spawn_blocking;
 use tokio::time::{Instant, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 use wire::raft as pb;
+use wire::task::spawn_blocking;
 
 use super::Snapshots;
 use crate::limits::{

@@ -12,8 +12,8 @@ use raft_disk::{
     Disk as _, DiskError, RealDisk, SnapshotError, SnapshotOptions, SnapshotReader, SnapshotStore,
 };
 use tokio::sync::oneshot;
-use tokio::task::spawn_blocking;
 use tokio::time::{Instant, timeout_at};
+use wire::task::spawn_blocking;
 
 use super::{Snapshots, Taken};
 use crate::joined;
@@ -77,7 +77,7 @@ impl Snapshots {
     /// Writes the state that the state machine has begun to send, in a task of its own.
     pub fn write_state(&self, taken: Taken, wanted: StateRequest) {
         let snapshots = self.clone();
-        tokio::spawn(async move {
+        wire::task::spawn(async move {
             let written = snapshots.write_in_temp_folder(taken, wanted.name).await;
             let _ = wanted.reply.send(written);
         });
