@@ -439,6 +439,7 @@ impl Daemon {
     /// waiting clients. Returns how the daemon ends.
     async fn stop(&self) -> Ending {
         say!(info, "SELF", "stopping");
+        self.clients.prepare_to_stop();
         // From now on no leader transfers its leadership to this node (rule: graceful leave).
         self.shared.send_to_core(Input::Stopping).await;
         let mut has_left = self.shared.config.leave_on_terminate && self.leave().await;

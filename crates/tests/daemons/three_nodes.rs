@@ -60,6 +60,27 @@ fn a_write_through_any_node_reaches_the_leader_and_is_read_from_any_node() {
 }
 
 #[test]
+fn no_write_fails_while_leadership_is_handed_over() {
+    let cluster = Cluster::started(3, 3);
+    let written = std::thread::scope(|scope| {
+        // Node 1 leads every other time.
+        let orders = scope.spawn(|| {
+            for successor in ["n2", "n1"].repeat(5) {
+                cluster.says(&["transfer", successor]);
+            }
+        });
+        let mut written = 0;
+        while !orders.is_finished() {
+            cluster.put(1, "INCR written").unwrap();
+            written += 1;
+        }
+        written
+    });
+    let counted = cluster.query(1, "GET written", false).unwrap();
+    assert_eq!(counted.data, written.to_string());
+}
+
+#[test]
 fn sigterm_hands_leadership_over_before_the_daemon_ends() {
     let mut cluster = Cluster::started(3, 3);
     let leader = cluster.wait_for_voters(3, SOON);

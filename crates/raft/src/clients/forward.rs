@@ -283,7 +283,7 @@ impl Forwarder {
     }
 
     /// Waits a moment, or until another leader is known.
-    async fn pause(&self, leader: NodeId, deadline: Instant) {
+    pub async fn pause(&self, leader: NodeId, deadline: Instant) {
         let until = (Instant::now() + FORWARD_RETRY).min(deadline);
         let _ = timeout_at(until, self.another_leader(leader)).await;
     }

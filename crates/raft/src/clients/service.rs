@@ -1,5 +1,6 @@
 //! What clients ask. Any node answers every call; what only the leader can do is forwarded.
 
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -13,6 +14,7 @@ use wire::listen::Call;
 use wire::raft::raft_server::Raft;
 use wire::raft::{self as pb, ErrorKind, RecoverStep, Role};
 use wire::state_machine::OutcomeKind as Kind;
+use wire::status::detail_of;
 
 use crate::clients::access::{self, with_audit_log};
 use crate::clients::call_stream::{self, ManyReplies};
@@ -23,7 +25,8 @@ use crate::clients::{credentials, gossip_key, securing, tokens};
 use crate::cluster::membership::MemberView;
 use crate::cluster::recovery;
 use crate::limits::{
-    LAST_ANSWERS, LEAVE_WAIT, MAX_CLIENT_WAIT, MAX_SAVE_WAIT, SAVE_CONFIRM, TRANSFER_DEADLINE,
+    FORWARD_RETRY, LAST_ANSWERS, LEAVE_WAIT, MAX_CLIENT_WAIT, MAX_SAVE_WAIT, SAVE_CONFIRM,
+    TRANSFER_DEADLINE,
 };
 use crate::reports::readiness::{Facts, READY_DEADLINE};
 use crate::reports::status;
@@ -49,6 +52,8 @@ pub struct ClientService {
     watches: Watches,
     snapshots: Snapshots,
     view: tokio::sync::watch::Receiver<Arc<MemberView>>,
+    /// See [`ClientService::prepare_to_stop`].
+    is_about_to_stop: AtomicBool,
 }
 
 /// A request that this node may carry out, or forward to the leader.
@@ -82,7 +87,14 @@ impl ClientService {
             snapshots,
             view,
             shared,
+            is_about_to_stop: AtomicBool::new(false),
         })
+    }
+
+    /// The daemon will stop as soon as another node leads. So no request waits here for that leader: this node would be gone before
+    /// the answer. The client is told that nothing was done, and calls another node.
+    pub fn prepare_to_stop(&self) {
+        self.is_about_to_stop.store(true, Relaxed);
     }
 
     /// The daemon stops: tells every client that waits for an entry that the outcome is unknown. If the connection just
@@ -444,17 +456,26 @@ impl ClientService {
         }
     }
 
+    /// Whether a request that this node has refused with `status` is tried again: nothing was done because the leader changes, and
+    /// there is time left. A forwarded request is tried again by the node that has forwarded it.
+    fn is_for_next_leader(&self, admitted: &Admitted, status: &Status) -> bool {
+        detail_of(status).is_some_and(|detail| detail.kind() == ErrorKind::NotLeader)
+            && !admitted.is_forwarded
+            && !self.is_about_to_stop.load(Relaxed)
+            && Instant::now() + 2 * FORWARD_RETRY < admitted.deadline
+    }
+
     /// Gets a request executed by the leader. If this node leads, it calls `run_here`. Otherwise `forward` sends a copy of the request
     /// to the leader, with the client's role and the remaining time. Forwarding is retried, perhaps with another leader, until there
     /// is an answer or the deadline passes. `if_broken` says whether a retry is allowed when the leader may already have received the
-    /// request.
+    /// request. A request that meets a hand-over waits for the next leader, on the old leader as on any other node.
     async fn at_leader<Q, T, F, G>(
         &self,
         admitted: &Admitted,
         request: &Q,
         if_broken: IfBroken,
         forward: impl Fn(Calls, Q) -> F,
-        run_here: impl FnOnce() -> G,
+        run_here: impl Fn() -> G,
     ) -> Reply<T>
     where
         Q: Fields,
@@ -466,7 +487,13 @@ impl ClientService {
         let mut maybe_sent = false;
         let last_result = loop {
             let leader = match forwarder.route(admitted.is_forwarded, deadline).await {
-                Ok(Route::Here) => break run_here().await,
+                Ok(Route::Here) => match run_here().await {
+                    Err(status) if self.is_for_next_leader(admitted, &status) => {
+                        Box::pin(forwarder.pause(self.shared.id, deadline)).await;
+                        continue;
+                    }
+                    result => break result,
+                },
                 Ok(Route::There(leader)) => leader,
                 Err(status) => break Err(status),
             };
