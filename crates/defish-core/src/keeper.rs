@@ -5,7 +5,7 @@
 //!
 //! | the log says | on the disk | what it does |
 //! |---|---|---|
-//! | this store holds the part | yes | reads it, if that was long ago |
+//! | this store holds the part | yes | reads it, if that was long ago, and repairs it if it is damaged |
 //! | | no | reports that it lacks it |
 //! | others hold it, and this store should | yes or no | checks or copies it, then takes the place of one that should not hold it, or is gone |
 //! | others hold it | yes | deletes it, if all of them are there and have compared their disks |
@@ -148,10 +148,11 @@ pub enum Job {
     /// Copy it from one of these stores: from the next one if that fails, or if a checksum differs. It is done when file and folder
     /// are synced.
     Copy(u64, Part, Vec<u64>),
-    /// Read it whole and compare the checksums. It is done if all are right.
+    /// Read it whole and compare the checksums. Overwrite each damaged block with a good one from any other store. It is done if all
+    /// are right afterwards. A damaged copy is never deleted for that: it may have the last good copy of another block.
     Check(u64, Part),
-    /// As [`Job::Check`]. Delete it if one is wrong.
-    CheckOrDelete(u64, Part),
+    /// As [`Job::Check`], for the third copy of what a client has just written. This must be as fast as the clients are.
+    CheckArrived(u64, Part),
     /// Delete it.
     Delete(u64),
     /// Move it out of the way, to where people can find it.
@@ -162,7 +163,7 @@ impl Job {
     /// The id of its part.
     fn id(&self) -> u64 {
         match *self {
-            Job::Copy(id, ..) | Job::Check(id, _) | Job::CheckOrDelete(id, _) => id,
+            Job::Copy(id, ..) | Job::Check(id, _) | Job::CheckArrived(id, _) => id,
             Job::Delete(id) | Job::Aside(id) => id,
         }
     }
@@ -497,8 +498,9 @@ impl Keeper {
             false => self.request_if_placed_here(id, &part),
         };
         match offer {
-            // Verify the copy before it is offered, and delete it if it is damaged.
-            Some(_) => Some((Job::CheckOrDelete(id, part), offer)),
+            // Verify the copy before it is offered.
+            Some(_) if has_just_arrived => Some((Job::CheckArrived(id, part), offer)),
+            Some(_) => Some((Job::Check(id, part), offer)),
             // A spare copy. Delete it only if all holders are reachable, and have compared their disks with the index.
             None => self.are_reliable(&part.holders).then_some(delete),
         }
@@ -526,13 +528,13 @@ impl Keeper {
         self.jobs.sort_by_key(|(job, _)| match job {
             Job::Delete(_) | Job::Aside(_) => 0,
             Job::Copy(_, _, sources) => sources.len(),
-            Job::Check(..) | Job::CheckOrDelete(..) => COPIES,
+            Job::Check(..) | Job::CheckArrived(..) => COPIES,
         });
         let (mut chosen, mut bytes) = (Vec::new(), 0);
         while bytes < BYTES_AT_ONCE
             && let Some((job, _)) = self.jobs.get(chosen.len())
         {
-            if let Job::Copy(_, part, _) | Job::Check(_, part) | Job::CheckOrDelete(_, part) = job {
+            if let Job::Copy(_, part, _) | Job::Check(_, part) | Job::CheckArrived(_, part) = job {
                 bytes += part.size;
             }
             chosen.push(job.clone());
@@ -550,15 +552,15 @@ impl Keeper {
             if !has_succeeded {
                 self.failed.insert(job.id());
             }
-            match job {
+            match (job, take) {
                 // This store has a good copy, and asks to become a holder.
-                Job::Copy(id, ..) | Job::CheckOrDelete(id, _) if *has_succeeded => {
-                    self.report.takes.extend(take);
+                (_, Some(take)) if *has_succeeded => {
                     // The index ignores the request if another node was quicker. Parts in `arrived` are looked up again soon, so that
                     // a spare copy gets deleted.
-                    self.arrived.insert(id);
+                    self.arrived.insert(take.part);
+                    self.report.takes.push(take);
                 }
-                Job::Check(id, _) if !has_succeeded => self.report.lacks.push(id),
+                (Job::Check(id, _), None) if !has_succeeded => self.report.lacks.push(id),
                 _ => {}
             }
         }

@@ -7,7 +7,7 @@
 //! mark         who this store is, and to which cluster it belongs: another folder is another store
 //! parts/       the parts, each by its id
 //! incoming/    parts that are arriving: worth nothing after a restart
-//! aside/       parts that the log does not know, for a person to look at
+//! aside/       parts that the log does not know, or that cannot be repaired, for a person to look at
 //! ```
 
 use std::collections::BTreeSet;
@@ -31,7 +31,7 @@ use rustix::buffer::spare_capacity;
 use rustix::fs::{FlockOperation, flock, statvfs, syncfs};
 use rustix::io::pread;
 use tokio::sync::oneshot;
-use tokio::task::spawn_blocking;
+use wire::task::spawn_blocking;
 
 use crate::{hex, locked};
 
@@ -329,12 +329,24 @@ impl Disk {
         File::open(self.path(id))?.set_modified(SystemTime::now())
     }
 
-    /// Lets a part count as never checked, also after a restart. So the keeper reads it in its next walk, and replaces it if it is bad.
+    /// Lets a part count as never checked, also after a restart. So the keeper reads it in its next walk, and repairs it if it is bad.
     ///
     /// # Errors
     /// When the disk fails.
     pub fn note_suspect(&self, id: u64) -> io::Result<()> {
         File::open(self.path(id))?.set_modified(SystemTime::UNIX_EPOCH)
+    }
+
+    /// Writes good bytes over damaged ones, and syncs them. The part counts as never checked afterwards, since more may be damaged.
+    ///
+    /// # Errors
+    /// When the disk fails.
+    pub fn overwrite(&self, id: u64, at: u64, bytes: &[u8]) -> io::Result<()> {
+        let file = File::options().write(true).open(self.path(id))?;
+        file.write_all_at(bytes, at)?;
+        file.set_modified(SystemTime::UNIX_EPOCH)?;
+        exit_unless_synced(file.sync_all());
+        Ok(())
     }
 
     /// The label of a part.

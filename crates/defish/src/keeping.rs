@@ -1,4 +1,4 @@
-//! Does what the keeper of this store decides: it copies, checks and deletes parts, one after the other. While any node
+//! Does what the keeper of this store decides: it copies, checks, repairs and deletes parts, one after the other. While any node
 //! serves clients, it pauses after each block, so that disks and network have time for them.
 
 use std::time::Instant;
@@ -85,13 +85,13 @@ impl Node {
             let speed = if is_slow { "slowly" } else { "at full speed" };
             tracing::info!("copying {copies} parts {speed}");
         }
-        let results = stream::iter(jobs).then(|job| self.perform(job, is_slow));
+        let results = stream::iter(jobs).then(|job| self.perform(job, reachable, is_slow));
         results.collect().await
     }
 
     /// Does one job of the background repair on the *part* (piece of a file) `id` on this node's disk. Returns whether the job has
     /// succeeded; for a check, whether the copy has the right checksums.
-    async fn perform(&self, job: Job, is_slow: bool) -> bool {
+    async fn perform(&self, job: Job, reachable: &[Store], is_slow: bool) -> bool {
         match job {
             // `holders` are the reachable nodes to copy from.
             Job::Copy(id, part, holders) => {
@@ -101,16 +101,8 @@ impl Node {
                 }
                 copied.is_ok()
             }
-            Job::Check(id, part) => self.check(id, &part, is_slow).await,
-            // A copy that the index does not list. If it is good, the caller offers it to the index. Most are the third copies of
-            // what clients have just written, so this must be as fast as they are.
-            Job::CheckOrDelete(id, part) => {
-                let is_good = self.check(id, &part, false).await;
-                if !is_good {
-                    self.on_disk(Disk::delete, id).await;
-                }
-                is_good
-            }
+            Job::Check(id, part) => self.check(id, part, reachable, is_slow).await,
+            Job::CheckArrived(id, part) => self.check(id, part, reachable, false).await,
             Job::Delete(id) => self.on_disk(Disk::delete, id).await,
             // A part from another cluster is not deleted, but moved to a folder where an operator can find it.
             Job::Aside(id) => self.on_disk(Disk::set_aside, id).await,
@@ -162,20 +154,57 @@ impl Node {
         anyhow::bail!("no holder knows whose it is")
     }
 
-    /// Reads a part of this store whole, and returns whether it has the checksums of the log.
-    async fn check(&self, id: u64, part: &Part, is_slow: bool) -> bool {
+    /// Reads a part of this store whole, and repairs what does not have the checksums of the log. Returns whether the copy is good
+    /// afterwards.
+    async fn check(&self, id: u64, mut part: Part, reachable: &[Store], is_slow: bool) -> bool {
+        // First the holders are asked. But the last good copy of a block may be on a store that is no holder any more.
+        let mut others = Vec::from_iter(reachable.iter().map(|store| store.id));
+        others.retain(|store| *store != self.own.disk.id);
+        others.sort_unstable_by_key(|store| !part.is_on(*store));
+        part.holders = others;
         for (number, sum) in (0..).zip(&part.checksums) {
-            let (begin, length) = block_at(part, number);
+            let (begin, length) = block_at(&part, number);
             pause_if(is_slow, length).await;
             let block = self.own.disk.run(move |disk| disk.read(id, begin, length));
-            if !block.await.is_ok_and(|it| crc32c::crc32c(&it) == *sum) {
-                tracing::error!(
-                    "this store has no good copy of part {id}: another one takes its place"
-                );
+            if block.await.is_ok_and(|it| crc32c::crc32c(&it) == *sum) {
+                continue;
+            }
+            let good = self.read_block(id, &part, number).await;
+            if !self.repair(id, begin, good).await {
                 return false;
             }
         }
+        // Readers do not need the label, so the copy is good without it.
+        let label = self.own.disk.run(move |disk| disk.label(id)).await;
+        if label.is_err() {
+            self.repair(id, part.size, self.label(id, &part).await)
+                .await;
+        }
         self.on_disk(Disk::note_good, id).await
+    }
+
+    /// Writes `good` bytes, if another store has given them, over damaged ones. Returns whether that has succeeded.
+    async fn repair(&self, id: u64, at: u64, good: Result<Bytes>) -> bool {
+        let damage = format!("the copy of part {id} on this store is damaged from byte {at} on");
+        let good = match good {
+            Ok(good) => good,
+            Err(why) => {
+                tracing::error!(
+                    "{damage}. It is kept, and repaired later if that is possible: {why:#}"
+                );
+                return false;
+            }
+        };
+        let written = self.own.disk.run(move |disk| disk.overwrite(id, at, &good));
+        if let Err(why) = written.await {
+            tracing::error!(
+                "{damage}, and cannot be written: {why}. It is moved aside, and made anew"
+            );
+            self.on_disk(Disk::set_aside, id).await;
+            return false;
+        }
+        tracing::error!("{damage}, and was repaired there. Check the disk");
+        true
     }
 }
 

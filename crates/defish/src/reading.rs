@@ -1,7 +1,7 @@
 //! Reads the bytes of a file from the stores that hold its parts.
 //!
 //! Each block is checked against the log before anybody gets it. If a store is slow, gone or has a damaged copy, the block comes
-//! from the next one. A store is told that its copy is damaged, so that it replaces it.
+//! from the next one. A store is told that its copy is damaged, so that it repairs it.
 
 use std::ops::Range;
 use std::sync::Arc;

@@ -178,32 +178,79 @@ fn a_node_that_is_behind_refuses_a_revoked_key_and_takes_a_new_one() {
     assert_eq!(list.between("Key").unwrap(), "cat");
 }
 
+/// Three nodes that have one file, and repair at once.
+struct OneFile {
+    files: Files,
+    key: Key,
+    bytes: Vec<u8>,
+    /// The copy of each node, and what is in a good one.
+    copies: [PathBuf; 3],
+    good: Vec<u8>,
+}
+
+impl OneFile {
+    fn new(size: usize) -> OneFile {
+        let mut files = Files::new(3);
+        let program = format!("{} --replace-after 1", defish().display());
+        files.cluster.set("LEEKY_STATE_MACHINE_COMMAND", &program);
+        files.start();
+        let key = new_key(&files, 1);
+        let put = |line, body: &[u8]| answer_to(&files, send(&files, 1, &key, line, body));
+        let bytes: Vec<u8> = (0..size).map(|n| (n / 7) as u8).collect();
+        put("PUT /photos", b"");
+        assert_eq!(put("PUT /photos/cat", &bytes).status, 200);
+        let has_three = |cluster: &_| have_copies(cluster, 3).ok();
+        files.cluster.eventually("three copies", SOON, has_three);
+        let copies = [1, 2, 3].map(|node| parts_on(&files, node).remove(0));
+        let good = fs::read(&copies[0]).unwrap();
+        OneFile {
+            files,
+            key,
+            bytes,
+            copies,
+            good,
+        }
+    }
+
+    fn damage(&self, node: usize, at: usize) {
+        let mut changed = self.good.clone();
+        changed[at] ^= 1;
+        fs::write(&self.copies[node - 1], changed).unwrap();
+    }
+
+    /// A reader takes the copy of its own node first.
+    fn assert_read_at(&self, node: usize) {
+        let sent = send(&self.files, node, &self.key, "GET /photos/cat", b"");
+        assert!(answer_to(&self.files, sent).body == self.bytes, "{node}");
+    }
+
+    fn wait_for_good_copies(&self) {
+        let is_good = |copy: &PathBuf| fs::read(copy).is_ok_and(|it| it == self.good);
+        let cluster = &self.files.cluster;
+        cluster.eventually("all are good", 2 * SOON, |it| {
+            (have_copies(it, 3).is_ok() && self.copies.iter().all(is_good)).then_some(())
+        });
+    }
+}
+
 #[test]
 fn damaged_copies_that_a_reader_has_met_are_replaced() {
-    let mut files = Files::new(3);
-    let program = format!("{} --replace-after 1", defish().display());
-    files.cluster.set("LEEKY_STATE_MACHINE_COMMAND", &program);
-    files.start();
-    let key = new_key(&files, 1);
-    let ask = |node, line, body: &[u8]| answer_to(&files, send(&files, node, &key, line, body));
-    let bytes: Vec<u8> = (0..50_000u32).map(|n| (n / 7) as u8).collect();
-    ask(1, "PUT /photos", b"");
-    assert_eq!(ask(1, "PUT /photos/cat", &bytes).status, 200);
-    let has_three = |cluster: &_| have_copies(cluster, 3).ok();
-    files.cluster.eventually("three copies", SOON, has_three);
-    let copies = [1, 2, 3].map(|node| parts_on(&files, node).remove(0));
-    let good = fs::read(&copies[0]).unwrap();
-    let mut changed = good.clone();
-    changed[100] ^= 1;
+    let file = OneFile::new(50_000);
+    file.damage(1, 100);
+    fs::write(&file.copies[1], &file.good[..100]).unwrap();
+    file.assert_read_at(1);
+    file.assert_read_at(2);
+    file.wait_for_good_copies();
+}
 
-    // A reader takes the copy of its own node first.
-    fs::write(&copies[0], &changed).unwrap();
-    fs::write(&copies[1], &good[..100]).unwrap();
-    for node in [1, 2] {
-        assert!(ask(node, "GET /photos/cat", b"").body == bytes, "{node}");
+#[test]
+fn copies_that_are_all_damaged_in_other_places_repair_each_other() {
+    let file = OneFile::new(3 << 20);
+    for node in 1..=3 {
+        file.damage(node, (node - 1) << 20);
     }
-    let is_good = |copy: &PathBuf| fs::read(copy).is_ok_and(|it| it == good);
-    files.cluster.eventually("all are good", 2 * SOON, |it| {
-        has_three(it).filter(|()| copies.iter().all(is_good))
-    });
+    for node in 1..=3 {
+        file.assert_read_at(node);
+    }
+    file.wait_for_good_copies();
 }

@@ -68,11 +68,11 @@ fn the_last_holder_stays() {
         }
         world.pass(31 * DAY, 1);
         world.pass(HOUR, 5);
-        let kept = world
-            .nodes
-            .iter()
-            .any(|node| node.disk.parts.contains_key(&id));
-        check(kept, "what was left of the file is deleted")
+        let has_copy = |node: &Node| node.disk.parts.contains_key(&id);
+        let is_kept = world.nodes.iter().all(has_copy);
+        check(is_kept, "what was left of the file is deleted")?;
+        let is_recorded = !world.part(id).unwrap().holders.is_empty();
+        check(is_recorded, "the log does not say who has what is left")
     });
 }
 

@@ -486,18 +486,16 @@ impl World {
                 }
                 node.has(id, tag)
             }
-            Job::Check(id, part) | Job::CheckOrDelete(id, part)
-                if self.nodes[at].has(id, part.checksums[0]) =>
-            {
-                if let Some(copy) = self.nodes[at].disk.parts.get_mut(&id) {
-                    copy.read = read;
+            Job::Check(id, part) | Job::CheckArrived(id, part) => {
+                let tag = part.checksums[0];
+                let can_repair = !self.nodes[at].cut && self.up().any(|node| node.has(id, tag));
+                let node = &mut self.nodes[at];
+                if let Some(copy) = node.disk.parts.get_mut(&id)
+                    && (copy.tag == tag || can_repair)
+                {
+                    (copy.tag, copy.read) = (tag, read);
                 }
-                true
-            }
-            Job::Check(..) => false,
-            Job::CheckOrDelete(id, _) => {
-                self.remove(at, id);
-                false
+                node.has(id, tag)
             }
             Job::Delete(id) => self.remove(at, id),
             Job::Aside(id) => {
