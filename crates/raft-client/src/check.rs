@@ -14,7 +14,7 @@ use std::rc::Rc;
 use bytes::Bytes;
 use tempfile::TempDir;
 
-use crate::error::ClientError;
+use crate::ClientError;
 use trial::{Daemon, Log, Trial};
 
 pub use checks::{CHECKS, Check};

@@ -54,42 +54,17 @@
 //!
 //! Requests are values ([`Request`]), and one function sends them all.
 
-mod around;
-mod basics;
-pub mod bench;
 pub mod check;
-mod client;
-mod connection;
-mod credentials;
-mod endpoints;
-mod error;
-pub mod exit_codes;
-mod failure;
-mod first_contact;
-mod names;
-mod notice;
-mod recovering;
-mod request;
-mod retry;
-mod saving;
-mod sessions;
 /// For the programs of this project: nobody else may rely on it.
 #[doc(hidden)]
 pub mod shell_files;
-mod survey;
 pub mod verbs;
-pub mod verdict;
-mod watch;
 
-pub use client::{Client, Options};
 /// For the file store of this project: nobody else may rely on it.
 #[doc(hidden)]
-pub use connection::connect;
-pub use credentials::Credentials;
-pub use endpoints::{Endpoint, RAFT_PORT, parse_endpoints};
-pub use error::ClientError;
-pub use notice::Notice;
-pub use recovering::Survivors;
-pub use request::{MESSAGE_BYTES_MAX, Reply, Request, SavedParts};
-pub use survey::{NodeRow, Survey};
-pub use watch::{Changes, Watch};
+pub use client_library::connection::connect;
+pub use client_library::{
+    Changes, Client, ClientError, Credentials, Endpoint, MESSAGE_BYTES_MAX, NodeRow, Notice,
+    Options, RAFT_PORT, Reply, Request, SavedParts, Survey, Survivors, Watch, bench, exit_codes,
+    parse_endpoints, verdict,
+};

@@ -10,12 +10,12 @@ use std::time::Duration;
 
 use clap::{CommandFactory, Parser, Subcommand};
 
-use crate::basics::duration;
-use crate::client::{Client, Options};
-use crate::credentials::Credentials;
-use crate::endpoints::parse_endpoints;
-use crate::error::ClientError;
+use crate::ClientError;
+use crate::Credentials;
+use crate::parse_endpoints;
+use crate::{Client, Options};
 use crate::{exit_codes, shell_files};
+use client_library::basics::duration;
 
 mod arguments;
 pub mod bench;
@@ -234,11 +234,11 @@ mod tests {
     use std::os::unix::ffi::OsStrExt;
 
     use bytes::Bytes;
+    use client_library::basics::duration_up_to;
     use wire::raft::ResultKind;
 
     use super::output::{key, output_of, shown};
     use super::*;
-    use crate::basics::duration_up_to;
 
     fn read(line: &str) -> CommandLine {
         let words = format!("raft-client {line}");
@@ -265,6 +265,7 @@ mod tests {
             Duration::from_millis(500)
         );
         assert!(matches!(read("--endpoints PUT GET PUT").verb, Verb::Get(_)));
+        assert!(matches!(read("BENCH GET --stale").verb, Verb::Bench(_)));
     }
 
     #[test]
@@ -344,48 +345,6 @@ mod tests {
                 .map(ToString::to_string)
                 .unwrap_or_default();
             assert!(own.lines().any(used), "{} --help", verb.get_name());
-        }
-    }
-
-    #[test]
-    fn the_flags_of_bench() {
-        use crate::bench::{Operation, Through};
-        let plan = |line: &str| match read(line).verb {
-            Verb::Bench(bench) => bench.plan,
-            _ => panic!("{line}"),
-        };
-        let usual = plan("bench put");
-        assert_eq!((usual.operation, usual.callers), (Operation::Put, 64));
-        assert_eq!((usual.operations, usual.reads_percent()), (None, 0));
-        assert_eq!(usual.warm_up, Duration::from_secs(1));
-        assert_eq!((usual.through, usual.progress), (Through::Leader, false));
-        let other = "BENCH GET --stale --fill --through any --operations 7 --warm-up 0 --progress";
-        let other = plan(other);
-        assert_eq!(
-            (other.operation, other.reads_percent()),
-            (Operation::Get, 100)
-        );
-        assert!(other.stale && other.fill && other.progress);
-        assert_eq!(other.operations, Some(7));
-        assert_eq!(other.through, Through::Any);
-        assert_eq!(other.warm_up, Duration::ZERO);
-        for (share, reads) in [("", 50), (" --reads 90%", 90), (" --reads 0", 0)] {
-            assert_eq!(plan(&format!("bench mixed{share}")).reads_percent(), reads);
-        }
-        for wrong in [
-            "--callers 0",
-            "--callers 4097",
-            "--connections 0",
-            "--connections 257",
-            "--keys 0",
-            "--operations 0",
-            "--value-size 8388609",
-            "--rate 0",
-            "--reads 101%",
-        ] {
-            let words = format!("raft-client bench put {wrong}");
-            let read = CommandLine::read(words.split(' ').map(OsString::from));
-            assert!(read.is_err(), "{wrong}");
         }
     }
 

@@ -106,7 +106,7 @@ fn may_depend_on() -> BTreeMap<&'static str, &'static [&'static str]> {
                 "config",
                 "output",
                 // A node, its metrics and the command line judge a cluster by the same function.
-                "raft-client",
+                "client-library",
             ],
         ),
         ("state-machine-sdk", &["wire", "raft-disk"]),
@@ -128,7 +128,14 @@ fn may_depend_on() -> BTreeMap<&'static str, &'static [&'static str]> {
         ),
         // A saved snapshot is the file that a node keeps: who looks at it, or puts it where a node begins
         // with it, reads it as the node does.
-        ("raft-client", &["wire", "config", "raft-disk", "raft-core"]),
+        (
+            "client-library",
+            &["wire", "config", "raft-disk", "raft-core"],
+        ),
+        (
+            "raft-client",
+            &["client-library", "wire", "config", "raft-disk", "raft-core"],
+        ),
         // Never shipped, and nobody's dependency but of tests.
         (
             "sim",

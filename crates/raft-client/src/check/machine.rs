@@ -23,9 +23,9 @@ use wire::state_machine::{
 };
 
 use super::trial::{Daemon, End, Log, Program, Trial, described, fault, shown, term_of};
-use crate::basics::label_of;
-use crate::connection::open_channel;
-use crate::credentials::Credentials;
+use crate::Credentials;
+use client_library::basics::label_of;
+use client_library::connection::open_channel;
 
 /// How long a process may take until it answers.
 const START_WAIT: Duration = Duration::from_secs(30);

@@ -5,9 +5,9 @@ use std::io::IsTerminal;
 use clap::Args;
 
 use super::output::Output;
+use crate::Client;
+use crate::ClientError;
 use crate::bench::Plan;
-use crate::client::Client;
-use crate::error::ClientError;
 
 /// Measures the key-value store under load: operations per second, latencies, and what the servers use
 ///
@@ -34,7 +34,7 @@ Examples:
   raft-client --endpoints 10.0.0.1:2379 bench put --calls etcd")]
 pub struct Bench {
     #[command(flatten)]
-    pub(super) plan: Plan,
+    plan: Plan,
 
     /// Print the report as one JSON object
     #[arg(long)]
@@ -46,7 +46,7 @@ impl Bench {
     pub(super) async fn run(&self, client: &mut Client) -> Result<Output, ClientError> {
         let mut plan = self.plan.clone();
         plan.progress |= std::io::stderr().is_terminal();
-        let report = Box::pin(client.bench(&plan)).await?;
+        let report = client.bench(&plan).await?;
         let mut output = match self.json {
             true => Output::json(&report)?,
             false => Output::text(report.text()),

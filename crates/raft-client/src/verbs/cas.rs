@@ -6,8 +6,8 @@ use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use clap::Args;
 
 use super::output::{Output, key_command, put_entry};
-use crate::client::Client;
-use crate::error::ClientError;
+use crate::Client;
+use crate::ClientError;
 
 /// Sets a key to a new value if it has the old one; exit code 1 when it has another value, or none
 #[derive(Debug, Args)]

@@ -9,8 +9,8 @@ use bytes::Bytes;
 use clap::Args;
 
 use super::output::{Output, interruption};
+use crate::ClientError;
 use crate::check::{self, COMMANDS_MAX, End, Found, Plan, Program};
-use crate::error::ClientError;
 use crate::exit_codes::ExitCode;
 
 /// What is sent without `--commands`: numbers, words, and what our key-value store understands.

@@ -8,10 +8,10 @@ use wire::raft::{ListedCredential, Role};
 use wire::tls::{Authority, LOCAL_CLIENT, TlsError};
 
 use super::output::Output;
-use crate::basics::duration_up_to;
-use crate::client::Client;
-use crate::credentials::{LIFE, tls_error, write_new};
-use crate::error::ClientError;
+use crate::Client;
+use crate::ClientError;
+use client_library::basics::duration_up_to;
+use client_library::credentials::{LIFE, tls_error, write_new};
 
 /// The longest time for which a credential is good.
 const LIFE_MAX: Duration = Duration::from_secs(10 * LIFE.as_secs());

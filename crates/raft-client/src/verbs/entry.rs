@@ -5,8 +5,8 @@ use std::ffi::OsString;
 use clap::Args;
 
 use super::output::{Output, joined, output_of, standard_input};
-use crate::client::Client;
-use crate::error::ClientError;
+use crate::Client;
+use crate::ClientError;
 
 /// Puts an entry for any state machine into the log, and prints the state machine's answer
 #[derive(Debug, Args)]

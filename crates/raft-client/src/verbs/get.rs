@@ -6,8 +6,8 @@ use clap::Args;
 
 use super::output::{Output, key_command};
 use super::query::ask;
-use crate::client::Client;
-use crate::error::ClientError;
+use crate::Client;
+use crate::ClientError;
 
 /// Prints the value of a key; exit code 1 when the key does not exist
 #[derive(Debug, Args)]

@@ -3,8 +3,8 @@
 use clap::Args;
 
 use super::output::Output;
-use crate::client::Client;
-use crate::error::ClientError;
+use crate::Client;
+use crate::ClientError;
 
 /// Exits with 0 if every endpoint serves requests. It does not check for a leader
 #[derive(Debug, Args)]

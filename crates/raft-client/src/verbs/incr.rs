@@ -5,8 +5,8 @@ use std::ffi::OsString;
 use clap::Args;
 
 use super::output::{Output, key_command, put_entry};
-use crate::client::Client;
-use crate::error::ClientError;
+use crate::Client;
+use crate::ClientError;
 
 /// Adds to the number in a key, and prints the sum; exit code 1 when the value is not a number
 #[derive(Debug, Args)]

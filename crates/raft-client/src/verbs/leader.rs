@@ -3,9 +3,9 @@
 use clap::Args;
 
 use super::output::Output;
-use crate::basics::printable;
-use crate::client::Client;
-use crate::error::ClientError;
+use crate::Client;
+use crate::ClientError;
+use client_library::basics::printable;
 
 /// Prints the leader's name, and nothing else
 #[derive(Debug, Args)]

@@ -3,10 +3,10 @@
 use clap::Args;
 
 use super::output::Output;
-use crate::basics::{hex, printable};
-use crate::client::Client;
-use crate::error::ClientError;
-use crate::names::{display_name, short_id};
+use crate::Client;
+use crate::ClientError;
+use client_library::basics::{hex, printable};
+use client_library::names::{display_name, short_id};
 
 /// Takes a node out of the cluster; exit code 1 when it is needed as a voter
 ///

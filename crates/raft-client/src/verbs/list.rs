@@ -6,8 +6,8 @@ use clap::Args;
 use wire::raft::ResultKind;
 
 use super::output::{Output, joined, key, output_of, print};
-use crate::client::Client;
-use crate::error::ClientError;
+use crate::Client;
+use crate::ClientError;
 
 /// The last line of an answer begins like this when there are more keys; no key contains spaces. The query for the
 /// next keys follows.

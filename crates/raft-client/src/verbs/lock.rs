@@ -17,9 +17,9 @@ use wire::ProcessGroup;
 use wire::raft::ResultKind;
 
 use super::output::{Output, interruption, key_command, output_of};
-use crate::basics::{duration, duration_up_to};
-use crate::client::Client;
-use crate::error::ClientError;
+use crate::Client;
+use crate::ClientError;
+use client_library::basics::{duration, duration_up_to};
 
 /// A query that only the key-value store answers with [`ANSWER`]. A program that answers anything, or repeats what it is asked,
 /// does not know that sentence.

@@ -9,10 +9,10 @@ use serde::Serialize;
 use tokio::signal::unix::{SignalKind, signal};
 use wire::raft::ResultKind;
 
-use crate::client::Client;
-use crate::error::ClientError;
+use crate::Client;
+use crate::ClientError;
+use crate::MESSAGE_BYTES_MAX;
 use crate::exit_codes::ExitCode;
-use crate::request::MESSAGE_BYTES_MAX;
 
 /// The limit for standard input, in bytes: what fits into a message beside its other fields.
 const STDIN_BYTES_MAX: u64 = MESSAGE_BYTES_MAX as u64 - 64 * 1024;

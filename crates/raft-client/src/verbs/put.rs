@@ -8,8 +8,8 @@ use clap::Args;
 use wire::raft::ResultKind;
 
 use super::output::{Output, key_command, output_of, standard_input};
-use crate::client::Client;
-use crate::error::ClientError;
+use crate::Client;
+use crate::ClientError;
 
 /// The key-value store's answer when the key was set. The answer does not repeat the value, because every node would
 /// have to keep it with the result.

@@ -5,8 +5,8 @@ use std::ffi::OsString;
 use clap::Args;
 
 use super::output::{Output, joined, output_of};
-use crate::client::Client;
-use crate::error::ClientError;
+use crate::Client;
+use crate::ClientError;
 
 /// Asks any state machine, without writing to the log, and prints its answer
 #[derive(Debug, Args)]

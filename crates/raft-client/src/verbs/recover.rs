@@ -7,8 +7,8 @@ use clap::Args;
 use raft_disk::stopped::Stopped;
 
 use super::output::Output;
-use crate::client::Client;
-use crate::error::ClientError;
+use crate::Client;
+use crate::ClientError;
 
 /// The last resort when most machines are lost for good: begins a new cluster with the remaining nodes
 #[derive(Debug, Args)]

@@ -13,10 +13,10 @@ use wire::tls::newcomers::{self, FIRST_FILE, token_name};
 use wire::tls::{AUTHORITY_FILE, Authority, NEW_AUTHORITY_FILE, TlsError};
 
 use super::output::Output;
-use crate::basics::duration_up_to;
-use crate::client::Client;
-use crate::credentials::{tls_error, write_new};
-use crate::error::ClientError;
+use crate::Client;
+use crate::ClientError;
+use client_library::basics::duration_up_to;
+use client_library::credentials::{tls_error, write_new};
 
 /// How long a join token is good, and for how many nodes, if nobody says otherwise.
 const TOKEN: (Duration, u32) = (Duration::from_secs(3600), 16);

@@ -4,8 +4,8 @@ use clap::Args;
 use wire::date;
 
 use super::output::Output;
-use crate::client::Client;
-use crate::error::ClientError;
+use crate::Client;
+use crate::ClientError;
 
 /// Sets the date of the log by the clocks of the nodes, also if that is earlier
 #[derive(Debug, Args)]

@@ -5,8 +5,8 @@ use std::ffi::OsString;
 use clap::Args;
 
 use super::output::{Output, key_command, put_entry};
-use crate::client::Client;
-use crate::error::ClientError;
+use crate::Client;
+use crate::ClientError;
 
 /// Sets a key of the key-value store, and removes it after a time
 #[derive(Debug, Args)]

@@ -3,8 +3,8 @@
 use clap::Args;
 
 use super::output::Output;
-use crate::client::Client;
-use crate::error::ClientError;
+use crate::Client;
+use crate::ClientError;
 
 /// Orders every node to skip the entry at an index, because all state machines fail on it
 #[derive(Debug, Args)]

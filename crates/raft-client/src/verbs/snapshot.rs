@@ -12,8 +12,8 @@ use rustix::fs::Mode;
 use serde::Serialize;
 
 use super::output::Output;
-use crate::client::Client;
-use crate::error::ClientError;
+use crate::Client;
+use crate::ClientError;
 
 /// Saves the replicated state to a file, checks such a file, or begins a new cluster with it
 #[derive(Debug, Args)]

@@ -5,9 +5,9 @@ use std::fmt::Write;
 use clap::Args;
 
 use super::output::Output;
-use crate::client::Client;
-use crate::error::ClientError;
-use crate::survey::{NodeRow, Survey};
+use crate::Client;
+use crate::ClientError;
+use crate::{NodeRow, Survey};
 
 /// Shows every node, each in its own words, and in its last line how the cluster is
 #[derive(Debug, Args)]

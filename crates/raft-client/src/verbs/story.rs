@@ -8,9 +8,9 @@ use wire::raft::reports_client::ReportsClient;
 use wire::raft::{StoryRequest, StoryStep};
 
 use super::output::Output;
-use crate::basics::printable;
-use crate::client::Client;
-use crate::connection::connect;
+use crate::Client;
+use client_library::basics::printable;
+use client_library::connection::connect;
 
 /// For the connection, and once more for the answer.
 const STORY_DEADLINE: Duration = Duration::from_secs(3);

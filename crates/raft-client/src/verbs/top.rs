@@ -9,10 +9,10 @@ use tokio::time::{Instant, sleep};
 
 use super::output::{Output, interruption};
 use super::status::{aligned, number_cell, text_cell};
-use crate::basics::duration;
-use crate::client::Client;
-use crate::error::ClientError;
-use crate::survey::{NodeRow, Survey};
+use crate::Client;
+use crate::ClientError;
+use crate::{NodeRow, Survey};
+use client_library::basics::duration;
 
 /// Switches to the terminal's second screen, to keep the first one unchanged, and hides the cursor.
 const BEGIN: &str = "\x1b[?1049h\x1b[?25l";

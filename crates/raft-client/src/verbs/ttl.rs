@@ -5,8 +5,8 @@ use std::ffi::OsString;
 use clap::Args;
 
 use super::output::{Output, key_command, put_entry};
-use crate::client::Client;
-use crate::error::ClientError;
+use crate::Client;
+use crate::ClientError;
 
 /// Prints in how many seconds a key ends, or -1 if it does not end; exit code 1 when it does not exist
 #[derive(Debug, Args)]

@@ -7,9 +7,9 @@ use serde::{Serialize, Serializer};
 use serde_json::Value;
 
 use super::output::{Output, key_command, print};
-use crate::basics::hex;
-use crate::client::Client;
-use crate::error::ClientError;
+use crate::Client;
+use crate::ClientError;
+use client_library::basics::hex;
 
 /// Prints every change of the keys with a prefix as soon as it is applied, one on each line
 #[derive(Debug, Args)]

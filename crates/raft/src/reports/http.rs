@@ -9,7 +9,7 @@ use axum::extract::{ConnectInfo, DefaultBodyLimit, State};
 use axum::http::StatusCode;
 use axum::http::request::Parts;
 use axum::routing::{get, put};
-use raft_client::Survey;
+use client_library::Survey;
 use raft_core::RoleName;
 use raft_disk::{Disk as _, RealDisk};
 use wire::raft::raft_server::Raft;

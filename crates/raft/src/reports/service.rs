@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use raft_client::Survey;
+use client_library::Survey;
 use futures_util::FutureExt as _;
 use futures_util::future::{BoxFuture, join_all};
 use raft_core::NodeId;

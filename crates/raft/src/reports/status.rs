@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use raft_client::Survey;
+use client_library::Survey;
 use raft_core::{Configuration, FIRST_VERSION, NodeId, RoleName, Version};
 use serde_json::Value;
 use wire::raft as pb;

@@ -5,7 +5,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use tokio::time::Instant;
-pub(crate) use wire::hex;
+pub use wire::hex;
 
 /// How many things a sentence lists.
 const LISTED_MAX: usize = 5;
@@ -15,7 +15,7 @@ const TIMEOUT_MAX: Duration = Duration::from_secs(3600);
 
 /// Prepares a node's sentence for a terminal: no control characters, limited in length, and without the full stop
 /// that the surrounding sentence adds.
-pub(crate) fn printable(sentence: &str) -> String {
+pub fn printable(sentence: &str) -> String {
     const SENTENCE_CHARACTERS_MAX: usize = 600;
     let mut characters = sentence.trim().trim_end_matches('.').chars();
     let start = characters.by_ref().take(SENTENCE_CHARACTERS_MAX);
@@ -40,7 +40,7 @@ pub(crate) fn listed(mut all: Vec<String>) -> String {
 }
 
 /// The name of a kind of error as a label: `NoLeader` becomes `no-leader`.
-pub(crate) fn label_of(kind: impl Debug) -> String {
+pub fn label_of(kind: impl Debug) -> String {
     let mut label = String::new();
     for letter in format!("{kind:?}").chars() {
         if letter.is_ascii_uppercase() && !label.is_empty() {
@@ -62,7 +62,7 @@ pub(crate) fn until(deadline: Instant) -> Duration {
 }
 
 /// Reads a time of at most an hour, as people write it.
-pub(crate) fn duration(text: &str) -> Result<Duration, String> {
+pub fn duration(text: &str) -> Result<Duration, String> {
     duration_up_to(TIMEOUT_MAX, text)
 }
 
@@ -76,7 +76,7 @@ pub(crate) fn duration_or_none(text: &str) -> Result<Duration, String> {
 
 /// Reads a time as people write it: a number with a unit, or without one for seconds. It must be above zero, and no longer
 /// than `most`. The error is a sentence for the user.
-pub(crate) fn duration_up_to(most: Duration, text: &str) -> Result<Duration, String> {
+pub fn duration_up_to(most: Duration, text: &str) -> Result<Duration, String> {
     let number = text.trim_end_matches(|letter: char| letter.is_ascii_alphabetic());
     let unit_seconds = match &text[number.len()..] {
         "ms" => Some(0.001),

@@ -171,7 +171,8 @@ impl Client {
     ///
     /// # Errors
     /// [`ClientError::Rejected`] when version 2 is not active in time; the errors of [`Client::status`].
-    pub(crate) async fn wait_for_expiry_support(&mut self) -> Result<(), ClientError> {
+    #[doc(hidden)]
+    pub async fn wait_for_expiry_support(&mut self) -> Result<(), ClientError> {
         let deadline = self.deadline();
         let give_up_at = deadline.min(Instant::now() + EXPIRY_PATIENCE);
         loop {

@@ -146,7 +146,8 @@ pub struct Plan {
     /// Shows the progress every second, even if standard error is not a terminal
     #[arg(long)]
     #[serde(skip)]
-    pub(crate) progress: bool,
+    #[doc(hidden)]
+    pub progress: bool,
 }
 
 /// Reads a share: `90%` or `90`.
@@ -233,6 +234,43 @@ pub(super) mod tests {
     /// The plan of `raft-client bench WORDS`.
     pub(in crate::bench) fn plan(words: &str) -> Plan {
         Line::parse_from(["bench"].into_iter().chain(words.split(' '))).plan
+    }
+
+    #[test]
+    fn the_flags_of_bench() {
+        let usual = plan("put");
+        assert_eq!((usual.operation, usual.callers), (Operation::Put, 64));
+        assert_eq!((usual.operations, usual.reads_percent()), (None, 0));
+        assert_eq!(usual.warm_up, Duration::from_secs(1));
+        assert_eq!((usual.through, usual.progress), (Through::Leader, false));
+        let other = "GET --stale --fill --through any --operations 7 --warm-up 0 --progress";
+        let other = plan(other);
+        assert_eq!(
+            (other.operation, other.reads_percent()),
+            (Operation::Get, 100)
+        );
+        assert!(other.stale && other.fill && other.progress);
+        assert_eq!(other.operations, Some(7));
+        assert_eq!(other.through, Through::Any);
+        assert_eq!(other.warm_up, Duration::ZERO);
+        for (share, reads) in [("", 50), (" --reads 90%", 90), (" --reads 0", 0)] {
+            assert_eq!(plan(&format!("mixed{share}")).reads_percent(), reads);
+        }
+        for wrong in [
+            "--callers 0",
+            "--callers 4097",
+            "--connections 0",
+            "--connections 257",
+            "--keys 0",
+            "--operations 0",
+            "--value-size 8388609",
+            "--rate 0",
+            "--reads 101%",
+        ] {
+            let words = format!("bench put {wrong}");
+            let read = Line::try_parse_from(words.split(' '));
+            assert!(read.is_err(), "{wrong}");
+        }
     }
 
     #[test]

@@ -19,6 +19,7 @@ mod stages;
 mod tally;
 
 use std::net::SocketAddr;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -48,6 +49,8 @@ pub use tally::Latency;
 /// The interval of progress notices.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
+type Running<'a> = Pin<Box<dyn Future<Output = Result<Report, ClientError>> + Send + 'a>>;
+
 impl Client {
     /// Runs the load test of `raft-client bench`, and returns its report. It chooses the nodes to send to, creates the *callers*
     /// (concurrent workers that each send one request after another), and measures them. The client's timeout applies to each
@@ -57,6 +60,16 @@ impl Client {
     /// Any error of a query that is sent before the load begins. Later failures are counted; if no operation
     /// succeeds, [`Report::failure`] is the error.
     pub async fn bench(&mut self, plan: &Plan) -> Result<Report, ClientError> {
+        self.optimised_bench(plan).await
+    }
+
+    /// An `async fn` is compiled in the crate that awaits it, and the command line is not optimised. This box has it compiled here.
+    #[inline(never)]
+    fn optimised_bench<'a>(&'a mut self, plan: &'a Plan) -> Running<'a> {
+        Box::pin(self.run_bench(plan))
+    }
+
+    async fn run_bench(&mut self, plan: &Plan) -> Result<Report, ClientError> {
         plan.check()?;
         // `findings` collects facts and notes for the report.
         let (mut plan, mut findings) = (plan.clone(), Findings::default());

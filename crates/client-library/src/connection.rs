@@ -194,7 +194,7 @@ pub async fn connect(
 
 /// Opens a gRPC channel to `address`: TCP within `deadline`, and then TLS if there is a credential. With `has_pings` the
 /// channel sends HTTP/2 pings during a call, and ends if one is not answered soon.
-pub(crate) async fn open_channel(
+pub async fn open_channel(
     credentials: &Credentials,
     address: SocketAddr,
     deadline: Duration,

@@ -51,13 +51,15 @@ pub struct Options {
 /// Each entry has a number in a session, and its retries use the same number, so the cluster applies an entry at most
 /// once. The first call asks all endpoints for their cluster; after that, an answer from another cluster is an error.
 pub struct Client {
-    pub(crate) options: Options,
+    #[doc(hidden)]
+    pub options: Options,
     pub(crate) shared: Arc<SharedByClones>,
     pub(crate) leader: Option<Leader>,
     /// The address that answered last. It is asked first while no leader is known.
     pub(crate) last_answered: Option<SocketAddr>,
     /// The node that has answered the last entry of this client, and the index of that entry.
-    pub(crate) last_entry: Option<(SocketAddr, u64)>,
+    #[doc(hidden)]
+    pub last_entry: Option<(SocketAddr, u64)>,
     /// An address that is asked last, because its node broke off an answer.
     pub(crate) avoided: Option<SocketAddr>,
     /// The leader that the last reply named, while there was no connection to it.
@@ -292,7 +294,8 @@ impl Client {
         (self.notices)(notice);
     }
 
-    pub(crate) fn deadline(&self) -> Instant {
+    #[doc(hidden)]
+    pub fn deadline(&self) -> Instant {
         // The clock may not have an instant that is further ahead.
         const TIMEOUT_MAX: Duration = Duration::from_secs(365 * 24 * 3600);
         Instant::now() + self.options.timeout.min(TIMEOUT_MAX)

@@ -79,7 +79,7 @@ impl Credentials {
 
 /// Writes a new file that only the present user can read, and fails if `path` exists. The content goes to a temporary file in
 /// the same folder first, so that nobody sees half of it.
-pub(crate) fn write_new(path: &Path, content: &[u8]) -> Result<(), ClientError> {
+pub fn write_new(path: &Path, content: &[u8]) -> Result<(), ClientError> {
     // The parent of a bare file name is the empty path, which means the current directory.
     let folder = path.parent().filter(|it| !it.as_os_str().is_empty());
     let write = || {
@@ -100,6 +100,6 @@ pub(crate) fn write_new(path: &Path, content: &[u8]) -> Result<(), ClientError> 
 }
 
 /// The sentences of these errors name the file.
-pub(crate) fn tls_error(error: TlsError) -> ClientError {
+pub fn tls_error(error: TlsError) -> ClientError {
     ClientError::Io(error.to_string())
 }

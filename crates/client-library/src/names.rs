@@ -17,7 +17,7 @@ const ID_DIGITS_MIN: usize = 6;
 const ID_DIGITS_SHOWN: usize = 8;
 
 /// What people call a node.
-pub(crate) fn display_name(node: &NodeReference) -> String {
+pub fn display_name(node: &NodeReference) -> String {
     match printable(&node.name) {
         name if !name.is_empty() => name,
         _ => short_id(node),
@@ -30,7 +30,7 @@ pub(crate) fn address_of(node: &NodeReference) -> Option<SocketAddr> {
 }
 
 /// The beginning of a node's id.
-pub(crate) fn short_id(node: &NodeReference) -> String {
+pub fn short_id(node: &NodeReference) -> String {
     hex(&node.node_id).chars().take(ID_DIGITS_SHOWN).collect()
 }
 
