@@ -7,7 +7,7 @@
 //! mark         who this store is, and to which cluster it belongs: another folder is another store
 //! parts/       the parts, each by its id
 //! incoming/    parts that are arriving: worth nothing after a restart
-//! aside/       parts that the log does not know, or that cannot be repaired, for a person to look at
+//! aside/       parts that the log does not know, or whose repair could not be synced, for a person to look at
 //! ```
 
 use std::collections::BTreeSet;
@@ -143,6 +143,15 @@ pub enum NotStored {
     /// The disk could not write it.
     #[error("the disk could not write the part: {0}")]
     Disk(#[from] io::Error),
+}
+
+/// A piece of a part's file.
+#[derive(Clone, Copy, PartialEq)]
+pub enum Piece {
+    /// Bytes with one checksum.
+    Block,
+    /// The end of the file.
+    Label,
 }
 
 /// The folder of a store. Its functions wait for the disk.
@@ -341,11 +350,16 @@ impl Disk {
     ///
     /// # Errors
     /// When the disk fails.
-    pub fn overwrite(&self, id: u64, at: u64, bytes: &[u8]) -> io::Result<()> {
+    pub fn overwrite(&self, id: u64, piece: Piece, at: u64, bytes: &[u8]) -> io::Result<()> {
         let file = File::options().write(true).open(self.path(id))?;
         file.write_all_at(bytes, at)?;
+        if piece == Piece::Label {
+            file.set_len(at + bytes.len() as u64)?;
+        }
         file.set_modified(SystemTime::UNIX_EPOCH)?;
-        exit_unless_synced(file.sync_all());
+        // Otherwise the next process would write to the same bad place, and end again.
+        let set_aside = |_: &io::Error| drop(self.set_aside(id));
+        exit_unless_synced(file.sync_all().inspect_err(set_aside));
         Ok(())
     }
 

@@ -1,6 +1,7 @@
 //! Does what the keeper of this store decides: it copies, checks, repairs and deletes parts, one after the other. While any node
 //! serves clients, it pauses after each block, so that disks and network have time for them.
 
+use std::io::ErrorKind;
 use std::time::Instant;
 
 use anyhow::Result;
@@ -9,10 +10,13 @@ use defish_core::keeper::{Around, Done, Job, Keeper, Pace, Task, pause_beside_cl
 use defish_core::model::{Order, Part, Question, Reply, Started, Store, Stores};
 use futures_util::{StreamExt as _, future::join_all, stream};
 
-use crate::disk::Disk;
+use crate::disk::{Disk, Piece};
 use crate::index::{IndexError, IndexResult};
 use crate::node::Node;
 use crate::reading::block_at;
+
+/// A check gives up when so many blocks could not be repaired. Each attempt may wait for all other stores.
+const UNREPAIRED_BLOCKS_MAX: usize = 8;
 
 impl Node {
     /// Runs the background repair of this node's *store* (its folder of *parts*, the pieces of files): it makes missing copies,
@@ -162,49 +166,53 @@ impl Node {
         others.retain(|store| *store != self.own.disk.id);
         others.sort_unstable_by_key(|store| !part.is_on(*store));
         part.holders = others;
+        let mut unrepaired = 0;
         for (number, sum) in (0..).zip(&part.checksums) {
             let (begin, length) = block_at(&part, number);
             pause_if(is_slow, length).await;
             let block = self.own.disk.run(move |disk| disk.read(id, begin, length));
-            if block.await.is_ok_and(|it| crc32c::crc32c(&it) == *sum) {
-                continue;
+            match block.await {
+                Ok(block) if crc32c::crc32c(&block) == *sum => continue,
+                // Somebody has removed the file. When the disk knows that, too, the part is copied anew.
+                Err(error) if error.kind() == ErrorKind::NotFound => {
+                    self.on_disk(Disk::delete, id).await;
+                    return false;
+                }
+                _ => {}
             }
             let good = self.read_block(id, &part, number).await;
-            if !self.repair(id, begin, good).await {
-                return false;
+            if !self.repair(id, Piece::Block, begin, good).await {
+                unrepaired += 1;
+                if unrepaired == UNREPAIRED_BLOCKS_MAX {
+                    break;
+                }
             }
         }
         // Readers do not need the label, so the copy is good without it.
         let label = self.own.disk.run(move |disk| disk.label(id)).await;
-        if label.is_err() {
-            self.repair(id, part.size, self.label(id, &part).await)
-                .await;
+        if !label.is_ok_and(|it| it.is_of(part.size, &part.checksums)) {
+            let good = self.label(id, &part).await;
+            self.repair(id, Piece::Label, part.size, good).await;
         }
-        self.on_disk(Disk::note_good, id).await
+        unrepaired == 0 && self.on_disk(Disk::note_good, id).await
     }
 
     /// Writes `good` bytes, if another store has given them, over damaged ones. Returns whether that has succeeded.
-    async fn repair(&self, id: u64, at: u64, good: Result<Bytes>) -> bool {
-        let damage = format!("the copy of part {id} on this store is damaged from byte {at} on");
-        let good = match good {
-            Ok(good) => good,
-            Err(why) => {
-                tracing::error!(
-                    "{damage}. It is kept, and repaired later if that is possible: {why:#}"
-                );
-                return false;
-            }
+    async fn repair(&self, id: u64, piece: Piece, at: u64, good: Result<Bytes>) -> bool {
+        let written = async {
+            let (disk, good) = (&self.own.disk, good?);
+            anyhow::Ok(
+                disk.run(move |it| it.overwrite(id, piece, at, &good))
+                    .await?,
+            )
         };
-        let written = self.own.disk.run(move |disk| disk.overwrite(id, at, &good));
-        if let Err(why) = written.await {
-            tracing::error!(
-                "{damage}, and cannot be written: {why}. It is moved aside, and made anew"
-            );
-            self.on_disk(Disk::set_aside, id).await;
-            return false;
-        }
-        tracing::error!("{damage}, and was repaired there. Check the disk");
-        true
+        let written = written.await;
+        let result = match &written {
+            Ok(()) => "is repaired".to_owned(),
+            Err(why) => format!("cannot be repaired now, and the copy is kept: {why:#}"),
+        };
+        tracing::error!("check this disk: damage to part {id}, from byte {at} on, {result}");
+        written.is_ok()
     }
 }
 

@@ -244,6 +244,14 @@ fn damaged_copies_that_a_reader_has_met_are_replaced() {
 }
 
 #[test]
+fn a_repaired_copy_has_nothing_behind_its_label() {
+    let file = OneFile::new(50_000);
+    fs::write(&file.copies[0], vec![0; 60_000]).unwrap();
+    file.assert_read_at(1);
+    file.wait_for_good_copies();
+}
+
+#[test]
 fn copies_that_are_all_damaged_in_other_places_repair_each_other() {
     let file = OneFile::new(3 << 20);
     for node in 1..=3 {
