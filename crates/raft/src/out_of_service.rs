@@ -12,7 +12,6 @@ use std::sync::{Arc, Mutex};
 use anyhow::Context as _;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
-use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::server::NamedService as _;
 use tonic::service::Routes;
@@ -21,7 +20,9 @@ use wire::raft::raft_server::{Raft, RaftServer};
 use wire::raft::{self as pb, ErrorKind};
 use wire::task::JoinHandle;
 
+use crate::clients::call_stream::ManyReplies;
 use crate::clients::listeners::{Listeners, serve_rpc};
+use crate::clients::watch::Replies;
 use crate::cluster::certificates;
 use crate::cluster::membership::{self, MemberView};
 use crate::limits::FAREWELL;
@@ -30,6 +31,7 @@ use crate::reports::http;
 use crate::reports::status;
 use crate::shared::securing::bare_status;
 use crate::shared::{DaemonState, Ending};
+use crate::state_machine::snapshots::SavedParts;
 
 /// The service of a node whose core does not run. It refuses every request except `status`.
 pub struct OutOfService {
@@ -149,9 +151,9 @@ macro_rules! refused {
                 Ok(Response::new(reply))
             }
 
-            type CallManyStream = ReceiverStream<Result<pb::ManyReplies, Status>>;
-            type SaveSnapshotStream = ReceiverStream<Result<pb::SnapshotPart, Status>>;
-            type WatchStream = ReceiverStream<Result<pb::WatchReply, Status>>;
+            type CallManyStream = ManyReplies;
+            type SaveSnapshotStream = SavedParts;
+            type WatchStream = Replies;
 
             $(async fn $name(
                 &self,

@@ -6,7 +6,6 @@ use tokio::net::TcpListener;
 use tonic::service::Routes;
 use tonic_health::server::HealthReporter;
 use wire::listen::Routers;
-use wire::raft::raft_server::Raft;
 use wire::raft::reports_server::ReportsServer;
 use wire::task::JoinHandle;
 
@@ -33,7 +32,7 @@ pub fn serve_rpc(
     shared: &Arc<DaemonState>,
     listener: TcpListener,
     routes: Routes,
-    raft: Arc<impl Raft>,
+    raft: Arc<web::Service>,
     health: HealthReporter,
     closing: impl Future<Output = ()> + Send + 'static,
 ) -> JoinHandle<()> {

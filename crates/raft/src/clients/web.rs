@@ -42,9 +42,12 @@ use wire::raft::{self as pb, ErrorKind, ResultKind};
 use wire::status::{detail_of, is_surely_unwritten, name_of};
 use wire::web_pages::CalledNames;
 
+use crate::clients::call_stream::ManyReplies;
 use crate::clients::page;
+use crate::clients::watch::Replies;
 use crate::reports::service::Reporter;
 use crate::reports::status::as_json;
+use crate::state_machine::snapshots::SavedParts;
 
 /// The cluster that has answered; in a request, the only one that may answer.
 const CLUSTER_HEADER: &str = "leeky-cluster";
@@ -96,12 +99,16 @@ struct Refusal {
 
 type Answer = Result<Response, Refusal>;
 
-struct Web<R> {
-    raft: Arc<R>,
+/// The gRPC service for clients, of a node in service or out of service.
+pub type Service =
+    dyn Raft<CallManyStream = ManyReplies, SaveSnapshotStream = SavedParts, WatchStream = Replies>;
+
+struct Web {
+    raft: Arc<Service>,
     max_entry_bytes: usize,
 }
 
-type WebState<R> = State<Arc<Web<R>>>;
+type WebState = State<Arc<Web>>;
 
 /// By whom a request was sent.
 type Caller = Extension<Arc<Call>>;
@@ -115,20 +122,20 @@ fn call<T>(Extension(caller): Caller, message: T) -> tonic::Request<T> {
 
 /// The routes of the HTTP API. Each is answered by means of a gRPC service, `raft` or `reporter`. Requests that a browser has sent for a
 /// page of somebody else are refused, and so are bodies over `MaxEntryBytes`.
-pub fn router<R: Raft>(raft: Arc<R>, reporter: Arc<Reporter>, config: &Config) -> Router {
+pub fn router(raft: Arc<Service>, reporter: Arc<Reporter>, config: &Config) -> Router {
     let max_entry_bytes = config.max_entry_bytes;
     let for_own_page = CalledNames::new(config.http_hosts.iter());
     let names = (CalledNames::new(config.called_names()), for_own_page);
     Router::new()
-        .route("/v1/entry", post(put_entry::<R>))
-        .route("/v1/query", post(query::<R>))
-        .route("/v1/sessions", post(open_session::<R>))
+        .route("/v1/entry", post(put_entry))
+        .route("/v1/query", post(query))
+        .route("/v1/sessions", post(open_session))
         .route(
             "/v1/sessions/{session}/entries/{sequence}",
-            put(put_in_session::<R>),
+            put(put_in_session),
         )
-        .route("/v1/watch", get(watch::<R>))
-        .route("/v1/status", get(status::<R>))
+        .route("/v1/watch", get(watch))
+        .route("/v1/status", get(status))
         .route("/v1/overview", get(overview).with_state(reporter.clone()))
         .route("/v1/story", get(story).with_state(reporter))
         .fallback(no_such_page)
@@ -144,7 +151,7 @@ pub fn router<R: Raft>(raft: Arc<R>, reporter: Arc<Reporter>, config: &Config) -
 
 // ---- requests ----
 
-async fn put_entry<R: Raft>(State(web): WebState<R>, caller: Caller, request: Request) -> Answer {
+async fn put_entry(State(web): WebState, caller: Caller, request: Request) -> Answer {
     let cluster_id = pinned_cluster(request.headers())?;
     let request = pb::PutEntryRequest {
         entry: web.body(request).await?,
@@ -156,8 +163,8 @@ async fn put_entry<R: Raft>(State(web): WebState<R>, caller: Caller, request: Re
 
 /// `PUT /v1/sessions/{session}/entries/{sequence}`: appends the body as an entry. If the request is repeated, the entry is not applied
 /// again. In the path, a session is its number, `-`, and the id of its cluster.
-async fn put_in_session<R: Raft>(
-    State(web): WebState<R>,
+async fn put_in_session(
+    State(web): WebState,
     caller: Caller,
     path: Result<Path<(String, String)>, PathRejection>,
     request: Request,
@@ -184,7 +191,7 @@ async fn put_in_session<R: Raft>(
     web.put(call(caller, request), Effect::WritesOnce).await
 }
 
-async fn query<R: Raft>(State(web): WebState<R>, request: Request) -> Answer {
+async fn query(State(web): WebState, request: Request) -> Answer {
     let cluster_id = pinned_cluster(request.headers())?;
     let request = pb::QueryRequest {
         query: web.body(request).await?,
@@ -197,11 +204,7 @@ async fn query<R: Raft>(State(web): WebState<R>, request: Request) -> Answer {
     Ok(outcome(reply.kind(), reply.data, headers, Written::No))
 }
 
-async fn open_session<R: Raft>(
-    State(web): WebState<R>,
-    caller: Caller,
-    headers: HeaderMap,
-) -> Answer {
+async fn open_session(State(web): WebState, caller: Caller, headers: HeaderMap) -> Answer {
     let request = pb::RegisterSessionRequest {
         cluster_id: pinned_cluster(&headers)?,
         ..pb::RegisterSessionRequest::default()
@@ -215,7 +218,7 @@ async fn open_session<R: Raft>(
 
 /// `GET /v1/watch?query=...`: sends the changes in the state machine as server-sent events. The id of each event is its index, `-`, and
 /// the cluster. A client that connects again names the last id in `Last-Event-ID`, and the watch resumes after it.
-async fn watch<R: Raft>(State(web): WebState<R>, caller: Caller, request: Request) -> Answer {
+async fn watch(State(web): WebState, caller: Caller, request: Request) -> Answer {
     let Some(query) = parameter(request.uri(), "query") else {
         return Err(invalid("say what is to be watched: /v1/watch?query=..."));
     };
@@ -297,7 +300,7 @@ fn event_stream(events: impl Stream<Item = Event> + Send + 'static) -> Response 
     (for_proxies, events).into_response()
 }
 
-async fn status<R: Raft>(State(web): WebState<R>) -> Answer {
+async fn status(State(web): WebState) -> Answer {
     let status = web.raft.status(tonic::Request::new(pb::StatusRequest {}));
     let status = status.await.map_err(of_read)?;
     Ok(json_answer(as_json(status.get_ref())))
@@ -334,7 +337,7 @@ async fn wrong_method(method: Method, uri: Uri) -> Refusal {
     invalid(&sentence).with_code(StatusCode::METHOD_NOT_ALLOWED)
 }
 
-impl<R: Raft> Web<R> {
+impl Web {
     async fn put(&self, request: tonic::Request<pb::PutEntryRequest>, effect: Effect) -> Answer {
         let reply = self.raft.put_entry(request).await;
         let reply = reply.map_err(|status| refusal(&status, effect))?;

@@ -55,7 +55,7 @@ struct Overview {
 
 impl Reporter {
     /// `raft` is the service that knows the status of this node.
-    pub fn new(shared: Arc<DaemonState>, raft: Arc<impl Raft>) -> Reporter {
+    pub fn new(shared: Arc<DaemonState>, raft: Arc<impl Raft + ?Sized>) -> Reporter {
         let status = move || {
             let raft = raft.clone();
             async move { raft.status(Request::new(StatusRequest {})).await }.boxed()
