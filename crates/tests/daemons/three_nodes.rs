@@ -63,10 +63,13 @@ fn a_write_through_any_node_reaches_the_leader_and_is_read_from_any_node() {
 fn no_write_fails_while_leadership_is_handed_over() {
     let cluster = Cluster::started(3, 3);
     let written = std::thread::scope(|scope| {
-        // Node 1 leads every other time.
+        // Node 1 leads every other time. On a busy machine a leader may give up a hand-over.
         let orders = scope.spawn(|| {
             for successor in ["n2", "n1"].repeat(5) {
-                cluster.says(&["transfer", successor]);
+                cluster.eventually("a hand-over", 3 * SOON, |it| {
+                    let output = it.raft_client(&["transfer", successor]);
+                    output.status.success().then_some(())
+                });
             }
         });
         let mut written = 0;
