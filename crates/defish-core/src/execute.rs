@@ -9,7 +9,7 @@ use prost::Message;
 use state_machine_sdk::StorageError;
 
 use crate::limits::{KEY_ID_BYTES, RECORDS, TICKET_TIME, check_most};
-use crate::model::{Answer, DONE, Holder, Ids, IndexResult, NotDone, Order, Reply, Why};
+use crate::model::{Answer, DONE, Holder, Ids, IndexResult, NotDone, Order, Reply};
 use crate::records::{self, Transaction, numbered};
 
 /// The bytes that a client gets.
@@ -48,8 +48,7 @@ impl Transaction<'_> {
             }
         }
         let result = self.perform(ticket, order);
-        // Too few storage nodes have the file's bytes. This refusal is not stored, so the sender may add nodes and reuse the ticket.
-        if matches!(&result, Err(NotDone::Refused(it)) if it.why() == Why::TooFewHolders) {
+        if matches!(&result, Err(NotDone::Refused(it)) if !it.uses_up_ticket()) {
             return encode_answer(result);
         }
         let answer = encode_answer(result)?;

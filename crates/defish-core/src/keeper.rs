@@ -25,7 +25,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
 use std::time::Duration;
 
-use crate::limits::{COPIES, FULL_FOR_REPAIR, RECORDS, has_room};
+use crate::limits::{COPIES, FULL_FOR_REPAIR, FULL_FOR_UPLOADS, RECORDS, has_room};
 use crate::model::{Disposal, MayDelete, Part, Question, Reply, Report, Started, Store, Take};
 use crate::placing::preferred_stores;
 
@@ -349,7 +349,8 @@ impl Keeper {
 
     /// Returns the task to append the status report of this *store* (a node's folder of file copies) to the Raft log, or, if no report
     /// is due, to go on with the scan of the parts. A report is due periodically, and when there is news: copies that this store has
-    /// gained (`takes`) or lost (`lacks`), or a change in the stores that it cannot reach (`missing`).
+    /// gained (`takes`) or lost (`lacks`), a change in the stores that it cannot reach (`missing`), or a disk that has become too full
+    /// for uploads or has room again. Gateways choose stores by the last report.
     ///
     /// A report is also due if the last one got no answer (`is_report_in_doubt`). That old report could still be committed later, and
     /// claim a copy that this store has deleted meanwhile. A committed report with a higher sequence number (`turn`) makes the log
@@ -360,8 +361,11 @@ impl Keeper {
         let repairs = self.missing.values().map(|it| self.repair_begins(*it));
         let repair_in = repairs.min().unwrap_or(now).saturating_sub(now);
         let report = &mut self.report;
-        let has_news =
-            !report.takes.is_empty() || !report.lacks.is_empty() || report.missing != missing;
+        let takes_uploads = |(bytes, free)| has_room(bytes, free, FULL_FOR_UPLOADS);
+        let has_news = !report.takes.is_empty()
+            || !report.lacks.is_empty()
+            || report.missing != missing
+            || takes_uploads((report.bytes, report.free)) != takes_uploads(self.around.disk);
         if !self.is_report_in_doubt && !has_news && now < self.next_report {
             return self.ask_for_page(now);
         }
@@ -618,6 +622,22 @@ fn request_to_hold(id: u64, part: &Part, instead_of: Option<u64>) -> Take {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_disk_that_has_become_full_or_has_room_again_is_reported_at_once() {
+        let mut keeper = Keeper::new(1, &Started::default(), b"", Pace::default());
+        let is_reported = |free: u64| {
+            let around = Around {
+                disk: (1000, free),
+                ..Around::default()
+            };
+            let task = keeper.next(Duration::ZERO, Done::Around(around));
+            keeper.next(Duration::ZERO, Done::Answer(Reply::Done(())));
+            matches!(task, Task::Send(report) if report.free == free)
+        };
+        let reported = [500, 400, 50, 40, 300].map(is_reported);
+        assert_eq!(reported, [true, false, true, false, true]);
+    }
 
     #[test]
     fn a_large_part_that_cannot_be_copied_does_not_keep_others_from_their_repair() {

@@ -763,6 +763,11 @@ impl Refusal {
         let (why, sentence) = (why.into(), sentence.to_string());
         Self { why, sentence }
     }
+
+    /// Whether the ticket of the refused command is used up. If too few stores have the bytes, the sender may add some and try again.
+    pub fn uses_up_ticket(&self) -> bool {
+        self.why() != Why::TooFewHolders
+    }
 }
 
 impl Path {

@@ -30,7 +30,7 @@ const CALL_DEADLINE: Duration = Duration::from_secs(10);
 /// How long an entry is repeated whose outcome is not known.
 const DOUBT_DEADLINE: Duration = Duration::from_secs(30);
 
-/// How long the ticket of such an entry is tried to be closed afterwards.
+/// How long a gateway tries to close a ticket.
 const CLOSING_DEADLINE: Duration = Duration::from_secs(600);
 
 /// The pause before an entry with an unknown outcome is sent again.
@@ -214,22 +214,7 @@ impl IndexClient {
 
     /// Appends a command that must run only once, with a new ticket.
     pub async fn append_once(self: &Arc<Self>, order: Order) -> IndexResult {
-        self.use_ticket(self.ticket().await?, order).await
-    }
-
-    /// Appends a command that uses up a ticket. An entry whose outcome is unknown is sent again: the ticket makes sure that it runs
-    /// once. If that does not help, the ticket is closed, so that the entry cannot change what others write later.
-    pub async fn use_ticket(self: &Arc<Self>, ticket: u64, order: Order) -> IndexResult {
-        let send = || self.put_entry(ticket, order.clone());
-        let answer = until_known(DOUBT_DEADLINE, false, send).await;
-        if let Err(IndexError::Unknown(_)) = answer {
-            let index = self.clone();
-            wire::task::spawn(async move {
-                let close = || index.put_entry(ticket, Order::CloseTicket(()));
-                until_known(CLOSING_DEADLINE, true, close).await
-            });
-        }
-        answer
+        self.ticket().await?.append(order).await
     }
 
     async fn put_entry(&self, ticket: u64, order: Order) -> IndexResult {
@@ -244,29 +229,23 @@ impl IndexClient {
         }
     }
 
-    /// The right to make one file, part or upload, whose id it becomes. Nobody has used it.
-    pub async fn ticket(&self) -> IndexResult<u64> {
+    /// A ticket that nobody has used.
+    pub async fn ticket(self: &Arc<Self>) -> IndexResult<Ticket> {
+        let ticket = |id| Ticket {
+            id,
+            index: self.clone(),
+            is_used: false,
+        };
         let mut kept = self.tickets.lock().await;
         if let Some((tickets, opened)) = &mut *kept
-            && let Some(ticket) = tickets.next().filter(|_| opened.elapsed() < TICKET_KEPT)
+            && let Some(id) = tickets.next().filter(|_| opened.elapsed() < TICKET_KEPT)
         {
-            return Ok(ticket);
+            return Ok(ticket(id));
         }
         let opened = Instant::now();
         let first: u64 = expect_kind(self.append(Order::OpenTickets(self.owner)).await?)?;
         *kept = Some((first + 1..first + TICKETS, opened));
-        Ok(first)
-    }
-
-    /// Renews a ticket now and then, as long as somebody waits for this: beside a long upload.
-    pub async fn renew(&self, ticket: u64) -> Infallible {
-        loop {
-            tokio::time::sleep(RENEWAL).await;
-            let renewal = Order::RenewTickets(Ids { ids: vec![ticket] });
-            if let Err(error) = self.append(renewal).await {
-                tracing::warn!("the ticket of an upload was not renewed: {error}");
-            }
-        }
+        Ok(ticket(first))
     }
 
     /// What is at a path, with everything that was acknowledged before. It is refused if there is no such bucket.
@@ -299,6 +278,55 @@ impl IndexClient {
         let stores = Arc::new(stores);
         *locked(&self.stores) = Some((Instant::now(), stores.clone()));
         Ok(stores)
+    }
+}
+
+/// The right to make one file, part or upload, whose id it becomes. While it is open in the log, no store deletes bytes with that id.
+///
+/// If it is dropped and may still be open, it is closed in the background. Then a late entry with it cannot change what others have
+/// written since, and the stores delete the bytes of the failed upload.
+pub struct Ticket {
+    pub id: u64,
+    index: Arc<IndexClient>,
+    is_used: bool,
+}
+
+impl Ticket {
+    /// Appends the command that uses up this ticket. An entry whose outcome is unknown is sent again: the ticket makes sure that it
+    /// runs once.
+    pub async fn append(mut self, order: Order) -> IndexResult {
+        let send = || self.index.put_entry(self.id, order.clone());
+        let answer = until_known(DOUBT_DEADLINE, false, send).await;
+        self.is_used = match &answer {
+            Err(IndexError::Refused(refusal)) => refusal.uses_up_ticket(),
+            other => other.is_ok(),
+        };
+        answer
+    }
+
+    /// Renews the ticket now and then, as long as somebody waits for this: beside a long upload.
+    pub async fn renew(&self) -> Infallible {
+        loop {
+            tokio::time::sleep(RENEWAL).await;
+            let renewal = Order::RenewTickets(Ids { ids: vec![self.id] });
+            if let Err(error) = self.index.append(renewal).await {
+                tracing::warn!("the ticket of an upload was not renewed: {error}");
+            }
+        }
+    }
+}
+
+impl Drop for Ticket {
+    fn drop(&mut self) {
+        if self.is_used {
+            return;
+        }
+        let (index, id) = (self.index.clone(), self.id);
+        // New tickets come from the log. So while it does not answer, these tasks cannot become many.
+        wire::task::spawn(async move {
+            let close = || index.put_entry(id, Order::CloseTicket(()));
+            until_known(CLOSING_DEADLINE, true, close).await
+        });
     }
 }
 

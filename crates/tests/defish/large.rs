@@ -132,3 +132,24 @@ fn files_are_listed_whose_checksums_fill_more_than_a_page() {
     }
     assert_eq!(files.says(1, &["store", "n1"]).lines().count(), count);
 }
+
+/// Otherwise a client that tries again and again would fill the disks that still have room.
+#[test]
+fn the_bytes_of_a_refused_file_are_deleted_soon() {
+    let files = Files::started(3);
+    let (here, store) = (files.file("here"), |node| {
+        files.cluster.data(node).join("files")
+    });
+    std::fs::write(&here, bytes(5000)).unwrap();
+    // Only node 1 can take a part.
+    for node in [2, 3] {
+        std::fs::remove_dir(store(node).join("incoming")).unwrap();
+    }
+    let refused = files.run(1, &["put", &here, "photos/cat.jpg"]);
+    let said = String::from_utf8_lossy(&refused.stderr);
+    assert!(said.contains("only 1 of the 2 stores"), "{refused:?}");
+    files.cluster.eventually("an empty disk", SOON, |_| {
+        let mut parts = std::fs::read_dir(store(1).join("parts")).unwrap();
+        parts.next().is_none().then_some(())
+    });
+}

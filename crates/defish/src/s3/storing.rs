@@ -98,16 +98,15 @@ impl Node {
         body: Body,
         checks: Checks,
     ) -> S3Result<(Named, String)> {
-        // A ticket is the idempotency key of the command, and also the id of the bytes on the disks. Until it is used or expires, no
-        // node deletes these bytes as garbage.
+        // A ticket is the idempotency key of the command, and also the id of the bytes on the disks.
         let ticket = self.index.ticket().await?;
         let checksum = tokio::select! {
-            stored = self.store_bytes(ticket, &mut put, body, checks) => stored?,
+            stored = self.store_bytes(ticket.id, &mut put, body, checks) => stored?,
             // Keeps the ticket from expiring during a long upload. This branch never completes.
-            never = self.index.renew(ticket) => match never {},
+            never = ticket.renew() => match never {},
         };
         let order = put.into_order(&checksum);
-        let named = expect_kind(self.index.use_ticket(ticket, order).await?)?;
+        let named = expect_kind(ticket.append(order).await?)?;
         Ok((named, checksum))
     }
 
