@@ -4,12 +4,12 @@ use std::net::SocketAddr;
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use futures_util::future::join_all;
+use futures_util::future::{join_all, try_join_all};
 use tokio::time::sleep;
 
-use crate::s3::{Client, Key, Request};
+use crate::s3::{Answer, Client, Key, NoAnswer, Request};
 use crate::writers::{BUCKET, Outcome, outcome};
 
 /// In each round.
@@ -24,6 +24,9 @@ const SIZES: [usize; 2] = [100, 5000];
 const PATIENCE: Duration = Duration::from_secs(15);
 const PAUSE: Duration = Duration::from_millis(50);
 
+/// So long the requests of a round are repeated while they are refused.
+const ROUND_DEADLINE: Duration = Duration::from_secs(90);
+
 /// What came of all rounds.
 #[derive(Default)]
 pub struct Races {
@@ -33,7 +36,7 @@ pub struct Races {
     pub silent: AtomicU64,
 }
 
-/// Runs so many rounds. Returns what was wrong.
+/// Runs so many rounds, or until one goes wrong. Returns what was wrong.
 pub async fn run(
     races: Arc<Races>,
     rounds: Range<u64>,
@@ -44,18 +47,29 @@ pub async fn run(
         let client = |at: &SocketAddr| Client::new(*at, key.clone(), PATIENCE);
         let gateways = || addresses.iter().map(client).collect::<Vec<_>>();
         let mut writers: Vec<Vec<Client>> = (0..WRITERS).map(|_| gateways()).collect();
-        let mut wrong = Vec::new();
         for round in rounds.clone().skip(lane).step_by(AT_ONCE) {
-            wrong.extend(race(&races, round, &mut writers).await.err());
+            race(&races, round, &mut writers).await?;
         }
-        wrong
+        Ok(())
     };
     let lanes = join_all((0..AT_ONCE).map(lane)).await;
-    lanes.into_iter().flatten().collect()
+    lanes.into_iter().filter_map(Result::err).collect()
+}
+
+/// Pauses before a request that got this answer is repeated. It is an error if the round has taken too long.
+async fn pause(begun: Instant, path: &str, answer: Result<Answer, NoAnswer>) -> Result<(), String> {
+    sleep(PAUSE).await;
+    if begun.elapsed() < ROUND_DEADLINE {
+        return Ok(());
+    }
+    let last = answer.map(|it| (it.status, it.between("Message")));
+    Err(format!(
+        "{path} is refused for {ROUND_DEADLINE:?}: {last:?}"
+    ))
 }
 
 async fn race(races: &Races, round: u64, writers: &mut [Vec<Client>]) -> Result<(), String> {
-    let path = format!("/{BUCKET}/race-{round}");
+    let (path, begun) = (format!("/{BUCKET}/race-{round}"), Instant::now());
     let size = SIZES[usize::from(round.is_multiple_of(2))];
     let attempts = writers.iter_mut().zip(0u8..).map(|(gateways, writer)| {
         let (path, body) = (&path, vec![writer; size]);
@@ -75,13 +89,13 @@ async fn race(races: &Races, round: u64, writers: &mut [Vec<Client>]) -> Result<
                 let refused = matches!(&answer, Ok(answer) if answer.status == 412);
                 match outcome(&answer) {
                     // Nothing was changed, so it may try again.
-                    Outcome::Refused if !refused => sleep(PAUSE).await,
-                    outcome => return outcome,
+                    Outcome::Refused if !refused => pause(begun, path, answer).await?,
+                    outcome => return Ok::<_, String>(outcome),
                 }
             }
         }
     });
-    let outcomes = join_all(attempts).await;
+    let outcomes = try_join_all(attempts).await?;
     let read = Request {
         method: "GET",
         path: &path,
@@ -95,7 +109,7 @@ async fn race(races: &Races, round: u64, writers: &mut [Vec<Client>]) -> Result<
                 break answer.body.first().map(|it| usize::from(*it));
             }
             Ok(answer) if answer.status == 404 => break None,
-            _ => sleep(PAUSE).await,
+            other => pause(begun, &path, other).await?,
         }
     };
     let heard = |wanted| {
