@@ -29,3 +29,7 @@ pub use coverage::Coverage;
 pub use rng::Rng;
 pub use run::{FailedRun, run, run_traced};
 pub use settings::Settings;
+
+/// With the allocator of the system, a seventh of a run's time goes to allocations.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
