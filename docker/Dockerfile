@@ -3,7 +3,7 @@
 # Built with the classic builder of old Docker engines as with BuildKit. docker/README.md has the operations.
 
 FROM rust:1.95-slim-bookworm AS builder
-# By these labels docker/test finds and removes what earlier builds have left behind.
+# By these labels docker/build finds and removes what earlier builds have left behind.
 LABEL leeky-raft.stage=builder
 WORKDIR /source
 COPY Cargo.toml Cargo.lock ./
@@ -11,9 +11,15 @@ COPY proto proto
 COPY crates crates
 # Options for the compiler that win over those in Cargo.toml.
 ARG RUSTFLAGS=""
+# Where cargo keeps the libraries that it fetches.
+ARG CRATES_FOLDER=/usr/local/cargo
+# The commit that the programs name in --version. They read it where git would have noted it.
+ARG COMMIT=""
+RUN [ -z "$COMMIT" ] || { mkdir -p .git/logs && touch .git/config && echo "0 $COMMIT" >.git/logs/HEAD; }
 # One step on purpose: building the dependencies beforehand would need made-up crates for cargo to accept the
 # workspace, and a stale one is a wrong image. What only the tests use is not built.
-RUN cargo build --release --locked --bin member --bin raft --bin state-machine --bin raft-client --bin defish
+RUN CARGO_HOME=$CRATES_FOLDER cargo build --release --locked \
+      --bin member --bin raft --bin state-machine --bin raft-client --bin defish
 
 FROM debian:bookworm-slim
 LABEL leeky-raft.stage=runtime
