@@ -234,7 +234,7 @@ impl IndexClient {
         let ticket = |id| Ticket {
             id,
             index: self.clone(),
-            is_used: false,
+            must_be_closed: false,
         };
         let mut kept = self.tickets.lock().await;
         if let Some((tickets, opened)) = &mut *kept
@@ -283,23 +283,26 @@ impl IndexClient {
 
 /// The right to make one file, part or upload, whose id it becomes. While it is open in the log, no store deletes bytes with that id.
 ///
-/// If it is dropped and may still be open, it is closed in the background. Then a late entry with it cannot change what others have
+/// If it is dropped while it `must_be_closed`, that is done in the background. Then a late entry with it cannot change what others have
 /// written since, and the stores delete the bytes of the failed upload.
 pub struct Ticket {
     pub id: u64,
+    /// It may be open, and a store may have bytes with its id, or an entry with it may be on its way. Other tickets are left to end, so
+    /// that refused requests do not fill the log.
+    pub must_be_closed: bool,
     index: Arc<IndexClient>,
-    is_used: bool,
 }
 
 impl Ticket {
     /// Appends the command that uses up this ticket. An entry whose outcome is unknown is sent again: the ticket makes sure that it
     /// runs once.
     pub async fn append(mut self, order: Order) -> IndexResult {
+        self.must_be_closed = true;
         let send = || self.index.put_entry(self.id, order.clone());
         let answer = until_known(DOUBT_DEADLINE, false, send).await;
-        self.is_used = match &answer {
-            Err(IndexError::Refused(refusal)) => refusal.uses_up_ticket(),
-            other => other.is_ok(),
+        self.must_be_closed = match &answer {
+            Err(IndexError::Refused(refusal)) => !refusal.uses_up_ticket(),
+            other => other.is_err(),
         };
         answer
     }
@@ -318,7 +321,7 @@ impl Ticket {
 
 impl Drop for Ticket {
     fn drop(&mut self) {
-        if self.is_used {
+        if !self.must_be_closed {
             return;
         }
         let (index, id) = (self.index.clone(), self.id);

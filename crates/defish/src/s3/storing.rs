@@ -99,12 +99,17 @@ impl Node {
         checks: Checks,
     ) -> S3Result<(Named, String)> {
         // A ticket is the idempotency key of the command, and also the id of the bytes on the disks.
-        let ticket = self.index.ticket().await?;
-        let checksum = tokio::select! {
+        let mut ticket = self.index.ticket().await?;
+        let (checksum, replication) = tokio::select! {
             stored = self.store_bytes(ticket.id, &mut put, body, checks) => stored?,
             // Keeps the ticket from expiring during a long upload. This branch never completes.
             never = ticket.renew() => match never {},
         };
+        if let Some(replication) = replication {
+            // From here on, stores keep the bytes.
+            ticket.must_be_closed = true;
+            (put.checksums, put.holders) = replication.finish().await?;
+        }
         let order = put.into_order(&checksum);
         let named = expect_kind(ticket.append(order).await?)?;
         Ok((named, checksum))
@@ -113,15 +118,14 @@ impl Node {
     /// Streams the body of a PUT to the disks of several nodes, as the *part* (piece of a file) `id`, and verifies its length and the
     /// client's checksums. A small whole file is not sent to the nodes: its bytes go into `put`, and so into the Raft log (`inline`).
     ///
-    /// Fills in the rest of `put` for the Raft command: the ETag, the checksums of the blocks, and the nodes that have the bytes
-    /// (`holders`). Returns the S3 checksum of the bytes.
+    /// Notes the ETag in `put`. Returns the S3 checksum of the bytes, and the streams to the nodes, which the caller must finish.
     async fn store_bytes(
         &self,
         id: u64,
         put: &mut Put,
         mut body: Body,
         mut checks: Checks,
-    ) -> S3Result<String> {
+    ) -> S3Result<(String, Option<Replication>)> {
         // `upload` is the id of the multipart upload, or 0 if there is none.
         let (size, is_whole_file) = (put.file.size, put.upload == 0);
         if size > PART_BYTES {
@@ -151,11 +155,8 @@ impl Node {
         // Verify before `replication.finish()`: after a mismatch the nodes never get the end of the part, and discard it.
         let (etag, checksum) = checks.finish()?;
         put.file.etag = etag;
-        match replication {
-            Some(replication) => (put.checksums, put.holders) = replication.finish().await?,
-            None => put.file.inline = Some(inline.into()),
-        }
-        Ok(checksum)
+        put.file.inline = is_inline.then(|| inline.into());
+        Ok((checksum, replication))
     }
 
     /// Streams one copy of an uploaded *part* (piece of a file) to the *store* (a node's folder of parts) `to`: directly if it is this
