@@ -73,11 +73,15 @@ impl Raft {
         };
         // Compaction tries to keep the entries after `pulling`. An earlier value stays: the peer may still be downloading that
         // snapshot.
+        let is_first_offer = progress.pulling.is_none();
         progress.pulling.get_or_insert(position.index);
         progress.mode = Mode::Snapshot;
         progress.last_progress = now;
-        let index = position.index;
-        self.event(Event::SnapshotOffered { peer, index });
+        // The offer to a dead peer is repeated with each attempt to connect, and would fill the text log.
+        if is_first_offer {
+            let index = position.index;
+            self.event(Event::SnapshotOffered { peer, index });
+        }
         self.send(peer, Message::InstallSnapshot { term, position });
     }
 

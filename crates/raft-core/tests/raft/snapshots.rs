@@ -260,10 +260,14 @@ fn a_peer_behind_the_base_is_offered_the_snapshot() {
     let effects = one.hear(4, reply);
     assert_eq!(offers(&effects), [(node(4), position)]);
     assert!(appends(&effects).iter().all(|(to, _)| *to != node(4)));
+    let is_logged =
+        |effect: &Effect| matches!(effect, Effect::Event(Event::SnapshotOffered { .. }));
+    assert!(effects.iter().any(is_logged));
     // Silent about it for two heartbeats: the offer may be lost.
     one.wait(milliseconds(800));
     let effects = one.hear(4, heartbeat_reply(term, 0));
     assert_eq!(offers(&effects), [(node(4), position)]);
+    assert!(!effects.iter().any(is_logged), "only the first offer");
     let effects = one.hear(4, heartbeat_reply(term, 0));
     assert!(offers(&effects).is_empty(), "once in a while is enough");
     // It has it: entries go on right behind.
