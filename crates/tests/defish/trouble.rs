@@ -54,6 +54,10 @@ const KILL_EVERY: Duration = Duration::from_secs(2);
 /// One of so many rounds is run while nodes are killed.
 const KILLED_ROUNDS: u64 = 5;
 
+/// The files that writers and races leave must fit on the disks: a full cluster rightly refuses files. This is about twice as much.
+const MEGABYTES_PER_MINUTE: u64 = 24;
+const RACES_PER_MEGABYTE: u64 = 100;
+
 /// Where S3 is on each node.
 const PORT: u16 = 6006;
 
@@ -129,8 +133,11 @@ fn run(arguments: &Arguments, seed: u64) -> Vec<String> {
         files.cluster.set(key, value);
     }
     let folder = files.cluster.folder();
+    let megabytes = disk::DISK_MB
+        + arguments.minutes * MEGABYTES_PER_MINUTE
+        + arguments.races / RACES_PER_MEGABYTE;
     let disks: Vec<NodeDisk> = (1..=VOTERS)
-        .map_while(|node| NodeDisk::new(&folder.join(format!("disk{node}"))))
+        .map_while(|node| NodeDisk::new(&folder.join(format!("disk{node}")), megabytes))
         .collect();
     let kinds = match arguments.only.is_empty() {
         true => FAULTS.to_vec(),

@@ -11,8 +11,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdin, Command, Stdio};
 use std::time::{Duration, Instant};
 
-/// Larger than log, snapshots and store of a run ever are together.
-const DISK_MB: u32 = 192;
+/// Enough for the log, the snapshots and the state of a node.
+pub const DISK_MB: u64 = 192;
 
 const LOOP: &str = "truncate -s \"$1\" \"$2.image\" && mkfs.ext4 -q -F -m 0 -O ^has_journal \"$2.image\" \
                     && mount -o loop \"$2.image\" \"$2\" && rm \"$2.image\" && rmdir \"$2/lost+found\" \
@@ -30,22 +30,22 @@ pub struct NodeDisk {
 }
 
 impl NodeDisk {
-    /// Makes one. None: not allowed here.
-    pub fn new(at: &Path) -> Option<NodeDisk> {
+    /// Makes one of this size. None: not allowed here.
+    pub fn new(at: &Path, megabytes: u64) -> Option<NodeDisk> {
         std::fs::create_dir_all(at).ok()?;
         let ways = [(LOOP, false), (MEMORY, false), (MEMORY, true)];
         ways.into_iter()
-            .find_map(|(script, as_user)| NodeDisk::try_new(at, script, as_user))
+            .find_map(|(script, as_user)| NodeDisk::try_new(at, megabytes, script, as_user))
     }
 
-    fn try_new(at: &Path, script: &str, as_user: bool) -> Option<NodeDisk> {
+    fn try_new(at: &Path, megabytes: u64, script: &str, as_user: bool) -> Option<NodeDisk> {
         let mut command = Command::new("unshare");
         if as_user {
             command.arg("-r");
         }
         let mut holder = command
             .args(["-m", "--propagation", "private", "sh", "-c", script, "sh"])
-            .arg(format!("{DISK_MB}M"))
+            .arg(format!("{megabytes}M"))
             .arg(at)
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())

@@ -89,7 +89,9 @@ fn run(arguments: &Arguments, seed: u64) -> ExitCode {
         cluster.set(key, value);
     }
     let disks: Vec<NodeDisk> = (1..=VOTERS)
-        .map_while(|node| NodeDisk::new(&cluster.folder().join(format!("disk{node}"))))
+        .map_while(|node| {
+            NodeDisk::new(&cluster.folder().join(format!("disk{node}")), disk::DISK_MB)
+        })
         .collect();
     let disks = if disks.len() == VOTERS {
         disks
