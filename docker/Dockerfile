@@ -11,11 +11,12 @@ COPY proto proto
 COPY crates crates
 # Options for the compiler that win over those in Cargo.toml.
 ARG RUSTFLAGS=""
-# Where cargo keeps the libraries that it fetches.
-ARG CRATES_FOLDER=/usr/local/cargo
 # The commit that the programs name in --version. They read it where git would have noted it.
 ARG COMMIT=""
 RUN [ -z "$COMMIT" ] || { mkdir -p .git/logs && touch .git/config && echo "0 $COMMIT" >.git/logs/HEAD; }
+# Another path for cargo's folder. With that of your machine, cargo there can use what is compiled here: see docker/build.
+ARG CRATES_FOLDER=$CARGO_HOME
+RUN [ -e "$CRATES_FOLDER" ] || { mkdir -p "$(dirname "$CRATES_FOLDER")" && ln -s "$CARGO_HOME" "$CRATES_FOLDER"; }
 # One step on purpose: building the dependencies beforehand would need made-up crates for cargo to accept the
 # workspace, and a stale one is a wrong image. What only the tests use is not built.
 RUN CARGO_HOME=$CRATES_FOLDER cargo build --release --locked \
