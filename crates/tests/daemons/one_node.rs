@@ -39,6 +39,7 @@ fn an_acknowledged_put_survives_kill_9_of_all_three_processes() {
         cluster.kill_all();
         cluster.start_all();
         cluster.wait_for_voters(1, Duration::from_secs(20));
+        cluster.wait_for_state_machine(1, Duration::from_secs(20));
         let reply = cluster.query(1, "GET round", false).unwrap();
         assert_eq!(reply.data, round.to_string());
     }
@@ -72,6 +73,7 @@ fn the_state_machine_may_crash_at_any_time_and_nothing_is_applied_twice_or_lost(
             assert_eq!(query.unwrap().data, round.to_string());
         });
         cluster.start_process(1, Process::StateMachine);
+        cluster.wait_for_state_machine(1, Duration::from_secs(20));
         assert_eq!(
             cluster.query(1, "GET before", false).unwrap().data,
             round.to_string()

@@ -199,6 +199,7 @@ fn raft_starts_with_its_last_addresses_while_member_is_down_everywhere() {
         cluster.start_process(number, Process::StateMachine);
     }
     cluster.wait_for_voters(3, SOON);
+    cluster.wait_for_state_machine(2, SOON);
     assert_eq!(cluster.query(2, "GET a", false).unwrap().data, "b");
     cluster.eventually("an alarm tells of member", SOON, |cluster| {
         let alarms = cluster.status(1)?.alarms;

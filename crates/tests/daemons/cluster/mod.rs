@@ -510,6 +510,13 @@ impl Cluster {
         )
     }
 
+    /// Waits until the state machine of a node answers. A query waits only a second for one that is starting.
+    pub fn wait_for_state_machine(&self, number: usize, within: Duration) {
+        self.eventually("the state machine answers", within, |cluster| {
+            cluster.query(number, "GET anything", true).ok()
+        });
+    }
+
     /// Waits for a leader that a node of `among` sees, other than `not`.
     pub fn wait_for_leader(&self, among: &[usize], not: Option<usize>, within: Duration) -> usize {
         self.eventually("a leader", within, |cluster| {
