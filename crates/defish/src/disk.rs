@@ -140,6 +140,9 @@ pub enum NotStored {
     /// Its end is missing, or its checksums are of other bytes.
     #[error("the part is not whole: it ended early, or was changed on its way")]
     NotWhole,
+    /// The rest of the disk is kept for the log.
+    #[error("the disk would be over {FULL_FOR_UPLOADS} % full: delete files, or add a node")]
+    Full,
     /// The disk could not write it.
     #[error("the disk could not write the part: {0}")]
     Disk(#[from] io::Error),
@@ -491,7 +494,7 @@ impl Arriving {
             // Refuse before the disk is completely full: the Raft log needs the remaining space, or files could not even be deleted.
             let (bytes, free) = self.disk.room()?;
             if !has_room(bytes, free.saturating_sub(self.size), FULL_FOR_UPLOADS) {
-                return Err(io::Error::from(ErrorKind::StorageFull).into());
+                return Err(NotStored::Full);
             }
         }
         for piece in pieces {

@@ -175,7 +175,8 @@ impl Node {
         let (store, pieces) = (to.id, pieces.map(Ok::<_, Infallible>));
         let incarnation = if store == self.own.disk.id {
             let stored = self.own.disk.store(id, size, pieces).await;
-            stored.map(|()| self.own.start).map_err(Into::into)
+            let stored = stored.map(|()| self.own.start);
+            stored.map_err(|error| anyhow::anyhow!("{}: {error}", to.address))
         } else {
             let body = axum::body::Body::from_stream(pieces);
             self.peers.store(&to.address, id, size, body).await
@@ -214,7 +215,8 @@ impl Replication {
         if chosen.len() < needed {
             return Err(s3_error!(
                 ServiceUnavailable,
-                "{} stores have room, and {needed} must have each file: start more nodes, or delete files",
+                "each file needs {needed} nodes whose disks are less than {FULL_FOR_UPLOADS} % full, and the cluster has {}. \
+                 Nothing was stored: delete files, or add a node. `defish status` shows the disks",
                 chosen.len()
             ));
         }
@@ -304,10 +306,7 @@ impl Replication {
             "only {have} of the {needed} stores that are needed have taken the bytes: {reasons}"
         );
         tracing::warn!("an upload was refused: {why}");
-        Err(s3_error!(
-            ServiceUnavailable,
-            "{why}. Nothing was stored; try again"
-        ))
+        Err(s3_error!(ServiceUnavailable, "{why}. Nothing was stored"))
     }
 }
 
