@@ -187,6 +187,8 @@ pub struct Keeper {
     is_foreign_disk: bool,
     /// Parts that have arrived, and of which the log may not say yet that they are here.
     arrived: BTreeSet<u64>,
+    /// The size of the largest part that lacks a copy and has not fitted on this disk. 0 again when it would fit.
+    room_wanted: u64,
 
     /// A *walk* goes through all ids, page by page. The first id of its present page; `None` between two walks.
     page_from: Option<u64>,
@@ -244,6 +246,9 @@ impl Keeper {
             Done::Around(around) => {
                 self.around = around;
                 self.arrived.extend(mem::take(&mut self.around.arrived));
+                if self.has_room(self.room_wanted) {
+                    self.room_wanted = 0;
+                }
                 self.note_missing_stores(now);
                 self.begin_walk_if_due(now);
                 self.report_if_due(now)
@@ -321,7 +326,7 @@ impl Keeper {
         // Pause only briefly between walks while a store is being drained (an operator waits for that), or while this disk is full (a
         // walk frees the space of deleted files).
         let is_draining = stores.iter().any(|it| it.leaving && self.can_reach(it.id));
-        let is_disk_full = !self.has_room(0);
+        let is_disk_full = !self.has_room(self.room_wanted);
         let pause = match is_draining || is_disk_full {
             true => self.pace.report,
             false => self.pace.walk,
@@ -435,6 +440,11 @@ impl Keeper {
         from.retain(|holder| self.around.reachable.contains(holder));
         let is_its_turn =
             self.max_reachable_holders >= COPIES || from.len() <= self.max_reachable_holders;
+        let is_lost = |holder: &&u64| self.given_up.contains(holder);
+        let copies = part.holders.len() - part.holders.iter().filter(is_lost).count();
+        if copies < COPIES && !self.has_room(part.size) {
+            self.room_wanted = self.room_wanted.max(part.size);
+        }
         if !from.is_empty()
             && is_its_turn
             && self.has_room(part.size)
@@ -447,10 +457,14 @@ impl Keeper {
     /// Whether this store should hold a part, and whose place it takes.
     fn request_if_placed_here(&self, id: u64, part: &Part) -> Option<Take> {
         let holds = |store: &Store| part.holders.contains(&store.id);
+        let fits = |store: &Store| {
+            let free = store.free.saturating_sub(part.size);
+            has_room(store.bytes, free, FULL_FOR_REPAIR)
+        };
         let due = preferred_stores(id, &self.around.stores)
             .into_iter()
             .filter(|store| !self.given_up.contains(&store.id))
-            .filter(|store| holds(store) || has_room(store.bytes, store.free, FULL_FOR_REPAIR));
+            .filter(|store| holds(store) || fits(store));
         let due: Vec<u64> = due.map(|store| store.id).take(COPIES).collect();
         let others = part.holders.iter().filter(|holder| !due.contains(holder));
         let instead_of = others.max_by_key(|holder| !self.around.reachable.contains(holder));
@@ -484,8 +498,8 @@ impl Keeper {
         }
         let (delete, is_file_deleted) = ((Job::Delete(id), None), disposal.ended);
         if !disposal.may_delete {
-            // The part of a deleted file is kept for running downloads, unless the disk is full.
-            return (is_file_deleted && !self.has_room(0)).then_some(delete);
+            // The part of a deleted file is kept for running downloads, unless the disk is full or a lost copy needs the room.
+            return (is_file_deleted && !self.has_room(self.room_wanted)).then_some(delete);
         }
         // Another cluster's ids mean other parts, so move its parts to a folder for an operator. Only a test turns this off.
         let is_from_other_cluster = self.is_foreign_disk && !has_just_arrived;
@@ -637,6 +651,53 @@ mod tests {
         };
         let reported = [500, 400, 50, 40, 300].map(is_reported);
         assert_eq!(reported, [true, false, true, false, true]);
+    }
+
+    /// The keeper of a store among those with the ids 1 to 5. Store 5 is given up, and each other one has so many of 1000 bytes free.
+    fn keeper_among(store: u64, free: [u64; 4]) -> Keeper {
+        let mut keeper = Keeper::new(store, &Started::default(), b"", Pace::default());
+        let described = (1..).zip(free).chain([(5, 1000)]).map(|(id, free)| Store {
+            id,
+            bytes: 1000,
+            free,
+            ..Store::default()
+        });
+        keeper.around.stores = described.collect();
+        keeper.around.reachable = (1..=4).collect();
+        keeper.around.disk = (1000, free[store as usize - 1]);
+        (keeper.given_up, keeper.max_reachable_holders) = ([5].into(), COPIES);
+        keeper
+    }
+
+    fn part_with_a_lost_copy() -> Part {
+        Part {
+            size: 50,
+            holders: vec![1, 2, 5],
+            ..Part::default()
+        }
+    }
+
+    #[test]
+    fn a_part_that_does_not_fit_on_the_preferred_store_goes_to_the_next() {
+        for id in 1..50 {
+            // Store 3 is below the limit, and would be above it with the part.
+            let mut keeper = keeper_among(4, [500, 500, 220, 500]);
+            keeper.plan_copy(id, part_with_a_lost_copy());
+            assert_eq!(keeper.jobs.len(), 1, "part {id}");
+        }
+    }
+
+    #[test]
+    fn deleted_files_give_way_to_a_lost_copy() {
+        let mut keeper = keeper_among(3, [500, 500, 220, 220]);
+        let deleted = Disposal {
+            ended: true,
+            ..Disposal::default()
+        };
+        assert_eq!(keeper.job_for_unrecorded(7, deleted.clone()), None);
+        keeper.plan_copy(1, part_with_a_lost_copy());
+        let job = keeper.job_for_unrecorded(7, deleted);
+        assert_eq!(job, Some((Job::Delete(7), None)));
     }
 
     #[test]
