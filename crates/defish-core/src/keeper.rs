@@ -187,8 +187,9 @@ pub struct Keeper {
     is_foreign_disk: bool,
     /// Parts that have arrived, and of which the log may not say yet that they are here.
     arrived: BTreeSet<u64>,
-    /// The size of the largest part that lacks a copy and has not fitted on this disk. 0 again when it would fit.
+    /// The size of the largest part that lacks a copy and has not fitted on this disk: since the last full walk began, and since it ended.
     room_wanted: u64,
+    room_wanted_lately: u64,
 
     /// A *walk* goes through all ids, page by page. The first id of its present page; `None` between two walks.
     page_from: Option<u64>,
@@ -246,9 +247,6 @@ impl Keeper {
             Done::Around(around) => {
                 self.around = around;
                 self.arrived.extend(mem::take(&mut self.around.arrived));
-                if self.has_room(self.room_wanted) {
-                    self.room_wanted = 0;
-                }
                 self.note_missing_stores(now);
                 self.begin_walk_if_due(now);
                 self.report_if_due(now)
@@ -326,7 +324,7 @@ impl Keeper {
         // Pause only briefly between walks while a store is being drained (an operator waits for that), or while this disk is full (a
         // walk frees the space of deleted files).
         let is_draining = stores.iter().any(|it| it.leaving && self.can_reach(it.id));
-        let is_disk_full = !self.has_room(self.room_wanted);
+        let is_disk_full = !self.has_room(0) || self.room_wanted > 0;
         let pause = match is_draining || is_disk_full {
             true => self.pace.report,
             false => self.pace.walk,
@@ -442,24 +440,30 @@ impl Keeper {
             self.max_reachable_holders >= COPIES || from.len() <= self.max_reachable_holders;
         let is_lost = |holder: &&u64| self.given_up.contains(holder);
         let copies = part.holders.len() - part.holders.iter().filter(is_lost).count();
-        if copies < COPIES && !self.has_room(part.size) {
+        if copies < COPIES && !from.is_empty() && !self.has_room(part.size) {
+            self.room_wanted_lately = self.room_wanted_lately.max(part.size);
             self.room_wanted = self.room_wanted.max(part.size);
         }
         if !from.is_empty()
             && is_its_turn
             && self.has_room(part.size)
-            && let Some(take) = self.request_if_placed_here(id, &part)
+            && let Some(take) = self.request_if_placed_here(id, &part, part.size)
         {
             self.jobs.push((Job::Copy(id, part, from), Some(take)));
         }
     }
 
-    /// Whether this store should hold a part, and whose place it takes.
-    fn request_if_placed_here(&self, id: u64, part: &Part) -> Option<Take> {
+    /// Whether this store should hold a part, and whose place it takes. It would need so many more bytes: none if it has a copy.
+    fn request_if_placed_here(&self, id: u64, part: &Part, bytes: u64) -> Option<Take> {
         let holds = |store: &Store| part.holders.contains(&store.id);
         let fits = |store: &Store| {
-            let free = store.free.saturating_sub(part.size);
-            has_room(store.bytes, free, FULL_FOR_REPAIR)
+            let is_this = store.id == self.store;
+            let more = if is_this { bytes } else { part.size };
+            has_room(
+                store.bytes,
+                store.free.saturating_sub(more),
+                FULL_FOR_REPAIR,
+            )
         };
         let due = preferred_stores(id, &self.around.stores)
             .into_iter()
@@ -513,7 +517,7 @@ impl Keeper {
         // Other nodes hold the part. Offer this copy if there are too few copies, or if the placement rule chooses this node.
         let offer = match part.holders.len() < COPIES {
             true => Some(request_to_hold(id, &part, None)),
-            false => self.request_if_placed_here(id, &part),
+            false => self.request_if_placed_here(id, &part, 0),
         };
         match offer {
             // Verify the copy before it is offered.
@@ -610,6 +614,7 @@ impl Keeper {
         self.report.compared = true;
         if self.max_reachable_holders >= COPIES {
             (self.page_from, self.walk_ended) = (None, now);
+            self.room_wanted = mem::take(&mut self.room_wanted_lately);
         } else if self.given_up.is_empty() {
             // No node counts as lost, so no part is more urgent than another.
             self.begin_walk(COPIES);
@@ -696,8 +701,26 @@ mod tests {
         };
         assert_eq!(keeper.job_for_unrecorded(7, deleted.clone()), None);
         keeper.plan_copy(1, part_with_a_lost_copy());
-        let job = keeper.job_for_unrecorded(7, deleted);
+        let job = keeper.job_for_unrecorded(7, deleted.clone());
         assert_eq!(job, Some((Job::Delete(7), None)));
+        // That ends with the first whole walk that finds no such part.
+        for gives_way in [true, false] {
+            (keeper.page_from, keeper.page_to) = (Some(0), u64::MAX);
+            keeper.advance_walk(Duration::ZERO);
+            let job = keeper.job_for_unrecorded(7, deleted.clone());
+            assert_eq!(job.is_some(), gives_way);
+        }
+    }
+
+    #[test]
+    fn a_copy_that_is_on_the_disk_needs_no_more_room() {
+        let spare = Disposal {
+            may_delete: true,
+            ended: false,
+            part: Some(part_with_a_lost_copy()),
+        };
+        let job = keeper_among(3, [500, 500, 220, 220]).job_for_unrecorded(1, spare);
+        assert!(matches!(job, Some((Job::Check(..), Some(_)))), "{job:?}");
     }
 
     #[test]
