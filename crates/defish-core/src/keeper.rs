@@ -187,8 +187,10 @@ pub struct Keeper {
     is_foreign_disk: bool,
     /// Parts that have arrived, and of which the log may not say yet that they are here.
     arrived: BTreeSet<u64>,
-    /// The size of the largest part that lacks a copy and has not fitted on this disk: since the last full walk began, and since it ended.
+    /// The size of the largest part that lacks a copy and did not fit on this disk, in the last full walk or after it. The keeper
+    /// deletes the bytes of deleted files early, to make that room.
     room_wanted: u64,
+    /// The same, but only after the last full walk. It replaces `room_wanted` when the next one ends.
     room_wanted_lately: u64,
 
     /// A *walk* goes through all ids, page by page. The first id of its present page; `None` between two walks.
@@ -453,12 +455,13 @@ impl Keeper {
         }
     }
 
-    /// Whether this store should hold a part, and whose place it takes. It would need so many more bytes: none if it has a copy.
-    fn request_if_placed_here(&self, id: u64, part: &Part, bytes: u64) -> Option<Take> {
+    /// Whether this store should hold a part, and whose place it takes. `needed` is the room that the part needs on this disk: 0 if
+    /// a copy is here already.
+    fn request_if_placed_here(&self, id: u64, part: &Part, needed: u64) -> Option<Take> {
         let holds = |store: &Store| part.holders.contains(&store.id);
         let fits = |store: &Store| {
             let is_this = store.id == self.store;
-            let more = if is_this { bytes } else { part.size };
+            let more = if is_this { needed } else { part.size };
             has_room(
                 store.bytes,
                 store.free.saturating_sub(more),

@@ -287,8 +287,8 @@ impl IndexClient {
 /// written since, and the stores delete the bytes of the failed upload.
 pub struct Ticket {
     pub id: u64,
-    /// It may be open, and a store may have bytes with its id, or an entry with it may be on its way. Other tickets are left to end, so
-    /// that refused requests do not fill the log.
+    /// True from the moment when a store may keep bytes with this id, or an entry with it is sent, until the log has used it up. A
+    /// request that fails earlier lets its ticket expire, so that refused requests do not fill the log.
     pub must_be_closed: bool,
     index: Arc<IndexClient>,
 }

@@ -54,7 +54,7 @@ const KILL_EVERY: Duration = Duration::from_secs(2);
 /// One of so many rounds is run while nodes are killed.
 const KILLED_ROUNDS: u64 = 5;
 
-/// The files that writers and races leave must fit on the disks: a full cluster rightly refuses files. This is about twice as much.
+/// Each disk is larger for a longer run, by about twice what writers and races leave on it. A full cluster would refuse their files.
 const MEGABYTES_PER_MINUTE: u64 = 24;
 const RACES_PER_MEGABYTE: u64 = 100;
 
