@@ -13,7 +13,7 @@
 //!   finds out who they are ([`Connection::speaker`]). The service behind it decides what they may do. A port can get its
 //!   identity while it is open ([`Port::secure`]).
 //!   When the certificate of a caller ends, its connection ends within [`LAST_CALLS`].
-//! - **Deadlines.** [`GREETING_DEADLINE`], [`HEADER_DEADLINE`], [`BODY_DEADLINE`], [`KEEP_ALIVE`], [`READING_PAUSE`].
+//! - **Deadlines.** [`GREETING_DEADLINE`], [`HEADER_DEADLINE`], [`BODY_DEADLINE`], [`KEEP_ALIVE`], [`READING_PAUSE`], [`LINGERING`].
 //! - **Memory.** A message that announces 16 MiB and sends 5 bytes uses 5 bytes. The port counts the bytes of
 //!   incomplete requests and of unread answers, for all connections together ([`Limits::held_bytes`]). Above the
 //!   limit, the port finds the address that holds most bytes, and closes the one of its connections that was idle for
@@ -36,6 +36,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::os::fd::AsFd;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -60,9 +61,6 @@ use connections::{Reason, Slot};
 pub use opening::Socket;
 use opening::{Opened, certificate_time_left, open, socket, without_certificate};
 pub use settings::*;
-
-/// The largest header of a request over HTTP/1, in bytes.
-const WEB_HEADER_BYTES: usize = 16 << 10;
 
 /// How every connection over HTTP/2 begins, and no request over HTTP/1.
 const HTTP_2: &[u8] = b"PRI";
@@ -201,7 +199,7 @@ impl Port {
         builder
             .http1()
             .timer(TokioTimer::new())
-            .max_buf_size(WEB_HEADER_BYTES)
+            .max_buf_size(self.buffer_bytes.load(Relaxed))
             .header_read_timeout(HEADER_DEADLINE);
         match self.protocol {
             Protocol::Grpc => builder.http2_only(),
@@ -261,6 +259,7 @@ async fn serve_connection(
         received: 0,
         connection: connection.clone(),
         greeting: Some(greeting),
+        lingering: None,
     }));
     let for_requests = connection.clone();
     let service = tower::service_fn(move |request| route(request, &for_requests, &mut routers));
@@ -304,6 +303,8 @@ struct CallerSocket {
     connection: Arc<Connection>,
     /// The greeting must arrive before this. None when it has arrived.
     greeting: Option<Pin<Box<Sleep>>>,
+    /// The end of [`LINGERING`], once it has begun.
+    lingering: Option<Pin<Box<Sleep>>>,
 }
 
 impl CallerSocket {
@@ -374,8 +375,27 @@ impl AsyncWrite for CallerSocket {
         Pin::new(&mut self.io).poll_flush(cx)
     }
 
-    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.io).poll_shutdown(cx)
+    /// Ends this direction. If the caller may still be sending a body, drops its bytes until it closes, too: see [`LINGERING`].
+    fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let this = self.get_mut();
+        if this.lingering.is_none() {
+            ready!(Pin::new(&mut this.io).poll_shutdown(cx))?;
+            if !this.connection.has_unread_body.load(Relaxed) {
+                return Poll::Ready(Ok(()));
+            }
+        }
+        let deadline = this
+            .lingering
+            .get_or_insert_with(|| Box::pin(sleep(LINGERING)));
+        let mut dropped = [0; 16 << 10];
+        while deadline.as_mut().poll(cx).is_pending() {
+            let mut dropped = ReadBuf::new(&mut dropped);
+            let read = ready!(Pin::new(&mut this.io).poll_read(cx, &mut dropped));
+            if read.is_err() || dropped.filled().is_empty() {
+                break;
+            }
+        }
+        Poll::Ready(Ok(()))
     }
 
     fn poll_write_vectored(

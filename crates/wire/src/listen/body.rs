@@ -3,6 +3,7 @@
 use std::collections::VecDeque;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::task::{Context, Poll, ready};
 
 use http_body::{Frame, SizeHint};
@@ -92,12 +93,13 @@ impl Head {
     }
 }
 
-impl<B> RequestBody<B> {
+impl<B: Body> RequestBody<B> {
     /// Wraps the body (`inner`) of a new request, to count its memory for `call` and to enforce a read timeout. If the request
     /// `is_grpc`, each message is buffered until it is complete, so that the decoder reserves no memory for a message that never
     /// arrives. Other bodies are passed through. All buffers and counters start empty.
     pub(super) fn new(inner: B, call: Arc<Call>, is_grpc: bool) -> RequestBody<B> {
         RequestBody {
+            has_ended: inner.is_end_stream(),
             inner,
             call,
             complete: VecDeque::new(),
@@ -113,10 +115,11 @@ impl<B> RequestBody<B> {
             awaits_first_message: false,
             bytes_since_deadline_reset: 0,
             deadline: None,
-            has_ended: false,
         }
     }
+}
 
+impl<B> RequestBody<B> {
     #[cfg(test)]
     pub(super) fn parts(&mut self) -> &mut B {
         &mut self.inner
@@ -322,6 +325,8 @@ where
 
 impl<B> Drop for RequestBody<B> {
     fn drop(&mut self) {
+        let unread = &self.call.connection.has_unread_body;
+        unread.store(self.is_unbuffered && !self.has_ended, Relaxed);
         self.release_memory();
         self.end_announcement();
     }

@@ -14,6 +14,9 @@ use super::descriptors;
 use super::settings::{GIVING_WAY, LOG_REPEAT_INTERVAL, Limits, Protocol};
 use crate::tls::{Identity, Speaker};
 
+/// See [`Port::set_buffer_bytes`].
+const BUFFER_BYTES: usize = 16 << 10;
+
 /// The memory that an open call counts for, besides its bytes.
 const CALL_BYTES: usize = 2 << 10;
 
@@ -72,6 +75,7 @@ pub struct Port {
     key: &'static str,
     pub(super) protocol: Protocol,
     pub(super) limits: Limits,
+    pub(super) buffer_bytes: AtomicUsize,
     /// If there is one, callers may speak TLS, and this port finds out who they are.
     identity: OnceLock<Arc<Identity>>,
     began: Instant,
@@ -126,6 +130,8 @@ pub struct Connection {
     is_caller: AtomicBool,
     /// It is being closed, to make room or because it is silent.
     is_closing: AtomicBool,
+    /// The body of its last request, which is no gRPC, was not read to its end.
+    pub(super) has_unread_body: AtomicBool,
     close_signal: Notify,
 }
 
@@ -203,6 +209,7 @@ impl Port {
             key,
             protocol,
             limits,
+            buffer_bytes: AtomicUsize::new(BUFFER_BYTES),
             identity: identity.map_or_else(OnceLock::new, OnceLock::from),
             began: Instant::now(),
             // One permit for each open connection.
@@ -215,6 +222,12 @@ impl Port {
             // The last warning about a lack of slots or memory.
             shortage: Mutex::default(),
         })
+    }
+
+    /// How many bytes a new connection over HTTP/1 reads at once, and collects before it writes: at least 8 KiB, and 16 KiB by default.
+    /// Large bodies are faster with more. It is also the largest header.
+    pub fn set_buffer_bytes(&self, bytes: usize) {
+        self.buffer_bytes.store(bytes, Relaxed);
     }
 
     /// The number of open connections.
@@ -276,6 +289,7 @@ impl Port {
             // Set when a caller on another machine makes a call in plain text, so that `status` can list such callers.
             is_caller: AtomicBool::new(false),
             is_closing: AtomicBool::new(false),
+            has_unread_body: AtomicBool::new(false),
             // Wakes the connection's task when the port closes the connection.
             close_signal: Notify::new(),
         });

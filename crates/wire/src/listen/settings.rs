@@ -35,6 +35,10 @@ pub const READING_PAUSE: Duration = Duration::from_secs(60);
 /// connection waits behind no more than these.
 pub const UNSENT_BYTES: u32 = 128 << 10;
 
+/// After a request whose body was not read, a connection takes and drops the caller's bytes for so long before it closes. Otherwise the
+/// system would reset it, and a caller that is still sending would see a broken pipe in the place of the refusal.
+pub const LINGERING: Duration = Duration::from_secs(2);
+
 /// How long a newcomer waits until the connection that must make room is closed.
 pub const GIVING_WAY: Duration = Duration::from_secs(1);
 

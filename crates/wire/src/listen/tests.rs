@@ -49,6 +49,18 @@ async fn ask(stream: &mut TcpStream) -> io::Result<()> {
     Ok(())
 }
 
+#[tokio::test]
+async fn a_caller_that_is_still_sending_gets_its_refusal() {
+    let (_port, address) = web(Limits::default()).await;
+    let mut stream = dial(2, address).await;
+    let head = format!("POST /large HTTP/1.1\r\nHost: x\r\nContent-Length: {LARGE}\r\n\r\n");
+    stream.write_all(head.as_bytes()).await.unwrap();
+    stream.write_all(&vec![0; LARGE]).await.unwrap();
+    let mut answer = String::new();
+    stream.read_to_string(&mut answer).await.unwrap();
+    assert!(answer.starts_with("HTTP/1.1 405"), "{answer}");
+}
+
 fn few(connections: usize) -> Limits {
     Limits {
         connections,
