@@ -78,6 +78,10 @@ pub fn has_room(bytes: u64, free: u64, percent: u64) -> bool {
     bytes.saturating_sub(free) < bytes / 100 * percent || test_removes_rule!(RoomIsLeft)
 }
 
+/// Which names a bucket can have.
+pub const BUCKET_NAMES: &str = "a bucket's name has 3 to 63 small letters, digits, hyphens and dots, and a letter or digit at both \
+                                ends and beside each dot";
+
 /// Checks the name of a bucket.
 pub(crate) fn check_bucket_name(name: &str) -> IndexResult<()> {
     let plain = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit();
@@ -87,10 +91,7 @@ pub(crate) fn check_bucket_name(name: &str) -> IndexResult<()> {
     if fits && (3..=63).contains(&name.len()) {
         return Ok(());
     }
-    refuse!(
-        InvalidBucketName,
-        "a bucket's name has 3 to 63 small letters, digits, hyphens and dots, and a letter or digit at both ends and beside each dot"
-    )
+    refuse!(InvalidBucketName, "{BUCKET_NAMES}")
 }
 
 /// Checks the name of a file. One with a zero byte could be on no disk.

@@ -13,7 +13,7 @@
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
 use std::fs::{self, File};
-use std::io::{self, ErrorKind, Write as _};
+use std::io::{self, ErrorKind, IoSliceMut, Write as _};
 use std::ops::RangeInclusive;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
@@ -28,9 +28,11 @@ use defish_core::limits::{BLOCK_BYTES, FULL_FOR_UPLOADS, has_room};
 use futures_util::{Stream, StreamExt as _};
 use prost::Message as _;
 use rustix::buffer::spare_capacity;
-use rustix::fs::{FlockOperation, flock, statvfs, syncfs};
-use rustix::io::pread;
-use tokio::sync::oneshot;
+use rustix::fs::{
+    CWD, FlockOperation, Mode, OFlags, ResolveFlags, flock, openat2, statvfs, syncfs,
+};
+use rustix::io::{ReadWriteFlags, pread, preadv2};
+use tokio::{sync::oneshot, time::timeout};
 use wire::task::spawn_blocking;
 
 use crate::{hex, locked};
@@ -40,6 +42,12 @@ const LABEL_BYTES_MAX: usize = (64 << 10) + 4 + 4 + ENDING.len();
 
 /// So many parts can wait for the keeper's next look. It finds the others when it goes through the whole disk.
 const ARRIVED_MAX: usize = 100_000;
+
+/// How long a reader waits for this disk.
+const READ_DEADLINE: Duration = Duration::from_secs(5);
+
+/// See [`Disk::read_soon`].
+const CACHED_READ_BYTES_MAX: usize = 64 << 10;
 
 /// How much of a part is collected before it is written.
 const WRITE_BYTES: usize = 1 << 20;
@@ -314,6 +322,37 @@ impl Disk {
         }
         bytes.truncate(length);
         Ok(bytes.into())
+    }
+
+    /// As [`Disk::read`], without holding up others. A few bytes that the system has in memory are read at once: to wake a thread
+    /// for them would cost more than the whole answer.
+    ///
+    /// # Errors
+    /// Also [`ErrorKind::TimedOut`], so that another store is asked while this disk hangs.
+    pub async fn read_soon(
+        self: &Arc<Disk>,
+        id: u64,
+        from: u64,
+        length: usize,
+    ) -> io::Result<Bytes> {
+        if let Some(bytes) = self.read_cached(id, from, length) {
+            return Ok(bytes);
+        }
+        timeout(
+            READ_DEADLINE,
+            self.run(move |disk| disk.read(id, from, length)),
+        )
+        .await?
+    }
+
+    /// `None`: they are many, the system would have to ask the disk, or it is older than Linux 5.12.
+    fn read_cached(&self, id: u64, from: u64, length: usize) -> Option<Bytes> {
+        let mut bytes = (length <= CACHED_READ_BYTES_MAX).then(|| vec![0; length])?;
+        let (flags, cached) = (OFlags::RDONLY | OFlags::CLOEXEC, ResolveFlags::CACHED);
+        let file = openat2(CWD, self.path(id), flags, Mode::empty(), cached).ok()?;
+        let buffer = &mut [IoSliceMut::new(&mut bytes)];
+        let read = preadv2(file, buffer, from, ReadWriteFlags::NOWAIT).ok()?;
+        (read == length).then(|| bytes.into())
     }
 
     /// The parts with these ids, in order and at most so many. For each: how long ago it was written, or last found good.

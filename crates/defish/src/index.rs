@@ -19,6 +19,7 @@ use state_machine_sdk::Outcome;
 use state_machine_sdk::stored::{Program as _, Reader};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
+use wire::calls::Calls;
 use wire::raft::raft_client::RaftClient;
 use wire::raft::{QueryRequest, ResultKind};
 
@@ -119,7 +120,7 @@ async fn confirm_reads(
     while waiting.recv_many(&mut callers, CONFIRMED_AT_ONCE).await > 0 {
         if connection.is_none() {
             let opened = connect(&credentials, raft, CONFIRMATION_DEADLINE).await;
-            connection = opened.ok().map(RaftClient::new);
+            connection = opened.ok().map(RaftClient::new).map(Calls::new);
         }
         // The result does not matter, so this is a cheap query: for an empty list of parts.
         let request = QueryRequest {

@@ -12,6 +12,7 @@ use futures_util::{StreamExt as _, future::join_all, stream};
 
 use crate::disk::{Disk, Piece};
 use crate::index::{IndexError, IndexResult};
+use crate::locked;
 use crate::node::Node;
 use crate::reading::block_at;
 
@@ -71,6 +72,8 @@ impl Node {
             (answering == Some(store.id)).then(|| store.clone())
         });
         *reachable = join_all(answers).await.into_iter().flatten().collect();
+        let silent = stores.iter().filter(|it| !reachable.contains(it));
+        locked(&self.failures).silent = silent.map(|it| it.id).collect();
         Ok(Around {
             reachable: reachable.iter().map(|store| store.id).collect(),
             stores,

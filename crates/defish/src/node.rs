@@ -26,22 +26,29 @@ pub struct Node {
     pub peers: Peers,
     /// The store of this one.
     pub own: OwnStore,
-    /// When each store last failed.
-    pub failures: Arc<Mutex<HashMap<u64, Instant>>>,
+    /// Which stores should be avoided.
+    pub failures: Arc<Mutex<Failures>>,
+}
+
+/// What a node knows of stores that do not work, by their ids.
+#[derive(Default)]
+pub struct Failures {
+    /// When each last failed a request.
+    last: HashMap<u64, Instant>,
+    /// Those that did not answer when the keeper last asked all. So clients need not wait to find that out.
+    pub silent: Vec<u64>,
 }
 
 impl Node {
-    /// Whether a store has failed lately, so that others are asked first.
+    /// Whether a store is silent or has failed lately, so that others are asked first.
     pub fn has_failed(&self, store: u64) -> bool {
-        let failures = locked(&self.failures);
-        failures
-            .get(&store)
-            .is_some_and(|at| at.elapsed() < AVOIDED)
+        let Failures { last, silent } = &*locked(&self.failures);
+        silent.contains(&store) || last.get(&store).is_some_and(|at| at.elapsed() < AVOIDED)
     }
 
     /// Remembers that a store has failed.
     pub fn note_failure(&self, store: u64) {
-        locked(&self.failures).insert(store, Instant::now());
+        locked(&self.failures).last.insert(store, Instant::now());
     }
 
     /// Whether the node at this address serves clients now. The question is one for part 0, which does not exist: so a node of an

@@ -71,7 +71,7 @@ impl Secret {
 /// Calls other stores.
 #[derive(Clone)]
 pub struct Peers {
-    client: Client<HttpsConnector<HttpConnector>, Body>,
+    client: Arc<Client<HttpsConnector<HttpConnector>, Body>>,
     scheme: &'static str,
     secret: Secret,
 }
@@ -107,7 +107,7 @@ impl Peers {
             .pool_max_idle_per_host(IDLE_CONNECTIONS)
             .build(connector);
         Ok(Peers {
-            client,
+            client: Arc::new(client),
             scheme,
             secret,
         })
@@ -240,8 +240,7 @@ async fn answer(
             };
         }
         (&Method::GET, "part") if length as u64 <= BLOCK_BYTES => {
-            disk.run(move |disk| disk.read(id, size_or_offset, length))
-                .await
+            disk.read_soon(id, size_or_offset, length).await
         }
         // `ending` encodes the label as it is stored on disk.
         (&Method::GET, "label") => disk.run(move |disk| Ok(disk.label(id)?.ending())).await,

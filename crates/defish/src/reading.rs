@@ -126,7 +126,7 @@ impl Node {
         for holder in holders {
             let store = stores.iter().find(|it| it.id == holder);
             let read = if holder == disk.id {
-                let read = disk.run(move |disk| disk.read(id, begin, length)).await;
+                let read = disk.read_soon(id, begin, length).await;
                 read.context("the store of this node")
             } else if let Some(store) = store {
                 self.peers.read(&store.address, id, begin, length).await

@@ -4,6 +4,7 @@
 
 mod access;
 mod checks;
+mod conditions;
 mod finding;
 mod headers;
 mod lists;
@@ -11,6 +12,7 @@ mod request;
 mod service;
 mod settings;
 mod storing;
+mod unsupported;
 mod uploads;
 mod writing;
 mod xml;
@@ -20,7 +22,7 @@ use defish_core::model::{Order, Role, Why};
 use s3s::route::S3Route;
 use s3s::{Body, S3Error, S3ErrorCode as Code, S3Request, S3Response, S3Result, s3_error};
 
-pub use self::{lists::UNRESERVED, service::service, xml::iso_date};
+pub use self::{lists::UNRESERVED, service::service, storing::PIECE_BYTES, xml::iso_date};
 use crate::{index::IndexError, node::Node};
 use request::{Request, Response};
 use uploads::upload_of;
@@ -42,6 +44,8 @@ impl S3Route for Node {
     /// on the query parameters. `index.append` commits a command to the file index through Raft.
     async fn call(&self, request: S3Request<Body>) -> Response {
         let mut request = Request::new(request);
+        access::check_unambiguous(&request)?;
+        access::check_presigned(&mut request)?;
         let (method, is_file) = (request.http.method.clone(), !request.key.is_empty());
         // The answer to an operation that is not supported.
         let not_implemented = || Err(s3_error!(NotImplemented, "there is nothing like that here"));
@@ -54,8 +58,7 @@ impl S3Route for Node {
         let (needed, bucket) = (needed_role(&method, is_file), &request.bucket);
         let allowed = self.authorize(&request.http, needed, bucket, &request.key);
         let mut path = allowed.await?;
-        // Such as `?policy` or `?tagging`.
-        let setting = settings::asked_for(&request)?;
+        unsupported::check_request(&request)?;
         match (method.as_str(), is_file) {
             ("PUT", false) => return self.make_bucket(&mut request, path).await,
             ("PUT", true) => return self.put(request, path).await,
@@ -64,7 +67,8 @@ impl S3Route for Node {
         // All other operations begin with this query. It fails if the key was revoked, or if the bucket does not exist.
         let found = self.find(&mut path).await?;
         let no_content = S3Response::with_status(Body::empty(), StatusCode::NO_CONTENT);
-        if let Some(setting) = setting {
+        // Such as `?policy` or `?tagging`.
+        if let Some(setting) = settings::asked_for(&request) {
             return settings::answer(setting, is_file.then_some(found));
         }
         match (method.as_str(), is_file) {

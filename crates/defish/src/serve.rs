@@ -29,13 +29,13 @@ use crate::health::Health;
 use crate::index::{IndexClient, IndexError, LocalState, expect_kind, raft_client};
 use crate::node::{Node, watching_clients};
 use crate::peers::{self, OwnStore, Peers, Secret};
-use crate::s3::service;
+use crate::s3::{PIECE_BYTES, service};
 use crate::secure::Security;
 
 /// The port for S3, and for other stores.
 const PORT: u16 = 6006;
 
-/// Connections to that port. Each download has up to three blocks of 1 MiB in memory, and each upload up to 1 MiB of pieces for
+/// Connections to that port. Each download has up to three blocks of 1 MiB in memory, and each upload up to 3 MiB of pieces for
 /// each store, so this limits both.
 const CONNECTIONS: usize = 256;
 
@@ -241,6 +241,7 @@ fn open_port(node: &Node, security: &Security) -> (Arc<Port>, axum::Router) {
         ..Default::default()
     };
     let port = Port::secured("S3", Protocol::Web, limits, security.identity().cloned());
+    port.set_buffer_bytes(PIECE_BYTES);
     let screening = Screening {
         index: node.index.clone(),
         port: port.clone(),

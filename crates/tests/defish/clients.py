@@ -3,6 +3,7 @@
 Takes the addresses of S3 on several nodes; the key comes from the environment. Ends with an error at the first thing that is not as
 S3 has it."""
 
+import base64
 import concurrent.futures
 import hashlib
 import os
@@ -12,6 +13,8 @@ import urllib.request
 
 import boto3
 from boto3.s3.transfer import TransferConfig
+from botocore.auth import S3SigV4Auth, S3SigV4QueryAuth
+from botocore.awsrequest import AWSRequest
 from botocore.client import Config
 from botocore.exceptions import ClientError
 
@@ -39,6 +42,21 @@ def refused(code, call, **arguments):
 
 def body(answer):
     return answer["Body"].read()
+
+
+def status_of(request):
+    try:
+        return urllib.request.urlopen(request, timeout=10).status
+    except urllib.error.HTTPError as error:
+        return error.code
+
+
+def send(method, path, headers=(), data=b"", presigned=False):
+    """Makes a request that boto3 has no words for, and returns the status. The headers of a presigned one are not signed."""
+    request = AWSRequest(method, sys.argv[1] + path, {} if presigned else dict(headers), b"" if presigned else data)
+    signer = S3SigV4QueryAuth if presigned else S3SigV4Auth
+    signer(boto3.Session().get_credentials(), "s3", "us-east-1").add_auth(request)
+    return status_of(urllib.request.Request(request.url, data, {**request.headers, **dict(headers)}, method=method))
 
 
 def files():
@@ -80,6 +98,20 @@ def conditions():
     one.put_object(Bucket="one", Key="any", Body=b"")
     assert "Errors" not in one.delete_objects(Bucket="one", Delete={"Objects": [{"Key": "any", "ETag": "*"}]})
     refused(404, other.head_object, Bucket="one", Key="any")
+    etag = one.put_object(Bucket="one", Key="dated", Body=b"old")["ETag"]
+    past, future = "Sat, 01 Jan 2000 00:00:00 GMT", "Fri, 01 Jan 2100 00:00:00 GMT"
+    for method in ("PUT", "DELETE"):
+        for status, header, value in [
+            (412, "If-Unmodified-Since", past),
+            (412, "If-None-Match", f'"0", {etag}'),
+            (412, "If-Match", '"0", "1"'),
+            (400, "If-Match", '""'),
+        ]:
+            assert send(method, "/one/dated", {header: value}) == status, (method, header, value)
+    assert body(other.get_object(Bucket="one", Key="dated")) == b"old"
+    assert send("PUT", "/one/dated", {"If-Match": f'"0", {etag}'}, b"new") == 200
+    assert send("PUT", "/one/dated", {"If-Unmodified-Since": future}, b"newer") == 200
+    assert send("DELETE", "/one/dated", {"If-Unmodified-Since": future}) == 204
     # Of eight who want the lock, one gets it.
     for turn in range(25):
         def wants(number):
@@ -134,6 +166,13 @@ def uploads():
     refused("InvalidPart", one.complete_multipart_upload, **upload, MultipartUpload={"Parts": wrong})
     one.complete_multipart_upload(**upload, MultipartUpload={"Parts": parts})
     assert body(other.get_object(Bucket="one", Key="half")) == large[3:6000003] + b"small"
+    upload["UploadId"] = one.create_multipart_upload(Bucket="one", Key="half", ChecksumAlgorithm="SHA256")["UploadId"]
+    only = one.upload_part(**upload, PartNumber=1, Body=b"small", ChecksumAlgorithm="SHA256")
+    whole = {**upload, "MultipartUpload": {"Parts": [{"PartNumber": 1, "ETag": only["ETag"]}]}}
+    refused("InvalidRequest", one.complete_multipart_upload, **whole, MpuObjectSize=6)
+    refused("BadDigest", one.complete_multipart_upload, **whole, ChecksumCRC32="AAAAAA==")
+    sum_of_sums = base64.b64encode(hashlib.sha256(hashlib.sha256(b"small").digest()).digest()).decode()
+    assert one.complete_multipart_upload(**whole, MpuObjectSize=5, ChecksumSHA256=sum_of_sums)["ChecksumSHA256"] == f"{sum_of_sums}-1"
     upload["UploadId"] = one.create_multipart_upload(Bucket="one", Key="half")["UploadId"]
     one.abort_multipart_upload(**upload)
     refused("NoSuchUpload", one.upload_part, **upload, PartNumber=1, Body=b"late")
@@ -142,6 +181,15 @@ def uploads():
 def addresses():
     address = one.generate_presigned_url("get_object", Params={"Bucket": "one", "Key": "c"})
     assert urllib.request.urlopen(address, timeout=10).read() == b"2"
+    assert status_of(address + "&response-content-type=text/html" * 2) in (400, 403)
+    # An address for one upload copies nothing, unless its signer has asked for that.
+    assert send("PUT", "/one/shared", {"x-amz-copy-source": "one/c"}, presigned=True) == 403
+    assert send("PUT", "/one/shared?x-amz-copy-source=one%2Fc", presigned=True) == 200
+    assert body(other.get_object(Bucket="one", Key="shared")) == b"2"
+    assert send("PUT", "/one/shared?x-amz-checksum-crc32=y%2FQ5Jg%3D%3D", data=b"not 123456789", presigned=True) == 400
+    assert send("PUT", "/one/shared", {"content-type": b"text/html;\xff"}, presigned=True) == 400
+    assert send("PUT", "/one/shared?x-amz-meta-who=me", presigned=True) == 200
+    assert other.head_object(Bucket="one", Key="shared")["Metadata"] == {"who": "me"}
     refused("NotImplemented", one.put_bucket_versioning, Bucket="one", VersioningConfiguration={"Status": "Enabled"})
     refused("NotImplemented", one.put_object, Bucket="one", Key="c", Body=b"", ServerSideEncryption="AES256")
     stranger = boto3.client("s3", endpoint_url=sys.argv[1], region_name="us-east-1", aws_access_key_id="me", aws_secret_access_key="me")
@@ -155,21 +203,25 @@ def refusals():
     one.head_bucket(Bucket="bare")
     refused("NotImplemented", one.rename_object, Bucket="one", Key="c", RenameSource="one/copy")
     refused("NoSuchUpload", one.upload_part, Bucket="one", Key="c", UploadId="", PartNumber=1, Body=b"part")
+    for method in ("PUT", "DELETE"):
+        assert send(method, "/one/c?annotation=") == send(method, "/one/c?inventedNextYear=") == 501
+    assert send("PUT", "/one/c?partNumber=2") == 404
+    assert send("DELETE", "/bare?uploadId=5") == 501
+    assert send("PUT", "/bare", data=b"a file without a name") == 400
+    assert send("PUT", "/one/c", {"x-amz-checksum-sha512": "AAAA"}) == 501
+    refused("NotImplemented", one.create_bucket, Bucket="locked", ObjectLockEnabledForBucket=True)
+    assert post_form("c", **{"x-amz-server-side-encryption": "AES256"}) == 501
     assert body(one.get_object(Bucket="one", Key="c")) == b"2"
     assert post_form("form") == 204 and body(other.get_object(Bucket="one", Key="form")) == b"meow"
     assert post_form("${filename}") == 501
 
 
-def post_form(name):
+def post_form(name, **more):
     """Sends a file as a browser does, and returns the status."""
-    form = one.generate_presigned_post("one", name)
+    form = one.generate_presigned_post("one", name, more, [{field: value} for field, value in more.items()])
     fields = [(f'"{field}"', value) for field, value in form["fields"].items()] + [('"file"; filename="cat"', "meow")]
     text = "".join(f"--cut\r\nContent-Disposition: form-data; name={field}\r\n\r\n{value}\r\n" for field, value in fields) + "--cut--\r\n"
-    request = urllib.request.Request(form["url"], text.encode(), {"Content-Type": "multipart/form-data; boundary=cut"})
-    try:
-        return urllib.request.urlopen(request, timeout=10).status
-    except urllib.error.HTTPError as error:
-        return error.code
+    return status_of(urllib.request.Request(form["url"], text.encode(), {"Content-Type": "multipart/form-data; boundary=cut"}))
 
 
 one.create_bucket(Bucket="one")

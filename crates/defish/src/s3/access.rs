@@ -4,14 +4,15 @@
 //! heard yet that a key was revoked. So each [`Path`] names the key, and the index checks it again in the linearizable query, or in the
 //! command, that the request needs anyway.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
-use axum::http::{HeaderMap, Uri};
+use axum::http::HeaderMap;
 use defish_core::model::{Key, Keys, Path, Question, Role};
 use s3s::auth::{S3Auth, SecretKey};
 use s3s::{S3Request, S3Result, s3_error};
 
-use super::request::params;
+use super::{headers::set, request::Request};
 use crate::node::Node;
 
 #[async_trait::async_trait]
@@ -60,9 +61,6 @@ impl Node {
             );
             return Err(s3_error!(AccessDenied, "{sentence}"));
         }
-        // These two refuse what is not supported, such as encryption, object versions, or a URL that is presigned for too long.
-        check_headers(&request.headers)?;
-        check_params(&request.uri)?;
         let mut path = Path::new(bucket, 0, name);
         path.signer = key.id;
         Ok(path)
@@ -80,23 +78,11 @@ pub fn is_for(key: &Key, bucket: &str) -> bool {
     key.bucket.is_empty() || key.bucket == bucket
 }
 
-/// Headers that ask for what is not here. If they were ignored, the client would believe that it has it.
-const UNSUPPORTED_HEADER_PREFIXES: [&str; 5] = [
-    "x-amz-grant-",
-    "x-amz-object-lock-",
-    "x-amz-server-side-encryption",
-    "x-amz-website-redirect-location",
-    "x-amz-write-offset-bytes",
-];
-
 /// How old a signature may be.
 const AGE_MAX: Duration = Duration::from_secs(15 * 60);
 
 /// How long a presigned address is good, as S3 has it.
-const SIGNED_SECONDS_MAX: u64 = 7 * 24 * 3600;
-
-/// What every file is, so that it may be asked for.
-const PRIVATE_ACLS: [&str; 3] = ["private", "bucket-owner-full-control", "bucket-owner-read"];
+const SIGNED_SECONDS_MAX: u32 = 7 * 24 * 3600;
 
 /// Refuses a request with a signature of version 2, which begins with `AWS `, if its date is far from this clock, so that nobody can
 /// repeat it later. The library checks only the dates of version 4.
@@ -115,37 +101,54 @@ fn check_age(headers: &HeaderMap) -> S3Result<()> {
     Ok(())
 }
 
-/// Refuses a request whose headers ask for an S3 feature that is not supported, such as encryption, tags or an ACL that is not
-/// private. If such a header were ignored, the client would believe that it has the feature.
-fn check_headers(headers: &HeaderMap) -> S3Result<()> {
-    for (name, value) in headers {
-        let is_unsupported = UNSUPPORTED_HEADER_PREFIXES
-            .iter()
-            .any(|it| name.as_str().starts_with(it))
-            || name == "x-amz-tagging"
-            || name == "x-amz-acl" && !PRIVATE_ACLS.iter().any(|it| value == it);
-        if is_unsupported {
-            let sentence = format!("this store does not know {name}: {value:?}");
-            return Err(s3_error!(NotImplemented, "{sentence}"));
-        }
-        // A condition such as If-Match that is given twice is ambiguous.
-        if name.as_str().starts_with("if-") && headers.get_all(name).iter().count() > 1 {
-            return Err(s3_error!(InvalidRequest, "{name} is there twice"));
-        }
+/// Refuses what the library leaves out when it verifies a signature: a parameter or a content type that is there twice, and headers
+/// that are no text. Whoever has a presigned address or a form could add them.
+pub fn check_unambiguous(request: &Request) -> S3Result<()> {
+    let (headers, params) = (&request.http.headers, &request.params);
+    let names = BTreeSet::from_iter(params.iter().map(|it| &it.0));
+    if names.len() < params.len() || headers.get_all("content-type").iter().count() > 1 {
+        let sentence = "a parameter or the content type is there twice";
+        return Err(s3_error!(InvalidArgument, "{sentence}"));
     }
-    Ok(())
+    match headers
+        .iter()
+        .find(|it| str::from_utf8(it.1.as_bytes()).is_err())
+    {
+        Some((name, _)) => Err(s3_error!(InvalidArgument, "{name} must be UTF-8")),
+        None => Ok(()),
+    }
 }
 
-/// Refuses an address that names a version of a file, or that is presigned for too long.
-fn check_params(address: &Uri) -> S3Result<()> {
-    for (name, value) in params(address) {
-        // The only version that a file has is called so.
-        if name == "versionId" && value != "null" {
-            return Err(s3_error!(NoSuchVersion, "files have no versions here"));
-        }
-        if name == "X-Amz-Expires" && value.parse().is_ok_and(|it: u64| it > SIGNED_SECONDS_MAX) {
-            let sentence = "an address is good for a week at most";
-            return Err(s3_error!(AccessDenied, "{sentence}"));
+/// Checks a presigned address of version 4, whose signature the library has verified. Other requests pass.
+///
+/// Whoever has the address may send any headers. With `x-amz-copy-source`, for example, an address for one upload would copy any
+/// file that the key can read. So all headers `x-amz-...` must be signed, as S3 demands it.
+///
+/// Some clients sign such headers as parameters of the address. These become headers here.
+pub fn check_presigned(request: &mut Request) -> S3Result<()> {
+    if !request.has("X-Amz-Signature") {
+        return Ok(());
+    }
+    // The library would have verified the other signature, which covers less.
+    if request.has("Signature") || request.http.headers.contains_key("authorization") {
+        return Err(s3_error!(InvalidArgument, "a request has one signature"));
+    }
+    if request.number_or("X-Amz-Expires", 0)? > SIGNED_SECONDS_MAX {
+        let sentence = "an address is good for a week at most";
+        return Err(s3_error!(AccessDenied, "{sentence}"));
+    }
+    let signed = request.param("X-Amz-SignedHeaders").split(';');
+    let allowed = Vec::from_iter(signed.chain(["x-amz-content-sha256"]));
+    let mut names = request.http.headers.keys().map(|it| it.as_str());
+    if let Some(name) = names.find(|it| it.starts_with("x-amz-") && !allowed.contains(it)) {
+        return Err(s3_error!(AccessDenied, "the header {name} is not signed"));
+    }
+    for (name, value) in &request.params {
+        let name = name.to_ascii_lowercase();
+        // By default the SDK for JavaScript signs the checksum of an empty body, whatever is sent later.
+        let is_placeholder = name == "x-amz-checksum-crc32" && value == "AAAAAA==";
+        if name.starts_with("x-amz-") && !is_placeholder {
+            set(&mut request.http.headers, &name, value);
         }
     }
     Ok(())

@@ -19,7 +19,7 @@ pub const CHECKSUM_PREFIX: &str = "x-amz-checksum-";
 pub const CHECKSUM_TYPE: &str = "x-amz-checksum-type";
 
 /// The names of all kinds.
-const NAMES: [&str; 5] = ["crc32", "crc32c", "crc64nvme", "sha1", "sha256"];
+pub const CHECKSUM_NAMES: [&str; 5] = ["crc32", "crc32c", "crc64nvme", "sha1", "sha256"];
 
 /// The header of a checksum in base64 that has its name in front: `crc32=AAAAAA==`.
 pub fn as_header(checksum: &str) -> Option<(String, Vec<u8>)> {
@@ -91,14 +91,17 @@ impl Checks {
             let header = format!("{CHECKSUM_PREFIX}{name}");
             headers.contains_key(&header) || announced.eq_ignore_ascii_case(header.as_bytes())
         };
-        let mut checks = Checks::computing(NAMES.into_iter().find(is_promised).unwrap_or(""));
+        let mut checks =
+            Checks::computing(CHECKSUM_NAMES.into_iter().find(is_promised).unwrap_or(""));
         (checks.headers, checks.trailers) = (headers, trailers);
         checks
     }
 
     /// Computes a checksum of this kind that nobody has promised. For an unknown kind, it computes none.
     pub fn computing(name: &str) -> Checks {
-        let name = NAMES.into_iter().find(|it| name.eq_ignore_ascii_case(it));
+        let name = CHECKSUM_NAMES
+            .into_iter()
+            .find(|it| name.eq_ignore_ascii_case(it));
         Checks {
             sum: name.map(|name| (name, Sum::new(name))),
             ..Checks::default()
@@ -196,7 +199,7 @@ mod tests {
             checks.add(bytes);
             checks.finish().unwrap().1
         };
-        for name in NAMES {
+        for name in CHECKSUM_NAMES {
             let part = |bytes: &[u8]| UploadPart {
                 checksum: of(name, bytes),
                 size: bytes.len() as u64,

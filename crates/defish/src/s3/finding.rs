@@ -5,7 +5,8 @@ use defish_core::model::{Found, Path, Question};
 use s3s::{Body, S3Response, S3Result, dto, s3_error};
 
 use super::checks::as_header;
-use super::headers::{STORED_HEADERS, check_read_conditions, checksums, describe, set};
+use super::conditions::check_read_conditions;
+use super::headers::{STORED_HEADERS, checksums, describe, set};
 use super::request::{Request, Response};
 use crate::{index::IndexError, node::Node, reading::Reading};
 

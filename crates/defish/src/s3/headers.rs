@@ -1,14 +1,12 @@
-//! The headers that are kept with a file, those that describe it, and those that are conditions.
+//! The headers that are kept with a file, and those that describe it.
 
 use std::time::{Duration, SystemTime};
 
 use axum::http::{HeaderMap, HeaderName, HeaderValue};
-use defish_core::model::{Condition, File, Headers};
-use httpdate::{fmt_http_date, parse_http_date};
-use s3s::{S3Result, s3_error};
+use defish_core::model::{File, Headers};
+use httpdate::fmt_http_date;
 
 use super::checks::{CHECKSUM_PREFIX, CHECKSUM_TYPE};
-use super::request::Request;
 
 /// The headers of a writer that readers get back, besides `x-amz-meta-...`.
 pub const STORED_HEADERS: [&str; 6] = [
@@ -78,47 +76,4 @@ pub fn checksums(file: &File) -> Headers {
 /// A date of the log, which is in milliseconds. In headers it has no fractions of a second, so it has none anywhere.
 pub fn whole_seconds(date: u64) -> SystemTime {
     SystemTime::UNIX_EPOCH + Duration::from_secs(date / 1000)
-}
-
-/// ETags are in the log without quotation marks.
-fn bare_etag(text: &str) -> &str {
-    text.trim().trim_start_matches("W/").trim_matches('"')
-}
-
-/// The condition of a request that writes, as the log judges it.
-pub fn write_condition(request: &Request) -> Condition {
-    let etag = |name: &str| bare_etag(&request.header(name).unwrap_or_default()).to_owned();
-    let (is, is_not) = (etag("if-match"), etag("if-none-match"));
-    Condition { is, is_not }
-}
-
-/// Evaluates the conditional headers of a read of `file`. As in RFC 9110, a date condition counts only without the corresponding ETag
-/// condition. `prefix` is `x-amz-copy-source-` if the file is the source of a server-side copy, and otherwise empty.
-///
-/// # Errors
-/// 412 if If-Match or If-Unmodified-Since fails; 304 if If-None-Match or If-Modified-Since shows that the client has the file.
-pub fn check_read_conditions(request: &Request, prefix: &str, file: &File) -> S3Result<()> {
-    let header = |name: &str| request.header(&format!("{prefix}{name}"));
-    let is_its_etag = |etag: &str| ["*", &file.etag].contains(&bare_etag(etag));
-    let is_unchanged_since =
-        |date: &str| parse_http_date(date).is_ok_and(|it| whole_seconds(file.date) <= it);
-    // Whether the file has one of the ETags, or else is unchanged since the date. `None`: the request has neither header.
-    let matches_either = |etag_header, date_header| match header(etag_header) {
-        Some(etags) => Some(etags.split(',').any(is_its_etag)),
-        None => header(date_header).map(|date| is_unchanged_since(&date)),
-    };
-    let precondition_holds = matches_either("if-match", "if-unmodified-since").unwrap_or(true);
-    let client_has_file = matches_either("if-none-match", "if-modified-since").unwrap_or(false);
-    let is_copy = !prefix.is_empty();
-    // For a server-side copy, S3 answers 412 in the place of 304.
-    if !precondition_holds || client_has_file && is_copy {
-        let sentence = "the file is not the one that the condition names";
-        return Err(s3_error!(PreconditionFailed, "{sentence}"));
-    }
-    if client_has_file {
-        let mut not_modified = s3_error!(NotModified);
-        not_modified.set_headers(describe(file));
-        return Err(not_modified);
-    }
-    Ok(())
 }

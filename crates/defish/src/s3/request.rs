@@ -3,7 +3,6 @@
 use std::fmt::Display;
 use std::str::FromStr;
 
-use axum::http::Uri;
 use bytes::Bytes;
 use percent_encoding::percent_decode_str;
 use s3s::xml::{Deserialize, Deserializer};
@@ -30,7 +29,9 @@ pub struct Request {
 impl Request {
     /// Reads the address of a request.
     pub fn new(http: S3Request<Body>) -> Request {
-        let ((bucket, key), params) = (split_path(http.uri.path()), params(&http.uri));
+        let (bucket, key) = split_path(http.uri.path());
+        let query = http.uri.query().unwrap_or_default().as_bytes();
+        let params = form_urlencoded::parse(query).into_owned().collect();
         Request {
             http,
             bucket,
@@ -90,12 +91,6 @@ pub fn split_path(path: &str) -> (String, String) {
     let path = path.strip_prefix('/').unwrap_or(&path);
     let (bucket, key) = path.split_once('/').unwrap_or((path, ""));
     (bucket.to_owned(), key.to_owned())
-}
-
-/// The parameters behind a path: `one=1&two=2`.
-pub fn params(address: &Uri) -> Vec<(String, String)> {
-    let query = address.query().unwrap_or_default().as_bytes();
-    form_urlencoded::parse(query).into_owned().collect()
 }
 
 /// The id of an upload as clients write it.

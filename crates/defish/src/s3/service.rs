@@ -10,6 +10,7 @@ use axum::http::header::{CONNECTION, CONTENT_LENGTH, CONTENT_TYPE, EXPECT, Heade
 use axum::http::{HeaderMap, Method, StatusCode};
 use axum::middleware::{Next, from_fn};
 use axum::{response::Response, routing::get_service};
+use defish_core::limits::BUCKET_NAMES;
 use s3s::HttpError;
 use s3s::config::{S3Config, StaticConfigProvider};
 use s3s::service::S3ServiceBuilder;
@@ -112,6 +113,12 @@ async fn rewrite_error(response: Response) -> Response {
     if text.contains("invalid credential region") {
         text = text.replace("InvalidRequest", "AuthorizationHeaderMalformed");
         text = text.replace("</Error>", "<Region>us-east-1</Region></Error>");
+    }
+    if text.contains("InvalidBucketName</Code></Error>") {
+        text = text.replace(
+            "</Code>",
+            &format!("</Code><Message>{BUCKET_NAMES}</Message>"),
+        );
     }
     text = text.replace("</Error>", &format!("<RequestId>{id}</RequestId></Error>"));
     Response::from_parts(head, text.into())

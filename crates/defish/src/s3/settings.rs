@@ -2,7 +2,7 @@
 
 use axum::http::{Method, StatusCode};
 use defish_core::model::Found;
-use s3s::{S3Error, S3ErrorCode, S3Result, s3_error};
+use s3s::{S3Error, S3ErrorCode, s3_error};
 
 use super::request::{Request, Response};
 use super::xml::Xml;
@@ -45,23 +45,10 @@ const FIXED_ANSWERS: [(&str, &str); 21] = [
     ("website", "NoSuchWebsiteConfiguration"),
 ];
 
-/// What cannot even be asked for. If it were ignored, a PUT or a DELETE of it would change the file or the bucket itself.
-const UNSUPPORTED_SETTINGS: &str = "abac analytics intelligent-tiering inventory metadataConfiguration metadataInventoryTable \
-                                    metadataJournalTable metadataTable metrics renameObject session";
-
 /// The row of [`FIXED_ANSWERS`] that a request asks for, if any. A HEAD always asks about the bucket or the file itself.
-///
-/// # Errors
-/// The request would change a setting, or names one of [`UNSUPPORTED_SETTINGS`].
-pub fn asked_for(request: &Request) -> S3Result<Option<(&'static str, &'static str)>> {
-    let (method, has) = (&request.http.method, |name: &str| request.has(name));
-    let setting = FIXED_ANSWERS.into_iter().find(|(name, _)| has(name));
-    let is_change = setting.is_some() && !method.is_safe();
-    if is_change || UNSUPPORTED_SETTINGS.split(' ').any(has) {
-        let sentence = "the file store has no such setting, and nothing was changed";
-        return Err(s3_error!(NotImplemented, "{sentence}"));
-    }
-    Ok(setting.filter(|_| method == Method::GET))
+pub fn asked_for(request: &Request) -> Option<(&'static str, &'static str)> {
+    let setting = FIXED_ANSWERS.into_iter().find(|it| request.has(it.0));
+    setting.filter(|_| request.http.method == Method::GET)
 }
 
 /// Answers a request for a setting of a bucket, or of the file that was looked for.

@@ -11,22 +11,31 @@ use defish_core::model::{
     Condition, File, Holder, Named, Order, Path, PutFile, PutPart, Store, UploadOf, UploadPart,
 };
 use defish_core::placing::preferred_stores;
-use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use futures_util::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
 use s3s::{Body, S3Error, S3Result, s3_error};
-use tokio::sync::mpsc;
+use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::checks::{Checks, as_header};
 use crate::disk::Label;
 use crate::index::expect_kind;
-use crate::node::Node;
+use crate::{locked, node::Node};
 
-/// How many pieces may wait for one store. Each has at most 16 KiB.
-const PIECES_WAITING: usize = 64;
+/// The largest piece of a body that is read from the network at once. Each piece costs calls to the system, and wakes other tasks.
+pub const PIECE_BYTES: usize = 256 << 10;
+
+/// How many pieces may wait for one store.
+const PIECES_WAITING: usize = 8;
 
 /// A store that takes no more bytes for so long is left out.
 const STORE_PAUSE: Duration = Duration::from_secs(10);
+
+/// The same for a store that did not answer the keeper, if the part can do without it.
+const SILENT_STORE_PAUSE: Duration = Duration::from_millis(250);
+
+/// So many parts may still be on their way to a slow store when their clients have an answer. Each needs a connection.
+static LATE_COPIES: Semaphore = Semaphore::const_new(256);
 
 /// How long a store may take to check and sync a part, once all bytes are sent.
 const SYNC_DEADLINE: Duration = Duration::from_secs(60);
@@ -192,12 +201,13 @@ impl Node {
 
 /// A part on its way to several stores. If this is dropped before [`Replication::finish`], no store keeps it.
 struct Replication {
+    node: Node,
     /// Of the bytes until now.
     label: Label,
     /// It is stored when so many stores have it.
     needed: usize,
-    /// To the stores that still take pieces.
-    senders: Vec<mpsc::Sender<Bytes>>,
+    /// The stores that still take pieces, by their ids.
+    senders: Vec<(u64, mpsc::Sender<Bytes>)>,
     answers: JoinSet<anyhow::Result<Holder>>,
 }
 
@@ -223,7 +233,7 @@ impl Replication {
         let (mut senders, mut answers) = (Vec::new(), JoinSet::new());
         for store in chosen.into_iter().take(COPIES) {
             let (sender, pieces) = mpsc::channel(PIECES_WAITING);
-            senders.push(sender);
+            senders.push((store.id, sender));
             answers.spawn(
                 node.clone()
                     .send_copy(store.clone(), id, put.file.size, pieces),
@@ -238,6 +248,7 @@ impl Replication {
             ..Label::default()
         };
         Ok(Replication {
+            node: node.clone(),
             label,
             needed,
             senders,
@@ -254,9 +265,21 @@ impl Replication {
     /// Sends a piece to each store, and leaves out those that have failed or take no more. It is an error if too few are left.
     async fn send(&mut self, piece: Bytes) -> S3Result<()> {
         let mut next = 0;
-        while let Some(sender) = self.senders.get(next) {
+        while let Some((store, sender)) = self.senders.get(next) {
+            let is_spare = self.senders.len() > self.needed
+                && locked(&self.node.failures).silent.contains(store);
+            let pause = if is_spare {
+                SILENT_STORE_PAUSE
+            } else {
+                STORE_PAUSE
+            };
             // Most of the time there is room, and nobody waits.
-            match timeout(STORE_PAUSE, sender.send(piece.clone())).await {
+            let sent = timeout(pause, sender.send(piece.clone())).await;
+            if sent.is_err() && !is_spare {
+                tracing::warn!("store {store:016x} has delayed an upload for {pause:?}");
+                self.node.note_failure(*store);
+            }
+            match sent {
                 Ok(Ok(())) => next += 1,
                 _ => drop(self.senders.swap_remove(next)),
             }
@@ -274,7 +297,12 @@ impl Replication {
         self.send(self.label.ending()).await?;
         let holders = self.await_holders(SYNC_DEADLINE).await?;
         // The others need not hurry: their keeper tells the log that they have the part, too.
-        self.answers.detach_all();
+        if !self.answers.is_empty()
+            && let Ok(permit) = LATE_COPIES.try_acquire()
+        {
+            let late = timeout(SYNC_DEADLINE, self.answers.join_all());
+            wire::task::spawn(late.map(|_| drop(permit)));
+        }
         Ok((self.label.sums, holders))
     }
 

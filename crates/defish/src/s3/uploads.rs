@@ -2,15 +2,17 @@
 
 use defish_core::limits::PARTS;
 use defish_core::model::{
-    BeginUpload, Complete, File, Headers, ListParts, Named, Order, Path, Question, UploadOf,
-    UploadPart, UploadParts, Why,
+    BeginUpload, Complete, Condition, File, Headers, ListParts, Named, Order, Path, Question,
+    UploadOf, UploadPart, UploadParts, Why,
 };
 use md5::{Digest as _, Md5};
-use s3s::S3Result;
 use s3s::dto::{CompletedMultipartUpload, ETag};
+use s3s::{S3Result, s3_error};
 
-use super::checks::{CHECKSUM_TYPE, as_header, checksum_mismatch, combined};
-use super::headers::{checksums, headers_to_keep, set, write_condition};
+use super::checks::{
+    CHECKSUM_NAMES, CHECKSUM_PREFIX, CHECKSUM_TYPE, as_header, checksum_mismatch, combined,
+};
+use super::headers::{checksums, headers_to_keep, set};
 use super::request::{Request, Response, upload_id};
 use super::xml::Xml;
 use crate::{hex, index::expect_kind, node::Node};
@@ -59,15 +61,19 @@ impl Node {
         }
         let mut complete = Complete {
             of,
-            condition: write_condition(request),
+            condition: Condition::default(),
             etag: format!("{}-{}", hex(md5.finalize()), parts.len()),
             parts,
             headers: Headers::new(),
         };
-        self.add_checksum(&mut complete, request).await?;
+        match self.check_whole(&mut complete, request).await? {
+            true => complete.condition = self.write_condition(request).await?,
+            // This may be a retry for an upload that is complete. Then the command gets the earlier answer, and else a refusal.
+            false => complete.parts.clear(),
+        }
         // `named` has the id and the ETag of the new file.
         let named: Named = expect_kind(self.index.append_once(Order::Complete(complete)).await?)?;
-        // Read the checksum from the stored file: if this request is a retry, `add_checksum` had no parts to compute it from.
+        // Read the checksum from the stored file: if this request is a retry, `check_whole` had no parts to compute it from.
         let file = self.index.find(&request.bucket, &request.key).await?.file;
         // If the file was replaced or deleted meanwhile, the response has no checksum.
         let file = file.filter(|file| file.id == named.id).unwrap_or_default();
@@ -80,35 +86,45 @@ impl Node {
     }
 
     /// Before a multipart upload is completed: computes the file's S3 checksum from the checksums of its parts in the index, and adds
-    /// it to the headers in the command `complete`. Does nothing if the parts have no checksums. Fails if the request's header has a
-    /// different checksum.
-    async fn add_checksum(&self, complete: &mut Complete, request: &Request) -> S3Result<()> {
+    /// it to the headers in the command `complete`, unless a part has none. Fails if the request names another checksum or size.
+    /// Returns whether the upload is open.
+    async fn check_whole(&self, complete: &mut Complete, request: &Request) -> S3Result<bool> {
         let (of, after, most) = (complete.of.clone(), 0, PARTS);
         let all_parts = Question::UploadParts(ListParts { of, after, most });
         let UploadParts {
             file, mut parts, ..
         } = match self.index.query(all_parts).await {
-            // This may be a retry for an upload that is completed already. The command `complete` itself will find that out.
-            Err(error) if error.is(Why::NoSuchUpload) => return Ok(()),
+            Err(error) if error.is(Why::NoSuchUpload) => return Ok(false),
             found => found?,
         };
         // Keep only the parts that the client has chosen for the file.
         let position = |number: &u32| complete.parts.binary_search_by_key(number, |it| it.number);
         parts.retain(|part| position(&part.number).is_ok());
+        let size: u64 = parts.iter().map(|part| part.size).sum();
+        let announced = request.parse_header("x-amz-mp-object-size")?;
+        if announced.is_some_and(|it: u64| it != size) {
+            let sentence = format!("the parts have {size} bytes, not the size that was announced");
+            return Err(s3_error!(InvalidRequest, "{sentence}. Nothing was stored"));
+        }
         // The client chose the type when the upload began. `FULL_OBJECT` is a checksum of all bytes; the other type is a checksum of
         // the parts' checksums.
         let is_full_object = file
             .headers
             .get(CHECKSUM_TYPE)
             .is_some_and(|it| it == b"FULL_OBJECT");
-        if let Some((name, sum)) = combined(&parts, is_full_object).and_then(|it| as_header(&it)) {
-            let expected = request.http.headers.get(&name);
-            if expected.is_some_and(|it| it.as_bytes() != sum) {
+        let Some(computed) = combined(&parts, is_full_object) else {
+            return Ok(true);
+        };
+        // A checksum of checksums ends with a hyphen and the number of parts. Clients may leave that out.
+        let accepted = [&*computed, computed.split('-').next().unwrap_or_default()];
+        for name in CHECKSUM_NAMES {
+            let expected = request.header(&format!("{CHECKSUM_PREFIX}{name}"));
+            if expected.is_some_and(|it| !accepted.contains(&&*format!("{name}={it}"))) {
                 return Err(checksum_mismatch());
             }
-            complete.headers.insert(name, sum);
         }
-        Ok(())
+        complete.headers.extend(as_header(&computed));
+        Ok(true)
     }
 }
 

@@ -10,14 +10,16 @@ use defish_core::model::{
 };
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use httpdate::HttpDate;
-use s3s::dto::{self, ETag, ETagCondition, ObjectIdentifier, PostObjectInput, PostObjectOutput};
-use s3s::{Body, S3, S3Request, S3Response, S3Result, s3_error};
+use s3s::dto::{self, ETag, ObjectIdentifier, PostObjectInput, PostObjectOutput};
+use s3s::{Body, S3, S3ErrorCode, S3Request, S3Response, S3Result, s3_error};
 
 use super::checks::{CHECKSUM_PREFIX, CHECKSUM_TYPE, Checks, as_header};
+use super::conditions::check_write_conditions;
 use super::finding::download;
-use super::headers::{checksums, headers_to_keep, set, whole_seconds, write_condition};
+use super::headers::{checksums, headers_to_keep, set, whole_seconds};
 use super::request::{Request, Response, split_path, upload_id};
 use super::storing::Put;
+use super::unsupported::check_headers;
 use super::xml::Xml;
 use crate::{index::expect_kind, node::Node};
 
@@ -41,6 +43,9 @@ impl S3 for Node {
             let sentence = "the field key must have the whole name, and no ${filename}";
             return Err(s3_error!(NotImplemented, "{sentence}"));
         }
+        let lock = form.object_lock_mode.map(|it| it.as_str().into());
+        let encryption = form.server_side_encryption.map(|it| it.as_str().into());
+        let encryption = encryption.or(form.sse_customer_algorithm);
         for (name, value) in [
             ("cache-control", form.cache_control),
             ("content-disposition", form.content_disposition),
@@ -48,17 +53,22 @@ impl S3 for Node {
             ("content-language", form.content_language),
             ("content-md5", form.content_md5),
             ("content-type", form.content_type),
+            ("x-amz-acl", form.acl.map(|it| it.as_str().into())),
             ("x-amz-checksum-crc32", form.checksum_crc32),
             ("x-amz-checksum-crc32c", form.checksum_crc32c),
             ("x-amz-checksum-crc64nvme", form.checksum_crc64nvme),
             ("x-amz-checksum-sha1", form.checksum_sha1),
             ("x-amz-checksum-sha256", form.checksum_sha256),
+            ("x-amz-object-lock-mode", lock),
+            ("x-amz-server-side-encryption", encryption),
+            ("x-amz-tagging", form.tagging),
         ] {
             value.iter().for_each(|it| set(&mut headers, name, it));
         }
         for (name, value) in form.metadata.into_iter().flatten() {
             set(&mut headers, &format!("x-amz-meta-{name}"), value);
         }
+        check_headers(&headers)?;
         // The library gives an empty file no length.
         put.file.size = form.content_length.map_or(0, i64::unsigned_abs);
         put.file.headers = headers_to_keep(&headers);
@@ -75,8 +85,13 @@ impl S3 for Node {
 impl Node {
     /// Answers S3's CreateBucket: commits a Raft command that makes the bucket. It is no error if the bucket exists already.
     pub async fn make_bucket(&self, request: &mut Request, path: Path) -> Response {
-        // The body may name a region. There is only one, so it is read and not used.
-        request.body().await?;
+        // The body may name a region, which is not used. Any other body is a file that would be lost.
+        let body = request.body().await?;
+        let body = String::from_utf8_lossy(&body);
+        if !body.trim().is_empty() && !body.contains("CreateBucketConfiguration") {
+            let sentence = "the address names no file, and nothing was stored: write /BUCKET/NAME, or let the client use path style";
+            return Err(s3_error!(MalformedXML, "{sentence}"));
+        }
         self.current_key(&path.signer).await?;
         let name = &request.bucket;
         match self.index.append_once(Order::MakeBucket(path.bucket)).await {
@@ -100,14 +115,14 @@ impl Node {
             Ok(Found { created, .. }) => put.path.created = created,
             Err(_) => drop(self.find(&mut put.path).await?),
         }
-        if request.has("uploadId") {
+        if request.has("uploadId") || request.has("partNumber") {
             put.upload = upload_id(request.param("uploadId"))?;
             put.number = request.number_or("partNumber", 0)?;
             if !(1..=PARTS).contains(&put.number) {
                 return Err(s3_error!(InvalidArgument, "partNumber is 1 to {PARTS}"));
             }
         } else {
-            put.condition = write_condition(&request);
+            put.condition = self.write_condition(&request).await?;
             put.file.headers = headers_to_keep(&request.http.headers);
         }
         if let Some(source) = request.header("x-amz-copy-source") {
@@ -174,17 +189,27 @@ impl Node {
         let algorithm = request.header("x-amz-checksum-algorithm");
         let algorithm = algorithm.or(source_header.map(|it| it.replace(CHECKSUM_PREFIX, "")));
         let checks = Checks::computing(&algorithm.unwrap_or_default());
-        let (named, _) = self.store(put, download(source).await?, checks).await?;
+        let stored = self.store(put, download(source).await?, checks).await;
+        let (named, _) = stored.map_err(|mut error| {
+            // The source has broken off, and not the request. So the client is to try again.
+            if *error.code() == S3ErrorCode::IncompleteBody {
+                error.set_code(S3ErrorCode::InternalError);
+            }
+            error
+        })?;
         copy_response(is_part, &named)
     }
 
     /// Removes the file that was found at a path.
     pub async fn delete_one(&self, request: &Request, path: Path, found: Found) -> S3Result<()> {
-        let etag: Option<ETagCondition> = request.parse_header("if-match")?;
+        let judged = match &found.file {
+            Some(file) if check_write_conditions(request, file)? => Some(file.etag.clone()),
+            _ => None,
+        };
         let date: Option<HttpDate> = request.parse_header("x-amz-if-match-last-modified-time")?;
         let wanted = ObjectIdentifier {
             key: request.key.clone(),
-            e_tag: etag.and_then(ETagCondition::into_etag),
+            e_tag: judged.map(ETag::Strong),
             last_modified_time: date.map(|it| SystemTime::from(it).into()),
             size: request.parse_header("x-amz-if-match-size")?,
             version_id: None,

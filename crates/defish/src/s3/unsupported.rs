@@ -1,0 +1,93 @@
+//! Refuses what S3 has and this store has not. If that were ignored, a client would believe that it has the feature, or its request
+//! would be taken for a plain PUT or DELETE.
+
+use axum::http::{HeaderMap, HeaderValue, Method};
+use s3s::{S3Result, s3_error};
+
+use super::checks::{CHECKSUM_NAMES, CHECKSUM_PREFIX};
+use super::request::Request;
+
+/// How the headers of such features begin.
+const HEADER_PREFIXES: [&str; 5] = [
+    "x-amz-grant-",
+    "x-amz-object-lock-",
+    "x-amz-server-side-encryption",
+    "x-amz-website-redirect-location",
+    "x-amz-write-offset-bytes",
+];
+
+/// What every file is, so that it may be asked for.
+const PRIVATE_ACLS: [&str; 3] = ["private", "bucket-owner-full-control", "bucket-owner-read"];
+
+/// What cannot be read. Other unknown parameters do no harm in a GET.
+const UNREADABLE: &str = "abac analytics annotation intelligent-tiering inventory metadataConfiguration metadataInventoryTable \
+                          metadataJournalTable metadataTable metrics session";
+
+/// The parameters that any change may have, besides those that begin with `x-`: those of a presigned address of version 2.
+const OF_SIGNATURES: &str = "AWSAccessKeyId Expires Signature content-md5 content-type";
+
+/// Checks the parameters and the headers of a request.
+///
+/// S3 names most of its operations by a parameter, such as `DELETE /photos/cat.jpg?tagging`, and gets new ones every year. So a
+/// request that changes something may have only the parameters that are known here.
+pub fn check_request(request: &Request) -> S3Result<()> {
+    let method = &request.http.method;
+    let known = match (request.key.is_empty(), method) {
+        (true, &Method::POST) => "delete",
+        (true, _) => "",
+        (false, &Method::PUT) => "partNumber uploadId versionId",
+        (false, &Method::POST) => "uploadId uploads",
+        (false, _) => "uploadId versionId",
+    };
+    for (name, value) in &request.params {
+        let is_among = |names: &str| names.split(' ').any(|it| it == name);
+        let is_supported = match method.is_safe() {
+            true => !is_among(UNREADABLE),
+            false => {
+                is_among(known) || is_among(OF_SIGNATURES) || name.to_lowercase().starts_with("x-")
+            }
+        };
+        if !is_supported {
+            let sentence = format!("this store cannot {method} ?{name}, and nothing was changed");
+            return Err(s3_error!(NotImplemented, "{sentence}"));
+        }
+        // The only version that a file has is called so.
+        if name == "versionId" && value != "null" {
+            return Err(s3_error!(NoSuchVersion, "files have no versions here"));
+        }
+    }
+    check_headers(&request.http.headers)
+}
+
+/// Checks the headers of a request, or the fields of a form.
+pub fn check_headers(headers: &HeaderMap) -> S3Result<()> {
+    for (name, value) in headers {
+        if !is_supported(name.as_str(), value) {
+            let sentence = format!("this store does not know {name}: {value:?}");
+            return Err(s3_error!(NotImplemented, "{sentence}"));
+        }
+        // A condition such as If-Match that is given twice is ambiguous.
+        if name.as_str().starts_with("if-") && headers.get_all(name).iter().count() > 1 {
+            return Err(s3_error!(InvalidRequest, "{name} is there twice"));
+        }
+    }
+    Ok(())
+}
+
+fn is_supported(header: &str, value: &HeaderValue) -> bool {
+    if !header.starts_with("x-amz-") {
+        return true;
+    }
+    let value = value.to_str().unwrap_or_default().to_ascii_lowercase();
+    let is_checksum =
+        |name: &str| CHECKSUM_NAMES.contains(&name.trim_start_matches(CHECKSUM_PREFIX));
+    match header {
+        "x-amz-acl" => PRIVATE_ACLS.contains(&&*value),
+        "x-amz-tagging" => value.is_empty(),
+        "x-amz-bucket-object-lock-enabled" => value == "false",
+        "x-amz-checksum-algorithm" | "x-amz-trailer" => is_checksum(&value),
+        "x-amz-checksum-mode" | "x-amz-checksum-type" => true,
+        _ if header.starts_with(CHECKSUM_PREFIX) => is_checksum(header),
+        _ => !HEADER_PREFIXES.iter().any(|it| header.starts_with(it)),
+    }
+}
