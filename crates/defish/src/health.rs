@@ -3,7 +3,7 @@
 use std::time::UNIX_EPOCH;
 
 use defish_core::keeper::{Pace, pause_beside_clients};
-use defish_core::limits::{COPIES, FULL_FOR_REPAIR, FULL_FOR_UPLOADS};
+use defish_core::limits::{COPIES, FULL_FOR_REPAIR, FULL_FOR_UPLOADS, LEAST_COPIES};
 use defish_core::model::{self, Question, Store, Stores};
 use serde::Serialize;
 
@@ -12,6 +12,10 @@ use crate::index::{IndexClient, IndexResult};
 /// The warning when the stores that are away may be all holders of a part.
 pub const UNREADABLE: &str = "some files may have no copy on a node that answers, and then nobody can read or repair them: keep the \
     disks of the nodes that are away, and start them. After `raft-client leave`, remove DATADIR/taken-out first";
+
+/// The warning when too few stores take uploads.
+const UNWRITABLE: &str =
+    "new files of more than 1 KiB are refused: too few nodes answer and have room";
 
 /// All of it.
 #[derive(Debug, Serialize)]
@@ -96,6 +100,15 @@ impl Health {
         }
         // In a cluster that is meant to have a single node, one copy is all there should be.
         let is_single_node = index.alone && stores.len() == 1;
+        let needed = if is_single_node { 1 } else { LEAST_COPIES };
+        if store_rows
+            .iter()
+            .filter(|it| it.has_room(FULL_FOR_UPLOADS))
+            .count()
+            < needed
+        {
+            warnings.push(UNWRITABLE.to_owned());
+        }
         if !is_single_node {
             // Of its three copies, a part on one store lacks two, and a part on two stores lacks one.
             copies_short += 2 * index.on_one + index.on_two;
@@ -114,7 +127,10 @@ impl Health {
         let first_repair_ms = repairing.map(|it| it.repair).min();
         let first_repair_ms = first_repair_ms.filter(|_| is_any_awaited).unwrap_or(0);
         let repair_begins_s = (first_repair_ms / 1000).saturating_sub(now);
-        let takers = store_rows.iter().filter(|it| it.takes_copies()).count();
+        let takers = store_rows
+            .iter()
+            .filter(|it| it.has_room(FULL_FOR_REPAIR))
+            .count();
         let whole_in_s = match copies_short {
             0 => Some(0),
             _ if may_be_unreadable || takers < COPIES => None,
@@ -213,9 +229,9 @@ impl StoreHealth {
         self.is_leaving && self.copies == 0
     }
 
-    /// Whether it can make copies that are short.
-    fn takes_copies(&self) -> bool {
-        !self.is_away && !self.is_leaving && self.disk_percent < FULL_FOR_REPAIR
+    /// Whether it takes parts at all, and its disk is less than so many percent full.
+    fn has_room(&self, percent: u64) -> bool {
+        !self.is_away && !self.is_leaving && self.disk_percent < percent
     }
 
     /// What a person should do about this store, which is one of `all`.
@@ -331,6 +347,16 @@ mod tests {
     }
 
     #[test]
+    fn it_is_said_when_files_are_refused() {
+        let (index, mut stores) = five(&[1, 2]);
+        for (full, is_refused) in [(2, false), (3, true)] {
+            stores[full].free = 10;
+            let look = Health::at(0, &index, &stores).look;
+            assert_eq!(look.contains(&UNWRITABLE.to_owned()), is_refused);
+        }
+    }
+
+    #[test]
     fn two_that_only_miss_each_other_are_there() {
         let stores = [store(1, &[2], 0), store(2, &[1], 0), store(3, &[], 0)];
         let health = Health::at(20, &index(&[]), &stores);
@@ -348,7 +374,8 @@ mod tests {
     fn a_single_node_that_is_meant_to_be_one_is_well() {
         let mut index = index(&[(1, 7)]);
         index.on_one = 7;
-        assert_eq!(Health::at(0, &index, &[store(1, &[], 0)]).look.len(), 1);
+        let look = Health::at(0, &index, &[store(1, &[], 0)]).look;
+        assert!(look[0] == UNWRITABLE && look[1].ends_with("add a node"));
         index.alone = true;
         let health = Health::at(0, &index, &[store(1, &[], 0)]);
         assert_eq!((health.copies_short, health.look.len()), (0, 0));

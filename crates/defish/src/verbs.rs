@@ -25,6 +25,7 @@ Examples:
   defish keys create me --role admin
   defish put cat.jpg photos/cat.jpg
   defish get photos/cat.jpg again.jpg
+  defish ls photos/
   defish ls photos/cat.jpg
   defish delete photos/cat.jpg
   defish store node-2
@@ -40,7 +41,7 @@ pub enum Verb {
     Get {
         /// Its bucket and its name
         remote: String,
-        /// Where to write it
+        /// Where to write it: a file, a folder, or /dev/stdout
         local: PathBuf,
         #[command(flatten)]
         s3: remote::Options,
@@ -52,9 +53,10 @@ pub enum Verb {
         #[command(flatten)]
         s3: remote::Options,
     },
-    /// Say which nodes hold a file
+    /// Say which nodes hold a file, or list a folder, a bucket, or all buckets
     Ls {
-        /// Its bucket and its name
+        /// BUCKET/NAME, BUCKET/FOLDER/, BUCKET, or nothing
+        #[arg(default_value = "", hide_default_value = true)]
         remote: String,
         #[command(flatten)]
         raft: Raft,
@@ -150,7 +152,7 @@ async fn perform(verb: Verb) -> Result<()> {
         Verb::Put(put) => put.run().await,
         Verb::Get { remote, local, s3 } => transfer::get(&s3.open()?, &remote, &local).await,
         Verb::Delete { remote, s3 } => transfer::delete(&s3.open()?, &remote).await,
-        Verb::Ls { remote, raft } => held::print_holders(&raft.index().await?, &remote).await,
+        Verb::Ls { remote, raft } => held::ls(&raft.index().await?, &remote).await,
         Verb::Store { node, raft } => held::print_files(&raft.index().await?, &node).await,
         Verb::Leave { node, undo, raft } => leave::run(&raft.index().await?, &node, undo).await,
         Verb::Status { options, raft } => status::run(&raft.index().await?, options).await,
@@ -158,4 +160,13 @@ async fn perform(verb: Verb) -> Result<()> {
         Verb::Rescue { disk, out } => rescue::run(&disk, &out),
         Verb::Keys { verb, raft } => keys::run(raft.index().await?, verb).await,
     }
+}
+
+/// A name as it is. Only characters that would end the line, or steer the terminal, are written like `\n`.
+fn printable(name: &str) -> String {
+    let text = |it: char| match it.is_control() {
+        true => it.escape_debug().to_string(),
+        false => it.to_string(),
+    };
+    name.chars().map(text).collect()
 }

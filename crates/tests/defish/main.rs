@@ -150,6 +150,35 @@ fn a_node_leaves_when_others_have_its_files() {
 }
 
 #[test]
+fn folders_are_listed_and_stand_for_the_name_of_a_file() {
+    let files = Files::started(1);
+    let here = files.file("it's a cat");
+    std::fs::write(&here, "meow").unwrap();
+    for remote in ["photos/", "photos/猫/", "photos/two\nlines"] {
+        files.says(1, &["put", &here, remote]);
+    }
+    assert_eq!(files.says(1, &["ls"]), "photos/\n");
+    let top = "photos/it's a cat\nphotos/two\\nlines\nphotos/猫/\n";
+    assert_eq!(files.says(1, &["ls", "photos"]), top);
+    assert_eq!(
+        files.says(1, &["ls", "photos/猫/"]),
+        "photos/猫/it's a cat\n"
+    );
+
+    std::fs::remove_file(&here).unwrap();
+    files.says(1, &["get", "photos/猫/it's a cat", &files.file("")]);
+    assert_eq!(std::fs::read(&here).unwrap(), b"meow");
+    // As /dev/stdout, which must not be replaced.
+    let link = files.file("stdout");
+    std::os::unix::fs::symlink("/proc/self/fd/1", &link).unwrap();
+    assert_eq!(files.says(1, &["get", "photos/it's a cat", &link]), "meow");
+
+    let refused = files.run(1, &["put", &here, "My_Photos/"]);
+    let said = String::from_utf8_lossy(&refused.stderr);
+    assert!(said.contains("3 to 63 small letters"), "{said}");
+}
+
+#[test]
 fn a_revoked_key_opens_nothing() {
     let files = Files::started(1);
     let here = files.file("here");

@@ -1,4 +1,4 @@
-//! `defish ls` and `defish store`: which nodes hold which files.
+//! `defish ls` and `defish store`: which files there are, and which nodes hold them.
 
 use std::collections::BTreeSet;
 use std::io::{Write as _, stdout};
@@ -7,16 +7,59 @@ use anyhow::{Context as _, Result, bail};
 use defish_core::limits::RECORDS;
 use defish_core::model::{Buckets, List, Listed, Listing, Question};
 
-use super::remote::split_name;
+use super::printable;
 use crate::index::{IndexClient, part_ids};
 
-/// `defish ls`: prints the nodes that have a copy of the file `remote`, which is `BUCKET/NAME`. A file consists of *parts*. The
-/// *holders* of a part are the ids of the *stores* (one folder on each node) that have it. There is one line for each distinct set of
-/// holders.
-pub async fn print_holders(index: &IndexClient, remote: &str) -> Result<()> {
-    let (bucket, key) = split_name(remote)?;
+/// `defish ls`: prints the buckets, the names in a bucket or a folder, or the holders of a file.
+pub async fn ls(index: &IndexClient, remote: &str) -> Result<()> {
+    let remote = remote.trim_start_matches('/');
+    let (bucket, key) = remote.split_once('/').unwrap_or((remote, ""));
+    if bucket.is_empty() {
+        let Buckets { buckets } = index.query(Question::Buckets(())).await?;
+        return buckets.keys().try_for_each(|it| print_name(it, ""));
+    }
+    if !key.is_empty() && !key.ends_with('/') {
+        return print_holders(index, bucket, key).await;
+    }
+    let print = async |page: Listing| {
+        let files = page.files.into_iter().map(|it| it.key);
+        let names = BTreeSet::from_iter(files.chain(page.prefixes));
+        names.iter().try_for_each(|it| print_name(bucket, it))
+    };
+    for_each_page(index, bucket, key, "/", print).await
+}
+
+fn print_name(bucket: &str, key: &str) -> Result<()> {
+    Ok(writeln!(stdout(), "{bucket}/{}", printable(key))?)
+}
+
+/// Lists the names with this prefix, as S3 does.
+async fn for_each_page(
+    index: &IndexClient,
+    bucket: &str,
+    prefix: &str,
+    delimiter: &str,
+    mut each: impl AsyncFnMut(Listing) -> Result<()>,
+) -> Result<()> {
+    let mut list = List::default();
+    (list.bucket, list.most) = (bucket.into(), RECORDS as u32);
+    (list.prefix, list.delimiter) = (prefix.into(), delimiter.into());
+    loop {
+        let page: Listing = index.query(Question::List(list.clone())).await?;
+        let has_more = page.more;
+        list.after.clone_from(&page.last);
+        each(page).await?;
+        if !has_more {
+            return Ok(());
+        }
+    }
+}
+
+/// Prints the nodes that have a copy of a file. A file consists of *parts*. The *holders* of a part are the ids of the *stores* (one
+/// folder on each node) that have it. There is one line for each distinct set of holders.
+async fn print_holders(index: &IndexClient, bucket: &str, key: &str) -> Result<()> {
     let ids = part_ids(index.find(bucket, key).await?);
-    let ids = ids.with_context(|| format!("there is no file {key:?} in the bucket {bucket:?}"))?;
+    let ids = ids.with_context(|| format!("there is no file {key:?} in the bucket {bucket:?}. The name of a folder ends with a slash"))?;
     let (stores, parts) = (index.stores().await?, index.parts(ids).await?);
     let (count, holders) = (parts.len(), parts.into_values().map(|it| it.holders));
     let groups: BTreeSet<BTreeSet<u64>> = holders.map(BTreeSet::from_iter).collect();
@@ -49,16 +92,8 @@ pub async fn print_files(index: &IndexClient, node: &str) -> Result<()> {
     }
     let Buckets { buckets } = index.query(Question::Buckets(())).await?;
     for bucket in buckets.into_keys() {
-        let mut list = List::default();
-        (list.bucket, list.most) = (bucket, RECORDS as u32);
-        loop {
-            let page: Listing = index.query(Question::List(list.clone())).await?;
-            print_held(index, &list.bucket, page.files, &store_ids).await?;
-            if !page.more {
-                break;
-            }
-            list.after = page.last;
-        }
+        let print = async |page: Listing| print_held(index, &bucket, page.files, &store_ids).await;
+        for_each_page(index, &bucket, "", "", print).await?;
     }
     Ok(())
 }
@@ -85,7 +120,7 @@ async fn print_held(
     held.retain(|_, part| part.holders.iter().any(|it| stores.contains(it)));
     for (key, ids) in ids_by_name {
         if ids.iter().any(|id| held.contains_key(id)) {
-            writeln!(stdout(), "{bucket}/{}", key.escape_debug())?;
+            print_name(bucket, &key)?;
         }
     }
     Ok(())

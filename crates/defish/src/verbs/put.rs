@@ -29,7 +29,7 @@ const ABORT_DEADLINE: Duration = Duration::from_secs(15);
 pub struct Put {
     /// The file on this machine; /dev/stdin reads standard input
     local: PathBuf,
-    /// Its bucket, which is made if it is missing, and its name there
+    /// Its bucket, which is made if it is missing, and its name there; after a slash at the end comes the local name
     remote: String,
     /// Only if there is no such file: of several callers one succeeds
     #[arg(long)]
@@ -46,11 +46,11 @@ impl Put {
     /// Uploads the file. If `remote` ends with a slash, the name of the local file is appended.
     pub async fn run(self) -> Result<()> {
         let s3 = &self.s3.clone().open()?;
-        let (bucket, key) = split_name(&self.remote)?;
-        let mut path = format!("{bucket}/{key}");
-        if key.ends_with('/') {
+        let mut path = self.remote.trim_start_matches('/').to_owned();
+        if path.ends_with('/') {
             path += &self.local.file_name().unwrap_or_default().to_string_lossy();
         }
+        let (bucket, _) = split_name(&path)?;
         let unreadable = || format!("cannot read {}", self.local.display());
         let source = Source::open(&self.local, self.part_size).await;
         let mut source = source.with_context(unreadable)?;
@@ -125,7 +125,7 @@ impl Put {
     }
 }
 
-/// This comes first, because the refusal of a PUT can be lost while its body is still being sent.
+/// This comes first, because the body of a PUT cannot be sent a second time.
 async fn make_missing_bucket(s3: &Remote, bucket: &str) -> Result<()> {
     if s3.ask(Method::HEAD, bucket, "").await?.status() == StatusCode::NOT_FOUND {
         let made = s3.ask(Method::PUT, bucket, "").await?;

@@ -1,11 +1,13 @@
 //! Requests of S3, signed with a key: AWS Signature Version 4, with the body left out of the signature.
 
-use std::time::SystemTime;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
 
-use anyhow::{Context as _, Result, anyhow, ensure};
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use axum::body::Body;
 use axum::http::{Method, Request, Response, StatusCode, request::Builder};
 use clap::Args;
+use futures_util::StreamExt as _;
 use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
 use hyper_util::client::legacy::Client;
 use hyper_util::client::legacy::connect::HttpConnector;
@@ -13,6 +15,7 @@ use hyper_util::rt::TokioExecutor;
 use percent_encoding::utf8_percent_encode;
 use ring::digest::{SHA256, digest};
 use ring::hmac;
+use tokio::{sync::Notify, time::timeout};
 use wire::tls::believing;
 
 use crate::hex;
@@ -23,6 +26,9 @@ const REGION: &str = "us-east-1";
 
 /// The longest answer in XML that is read.
 const XML_BYTES_MAX: usize = 16 << 10;
+
+/// How long a node may neither take nor give a byte. It may need a minute for its disks, and half a minute for the log.
+pub const SILENCE: Duration = Duration::from_secs(120);
 
 /// Where S3 is, and who asks. The variables are those of other clients of S3.
 #[derive(Debug, Clone, Args)]
@@ -108,9 +114,30 @@ impl Remote {
     /// Sends a request whose body has so many bytes.
     pub async fn send(&self, request: Builder, length: u64, body: Body) -> Result<Response<Body>> {
         let request = request.header("content-length", length).body(body)?;
-        let answer = self.client.request(request).await;
-        let answer = answer.with_context(|| format!("no answer of {}", self.host()))?;
-        Ok(answer.map(Body::new))
+        let doubt = match request.method().is_safe() {
+            true => "",
+            false => ", so it is not known whether anything was changed",
+        };
+        let answer = self.send_within(SILENCE, request).await;
+        answer.with_context(|| format!("no answer of {}{doubt}", self.host()))
+    }
+
+    /// Gives up when `silence` has passed without an answer, and without a piece of the request being taken.
+    async fn send_within(
+        &self,
+        silence: Duration,
+        request: Request<Body>,
+    ) -> Result<Response<Body>> {
+        let taken = Arc::new(Notify::new());
+        let note = taken.clone();
+        let request = request.map(|body| {
+            Body::from_stream(body.into_data_stream().inspect(move |_| note.notify_one()))
+        });
+        let silent = async { while timeout(silence, taken.notified()).await.is_ok() {} };
+        tokio::select! {
+            answer = self.client.request(request) => Ok(answer?.map(Body::new)),
+            () = silent => bail!("it was silent for {silence:?}: try another node"),
+        }
     }
 
     /// Sends a request without a body.
@@ -178,7 +205,8 @@ pub async fn expect(expected: StatusCode, answer: Response<Body>) -> Result<Resp
 
 /// The body of a short answer. Empty: it cannot be read.
 pub async fn read_xml(answer: Response<Body>) -> String {
-    let body = axum::body::to_bytes(answer.into_body(), XML_BYTES_MAX).await;
+    let body = axum::body::to_bytes(answer.into_body(), XML_BYTES_MAX);
+    let body = timeout(SILENCE, body).await.ok().and_then(Result::ok);
     String::from_utf8_lossy(&body.unwrap_or_default()).into_owned()
 }
 
@@ -191,12 +219,29 @@ pub fn element(xml: &str, name: &str) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
+    #![allow(clippy::unwrap_used)]
     use super::*;
 
     #[test]
     fn dates_are_written_as_signatures_have_them() {
-        let at = SystemTime::UNIX_EPOCH + std::time::Duration::from_secs(1_369_353_600 + 3723);
+        let at = SystemTime::UNIX_EPOCH + Duration::from_secs(1_369_353_600 + 3723);
         assert_eq!(date(at), "20130524T010203Z");
+    }
+
+    #[tokio::test]
+    async fn nobody_waits_for_ever_for_a_node_that_hangs() {
+        let hanging = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let options = Options {
+            endpoint: format!("http://{}", hanging.local_addr().unwrap()),
+            key: "id".into(),
+            secret: "secret".into(),
+            authority: String::new(),
+        };
+        let s3 = options.open().unwrap();
+        let request = s3.request(Method::GET, "photos/cat", "");
+        let sent = s3.send_within(SILENCE / 1000, request.body(Body::empty()).unwrap());
+        let error = timeout(SILENCE / 4, sent).await.unwrap().unwrap_err();
+        assert!(error.to_string().contains("silent"), "{error}");
     }
 
     #[test]

@@ -7,12 +7,9 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result};
 use defish_core::limits::BLOCK_BYTES;
-use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 
+use super::{printable, status::files_counted};
 use crate::disk::{Label, id_of, label_of};
-
-/// What no name of a file has on any system.
-const STRANGE: &AsciiSet = &CONTROLS.add(b'\\').add(b'%');
 
 /// The parts of one file, by their numbers.
 type Parts = BTreeMap<u32, (PathBuf, Label)>;
@@ -21,7 +18,7 @@ type Parts = BTreeMap<u32, (PathBuf, Label)>;
 type Files = BTreeMap<(String, String), BTreeMap<u64, Parts>>;
 
 /// `defish rescue`: recovers the files from the disk of one node, without a cluster, and writes them to `out/BUCKET/NAME`. A file that
-/// is damaged or lacks parts is reported, and not counted.
+/// is damaged or lacks parts is reported, and makes the command fail at its end.
 ///
 /// The disk may have several versions of one name. The newest gets the name, and the older ones get their id as an extension. They are
 /// kept because the newest may be an upload that never finished.
@@ -31,17 +28,28 @@ pub fn run(disk: &Path, out: &Path) -> Result<()> {
     let folder = folders.iter().find(|it| it.join("parts").is_dir());
     let wrong = "is no data directory of a node, and no folder of a store";
     let folder = folder.with_context(|| format!("{} {wrong}", disk.display()))?;
+    let (files, mut failed) = find_files(folder)?;
     let mut written = 0;
-    for ((bucket, key), versions) in find_files(folder)? {
+    for ((bucket, key), versions) in files {
         for (newer_versions, (id, parts)) in versions.into_iter().rev().enumerate() {
             let mut target = target(out, &bucket, &key);
             if newer_versions > 0 {
                 target.add_extension(id.to_string());
             }
-            let name = format!("{bucket}/{}", key.escape_debug());
+            let name = format!("{bucket}/{}", printable(&key));
+            // S3 allows longer names than a disk does, and a file `a` beside a file `a/b`. And nothing is overwritten: it may be
+            // a newer version from another disk. No bucket is called `_renamed`.
+            if target.symlink_metadata().is_ok() || create_unfinished(&target).is_err() {
+                target = out.join(format!("_renamed/{id}"));
+                let place = target.display();
+                writeln!(stdout(), "{name} cannot have its name here, and is {place}")?;
+            }
             match write(&target, &parts) {
                 Ok(()) => written += 1,
-                Err(error) => writeln!(stdout(), "{name}: {error:#}")?,
+                Err(error) => {
+                    failed += 1;
+                    writeln!(stdout(), "{name}: {error:#}")?;
+                }
             }
             // Warn about a file from a multipart upload (`upload` is not 0): nothing on the disk says how many parts it had, so its
             // end may be missing.
@@ -57,20 +65,24 @@ pub fn run(disk: &Path, out: &Path) -> Result<()> {
         }
     }
     let note = "Files of up to 1 KiB are in the log, and not on this disk";
-    writeln!(stdout(), "{written} files are in {}. {note}", out.display())?;
+    let written = files_counted(written);
+    writeln!(stdout(), "rescued to {}: {written}. {note}", out.display())?;
+    let failed_files = files_counted(failed);
+    anyhow::ensure!(failed == 0, "{failed_files} could not be rescued whole");
     Ok(())
 }
 
 /// For recovery without a cluster: reads the *label* (trailer) of each *part* (piece of a file) in a node's `folder`, and groups the
-/// parts by bucket and name, then by the id of the file's version, then by part number.
-fn find_files(folder: &Path) -> Result<Files> {
+/// parts by bucket and name, then by the id of the file's version, then by part number. Also returns how many parts have no
+/// readable label.
+fn find_files(folder: &Path) -> Result<(Files, u64)> {
     // `aside` has the parts that were moved away, for example after the index was restored from a backup. It may be missing.
     let aside = fs::read_dir(folder.join("aside")).into_iter().flatten();
     let entries = fs::read_dir(folder.join("parts"))?.chain(aside);
     let mut entries: Vec<_> = entries.collect::<Result<_, _>>()?;
     // A part's file name is its id, and ids grow. So if a part number was uploaded twice, the higher id replaces the lower below.
     entries.sort_by_key(fs::DirEntry::file_name);
-    let mut files = Files::new();
+    let (mut files, mut damaged) = (Files::new(), 0);
     for entry in entries {
         let path = entry.path();
         match label_of(&path) {
@@ -84,14 +96,14 @@ fn find_files(folder: &Path) -> Result<Files> {
                 let parts = files.entry(name).or_default().entry(id).or_default();
                 parts.insert(label.number, (path, label));
             }
-            Err(error) => writeln!(
-                stdout(),
-                "{} is damaged, and left out: {error}",
-                path.display()
-            )?,
+            Err(error) => {
+                damaged += 1;
+                let path = path.display();
+                writeln!(stdout(), "{path} is damaged, and left out: {error}")?;
+            }
         }
     }
-    Ok(files)
+    Ok((files, damaged))
 }
 
 /// Where a file goes. A name that would lead out of the folder is written in another way.
@@ -101,10 +113,17 @@ fn target(out: &Path, bucket: &str, key: &str) -> PathBuf {
         target.push(match word {
             "" => "%2F".to_owned(),
             "." | ".." => word.replace('.', "%2E"),
-            word => utf8_percent_encode(word, STRANGE).to_string(),
+            word => word.to_owned(),
         });
     }
     target
+}
+
+/// Makes the empty file `target.unfinished`, and its folders.
+fn create_unfinished(target: &Path) -> Result<(File, PathBuf)> {
+    fs::create_dir_all(target.parent().unwrap_or(target))?;
+    let unfinished = target.with_added_extension("unfinished");
+    Ok((File::create(&unfinished)?, unfinished))
 }
 
 /// Recovers one file: concatenates its `parts` into `target`. Each part is a file on disk with the data and then a *label*, a trailer
@@ -113,11 +132,7 @@ fn target(out: &Path, bucket: &str, key: &str) -> PathBuf {
 /// The bytes go to `target.unfinished`, which is renamed at the end. If a block is damaged or a part number is missing, an error is
 /// returned, and that file stays with what was written, so that the operator can still use it.
 fn write(target: &Path, parts: &Parts) -> Result<()> {
-    if let Some(folder) = target.parent() {
-        fs::create_dir_all(folder)?;
-    }
-    let unfinished = target.with_added_extension("unfinished");
-    let mut file = File::create(&unfinished)?;
+    let (mut file, unfinished) = create_unfinished(target)?;
     for (path, label) in parts.values() {
         // The label follows the bytes.
         let mut part = File::open(path)?.take(label.size);
@@ -178,6 +193,37 @@ mod tests {
         assert!(!target.exists() && target.with_extension("unfinished").exists());
         write(&target, &parts([1, 2])).unwrap();
         assert!(target.exists());
+    }
+
+    #[test]
+    fn every_file_is_rescued_and_keeps_its_name_if_the_disk_allows_it() {
+        let folder = tempfile::tempdir().unwrap();
+        let [parts, out] = ["parts", "out"].map(|it| folder.path().join(it));
+        fs::create_dir(&parts).unwrap();
+        let long = "x".repeat(300);
+        let names = ["Grüße/猫 50%.jpg", "a", "a/b", &long, "%2E", "."];
+        for (id, key) in names.iter().enumerate() {
+            let mut label = Label::default();
+            (label.bucket, label.key) = ("b".to_owned(), key.to_string());
+            label.add(key.as_bytes());
+            let bytes = [key.as_bytes(), &label.ending()].concat();
+            fs::write(parts.join(id.to_string()), bytes).unwrap();
+        }
+        run(folder.path(), &out).unwrap();
+        let places = [
+            "b/Grüße/猫 50%.jpg",
+            "b/a",
+            "_renamed/2",
+            "_renamed/3",
+            "b/%2E",
+            "_renamed/5",
+        ];
+        let found = places.map(|it| fs::read_to_string(out.join(it)).unwrap_or_default());
+        assert_eq!(found, names);
+
+        fs::write(parts.join("9"), "no label").unwrap();
+        let error = run(folder.path(), &out).unwrap_err();
+        assert_eq!(error.to_string(), "1 file could not be rescued whole");
     }
 
     #[test]

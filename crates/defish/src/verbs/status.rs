@@ -46,7 +46,12 @@ fn print_for_people(health: &Health) -> std::io::Result<()> {
         let (node, percent, copies) = (&store.node, store.disk_percent, copies(store.copies));
         writeln!(out, "{node}: disk {percent} % full, {copies}{state}")?;
     }
-    writeln!(out, "{} files, {} bytes", health.files, health.bytes)?;
+    writeln!(
+        out,
+        "{}, {} bytes",
+        files_counted(health.files),
+        health.bytes
+    )?;
     if health.copies_short > 0 {
         let short = copies(health.copies_short);
         writeln!(out, "{short} short, {}", outlook(health))?;
@@ -89,4 +94,9 @@ pub fn copies(count: u64) -> String {
         1 => "1 copy".to_owned(),
         _ => format!("{count} copies"),
     }
+}
+
+/// So many files, for people.
+pub fn files_counted(count: u64) -> String {
+    format!("{count} file{}", if count == 1 { "" } else { "s" })
 }

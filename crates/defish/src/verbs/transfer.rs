@@ -5,12 +5,13 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
-use axum::http::{Method, StatusCode};
-use futures_util::TryStreamExt as _;
+use axum::body::Body;
+use axum::http::{Method, Response, StatusCode};
+use futures_util::StreamExt as _;
 use tokio::fs::{self, File};
-use tokio::io::AsyncWriteExt as _;
+use tokio::{io::AsyncWriteExt as _, time::timeout};
 
-use super::remote::{Remote, expect, split_name};
+use super::remote::{Remote, SILENCE, expect, split_name};
 
 /// Takes the place of what a terminal was shown before; empty: clears it. Other readers need no progress.
 pub fn show_progress(line: &str) {
@@ -69,32 +70,54 @@ impl Drop for Progress {
     }
 }
 
-/// `defish get`: downloads the file `remote`, which is `BUCKET/NAME`, by S3. The bytes go to `local.unfinished`, which is synced and
-/// then renamed to `local`. After a failure, that temporary file is removed.
+/// `defish get`: downloads the file `remote`, which is `BUCKET/NAME`, by S3. If `local` is a folder, the file gets its own name in it.
+///
+/// The bytes go to `local.unfinished`, which is synced and then renamed to `local`, or removed after a failure. But standard
+/// output, a device or a pipe must not be replaced: it is written directly.
 pub async fn get(s3: &Remote, remote: &str, local: &Path) -> Result<()> {
     let (bucket, key) = split_name(remote)?;
+    let local = match Path::new(key).file_name() {
+        Some(name) if local.is_dir() => &local.join(name),
+        _ => local,
+    };
     let answer = s3.ask(Method::GET, &format!("{bucket}/{key}"), "").await?;
     let answer = expect(StatusCode::OK, answer).await?;
-    let size = answer.headers().get("content-length");
-    let size = size.and_then(|it| it.to_str().ok()?.parse().ok());
-    let mut progress = Progress::of(size.unwrap_or(0));
-    let mut unfinished = local.as_os_str().to_owned();
-    unfinished.push(".unfinished");
-    let write = async {
+    if local == "/dev/stdout" || local.metadata().is_ok_and(|it| !it.is_file()) {
+        let written =
+            async { write(answer, &mut File::options().append(true).open(local).await?).await };
+        let written = written.await;
+        return written.with_context(|| format!("{} did not get the whole file", local.display()));
+    }
+    // A link stays, and the file behind it is replaced.
+    let local = &local.canonicalize().unwrap_or_else(|_| local.to_owned());
+    let unfinished = local.with_added_extension("unfinished");
+    let written = async {
         let mut file = File::create(&unfinished).await?;
-        let mut body = answer.into_body().into_data_stream();
-        while let Some(piece) = body.try_next().await.context("the download broke off")? {
-            progress.add(&piece);
-            file.write_all(&piece).await?;
-        }
+        write(answer, &mut file).await?;
         file.sync_all().await?;
         anyhow::Ok(fs::rename(&unfinished, local).await?)
     };
-    let written = write.await;
+    let written = written.await;
     if written.is_err() {
         let _ = fs::remove_file(&unfinished).await;
     }
     written.with_context(|| format!("{} was not written", local.display()))
+}
+
+/// Writes the body of an answer to a file.
+async fn write(answer: Response<Body>, file: &mut File) -> Result<()> {
+    let size = answer.headers().get("content-length");
+    let size = size.and_then(|it| it.to_str().ok()?.parse().ok());
+    let mut progress = Progress::of(size.unwrap_or(0));
+    let mut body = answer.into_body().into_data_stream();
+    let broke_off = "the download broke off";
+    while let Some(piece) = timeout(SILENCE, body.next()).await.context(broke_off)? {
+        let piece = piece.context(broke_off)?;
+        progress.add(&piece);
+        file.write_all(&piece).await?;
+    }
+    // Only this reports a failure of the last write.
+    Ok(file.flush().await?)
 }
 
 /// Removes a file.
