@@ -155,8 +155,9 @@ pub enum Job {
     CheckArrived(u64, Part),
     /// Delete it.
     Delete(u64),
-    /// Move it out of the way, to where people can find it.
-    Aside(u64),
+    /// Move it out of the way, to where people can find it. But if the log has a part with this id, and the copy has its size and
+    /// checksums, the copy stays. In both cases the job is done.
+    Aside(u64, Option<Part>),
 }
 
 impl Job {
@@ -164,9 +165,20 @@ impl Job {
     fn id(&self) -> u64 {
         match *self {
             Job::Copy(id, ..) | Job::Check(id, _) | Job::CheckArrived(id, _) => id,
-            Job::Delete(id) | Job::Aside(id) => id,
+            Job::Delete(id) | Job::Aside(id, _) => id,
         }
     }
+}
+
+/// The parts that lack a copy and could be copied to this store, as a walk has seen them.
+#[derive(Debug, Default, PartialEq)]
+struct Shortage {
+    /// The lowest id.
+    first: Option<u64>,
+    /// How many have lost a holder. Others may only wait for their third copy to be recorded.
+    with_lost_holder: u64,
+    /// The size of the largest that did not fit on this disk. The keeper deletes the bytes of deleted files early, to make that room.
+    room_wanted: u64,
 }
 
 /// The decisions of one store, from one start to the next.
@@ -183,15 +195,17 @@ pub struct Keeper {
     /// The stores of the log, and whether they leave.
     known_stores: BTreeMap<u64, bool>,
     /// The disk comes from another cluster, or from before the state was restored. What it had when this store started is moved aside
-    /// where the log does not want it, and not deleted. False after the first walk.
+    /// where the log does not want it, and not deleted. False when all of that is decided.
     is_foreign_disk: bool,
+    /// Parts that a walk has found, and that may be from the other cluster.
+    undecided: BTreeSet<u64>,
     /// Parts that have arrived, and of which the log may not say yet that they are here.
     arrived: BTreeSet<u64>,
-    /// The size of the largest part that lacks a copy and did not fit on this disk, in the last full walk or after it. The keeper
-    /// deletes the bytes of deleted files early, to make that room.
-    room_wanted: u64,
-    /// The same, but only after the last full walk. It replaces `room_wanted` when the next one ends.
-    room_wanted_lately: u64,
+    /// What the last full walk has seen, and what was seen since.
+    last_shortage: Shortage,
+    shortage: Shortage,
+    /// Since when the walks have all seen the same shortage, with the same stores.
+    short_since: Duration,
 
     /// A *walk* goes through all ids, page by page. The first id of its present page; `None` between two walks.
     page_from: Option<u64>,
@@ -249,6 +263,12 @@ impl Keeper {
             Done::Around(around) => {
                 self.around = around;
                 self.arrived.extend(mem::take(&mut self.around.arrived));
+                self.undecided.retain(|id| !self.arrived.contains(id));
+                // If another cluster used this disk before, and all its parts are moved away, the disk gets this cluster's id.
+                if self.is_foreign_disk && self.report.compared && self.undecided.is_empty() {
+                    self.is_foreign_disk = false;
+                    return Task::EnterCluster;
+                }
                 self.note_missing_stores(now);
                 self.begin_walk_if_due(now);
                 self.report_if_due(now)
@@ -297,6 +317,28 @@ impl Keeper {
         has_room(bytes, free.saturating_sub(more), FULL_FOR_REPAIR)
     }
 
+    fn room_wanted(&self) -> u64 {
+        self.shortage
+            .room_wanted
+            .max(self.last_shortage.room_wanted)
+    }
+
+    /// A holder of this part that is given up, or is not in the list of stores any more.
+    fn lost_holder(&self, part: &Part) -> Option<u64> {
+        let is_listed = |id: &u64| self.around.stores.iter().any(|it| it.id == *id);
+        let is_lost = |id: &u64| self.given_up.contains(id) || !is_listed(id);
+        part.holders.iter().copied().find(is_lost)
+    }
+
+    fn lacks_copy(&self, part: &Part) -> bool {
+        part.holders.len() < COPIES || self.lost_holder(part).is_some()
+    }
+
+    /// For how long the repair has made no progress.
+    fn stuck_for(&self) -> Duration {
+        self.walk_ended.saturating_sub(self.short_since)
+    }
+
     fn note_missing_stores(&mut self, now: Duration) {
         let ids = self.around.stores.iter().map(|store| store.id);
         let since = |id: u64| (id, *self.missing.get(&id).unwrap_or(&now));
@@ -323,18 +365,26 @@ impl Keeper {
         let given_up: BTreeSet<u64> = self.missing.keys().copied().filter(is_given_up).collect();
         let stores = &self.around.stores;
         let stores_now = BTreeMap::from_iter(stores.iter().map(|it| (it.id, it.leaving)));
-        // Pause only briefly between walks while a store is being drained (an operator waits for that), or while this disk is full (a
-        // walk frees the space of deleted files).
+        // Pause only briefly between walks while a store is being drained (an operator waits for that), while this disk is full (a
+        // walk frees the space of deleted files), or while lost copies are not replaced.
         let is_draining = stores.iter().any(|it| it.leaving && self.can_reach(it.id));
-        let is_disk_full = !self.has_room(0) || self.room_wanted > 0;
-        let pause = match is_draining || is_disk_full {
-            true => self.pace.report,
-            false => self.pace.walk,
+        let is_disk_full = !self.has_room(0) || self.room_wanted() > 0;
+        let brief = self.pace.report.min(self.pace.walk);
+        let pause = if is_draining || is_disk_full {
+            brief
+        } else if self.last_shortage.with_lost_holder > 0 {
+            // A copy that fails again and again is tried less and less often.
+            (self.stuck_for() / 4).clamp(brief, self.pace.walk)
+        } else {
+            self.pace.walk
         };
         let is_walking = self.page_from.is_some();
         let has_lost_a_store = !given_up.is_subset(&self.given_up);
         // A store that was given up and is back may have the only copy of a part.
         let have_stores_changed = stores_now != self.known_stores || given_up != self.given_up;
+        if have_stores_changed {
+            self.short_since = now;
+        }
         if has_lost_a_store {
             // Copies were lost. Repair the parts with a single copy first.
             self.begin_walk(1);
@@ -440,11 +490,12 @@ impl Keeper {
         from.retain(|holder| self.around.reachable.contains(holder));
         let is_its_turn =
             self.max_reachable_holders >= COPIES || from.len() <= self.max_reachable_holders;
-        let is_lost = |holder: &&u64| self.given_up.contains(holder);
-        let copies = part.holders.len() - part.holders.iter().filter(is_lost).count();
-        if copies < COPIES && !from.is_empty() && !self.has_room(part.size) {
-            self.room_wanted_lately = self.room_wanted_lately.max(part.size);
-            self.room_wanted = self.room_wanted.max(part.size);
+        if self.lacks_copy(&part) && !from.is_empty() {
+            self.shortage.first.get_or_insert(id);
+            self.shortage.with_lost_holder += u64::from(self.lost_holder(&part).is_some());
+            if !self.has_room(part.size) {
+                self.shortage.room_wanted = self.shortage.room_wanted.max(part.size);
+            }
         }
         if !from.is_empty()
             && is_its_turn
@@ -459,20 +510,24 @@ impl Keeper {
     /// a copy is here already.
     fn request_if_placed_here(&self, id: u64, part: &Part, needed: u64) -> Option<Take> {
         let holds = |store: &Store| part.holders.contains(&store.id);
-        let fits = |store: &Store| {
-            let is_this = store.id == self.store;
-            let more = if is_this { needed } else { part.size };
-            has_room(
+        let fits = |store: &Store| match store.id == self.store {
+            true => self.has_room(needed),
+            false => has_room(
                 store.bytes,
-                store.free.saturating_sub(more),
+                store.free.saturating_sub(part.size),
                 FULL_FOR_REPAIR,
-            )
+            ),
+        };
+        // A preferred store may answer, and yet fail to copy. So while a repair is stuck, one store after another joins in.
+        let helpers = match self.lacks_copy(part) {
+            true => (self.stuck_for().as_millis() / self.pace.gone.as_millis().max(1)) as usize,
+            false => 0,
         };
         let due = preferred_stores(id, &self.around.stores)
             .into_iter()
             .filter(|store| !self.given_up.contains(&store.id))
             .filter(|store| holds(store) || fits(store));
-        let due: Vec<u64> = due.map(|store| store.id).take(COPIES).collect();
+        let due: Vec<u64> = due.map(|store| store.id).take(COPIES + helpers).collect();
         let others = part.holders.iter().filter(|holder| !due.contains(holder));
         let instead_of = others.max_by_key(|holder| !self.around.reachable.contains(holder));
         let is_wanted = part.holders.len() < COPIES || instead_of.is_some();
@@ -504,22 +559,27 @@ impl Keeper {
             self.arrived.remove(&id);
         }
         let (delete, is_file_deleted) = ((Job::Delete(id), None), disposal.ended);
+        let may_be_foreign = self.is_foreign_disk && !has_just_arrived;
         if !disposal.may_delete {
+            // The other cluster may have used the id of a ticket that is open in this one.
+            if may_be_foreign && disposal.part.is_none() {
+                self.undecided.insert(id);
+            }
             // The part of a deleted file is kept for running downloads, unless the disk is full or a lost copy needs the room.
-            return (is_file_deleted && !self.has_room(self.room_wanted)).then_some(delete);
+            return (is_file_deleted && !self.has_room(self.room_wanted())).then_some(delete);
         }
-        // Another cluster's ids mean other parts, so move its parts to a folder for an operator. Only a test turns this off.
-        let is_from_other_cluster = self.is_foreign_disk && !has_just_arrived;
-        if is_from_other_cluster && !test_removes_rule!(StrangersAside) {
-            return Some((Job::Aside(id), None));
+        let part = disposal.part.filter(|_| !is_file_deleted);
+        // Another cluster's ids may mean other parts, so move its parts to a folder for an operator. Only a test turns this off.
+        if may_be_foreign && !test_removes_rule!(StrangersAside) {
+            return Some((Job::Aside(id, part), None));
         }
         // No existing file has this part.
-        let Some(part) = disposal.part.filter(|_| !is_file_deleted) else {
+        let Some(part) = part else {
             return Some(delete);
         };
-        // Other nodes hold the part. Offer this copy if there are too few copies, or if the placement rule chooses this node.
-        let offer = match part.holders.len() < COPIES {
-            true => Some(request_to_hold(id, &part, None)),
+        // Other nodes hold the part. Offer this copy if one is lacking, or if the placement rule chooses this node.
+        let offer = match self.lacks_copy(&part) {
+            true => Some(request_to_hold(id, &part, self.lost_holder(&part))),
             false => self.request_if_placed_here(id, &part, 0),
         };
         match offer {
@@ -551,7 +611,7 @@ impl Keeper {
         // The most urgent first. Removals (`Aside` moves a part to another folder) are quick. Then come the copies, those with the
         // fewest sources first. Verifications rank like a part that has all its `COPIES`.
         self.jobs.sort_by_key(|(job, _)| match job {
-            Job::Delete(_) | Job::Aside(_) => 0,
+            Job::Delete(_) | Job::Aside(..) => 0,
             Job::Copy(_, _, sources) => sources.len(),
             Job::Check(..) | Job::CheckArrived(..) => COPIES,
         });
@@ -586,6 +646,12 @@ impl Keeper {
                     self.report.takes.push(take);
                 }
                 (Job::Check(id, _), None) if !has_succeeded => self.report.lacks.push(id),
+                (Job::Aside(id, _), _) if !has_succeeded => drop(self.undecided.insert(id)),
+                (Job::Aside(id, part), _) => {
+                    self.undecided.remove(&id);
+                    // If the copy has stayed, it belongs to this cluster.
+                    self.arrived.extend(part.map(|_| id));
+                }
                 _ => {}
             }
         }
@@ -617,18 +683,17 @@ impl Keeper {
         self.report.compared = true;
         if self.max_reachable_holders >= COPIES {
             (self.page_from, self.walk_ended) = (None, now);
-            self.room_wanted = mem::take(&mut self.room_wanted_lately);
+            if self.shortage.first.is_none() || self.shortage != self.last_shortage {
+                self.short_since = now;
+            }
+            self.last_shortage = mem::take(&mut self.shortage);
         } else if self.given_up.is_empty() {
             // No node counts as lost, so no part is more urgent than another.
             self.begin_walk(COPIES);
         } else {
             self.begin_walk(self.max_reachable_holders + 1);
         }
-        // If another cluster used this disk before, the walk has moved its parts away. Now the disk gets this cluster's id.
-        match mem::take(&mut self.is_foreign_disk) {
-            true => Task::EnterCluster,
-            false => Task::LookAround,
-        }
+        Task::LookAround
     }
 }
 
@@ -659,6 +724,21 @@ mod tests {
         };
         let reported = [500, 400, 50, 40, 300].map(is_reported);
         assert_eq!(reported, [true, false, true, false, true]);
+    }
+
+    #[test]
+    fn an_upload_that_is_just_arriving_does_not_keep_a_disk_foreign() {
+        let mut keeper = Keeper::new(1, &Started::default(), b"other", Pace::default());
+        keeper.report.compared = true;
+        assert_eq!(keeper.job_for_unrecorded(7, Disposal::default()), None);
+        let enters = [vec![], vec![7]].map(|arrived| {
+            let around = Around {
+                arrived,
+                ..Around::default()
+            };
+            keeper.next(Duration::ZERO, Done::Around(around)) == Task::EnterCluster
+        });
+        assert_eq!(enters, [false, true]);
     }
 
     /// The keeper of a store among those with the ids 1 to 5. Store 5 is given up, and each other one has so many of 1000 bytes free.
@@ -713,6 +793,30 @@ mod tests {
             let job = keeper.job_for_unrecorded(7, deleted.clone());
             assert_eq!(job.is_some(), gives_way);
         }
+    }
+
+    #[test]
+    fn the_copy_on_a_disk_that_was_replaced_is_lost() {
+        let mut keeper = keeper_among(3, [500, 500, 220, 220]);
+        keeper.around.stores.pop();
+        keeper.given_up.clear();
+        keeper.plan_copy(1, part_with_a_lost_copy());
+        let deleted = Disposal {
+            ended: true,
+            ..Disposal::default()
+        };
+        assert!(keeper.job_for_unrecorded(7, deleted).is_some());
+    }
+
+    #[test]
+    fn a_spare_copy_takes_the_place_of_a_lost_one_also_on_a_full_disk() {
+        let spare = Disposal {
+            may_delete: true,
+            ended: false,
+            part: Some(part_with_a_lost_copy()),
+        };
+        let job = keeper_among(3, [500, 500, 150, 500]).job_for_unrecorded(1, spare);
+        assert_eq!(job.and_then(|it| it.1).map(|it| it.instead_of), Some(5));
     }
 
     #[test]

@@ -430,8 +430,9 @@ impl Disk {
     /// # Errors
     /// When the disk fails.
     pub fn set_aside(&self, id: u64) -> io::Result<()> {
+        fs::rename(self.path(id), self.folder.join(format!("aside/{id:016x}")))?;
         locked(&self.ids).remove(&id);
-        fs::rename(self.path(id), self.folder.join(format!("aside/{id:016x}")))
+        Ok(())
     }
 
     /// How many bytes the disk has in all, and how many are free.

@@ -112,7 +112,12 @@ impl Node {
             Job::CheckArrived(id, part) => self.check(id, part, reachable, false).await,
             Job::Delete(id) => self.on_disk(Disk::delete, id).await,
             // A part from another cluster is not deleted, but moved to a folder where an operator can find it.
-            Job::Aside(id) => self.on_disk(Disk::set_aside, id).await,
+            Job::Aside(id, part) => match (self.own.disk.run(move |it| it.label(id)).await, part) {
+                (Ok(label), Some(part)) if label.is_of(part.size, &part.checksums) => true,
+                // It may be the last copy of a file, and the disk may answer next time.
+                (Err(error), Some(_)) if error.kind() != ErrorKind::InvalidData => false,
+                _ => self.on_disk(Disk::set_aside, id).await,
+            },
         }
     }
 

@@ -746,3 +746,80 @@ fn the_only_copy_is_copied_as_soon_as_it_is_back() {
     world.crash(0);
     all_read(&world, "cat", 7).unwrap();
 }
+
+/// Twenty files on so many stores. Then the first store dies, and the fourth fails to make copies.
+fn with_a_store_that_cannot_copy(stores: usize) -> World {
+    let mut world = World::new(stores, 30);
+    (0..20).for_each(|tag| drop(world.put(&tag.to_string(), tag)));
+    world.pass(HOUR, 3);
+    world.crash(0);
+    world.nodes[0].disk.parts.clear();
+    world.nodes[3].cannot_copy = true;
+    world
+}
+
+/// How many of the twenty files have three good copies.
+fn whole_files(world: &World) -> usize {
+    let id = |tag: u32| world.find(&tag.to_string()).file.unwrap().id;
+    (0..20).filter(|tag| world.good(id(*tag)) == 3).count()
+}
+
+#[test]
+fn a_repair_that_has_failed_is_soon_tried_again() {
+    let mut world = with_a_store_that_cannot_copy(4);
+    world.pass(MINUTE, 15);
+    assert!(whole_files(&world) < 20);
+    world.nodes[3].cannot_copy = false;
+    world.pass(MINUTE, 3);
+    assert_eq!((whole_files(&world), world.verdict()), (20, Ok(())));
+}
+
+#[test]
+fn another_store_repairs_what_the_preferred_one_does_not() {
+    let mut world = with_a_store_that_cannot_copy(6);
+    world.pass(MINUTE, 15);
+    assert!(whole_files(&world) < 20, "the preferred one comes first");
+    world.pass(MINUTE, 25);
+    assert_eq!((whole_files(&world), world.verdict()), (20, Ok(())));
+}
+
+#[test]
+fn a_restored_log_finds_the_parts_that_have_moved_since() {
+    let mut world = World::new(3, 31);
+    world.put("monday", 1);
+    let state = world.state.clone();
+    // All three machines are replaced.
+    for old in 0..3 {
+        world.join();
+        world.crash(old);
+        world.pass(HOUR, 3);
+    }
+    (world.state, world.cluster) = (state, b"second");
+    (3..6).for_each(|at| world.start(at));
+    world.pass(HOUR, 3);
+    assert_eq!(all_read(&world, "monday", 1), Ok(()));
+}
+
+#[test]
+fn a_part_of_another_cluster_is_not_taken_for_one_with_its_id() {
+    let mut lost = World::new(3, 32);
+    (0..5).for_each(|tag| drop(lost.put(&tag.to_string(), tag)));
+    // The new cluster gives the same ids. One is an open ticket, and another is a file on new machines.
+    let mut world = World::new(0, 33);
+    world.cluster = b"second";
+    world.join();
+    world.join();
+    world.nodes.push(Node::default());
+    world.nodes[2].disk = lost.nodes[0].disk.clone();
+    world.start(2);
+    world.make_bucket("photos");
+    let open = world.ticket();
+    world.put("new", 9);
+    let named = world.find("new").file.unwrap().id;
+    let old = &world.nodes[2].disk.parts;
+    assert!(old.contains_key(&open) && old[&named].tag != 9);
+    world.pass(MINUTE, 2);
+    world.pass(HOUR, 3);
+    assert_eq!(world.nodes[2].disk.aside.len(), 5);
+    assert_eq!((world.good(named), world.verdict()), (3, Ok(())));
+}

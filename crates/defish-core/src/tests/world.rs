@@ -46,6 +46,8 @@ pub struct Node {
     pub up: bool,
     /// It reaches nobody.
     pub cut: bool,
+    /// It answers, but every copy that it makes fails.
+    pub cannot_copy: bool,
     pub disk: Disk,
     /// The disk as it was some time ago.
     pub monday: Disk,
@@ -480,6 +482,7 @@ impl World {
                 let is_source = |node: &Node| from.contains(&node.disk.mark) && node.has(id, tag);
                 let copied = !self.nodes[at].cut && self.up().any(is_source);
                 let node = &mut self.nodes[at];
+                let copied = copied && !node.cannot_copy;
                 if copied && node.free() >= SIZE && !node.disk.parts.contains_key(&id) {
                     let synced = true;
                     node.disk.parts.insert(id, Copy { tag, synced, read });
@@ -498,7 +501,8 @@ impl World {
                 node.has(id, tag)
             }
             Job::Delete(id) => self.remove(at, id),
-            Job::Aside(id) => {
+            Job::Aside(id, Some(part)) if self.nodes[at].has(id, part.checksums[0]) => true,
+            Job::Aside(id, _) => {
                 self.nodes[at].disk.aside.insert(id);
                 self.remove(at, id)
             }
