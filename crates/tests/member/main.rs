@@ -157,13 +157,15 @@ impl Daemon {
     }
 
     async fn until_logged(&self, text: &str) {
+        self.until_written(&self.log, text).await;
+    }
+
+    /// Waits until the daemon has written this text to one of its files.
+    async fn until_written(&self, file: &Path, text: &str) {
         let begin = Instant::now();
-        while !self.log().contains(text) {
-            assert!(
-                begin.elapsed() < PATIENCE,
-                "{text:?} not in the log:\n{}",
-                self.log()
-            );
+        while !std::fs::read_to_string(file).is_ok_and(|it| it.contains(text)) {
+            let (file, log) = (file.display(), self.log());
+            assert!(begin.elapsed() < PATIENCE, "{text:?} not in {file}:\n{log}");
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     }
@@ -279,6 +281,8 @@ async fn three_daemons_find_a_death_and_take_the_dead_one_back() {
     assert!(!second.myself().await.first_introducer);
     let third_id = third.myself().await.node_id;
 
+    let remembered = nodes.data_dir(3).join("member/last-known-members");
+    third.until_written(&remembered, &nodes.ip(1)).await;
     third.kill();
     let (died, died_too) = tokio::join!(
         first.until_state("n3", MemberState::Dead),
