@@ -267,10 +267,20 @@ impl Init {
                 "The cluster of this node is secure already: nothing was changed. {why}"
             ))
         };
+        // The node removes this file after it has stored the key. So look here first, or an earlier order might be seen in neither place.
+        let new_key = self.data.join(NEW_AUTHORITY_FILE);
+        let was_ordered = new_key.exists();
         let is_cluster_without_tls =
             has_cluster && Authority::read(&self.data).map_err(refuse)?.is_none();
         if is_cluster_without_tls {
-            write_new(&self.data.join(NEW_AUTHORITY_FILE), key_text.as_bytes())?;
+            if was_ordered {
+                let sentence = format!(
+                    "{} is there already: nothing was changed",
+                    new_key.display()
+                );
+                return Err(ClientError::InTheWay(sentence));
+            }
+            write_new(&new_key, key_text.as_bytes())?;
             let sentence = "The cluster becomes secure while it runs. `raft-client status` says what it waits for. Then give \
                             credentials to the clients on other machines, and end plain text: raft-client secure close";
             return Ok(Output::line(sentence.as_bytes()));
