@@ -317,7 +317,10 @@ fn a_state_machine_in_memory_is_restored_from_the_snapshot() {
             cluster.put(1, &"y".repeat(1000)).unwrap();
             expected += 1000;
         }
+        // Only a snapshot cuts it, and only entries cause one. Where the last one fell depends on the speed of the disk.
         cluster.eventually("the log is cut off", SOON, |cluster| {
+            cluster.put(1, &"y".repeat(1000)).unwrap();
+            expected += 1000;
             (cluster.status(1)?.first_index > 200 * (round + 1)).then_some(())
         });
         if round == 1 {
