@@ -519,7 +519,7 @@ impl Keeper {
             ),
         };
         // A preferred store may answer, and yet fail to copy. So while a repair is stuck, one store after another joins in.
-        let helpers = match self.lacks_copy(part) {
+        let extra_stores = match self.lacks_copy(part) {
             true => (self.stuck_for().as_millis() / self.pace.gone.as_millis().max(1)) as usize,
             false => 0,
         };
@@ -527,7 +527,10 @@ impl Keeper {
             .into_iter()
             .filter(|store| !self.given_up.contains(&store.id))
             .filter(|store| holds(store) || fits(store));
-        let due: Vec<u64> = due.map(|store| store.id).take(COPIES + helpers).collect();
+        let due: Vec<u64> = due
+            .map(|store| store.id)
+            .take(COPIES + extra_stores)
+            .collect();
         let others = part.holders.iter().filter(|holder| !due.contains(holder));
         let instead_of = others.max_by_key(|holder| !self.around.reachable.contains(holder));
         let is_wanted = part.holders.len() < COPIES || instead_of.is_some();

@@ -338,14 +338,11 @@ impl Disk {
         if let Some(bytes) = self.read_cached(id, from, length) {
             return Ok(bytes);
         }
-        timeout(
-            READ_DEADLINE,
-            self.run(move |disk| disk.read(id, from, length)),
-        )
-        .await?
+        let read = self.run(move |disk| disk.read(id, from, length));
+        timeout(READ_DEADLINE, read).await?
     }
 
-    /// `None`: they are many, the system would have to ask the disk, or it is older than Linux 5.12.
+    /// Reads without waiting. `None`: there are too many bytes, the system would have to ask the disk, or it is older than Linux 5.12.
     fn read_cached(&self, id: u64, from: u64, length: usize) -> Option<Bytes> {
         let mut bytes = (length <= CACHED_READ_BYTES_MAX).then(|| vec![0; length])?;
         let (flags, cached) = (OFlags::RDONLY | OFlags::CLOEXEC, ResolveFlags::CACHED);

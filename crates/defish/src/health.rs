@@ -101,12 +101,8 @@ impl Health {
         // In a cluster that is meant to have a single node, one copy is all there should be.
         let is_single_node = index.alone && stores.len() == 1;
         let needed = if is_single_node { 1 } else { LEAST_COPIES };
-        if store_rows
-            .iter()
-            .filter(|it| it.has_room(FULL_FOR_UPLOADS))
-            .count()
-            < needed
-        {
+        let with_room = |percent| store_rows.iter().filter(|it| it.has_room(percent)).count();
+        if with_room(FULL_FOR_UPLOADS) < needed {
             warnings.push(UNWRITABLE.to_owned());
         }
         if !is_single_node {
@@ -127,10 +123,7 @@ impl Health {
         let first_repair_ms = repairing.map(|it| it.repair).min();
         let first_repair_ms = first_repair_ms.filter(|_| is_any_awaited).unwrap_or(0);
         let repair_begins_s = (first_repair_ms / 1000).saturating_sub(now);
-        let takers = store_rows
-            .iter()
-            .filter(|it| it.has_room(FULL_FOR_REPAIR))
-            .count();
+        let takers = with_room(FULL_FOR_REPAIR);
         let whole_in_s = match copies_short {
             0 => Some(0),
             _ if may_be_unreadable || takers < COPIES => None,
