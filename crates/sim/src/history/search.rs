@@ -105,12 +105,16 @@ struct Value {
     /// Answered operations, and operations with an unknown outcome, that can set this value.
     set_by: Vec<usize>,
     may_be_set_by: Vec<usize>,
+    /// Answered operations that compare the key with this value, and whether one with an unknown outcome does.
+    compared_by: Vec<usize>,
+    may_be_compared: bool,
 }
 
 /// Builds an index for the check of linearizability of one key. For each value, it lists the answered operations whose answer is
 /// only possible if the key held that value (`needed_by`), the answered operations that wrote it (`set_by`), and the operations
 /// with an unknown outcome that may have written it (`may_be_set_by`). Operations are given by their positions in `answered` or
-/// `unknown`. The search uses the index to avoid overwriting a value that is still needed.
+/// `unknown`. It also notes who compares the key with the value. With this index the search avoids overwriting a value that is still
+/// needed, and finds the values that nobody looks at.
 fn by_value(answered: &[Answered<'_>], unknown: &[Unknown<'_>]) -> HashMap<KeyState, Value> {
     let mut values: HashMap<KeyState, Value> = HashMap::new();
     for (number, one) in answered.iter().enumerate() {
@@ -120,11 +124,21 @@ fn by_value(answered: &[Answered<'_>], unknown: &[Unknown<'_>]) -> HashMap<KeySt
         if let Some(set) = one.action.value_after(one.answer) {
             values.entry(set).or_default().set_by.push(number);
         }
+        if let Action::CompareAndSwap { old, .. } = one.action {
+            values
+                .entry(Some(old.clone()))
+                .or_default()
+                .compared_by
+                .push(number);
+        }
     }
     for (number, one) in unknown.iter().enumerate() {
         // If an operation with an unknown outcome has any effect, it has succeeded.
         if let Some(set) = one.action.value_after(&Answer::Done) {
             values.entry(set).or_default().may_be_set_by.push(number);
+        }
+        if let Action::CompareAndSwap { old, .. } = one.action {
+            values.entry(Some(old.clone())).or_default().may_be_compared = true;
         }
     }
     values
@@ -175,16 +189,35 @@ impl<'a> Search<'a> {
     }
 
     /// Whether the key may change from this value: no answered operation that is still to be placed needs
-    /// this value, or another operation can set it again.
+    /// this value, or another operation can set it again before any operation that needs it has returned.
     fn may_overwrite(&self, state: &KeyState, placed: &Placed, used: &Used) -> bool {
         let Some(value) = self.values.get(state) else {
             return true;
         };
-        let missing = |number: &usize| !placed.contains(*number);
-        !value.needed_by.iter().any(missing)
-            || value.set_by.iter().any(missing)
-            || value.may_be_set_by.iter().any(|one| !used.contains(*one))
+        let missing = |number: &usize| (!placed.contains(*number)).then(|| &self.answered[*number]);
+        let needing = value.needed_by.iter().filter_map(missing);
+        let Some(due) = needing.map(|one| one.returned).min() else {
+            return true;
+        };
+        let mut setting = value.set_by.iter().filter_map(missing);
+        let may_set = |one: &usize| !used.contains(*one) && self.unknown[*one].invoked <= due;
+        setting.any(|one| one.invoked <= due)
+            || value.may_be_set_by.iter().any(may_set)
             || self.unknown_increments && state.as_ref().and_then(number).is_some()
+    }
+
+    /// Whether this is a PUT whose value no remaining operation reads, compares or increments. All such PUTs have the same effect.
+    fn is_unread_put(&self, action: &Action, placed: &Placed) -> bool {
+        let Action::Put(value) = action else {
+            return false;
+        };
+        let users = &self.values[&Some(value.clone())];
+        // The later ones come first, since they are the last to be placed.
+        let are_placed = |all: &[usize]| all.iter().rev().all(|one| placed.contains(*one));
+        are_placed(&users.needed_by)
+            && are_placed(&users.compared_by)
+            && !users.may_be_compared
+            && number(value).is_none()
     }
 
     /// For the search for a linearizable order: which answered operations may come next, after those that are in the order
@@ -242,6 +275,7 @@ impl<'a> Search<'a> {
         let (mut candidates, first_return) = self.candidates(&prefix.placed_answered);
         candidates.sort_by_key(|number| self.answered[*number].returned);
         let mut some_answer_does_not_fit = false;
+        let mut tried = Vec::new();
         for number in candidates {
             let Answered { action, answer, .. } = self.answered[number];
             let (state, correct_answer) = execute(&prefix.state, action);
@@ -249,6 +283,13 @@ impl<'a> Search<'a> {
                 some_answer_does_not_fit = true;
                 continue;
             }
+            // Of several operations that do the same, only the one that returns first is tried: in a valid order that begins with
+            // another one, the two can swap places. `None` stands for all PUTs that nobody reads.
+            let effect = (!self.is_unread_put(action, &prefix.placed_answered)).then_some(action);
+            if tried.contains(&effect) {
+                continue;
+            }
+            tried.push(effect);
             let mut placed_answered = prefix.placed_answered.clone();
             placed_answered.insert(number);
             // A dead end: an unplaced operation still needs the current value, and no remaining write could bring it back.

@@ -481,17 +481,17 @@ fn an_impossible_answer_is_found(seed: u64, shape: Shape) {
     assert!(told, "{violation}");
 }
 
-/// With fixed seeds, because the search has a limit, which a rare history exceeds.
+/// These histories have many writes at the same time that do the same. A search that tries them in every order needs more steps.
 #[test]
 fn the_search_decides_histories_of_many_clients() {
-    for seed in 0..100 {
+    for (seed, concurrent, distinct) in [(102, 37, true), (209, 39, false), (1245, 25, false)] {
         let shape = Shape {
             operations: 300,
-            concurrent: 1 + seed % 39,
+            concurrent,
             unknown: 12,
-            distinct: seed % 2 == 0,
+            distinct,
         };
-        let verdict = check(&made(seed, shape));
+        let verdict = check_within(&made(seed, shape), CONFIGURATIONS_MAX / 10);
         assert_eq!(verdict, Linearizability::Linearizable, "seed {seed}");
     }
 }
@@ -503,9 +503,7 @@ proptest! {
     fn what_was_really_executed_is_accepted(seed: u64, concurrent in 1u64..40, distinct: bool) {
         let shape = Shape { operations: 300, concurrent, unknown: 12, distinct };
         let history = made(seed, shape);
-        // A few histories with many clients and equal values need more than the limit of the search.
-        let verdict = check(&history);
-        prop_assert!(!matches!(verdict, Linearizability::Violated(_)), "{:?}", verdict);
+        prop_assert_eq!(check(&history), Linearizability::Linearizable);
         prop_assert_eq!(plain::check(&history), Vec::<String>::new());
     }
 
