@@ -36,6 +36,10 @@ pub const BULK_QUEUE_MARGIN: usize = 64;
 /// A TCP connection to another daemon must be open within this time.
 pub const CONNECT_DEADLINE: Duration = Duration::from_secs(1);
 
+/// The connection for a stream to another daemon must be ready within this time. The other machine accepts a TCP connection at once,
+/// but the handshake of TLS waits for its daemon. If the daemon is busy, a new attempt would only add to its work.
+pub const STREAM_DEADLINE: Duration = Duration::from_secs(5);
+
 /// If a node may be at several addresses, the next one is tried when the previous one has not answered for so long.
 pub const NEXT_ADDRESS: Duration = Duration::from_millis(100);
 

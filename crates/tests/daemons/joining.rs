@@ -203,10 +203,8 @@ fn certificates_end_all_the_time_and_no_call_fails() {
     renewals(&cluster, 4);
     for number in cluster.numbers() {
         let log = cluster.log(number, Process::Raft);
-        // On a busy machine a stream may not open in time, or be replaced in good order. Neither was cut off.
         let cut_off = log
             .lines()
-            .filter(|line| !line.contains("no answer in") && !line.contains("closed on purpose"))
             .find(|line| line.contains("stream") && line.contains("ended: "));
         assert_eq!(cut_off, None);
     }

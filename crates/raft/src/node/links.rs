@@ -298,7 +298,8 @@ impl Attempt {
             // The peer refuses a Hello without a cluster, and this node may be writing down that it has founded one.
             let _ = tokio::time::timeout(CONNECT_DEADLINE, self.shared.wait_for_cluster()).await;
         }
-        connect(&self.shared, self.peer, CONNECT_DEADLINE).await
+        let channel = self.shared.connect_for_stream(self.peer).await?;
+        Ok(peer_client(channel))
     }
 
     /// Runs one outgoing stream to the peer: sends a Hello, which identifies this node, and then all `messages`, until the stream
@@ -362,6 +363,7 @@ impl Attempt {
             // A secret token for this peer. The peer calls this node back and asks whether the token is ours, to authenticate the
             // stream (rule: asked back).
             word: shared.word_for(self.peer),
+            stream_number: self.serial,
             // `boot` and `durable`, signed. The peer keeps this, and shows it later as proof if this disk loses data (rule: receipts).
             receipts: convert::receipts(shared.receipts.secret.of_start(shared.boot, durable)),
         }
@@ -416,9 +418,13 @@ pub async fn connect_to(
     deadline: Duration,
 ) -> Result<PeerClient<Channel>, String> {
     let channel = shared.connect(node, addresses, deadline).await?;
-    Ok(PeerClient::new(channel)
+    Ok(peer_client(channel))
+}
+
+fn peer_client(channel: Channel) -> PeerClient<Channel> {
+    PeerClient::new(channel)
         .max_decoding_message_size(MAX_MESSAGE_BYTES)
-        .max_encoding_message_size(MAX_MESSAGE_BYTES))
+        .max_encoding_message_size(MAX_MESSAGE_BYTES)
 }
 
 /// Calls `Discover` on `peer`, on a new connection to one of `addresses`, and returns its report of its own disk.

@@ -139,7 +139,7 @@ impl PeerService {
         let is_voter = self.shared.core().latest.is_voter(peer);
         let inbound = &self.shared.inbound;
         // Each peer has one stream of each kind. `replaced` resolves when it opens a newer one.
-        let (serial, mut replaced) = inbound.register(peer, kind, boot, cluster, is_voter)?;
+        let (serial, mut replaced) = inbound.register(peer, kind, &hello, cluster, is_voter)?;
         self.shared.send_to_core(hello_for_core).await;
         let mut stopping = self.shared.stopping.subscribe();
         let mut allows_plain_text = self.shared.hears_plain_text.subscribe();

@@ -13,9 +13,24 @@ use wire::raft::ErrorKind;
 use wire::status::detail_of;
 use wire::tls::{Credential, is_plain_text};
 
-use crate::limits::REFUSAL_SHOWN;
+use crate::limits::{CONNECT_DEADLINE, REFUSAL_SHOWN, STREAM_DEADLINE};
 use crate::net;
 use crate::shared::DaemonState;
+
+/// How long it may take to open a connection.
+#[derive(Clone, Copy)]
+struct Deadlines {
+    /// Until the other machine has accepted the TCP connection.
+    tcp: Duration,
+    /// Until the handshakes are done, too.
+    all: Duration,
+}
+
+impl Deadlines {
+    fn both(all: Duration) -> Deadlines {
+        Deadlines { tcp: all, all }
+    }
+}
 
 impl DaemonState {
     /// Opens a connection to the first of `addresses` that answers. In a secure cluster, `node` must answer there; `None`: any
@@ -26,11 +41,29 @@ impl DaemonState {
         addresses: &[SocketAddr],
         deadline: Duration,
     ) -> Result<Channel, String> {
+        self.connect_within(node, addresses, Deadlines::both(deadline))
+            .await
+    }
+
+    /// Like [`DaemonState::connect`], for a stream to `peer`. It soon gives up a machine that is gone, but waits for a busy daemon.
+    pub async fn connect_for_stream(&self, peer: NodeId) -> Result<Channel, String> {
+        let (tcp, all) = (CONNECT_DEADLINE, STREAM_DEADLINE);
+        let addresses = self.addresses.all_of(peer);
+        self.connect_within(Some(peer), &addresses, Deadlines { tcp, all })
+            .await
+    }
+
+    async fn connect_within(
+        &self,
+        node: Option<NodeId>,
+        addresses: &[SocketAddr],
+        deadlines: Deadlines,
+    ) -> Result<Channel, String> {
         let credential = self.identity().map(|identity| &identity.credential);
         // A node that has lost its log does not know the members.
         let needs_tls = node.is_some_and(|node| self.is_outside(node) || self.speaks_tls(node));
         let may_be_plain = !needs_tls && *self.hears_plain_text.borrow();
-        let opening = self.open(credential, may_be_plain, node, addresses, deadline);
+        let opening = self.open(credential, may_be_plain, node, addresses, deadlines);
         opening.await
     }
 
@@ -42,11 +75,17 @@ impl DaemonState {
         addresses: &[SocketAddr],
         deadline: Duration,
     ) -> Result<Channel, String> {
-        self.open(credential, false, node, addresses, deadline)
-            .await
+        self.open(
+            credential,
+            false,
+            node,
+            addresses,
+            Deadlines::both(deadline),
+        )
+        .await
     }
 
-    /// Opens an HTTP/2 connection to the first of `addresses` that answers, within `deadline`. With a `credential` it uses TLS, and the
+    /// Opens an HTTP/2 connection to the first of `addresses` that answers in time. With a `credential` it uses TLS, and the
     /// other side must prove that it is `node` (`None`: any node of the cluster). If the other side turns out to speak only plain text,
     /// and `may_be_plain` allows it, this dials again without TLS. The error is a sentence for people.
     async fn open(
@@ -55,14 +94,14 @@ impl DaemonState {
         may_be_plain: bool,
         node: Option<NodeId>,
         addresses: &[SocketAddr],
-        deadline: Duration,
+        Deadlines { tcp, all }: Deadlines,
     ) -> Result<Channel, String> {
         if addresses.is_empty() {
             return Err("no address is known".to_owned());
         }
         let location = net::listed(addresses);
         let dial = || async {
-            let stream = net::dial_any(addresses, self.config.bind_ip, deadline).await;
+            let stream = net::dial_any(addresses, self.config.bind_ip, tcp).await;
             stream.map_err(|error| format!("{location}: {error}"))
         };
         let connected = async {
@@ -86,9 +125,9 @@ impl DaemonState {
             channel.map_err(|error| format!("{location}: {}", net::root_cause(&error)))
         };
         // In a box, because the state of TLS is large, and would enlarge the future of every call that may open a connection.
-        tokio::time::timeout(deadline, Box::pin(connected))
+        tokio::time::timeout(all, Box::pin(connected))
             .await
-            .map_err(|_| format!("{location}: no answer in {} ms", deadline.as_millis()))?
+            .map_err(|_| format!("{location}: no answer in {} ms", all.as_millis()))?
     }
 
     /// Raises an alarm while a member shows no certificate of this cluster. Gossip can invent other nodes, so they count only
