@@ -2,7 +2,7 @@
 //!
 //! Its addresses begin with `/_page/`. No bucket can have that name.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use axum::http::{Extensions, HeaderMap, Method, Uri};
 use axum::{extract::Request, middleware::Next, response::Response};
@@ -11,7 +11,7 @@ use s3s::{Body, S3Request, S3Response, S3Result, s3_error};
 use s3s::{route::S3Route, validation::NameValidation};
 use wire::web_pages::{STYLE, page_file};
 
-use crate::{health::Health, index::part_ids, node::Node};
+use crate::{health::Health, index::part_ids, node::Node, s3};
 
 /// Middleware that answers with the files of the page, and passes all other requests on. For a client of S3, `/` stays the list of
 /// buckets: it signs in a header or in the query string, or it does not ask for HTML.
@@ -53,11 +53,10 @@ impl S3Route for About {
     /// Answers in JSON. Every key hears how many copies are short. Only an admin of all buckets gets all of `defish status`. With the
     /// parameters `bucket` and `key`, the answer has the nodes that hold a part of that file, if the caller may read it.
     async fn call(&self, request: S3Request<Body>) -> S3Result<S3Response<Body>> {
-        let query = request.uri.query().unwrap_or_default().as_bytes();
-        let params = BTreeMap::from_iter(form_urlencoded::parse(query));
-        let [bucket, file] = ["bucket", "key"].map(|name| params.get(name).map_or("", |it| &**it));
-        let About(node) = self;
-        let mut path = node.authorize(&request, Role::Reader, bucket, file).await?;
+        let (About(node), request) = (self, s3::Request::new(request)?);
+        let (bucket, file) = (request.param("bucket"), request.param("key"));
+        let allowed = node.authorize(&request.http, Role::Reader, bucket, file);
+        let mut path = allowed.await?;
         let key = node.current_key(&path.signer).await?;
         let (health, mut holders) = (Health::query(&node.index).await?, BTreeSet::new());
         if !bucket.is_empty() {

@@ -22,9 +22,10 @@ use defish_core::model::{Order, Role, Why};
 use s3s::route::S3Route;
 use s3s::{Body, S3Error, S3ErrorCode as Code, S3Request, S3Response, S3Result, s3_error};
 
-pub use self::{lists::UNRESERVED, service::service, storing::PIECE_BYTES, xml::iso_date};
+pub use self::{lists::UNRESERVED, request::Request, service::service};
+pub use self::{storing::PIECE_BYTES, xml::iso_date};
 use crate::{index::IndexError, node::Node};
-use request::{Request, Response};
+use request::Response;
 use uploads::upload_of;
 
 #[async_trait::async_trait]
@@ -43,9 +44,7 @@ impl S3Route for Node {
     /// the signature already. The operation depends on the method, on whether the URL names a file (an object) or only a bucket, and
     /// on the query parameters. `index.append` commits a command to the file index through Raft.
     async fn call(&self, request: S3Request<Body>) -> Response {
-        let mut request = Request::new(request);
-        access::check_unambiguous(&request)?;
-        access::check_presigned(&mut request)?;
+        let mut request = Request::new(request)?;
         let (method, is_file) = (request.http.method.clone(), !request.key.is_empty());
         // The answer to an operation that is not supported.
         let not_implemented = || Err(s3_error!(NotImplemented, "there is nothing like that here"));

@@ -89,10 +89,10 @@ class Visitor:
         self.press("Close")
         return address
 
-    def presign(self, method, path, **params):
+    def presign(self, method, path, seconds=900, **params):
         """An address that is signed with the visitor's key, for what the page does not offer."""
         script = "async (words) => (await import('/_page/s3.js')).presign(...words)"
-        return self.page.evaluate(script, [method, path, params])
+        return self.page.evaluate(script, [method, path, params, seconds])
 
 
 def test_files(cluster, page):
@@ -304,6 +304,8 @@ def a_reader_of_one_bucket_cannot_write_or_look_elsewhere(visitor, page):
         assert b"AccessDenied" in curl("-X", method, "--data", "", visitor.presign(method, "private/x"))
     assert b"AccessDenied" in curl(visitor.presign("GET", "_page/about", bucket="photos", key="a film.bin"))
     assert b'"health":null' in curl(visitor.presign("GET", "_page/about"))
+    for path in ["private/x", "_page/about"]:
+        assert b"a week at most" in curl(visitor.presign("GET", path, seconds=8 * 24 * 3600))
     visitor.open("photos/")
     visitor.reads("Your key does not allow this")
 

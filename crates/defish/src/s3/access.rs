@@ -131,7 +131,8 @@ pub fn check_presigned(request: &mut Request) -> S3Result<()> {
     }
     // The library would have verified the other signature, which covers less.
     if request.has("Signature") || request.http.headers.contains_key("authorization") {
-        return Err(s3_error!(InvalidArgument, "a request has one signature"));
+        let sentence = "the request has two signatures: send only one";
+        return Err(s3_error!(InvalidArgument, "{sentence}"));
     }
     if request.number_or("X-Amz-Expires", 0)? > SIGNED_SECONDS_MAX {
         let sentence = "an address is good for a week at most";

@@ -8,6 +8,8 @@ use percent_encoding::percent_decode_str;
 use s3s::xml::{Deserialize, Deserializer};
 use s3s::{Body, S3Request, S3Response, S3Result, s3_error};
 
+use super::access::{check_presigned, check_unambiguous};
+
 /// The largest request in XML: 10,000 parts of an upload take less.
 const XML_BYTES_MAX: usize = 4 << 20;
 
@@ -27,17 +29,23 @@ pub struct Request {
 }
 
 impl Request {
-    /// Reads the address of a request.
-    pub fn new(http: S3Request<Body>) -> Request {
+    /// Reads and checks a request whose signature the library has verified. Signed parameters `x-amz-...` become headers.
+    ///
+    /// # Errors
+    /// The request has something that its signature does not cover, or its presigned address is valid for more than a week.
+    pub fn new(http: S3Request<Body>) -> S3Result<Request> {
         let (bucket, key) = split_path(http.uri.path());
         let query = http.uri.query().unwrap_or_default().as_bytes();
         let params = form_urlencoded::parse(query).into_owned().collect();
-        Request {
+        let mut request = Request {
             http,
             bucket,
             key,
             params,
-        }
+        };
+        check_unambiguous(&request)?;
+        check_presigned(&mut request)?;
+        Ok(request)
     }
 
     /// Whether the query string has this parameter.
