@@ -290,15 +290,20 @@ pub struct Ticket {
     pub id: u64,
     /// True from the moment when a store may keep bytes with this id, or an entry with it is sent, until the log has used it up. A
     /// request that fails earlier lets its ticket expire, so that refused requests do not fill the log.
-    pub must_be_closed: bool,
+    must_be_closed: bool,
     index: Arc<IndexClient>,
 }
 
 impl Ticket {
+    /// From now on, dropping the unused ticket closes it in the log. Call this before a store may keep bytes with its id.
+    pub fn close_unless_used(&mut self) {
+        self.must_be_closed = true;
+    }
+
     /// Appends the command that uses up this ticket. An entry whose outcome is unknown is sent again: the ticket makes sure that it
     /// runs once.
     pub async fn append(mut self, order: Order) -> IndexResult {
-        self.must_be_closed = true;
+        self.close_unless_used();
         let send = || self.index.put_entry(self.id, order.clone());
         let answer = until_known(DOUBT_DEADLINE, false, send).await;
         self.must_be_closed = match &answer {

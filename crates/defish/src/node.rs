@@ -46,6 +46,11 @@ impl Node {
         silent.contains(&store) || last.get(&store).is_some_and(|at| at.elapsed() < AVOIDED)
     }
 
+    /// Whether a store did not answer when the keeper last asked all stores.
+    pub fn is_silent(&self, store: u64) -> bool {
+        locked(&self.failures).silent.contains(&store)
+    }
+
     /// Remembers that a store has failed.
     pub fn note_failure(&self, store: u64) {
         locked(&self.failures).last.insert(store, Instant::now());

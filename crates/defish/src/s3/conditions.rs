@@ -8,11 +8,27 @@ use super::headers::{describe, whole_seconds};
 use super::request::Request;
 use crate::node::Node;
 
-/// The request goes on only if the file has one of these ETags, or is unchanged since this date.
-const MUST_MATCH: [&str; 2] = ["if-match", "if-unmodified-since"];
+/// The names of two headers. A file matches if it has one of these ETags, or, without that header, if it is unchanged since this date.
+struct ConditionHeaders {
+    etags: &'static str,
+    date: &'static str,
+}
 
-/// The client has the file already if it has one of these ETags, or is unchanged since this date.
-const MUST_DIFFER: [&str; 2] = ["if-none-match", "if-modified-since"];
+/// The request goes on only if the file matches.
+const MUST_MATCH: ConditionHeaders = ConditionHeaders {
+    etags: "if-match",
+    date: "if-unmodified-since",
+};
+
+/// The client has the file already if it matches.
+const MUST_DIFFER: ConditionHeaders = ConditionHeaders {
+    etags: "if-none-match",
+    date: "if-modified-since",
+};
+
+/// The message for a failed condition. It is about one file: a request that deletes many may have deleted others.
+pub const CONDITION_FAILED: &str =
+    "the file is not the one that the condition names, and was not changed";
 
 /// Evaluates the conditions of a read of `file`. `prefix` is `x-amz-copy-source-` if the file is the source of a server-side copy, and
 /// otherwise empty.
@@ -34,18 +50,24 @@ pub fn check_read_conditions(request: &Request, prefix: &str, file: &File) -> S3
     Ok(())
 }
 
-/// Evaluates the conditions of a request that replaces or deletes `file`, and returns whether it has any.
+/// Whether a request that replaces or deletes a file has a condition.
+pub fn has_write_conditions(request: &Request) -> bool {
+    let names = [MUST_MATCH.etags, MUST_MATCH.date, MUST_DIFFER.etags];
+    names.iter().any(|name| request.header(name).is_some())
+}
+
+/// Evaluates the conditions of a request that replaces or deletes `file`.
 ///
 /// # Errors
 /// 412 if one fails.
-pub fn check_write_conditions(request: &Request, file: &File) -> S3Result<bool> {
+pub fn check_write_conditions(request: &Request, file: &File) -> S3Result<()> {
     let Condition { is_not, .. } = etags(request)?;
     let must_match = matches(request, "", MUST_MATCH, file);
     // If-Modified-Since is only for reads.
     if must_match == Some(false) || !is_not.is_empty() && is_among(&is_not, file) {
         return Err(precondition_failed());
     }
-    Ok(must_match.is_some() || !is_not.is_empty())
+    Ok(())
 }
 
 impl Node {
@@ -56,7 +78,7 @@ impl Node {
     pub async fn write_condition(&self, request: &Request) -> S3Result<Condition> {
         let mut condition = etags(request)?;
         let has_list = condition.is.contains(',') || condition.is_not.contains(',');
-        if has_list || request.header(MUST_MATCH[1]).is_some() {
+        if has_list || request.header(MUST_MATCH.date).is_some() {
             match self.index.find(&request.bucket, &request.key).await?.file {
                 Some(file) => {
                     check_write_conditions(request, &file)?;
@@ -81,14 +103,18 @@ fn etags(request: &Request) -> S3Result<Condition> {
         )),
         etag => Ok(etag.to_owned()),
     };
-    let (is, is_not) = (etag(MUST_MATCH[0])?, etag(MUST_DIFFER[0])?);
+    let (is, is_not) = (etag(MUST_MATCH.etags)?, etag(MUST_DIFFER.etags)?);
     Ok(Condition { is, is_not })
 }
 
-/// Whether the file has one of the ETags in the first header, or else is unchanged since the date in the second. `None`: the request
-/// has neither.
-fn matches(request: &Request, prefix: &str, headers: [&str; 2], file: &File) -> Option<bool> {
-    match headers.map(|name| request.header(&format!("{prefix}{name}"))) {
+/// Whether the file matches these headers. `None`: the request has neither.
+fn matches(
+    request: &Request,
+    prefix: &str,
+    headers: ConditionHeaders,
+    file: &File,
+) -> Option<bool> {
+    match [headers.etags, headers.date].map(|name| request.header(&format!("{prefix}{name}"))) {
         [Some(etags), _] => Some(is_among(&etags, file)),
         [None, date] => {
             Some(parse_http_date(&date?).is_ok_and(|it| whole_seconds(file.date) <= it))
@@ -106,7 +132,7 @@ fn bare_etag(text: &str) -> &str {
     text.trim().trim_start_matches("W/").trim_matches('"')
 }
 
-fn precondition_failed() -> S3Error {
-    let sentence = "the file is not the one that the condition names, and nothing was changed";
-    s3_error!(PreconditionFailed, "{sentence}")
+/// The answer 412.
+pub fn precondition_failed() -> S3Error {
+    s3_error!(PreconditionFailed, "{CONDITION_FAILED}")
 }

@@ -20,7 +20,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 use super::checks::{Checks, as_header};
 use crate::disk::Label;
 use crate::index::expect_kind;
-use crate::{locked, node::Node};
+use crate::node::Node;
 
 /// The largest piece of a body that is read from the network at once. Each piece costs calls to the system, and wakes other tasks.
 pub const PIECE_BYTES: usize = 256 << 10;
@@ -116,7 +116,7 @@ impl Node {
         };
         if let Some(replication) = replication {
             // From here on, stores keep the bytes.
-            ticket.must_be_closed = true;
+            ticket.close_unless_used();
             (put.checksums, put.holders) = replication.finish().await?;
         }
         let order = put.into_order(&checksum);
@@ -266,8 +266,7 @@ impl Replication {
     async fn send(&mut self, piece: Bytes) -> S3Result<()> {
         let mut next = 0;
         while let Some((store, sender)) = self.senders.get(next) {
-            let is_spare = self.senders.len() > self.needed
-                && locked(&self.node.failures).silent.contains(store);
+            let is_spare = self.senders.len() > self.needed && self.node.is_silent(*store);
             let pause = if is_spare {
                 SILENT_STORE_PAUSE
             } else {

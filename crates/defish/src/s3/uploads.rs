@@ -66,14 +66,20 @@ impl Node {
             parts,
             headers: Headers::new(),
         };
-        match self.check_whole(&mut complete, request).await? {
-            true => complete.condition = self.write_condition(request).await?,
+        let (of, after, most) = (complete.of.clone(), 0, PARTS);
+        let all_parts = Question::UploadParts(ListParts { of, after, most });
+        match self.index.query(all_parts).await {
             // This may be a retry for an upload that is complete. Then the command gets the earlier answer, and else a refusal.
-            false => complete.parts.clear(),
+            Err(error) if error.is(Why::NoSuchUpload) => complete.parts.clear(),
+            uploaded => {
+                let checksum = whole_checksum(request, uploaded?, &complete.parts)?;
+                complete.headers.extend(as_header(&checksum));
+                complete.condition = self.write_condition(request).await?;
+            }
         }
         // `named` has the id and the ETag of the new file.
         let named: Named = expect_kind(self.index.append_once(Order::Complete(complete)).await?)?;
-        // Read the checksum from the stored file: if this request is a retry, `check_whole` had no parts to compute it from.
+        // Read the checksum from the stored file: if this request is a retry, there were no parts to compute it from.
         let file = self.index.find(&request.bucket, &request.key).await?.file;
         // If the file was replaced or deleted meanwhile, the response has no checksum.
         let file = file.filter(|file| file.id == named.id).unwrap_or_default();
@@ -84,48 +90,41 @@ impl Node {
             xml.add_checksums(checksums(&file));
         })
     }
+}
 
-    /// Before a multipart upload is completed: computes the file's S3 checksum from the checksums of its parts in the index, and adds
-    /// it to the headers in the command `complete`, unless a part has none. Fails if the request names another checksum or size.
-    /// Returns whether the upload is open.
-    async fn check_whole(&self, complete: &mut Complete, request: &Request) -> S3Result<bool> {
-        let (of, after, most) = (complete.of.clone(), 0, PARTS);
-        let all_parts = Question::UploadParts(ListParts { of, after, most });
-        let UploadParts {
-            file, mut parts, ..
-        } = match self.index.query(all_parts).await {
-            Err(error) if error.is(Why::NoSuchUpload) => return Ok(false),
-            found => found?,
-        };
-        // Keep only the parts that the client has chosen for the file.
-        let position = |number: &u32| complete.parts.binary_search_by_key(number, |it| it.number);
-        parts.retain(|part| position(&part.number).is_ok());
-        let size: u64 = parts.iter().map(|part| part.size).sum();
-        let announced = request.parse_header("x-amz-mp-object-size")?;
-        if announced.is_some_and(|it: u64| it != size) {
-            let sentence = format!("the parts have {size} bytes, not the size that was announced");
-            return Err(s3_error!(InvalidRequest, "{sentence}. Nothing was stored"));
-        }
-        // The client chose the type when the upload began. `FULL_OBJECT` is a checksum of all bytes; the other type is a checksum of
-        // the parts' checksums.
-        let is_full_object = file
-            .headers
-            .get(CHECKSUM_TYPE)
-            .is_some_and(|it| it == b"FULL_OBJECT");
-        let Some(computed) = combined(&parts, is_full_object) else {
-            return Ok(true);
-        };
-        // A checksum of checksums ends with a hyphen and the number of parts. Clients may leave that out.
-        let accepted = [&*computed, computed.split('-').next().unwrap_or_default()];
-        for name in CHECKSUM_NAMES {
-            let expected = request.header(&format!("{CHECKSUM_PREFIX}{name}"));
-            if expected.is_some_and(|it| !accepted.contains(&&*format!("{name}={it}"))) {
-                return Err(checksum_mismatch());
-            }
-        }
-        complete.headers.extend(as_header(&computed));
-        Ok(true)
+/// The S3 checksum of the file that the `chosen` parts of an upload make, like `crc32=AAAAAA==`. It is empty if a part has no checksum.
+///
+/// # Errors
+/// The request names another checksum or size.
+fn whole_checksum(
+    request: &Request,
+    uploaded: UploadParts,
+    chosen: &[UploadPart],
+) -> S3Result<String> {
+    let mut parts = uploaded.parts;
+    let position = |number: &u32| chosen.binary_search_by_key(number, |it| it.number);
+    parts.retain(|part| position(&part.number).is_ok());
+    let size: u64 = parts.iter().map(|part| part.size).sum();
+    let announced = request.parse_header("x-amz-mp-object-size")?;
+    if announced.is_some_and(|it: u64| it != size) {
+        let sentence = format!("the parts have {size} bytes, not the size that was announced");
+        return Err(s3_error!(InvalidRequest, "{sentence}. Nothing was stored"));
     }
+    // The client chose the type when the upload began. `FULL_OBJECT` is a checksum of all bytes; the other type is a checksum of
+    // the parts' checksums.
+    let kind = uploaded.file.headers.get(CHECKSUM_TYPE);
+    let Some(computed) = combined(&parts, kind.is_some_and(|it| it == b"FULL_OBJECT")) else {
+        return Ok(String::new());
+    };
+    // A checksum of checksums ends with a hyphen and the number of parts. Clients may leave that out.
+    let accepted = [&*computed, computed.split('-').next().unwrap_or_default()];
+    for name in CHECKSUM_NAMES {
+        let expected = request.header(&format!("{CHECKSUM_PREFIX}{name}"));
+        if expected.is_some_and(|it| !accepted.contains(&&*format!("{name}={it}"))) {
+            return Err(checksum_mismatch());
+        }
+    }
+    Ok(computed)
 }
 
 /// The upload that a request names.

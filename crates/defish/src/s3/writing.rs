@@ -14,7 +14,9 @@ use s3s::dto::{self, ETag, ObjectIdentifier, PostObjectInput, PostObjectOutput};
 use s3s::{Body, S3, S3ErrorCode, S3Request, S3Response, S3Result, s3_error};
 
 use super::checks::{CHECKSUM_PREFIX, CHECKSUM_TYPE, Checks, as_header};
-use super::conditions::check_write_conditions;
+use super::conditions::{
+    CONDITION_FAILED, check_write_conditions, has_write_conditions, precondition_failed,
+};
 use super::finding::download;
 use super::headers::{checksums, headers_to_keep, set, whole_seconds};
 use super::request::{Request, Response, split_path, upload_id};
@@ -25,9 +27,6 @@ use crate::{index::expect_kind, node::Node};
 
 /// How many files of one request are looked for at the same time.
 const PARALLEL_LOOKUPS: usize = 32;
-
-/// What a client hears about a file that is not the one that it means.
-const CONDITION_FAILED_MESSAGE: &str = "another file is there: it was not deleted";
 
 #[async_trait::async_trait]
 impl S3 for Node {
@@ -202,21 +201,25 @@ impl Node {
 
     /// Removes the file that was found at a path.
     pub async fn delete_one(&self, request: &Request, path: Path, found: Found) -> S3Result<()> {
-        let judged = match &found.file {
-            Some(file) if check_write_conditions(request, file)? => Some(file.etag.clone()),
-            _ => None,
-        };
+        if let Some(file) = &found.file {
+            check_write_conditions(request, file)?;
+        }
+        // With a condition, the request also fails if the file is replaced before the command runs.
+        let judged = found
+            .file
+            .as_ref()
+            .filter(|_| has_write_conditions(request));
         let date: Option<HttpDate> = request.parse_header("x-amz-if-match-last-modified-time")?;
         let wanted = ObjectIdentifier {
             key: request.key.clone(),
-            e_tag: judged.map(ETag::Strong),
+            e_tag: judged.map(|file| ETag::Strong(file.etag.clone())),
             last_modified_time: date.map(|it| SystemTime::from(it).into()),
             size: request.parse_header("x-amz-if-match-size")?,
             version_id: None,
         };
         match self.delete(path, &[wanted], &[found]).await?.is_empty() {
             true => Ok(()),
-            false => Err(s3_error!(PreconditionFailed, "{CONDITION_FAILED_MESSAGE}")),
+            false => Err(precondition_failed()),
         }
     }
 
@@ -246,7 +249,7 @@ impl Node {
                     xml.add_if_any("VersionId", file.version_id.as_deref().unwrap_or_default());
                     if element == "Error" {
                         xml.add("Code", "PreconditionFailed");
-                        xml.add("Message", CONDITION_FAILED_MESSAGE);
+                        xml.add("Message", CONDITION_FAILED);
                     }
                 });
             }
