@@ -2,7 +2,7 @@
 //!
 //! A stream begins with a Hello, which says who speaks, from which cluster, and to whom. If that is wrong, or the named
 //! node does not confirm it (rule: asked back), the stream is refused. All later messages come from the node that the
-//! Hello named. A second stream of the same node replaces the first. If an AppendEntries stream ends without a goodbye,
+//! Hello named. A newer stream of the same node replaces the older one. If an AppendEntries stream ends without a goodbye,
 //! the core is told, because the leader may be lost (rule: lost leader).
 
 use std::collections::HashMap;
