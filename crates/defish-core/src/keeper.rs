@@ -562,7 +562,9 @@ impl Keeper {
             self.arrived.remove(&id);
         }
         let (delete, is_file_deleted) = ((Job::Delete(id), None), disposal.ended);
-        let may_be_foreign = self.is_foreign_disk && !has_just_arrived;
+        // The first walk has seen all parts that the disk had at the start.
+        let is_undecided = !self.report.compared || self.undecided.contains(&id);
+        let may_be_foreign = self.is_foreign_disk && !has_just_arrived && is_undecided;
         if !disposal.may_delete {
             // The other cluster may have used the id of a ticket that is open in this one.
             if may_be_foreign && disposal.part.is_none() {
@@ -732,8 +734,8 @@ mod tests {
     #[test]
     fn an_upload_that_is_just_arriving_does_not_keep_a_disk_foreign() {
         let mut keeper = Keeper::new(1, &Started::default(), b"other", Pace::default());
-        keeper.report.compared = true;
         assert_eq!(keeper.job_for_unrecorded(7, Disposal::default()), None);
+        keeper.report.compared = true;
         let enters = [vec![], vec![7]].map(|arrived| {
             let around = Around {
                 arrived,
@@ -742,6 +744,23 @@ mod tests {
             keeper.next(Duration::ZERO, Done::Around(around)) == Task::EnterCluster
         });
         assert_eq!(enters, [false, true]);
+    }
+
+    #[test]
+    fn one_undecided_part_does_not_send_all_later_garbage_aside() {
+        let mut keeper = Keeper::new(1, &Started::default(), b"other", Pace::default());
+        assert_eq!(keeper.job_for_unrecorded(7, Disposal::default()), None);
+        keeper.report.compared = true;
+        let garbage = Disposal {
+            may_delete: true,
+            ..Disposal::default()
+        };
+        let jobs = [7, 8].map(|id| {
+            keeper
+                .job_for_unrecorded(id, garbage.clone())
+                .map(|it| it.0)
+        });
+        assert_eq!(jobs, [Some(Job::Aside(7, None)), Some(Job::Delete(8))]);
     }
 
     /// The keeper of a store among those with the ids 1 to 5. Store 5 is given up, and each other one has so many of 1000 bytes free.
@@ -765,6 +784,15 @@ mod tests {
             size: 50,
             holders: vec![1, 2, 5],
             ..Part::default()
+        }
+    }
+
+    /// What the log says of a copy that is not recorded, of a part that has lost a holder.
+    fn spare() -> Disposal {
+        Disposal {
+            may_delete: true,
+            ended: false,
+            part: Some(part_with_a_lost_copy()),
         }
     }
 
@@ -813,23 +841,13 @@ mod tests {
 
     #[test]
     fn a_spare_copy_takes_the_place_of_a_lost_one_also_on_a_full_disk() {
-        let spare = Disposal {
-            may_delete: true,
-            ended: false,
-            part: Some(part_with_a_lost_copy()),
-        };
-        let job = keeper_among(3, [500, 500, 150, 500]).job_for_unrecorded(1, spare);
+        let job = keeper_among(3, [500, 500, 150, 500]).job_for_unrecorded(1, spare());
         assert_eq!(job.and_then(|it| it.1).map(|it| it.instead_of), Some(5));
     }
 
     #[test]
     fn a_copy_that_is_on_the_disk_needs_no_more_room() {
-        let spare = Disposal {
-            may_delete: true,
-            ended: false,
-            part: Some(part_with_a_lost_copy()),
-        };
-        let job = keeper_among(3, [500, 500, 220, 220]).job_for_unrecorded(1, spare);
+        let job = keeper_among(3, [500, 500, 220, 220]).job_for_unrecorded(1, spare());
         assert!(matches!(job, Some((Job::Check(..), Some(_)))), "{job:?}");
     }
 
