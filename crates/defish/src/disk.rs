@@ -415,9 +415,13 @@ impl Disk {
     /// # Errors
     /// When the disk fails.
     pub fn delete(&self, id: u64) -> io::Result<()> {
-        locked(&self.ids).remove(&id);
+        let was_listed = locked(&self.ids).remove(&id);
         match fs::remove_file(self.path(id)) {
-            Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
+            Err(error) if error.kind() != ErrorKind::NotFound => {
+                // The file is still there. If it were not listed, it would never be deleted, and no new copy could get its name.
+                locked(&self.ids).extend(was_listed.then_some(id));
+                Err(error)
+            }
             _ => Ok(()),
         }
     }
@@ -427,7 +431,7 @@ impl Disk {
     /// # Errors
     /// When the disk fails.
     pub fn set_aside(&self, id: u64) -> io::Result<()> {
-        fs::rename(self.path(id), self.folder.join(format!("aside/{id:016x}")))?;
+        move_aside(&self.folder, format!("{id:016x}").as_ref())?;
         locked(&self.ids).remove(&id);
         Ok(())
     }
@@ -453,14 +457,22 @@ fn prepare(folder: &Path) -> io::Result<()> {
     }
     if !fs::exists(folder.join("mark"))? {
         for part in fs::read_dir(folder.join("parts"))? {
-            let part = part?;
-            fs::rename(part.path(), folder.join("aside").join(part.file_name()))?;
+            move_aside(folder, &part?.file_name())?;
         }
         write_mark(folder, rand::random_range(1..=u64::MAX), "")?;
     }
     // The folder itself may be new, so its parent is synced, too.
     let mut folders = folder.ancestors().take(2);
     folders.try_for_each(|folder| File::open(folder)?.sync_all())
+}
+
+/// Moves a file of a store from `parts` to `aside`. Two clusters may have given the same id, so a name that is taken gets a `+`.
+fn move_aside(folder: &Path, name: &OsStr) -> io::Result<()> {
+    let mut to = folder.join("aside").join(name);
+    while fs::exists(&to)? {
+        to.as_mut_os_string().push("+");
+    }
+    fs::rename(folder.join("parts").join(name), to)
 }
 
 /// Whether this release of Linux reports it when a sync of the whole disk has failed.
@@ -472,6 +484,12 @@ fn reports_sync_errors(release: &str) -> bool {
 
 /// Writes a mark in the place of the old one. The caller syncs the folder.
 fn write_mark(folder: &Path, id: u64, cluster: &str) -> io::Result<()> {
+    // A part that was moved aside must not come back after a power failure: under the new mark it would be deleted as garbage.
+    for name in ["aside", "parts"] {
+        // A person may have removed `aside`.
+        fs::create_dir_all(folder.join(name))?;
+        File::open(folder.join(name))?.sync_all()?;
+    }
     let new = folder.join("incoming/mark");
     let mut file = File::create(&new)?;
     writeln!(file, "{id:016x} {cluster}")?;
@@ -769,6 +787,34 @@ mod tests {
             "the old parts are aside"
         );
         assert!(folder.path().join("aside/0000000000000001").exists());
+    }
+
+    #[tokio::test]
+    async fn no_part_replaces_another_that_lies_aside() {
+        let folder = tempfile::tempdir().unwrap();
+        let disk = Arc::new(Disk::open(folder.path()).unwrap());
+        for bytes in [b"a", b"b"] {
+            store(&disk, 1, bytes).await.unwrap();
+            disk.set_aside(1).unwrap();
+        }
+        store(&disk, 1, b"c").await.unwrap();
+        fs::remove_file(folder.path().join("mark")).unwrap();
+        prepare(folder.path()).unwrap();
+        let aside = fs::read_dir(folder.path().join("aside")).unwrap();
+        let kept = aside.map(|it| fs::read(it.unwrap().path()).unwrap()[0]);
+        assert_eq!(BTreeSet::from_iter(kept), BTreeSet::from(*b"abc"));
+    }
+
+    #[tokio::test]
+    async fn a_part_that_cannot_be_deleted_stays_listed() {
+        let folder = tempfile::tempdir().unwrap();
+        let disk = Arc::new(Disk::open(folder.path()).unwrap());
+        store(&disk, 1, b"kept").await.unwrap();
+        // Also root cannot remove a folder as if it were a file.
+        fs::remove_file(disk.path(1)).unwrap();
+        fs::create_dir(disk.path(1)).unwrap();
+        assert!(disk.delete(1).is_err());
+        assert_eq!(disk.list(0..=u64::MAX, 9).len(), 1);
     }
 
     #[tokio::test]

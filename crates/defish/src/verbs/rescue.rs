@@ -14,8 +14,11 @@ use crate::disk::{Label, id_of, label_of};
 /// The parts of one file, by their numbers.
 type Parts = BTreeMap<u32, (PathBuf, Label)>;
 
-/// Files by bucket and name. One name can have several, by their ids, of which the newest is the highest.
-type Files = BTreeMap<(String, String), BTreeMap<u64, Parts>>;
+/// The id of a file, and the signs `+` that its part got in `aside`, because another cluster had given the same id before.
+type Version = (u64, String);
+
+/// Files by bucket and name. One name can have several versions, of which the newest is the highest.
+type Files = BTreeMap<(String, String), BTreeMap<Version, Parts>>;
 
 /// `defish rescue`: recovers the files from the disk of one node, without a cluster, and writes them to `out/BUCKET/NAME`. A file that
 /// is damaged or lacks parts is reported, and makes the command fail at its end.
@@ -31,10 +34,11 @@ pub fn run(disk: &Path, out: &Path) -> Result<()> {
     let (files, mut failed) = find_files(folder)?;
     let mut written = 0;
     for ((bucket, key), versions) in files {
-        for (newer_versions, (id, parts)) in versions.into_iter().rev().enumerate() {
+        for (newer_versions, ((id, signs), parts)) in versions.into_iter().rev().enumerate() {
+            let id = format!("{id}{signs}");
             let mut target = target(out, &bucket, &key);
             if newer_versions > 0 {
-                target.add_extension(id.to_string());
+                target.add_extension(&id);
             }
             let name = format!("{bucket}/{}", printable(&key));
             // S3 allows longer names than a disk does, and a file `a` beside a file `a/b`. And nothing is overwritten: it may be
@@ -88,12 +92,12 @@ fn find_files(folder: &Path) -> Result<(Files, u64)> {
         match label_of(&path) {
             Ok(label) => {
                 // A file has the id of its multipart upload. Without one (0), it has the id of its only part.
-                let id = match label.upload {
-                    0 => id_of(&entry.file_name()).unwrap_or(0),
-                    upload => upload,
+                let version = match label.upload {
+                    0 => version_of(&entry.file_name().to_string_lossy()),
+                    upload => (upload, String::new()),
                 };
                 let name = (label.bucket.clone(), label.key.clone());
-                let parts = files.entry(name).or_default().entry(id).or_default();
+                let parts = files.entry(name).or_default().entry(version).or_default();
                 parts.insert(label.number, (path, label));
             }
             Err(error) => {
@@ -104,6 +108,12 @@ fn find_files(folder: &Path) -> Result<(Files, u64)> {
         }
     }
     Ok((files, damaged))
+}
+
+/// Reads the name of a part's file.
+fn version_of(name: &str) -> Version {
+    let (id, signs) = name.split_at(name.trim_end_matches('+').len());
+    (id_of(id.as_ref()).unwrap_or(0), signs.to_owned())
 }
 
 /// Where a file goes. A name that would lead out of the folder is written in another way.
@@ -224,6 +234,28 @@ mod tests {
         fs::write(parts.join("9"), "no label").unwrap();
         let error = run(folder.path(), &out).unwrap_err();
         assert_eq!(error.to_string(), "1 file could not be rescued whole");
+    }
+
+    #[test]
+    fn parts_of_several_clusters_with_the_same_id_are_all_rescued() {
+        let folder = tempfile::tempdir().unwrap();
+        let [parts, aside, out] = ["parts", "aside", "out"].map(|it| folder.path().join(it));
+        fs::create_dir(parts).unwrap();
+        fs::create_dir(&aside).unwrap();
+        let names = ["5", "5+", "9+"];
+        for name in names {
+            let mut label = Label::default();
+            (label.bucket, label.key) = ("b".to_owned(), "cat".to_owned());
+            label.add(name.as_bytes());
+            fs::write(
+                aside.join(name),
+                [name.as_bytes(), &label.ending()].concat(),
+            )
+            .unwrap();
+        }
+        run(folder.path(), &out).unwrap();
+        let read = |it| fs::read_to_string(out.join(it)).unwrap_or_default();
+        assert_eq!(["b/cat.5", "b/cat.5+", "b/cat"].map(read), names);
     }
 
     #[test]
