@@ -14,7 +14,8 @@ use crate::disk::{Label, id_of, label_of};
 /// The parts of one file, by their numbers.
 type Parts = BTreeMap<u32, (PathBuf, Label)>;
 
-/// The id of a file, and the signs `+` that its part got in `aside`, because another cluster had given the same id before.
+/// The id of a file, and the plus signs at the end of its part's file name. A store adds one when it moves a part to `aside`, and
+/// finds a part of another cluster with the same id there.
 type Version = (u64, String);
 
 /// Files by bucket and name. One name can have several versions, of which the newest is the highest.
@@ -110,7 +111,7 @@ fn find_files(folder: &Path) -> Result<(Files, u64)> {
     Ok((files, damaged))
 }
 
-/// Reads the name of a part's file.
+/// Splits the name of a part's file into the id and the plus signs.
 fn version_of(name: &str) -> Version {
     let (id, signs) = name.split_at(name.trim_end_matches('+').len());
     (id_of(id.as_ref()).unwrap_or(0), signs.to_owned())

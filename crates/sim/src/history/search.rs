@@ -212,7 +212,7 @@ impl<'a> Search<'a> {
             return false;
         };
         let users = &self.values[&Some(value.clone())];
-        // The later ones come first, since they are the last to be placed.
+        // Looks from the end: an operation that is not placed yet is most likely there.
         let are_placed = |all: &[usize]| all.iter().rev().all(|one| placed.contains(*one));
         are_placed(&users.needed_by)
             && are_placed(&users.compared_by)

@@ -481,7 +481,7 @@ fn an_impossible_answer_is_found(seed: u64, shape: Shape) {
     assert!(told, "{violation}");
 }
 
-/// These histories have many writes at the same time that do the same. A search that tries them in every order needs more steps.
+/// These histories have many concurrent writes with the same effect. A search that tried them in every order would exceed this limit.
 #[test]
 fn the_search_decides_histories_of_many_clients() {
     for (seed, concurrent, distinct) in [(102, 37, true), (209, 39, false), (1245, 25, false)] {
