@@ -236,6 +236,7 @@ pub(crate) async fn exchange(
                 cluster_id,
                 stale,
                 timeout_ms,
+                only_wait: false,
             };
             let reply = match via {
                 Via::UnaryCall => RaftClient::query(&mut raft, message).await?,

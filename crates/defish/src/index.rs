@@ -111,6 +111,9 @@ impl LocalState {
 ///
 /// For all readers that wait, the task sends one linearizable query to this node's Raft daemon at the address `raft`. The answer
 /// proves that the local state has every write that was acknowledged before.
+///
+/// The daemon only waits until it has seen its state machine apply these writes. That state machine must be this process, and not an
+/// earlier one that had applied more: `await_cluster` makes sure of that before anybody reads.
 async fn confirm_reads(
     credentials: Credentials,
     raft: SocketAddr,
@@ -122,10 +125,11 @@ async fn confirm_reads(
             let opened = connect(&credentials, raft, CONFIRMATION_DEADLINE).await;
             connection = opened.ok().map(RaftClient::new).map(Calls::new);
         }
-        // The result does not matter, so this is a cheap query: for an empty list of parts.
+        // An older daemon carries out the query, so it is a cheap one: for an empty list of parts.
         let request = QueryRequest {
             query: Query::bytes(Question::Parts(Ids::default())).into(),
             timeout_ms: CONFIRMATION_DEADLINE.as_millis() as u32,
+            only_wait: true,
             ..QueryRequest::default()
         };
         if let Some(raft) = &mut connection

@@ -170,6 +170,8 @@ async fn serve_files(config: Config, state: Reader, pace: Pace) -> Result<()> {
 
 /// Polls this node's Raft daemon at `own_raft`, without a time limit, until it belongs to a cluster. Returns the id and name of this
 /// node, the IP address at which other nodes reach it, and the id of the cluster.
+///
+/// The answer to its query also shows that the daemon is connected to this process, which [`LocalState`] relies on.
 async fn await_cluster(config: &Config, own_raft: SocketAddr) -> (NodeReference, IpAddr, Bytes) {
     // Any query will do, because each reply has the cluster's id. A stale read needs no leader.
     let (query, is_stale) = (Query::bytes(Question::Stores(())), true);

@@ -6,7 +6,8 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
-use rustix::process::Signal;
+use rustix::process::{Pid, Signal, kill_process};
+use wire::raft::QueryRequest;
 
 use crate::cluster::{Cluster, Process};
 use crate::cluster_more::nemesis::{self, leader};
@@ -34,6 +35,37 @@ const PATIENCE: Duration = Duration::from_secs(60);
 
 fn id(cluster: &Cluster, node: usize) -> Bytes {
     cluster.status(node).unwrap().node.unwrap().node_id
+}
+
+#[test]
+fn a_query_that_only_waits_is_answered_when_the_state_machine_has_the_last_write() {
+    let cluster = Cluster::started(NODES, NODES);
+    cluster.wait_for_voters(NODES, PATIENCE);
+    let leader = cluster.eventually("a leader", PATIENCE, leader);
+    let follower = cluster.numbers().find(|node| *node != leader).unwrap();
+    let machine = cluster.node(follower).pid(Process::StateMachine).unwrap();
+    let machine = Pid::from_raw(machine.cast_signed()).unwrap();
+    let wait = || {
+        let request = QueryRequest {
+            query: "GET a".into(),
+            timeout_ms: 1000,
+            only_wait: true,
+            ..QueryRequest::default()
+        };
+        let reply = cluster.block_on(cluster.client(follower).query(request));
+        reply.map(tonic::Response::into_inner)
+    };
+    cluster.eventually("an answer", PATIENCE, |_| wait().ok());
+
+    kill_process(machine, Signal::STOP).unwrap();
+    let written = cluster.eventually("a write", PATIENCE, |it| it.put(leader, "PUT a 1").ok());
+    let too_early = wait();
+    kill_process(machine, Signal::CONT).unwrap();
+    assert!(too_early.is_err(), "{too_early:?}");
+
+    let reply = cluster.eventually("an answer", PATIENCE, |_| wait().ok());
+    assert!(reply.applied_index >= written.index, "{reply:?}");
+    assert!(reply.data.is_empty(), "the state machine was asked");
 }
 
 #[test]

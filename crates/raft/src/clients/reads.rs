@@ -7,12 +7,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use raft_core::{Index, Refusal};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout_at};
 use tonic::{Code, Status};
-use wire::raft::ErrorKind;
+use wire::raft::{ErrorKind, QueryRequest};
 use wire::state_machine as pb;
 
 use crate::limits::MAX_WAITING_READS;
@@ -40,26 +39,30 @@ impl Reads {
 
     /// Answers a client's query from this node's state machine, which is a separate process. For a linearizable read, gets the commit
     /// index from the leader (ReadIndex), and waits until that is applied. A `stale` read skips this. If the connection to the state
-    /// machine (called an epoch) breaks, the query is retried until `deadline`.
+    /// machine (called an epoch) breaks, the query is retried until `deadline`. With `only_wait`, the state machine is not asked.
     pub async fn query(
         &self,
-        query: Bytes,
-        stale: bool,
+        request: &QueryRequest,
         deadline: Instant,
     ) -> Result<pb::QueryReply, CallError> {
         let Ok(_permit) = self.permits.try_acquire() else {
             let sentence = "too many reads wait here: try again shortly";
             return Err((ErrorKind::Overloaded, sentence.to_owned()));
         };
-        let index = match stale {
+        let index = match request.stale {
             // Index 0 is always applied.
             true => 0,
             false => self.read_index(deadline).await?,
         };
         loop {
             let asked = match self.wait_until_applied(index, deadline).await? {
+                Some(_) if request.only_wait => Ok(pb::QueryReply {
+                    kind: pb::OutcomeKind::Ok.into(),
+                    applied_index: index,
+                    ..pb::QueryReply::default()
+                }),
                 Some(queries) => {
-                    let asked = queries.ask(query.clone(), index);
+                    let asked = queries.ask(request.query.clone(), index);
                     timeout_at(deadline, asked)
                         .await
                         .map_err(|_| machine_timeout())?

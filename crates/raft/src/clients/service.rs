@@ -819,7 +819,7 @@ impl Raft for ClientService {
         let cluster = self.check_cluster(&request.cluster_id, deadline).await?;
         // A query has the same limits as an entry: not empty, and not too large.
         self.check_entry(&request.query)?;
-        let answer = self.reads.query(request.query, request.stale, deadline);
+        let answer = self.reads.query(&request, deadline);
         let reply = self.answered(answer.await)?.into_inner();
         // A query has only three kinds of results. Whatever else the state machine says counts as a rejection.
         let kind = match reply.kind() {
