@@ -58,6 +58,7 @@ def files():
     run(f"{s3cmd} mb s3://s3cmd")
     run(f"{s3cmd} sync tree/ s3://s3cmd/tree/")
     run(f"{s3cmd} info s3://s3cmd/tree/empty")
+    run(f"{s3cmd} --signature-v2 put tree/empty s3://s3cmd/old")
     run(f"{s3cmd} sync s3://s3cmd/tree/ copy/")
     same(pathlib.Path("copy"))
     run(f"{s3cmd} rb --recursive --force s3://s3cmd")

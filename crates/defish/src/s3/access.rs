@@ -91,7 +91,9 @@ fn check_age(headers: &HeaderMap) -> S3Result<()> {
     if !text("authorization").is_some_and(|it| it.starts_with("AWS ")) {
         return Ok(());
     }
-    let date = httpdate::parse_http_date(text("x-amz-date").or(text("date")).unwrap_or_default());
+    let date = text("x-amz-date").or(text("date")).unwrap_or_default();
+    // s3cmd writes the time zone as a number.
+    let date = httpdate::parse_http_date(&date.replace("+0000", "GMT"));
     let date = date.map_err(|_| s3_error!(AccessDenied, "the request has no date"))?;
     // For a date in the future, the error says how far away it is.
     if date.elapsed().unwrap_or_else(|early| early.duration()) > AGE_MAX {
