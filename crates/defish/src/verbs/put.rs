@@ -128,12 +128,8 @@ impl Put {
 /// This comes first, because the body of a PUT cannot be sent a second time.
 async fn make_missing_bucket(s3: &Remote, bucket: &str) -> Result<()> {
     if s3.ask(Method::HEAD, bucket, "").await?.status() == StatusCode::NOT_FOUND {
-        let made = s3.ask(Method::PUT, bucket, "").await?;
-        // Conflict: somebody else has just made it.
-        if made.status() != StatusCode::CONFLICT {
-            let made = expect(StatusCode::OK, made).await;
-            made.with_context(|| format!("the bucket {bucket:?} could not be made"))?;
-        }
+        let made = expect(StatusCode::OK, s3.ask(Method::PUT, bucket, "").await?).await;
+        made.with_context(|| format!("the bucket {bucket:?} could not be made"))?;
     }
     Ok(())
 }
