@@ -17,6 +17,9 @@ use crate::cluster::{Cluster, PROCESSES, Process};
 use crate::disk::{Hang, NodeDisk};
 use crate::network;
 
+/// A fault that has had no effect so often is not tried again after the end of the time.
+const ATTEMPTS_MAX: u64 = 4;
+
 /// How long a fault lasts, in milliseconds: as a rule, and those that are to be noticed by timers.
 const SHORT_MS: (u64, u64) = (20, 900);
 const LONG_MS: (u64, u64) = (2500, 5000);
@@ -170,7 +173,12 @@ impl Nemesis {
                 }
             }
             if Instant::now() >= until && !first_round {
-                return;
+                // A fault may have no effect by chance, such as a cut between nodes that are dead. Then it is tried again.
+                let is_due = |it: &Count| it.seen == 0 && it.begun < ATTEMPTS_MAX;
+                match self.counts.iter().find(|(_, count)| is_due(count)) {
+                    Some((fault, _)) => self.bag.push(*fault),
+                    None => return,
+                }
             }
             let fault = self.bag.pop().unwrap();
             // Not waiting for anything: the nodes are to be hit at any moment of their work.
