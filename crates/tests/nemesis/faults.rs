@@ -333,7 +333,7 @@ impl Nemesis {
             FullDisk => {
                 let nodes = order[..few].to_vec();
                 let full = nodes.iter().map(|node| self.disks[node - 1].fill_up());
-                let effective = full.fold(true, |all, one| all && one);
+                let effective = full.filter(|has_effect| !has_effect).count() == 0;
                 Active::Full { nodes, effective }
             }
             Leave | Wipe | Join | Mixed => unreachable!("{fault:?} does not last"),
