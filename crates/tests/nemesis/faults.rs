@@ -17,7 +17,7 @@ use crate::cluster::{Cluster, PROCESSES, Process};
 use crate::disk::{Hang, NodeDisk};
 use crate::network;
 
-/// A fault that has had no effect so often is not tried again after the end of the time.
+/// When the time is over, a fault that has never had an effect is repeated, up to this number of attempts in all.
 const ATTEMPTS_MAX: u64 = 4;
 
 /// How long a fault lasts, in milliseconds: as a rule, and those that are to be noticed by timers.
@@ -333,6 +333,7 @@ impl Nemesis {
             FullDisk => {
                 let nodes = order[..few].to_vec();
                 let full = nodes.iter().map(|node| self.disks[node - 1].fill_up());
+                // `all` would stop at the first failure, and leave the other disks empty.
                 let effective = full.filter(|has_effect| !has_effect).count() == 0;
                 Active::Full { nodes, effective }
             }
