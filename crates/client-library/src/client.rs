@@ -28,6 +28,10 @@ use crate::sessions::{Number, Sessions};
 /// answer, and turn a clear "not written" into "unknown".
 const LAST_ATTEMPT_MIN: Duration = Duration::from_millis(100);
 
+/// The same for another round of a request that writes, and has surely written nothing so far. A busy node needs more time than
+/// [`LAST_ATTEMPT_MIN`] to commit it, or even to refuse it.
+const LAST_WRITE_ROUND_MIN: Duration = Duration::from_millis(500);
+
 /// Limits redirects, since nodes that disagree about the leader could send us in circles.
 const REDIRECTS_PER_ROUND_MAX: usize = 4;
 
@@ -306,6 +310,14 @@ impl Client {
         LAST_ATTEMPT_MIN.min(self.options.timeout / 4)
     }
 
+    /// The least time that must be left for another round: see [`LAST_WRITE_ROUND_MIN`].
+    fn shortest_round(&self, request: &Request, attempts: &Attempts) -> Duration {
+        match request.writes() && attempts.maybe_executed.is_none() {
+            true => LAST_WRITE_ROUND_MIN.min(self.options.timeout / 4),
+            false => self.shortest_attempt(),
+        }
+    }
+
     /// Returns a client session and its next sequence number, by which the cluster detects retries of one entry. A session allows
     /// only a limited window of unanswered numbers. If there is no session with room in its window, registers a new one with the
     /// cluster. The `bool` says whether the number belongs to a session that this call has just registered.
@@ -377,7 +389,8 @@ impl Client {
             // connection, denied access, or is no Raft daemon.
             let is_hopeless =
                 !attempts.reached_a_daemon && attempts.round.is_hopeless(begun, next_attempt_end);
-            if is_hopeless || next_attempt_end >= deadline {
+            let next_round_end = Instant::now() + wait + self.shortest_round(request, &attempts);
+            if is_hopeless || next_round_end >= deadline {
                 return Err(self.give_up(attempts, None));
             }
             sleep(wait).await;

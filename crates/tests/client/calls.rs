@@ -147,7 +147,7 @@ async fn a_kind_that_promises_nothing_was_appended_is_reported_as_it_is() {
     for (kind, again, check) in cases {
         let node = Fake::start().await;
         node.will_keep_refusing(kind, "the daemon's sentence.");
-        let error = client(&[&node], 1000).put_entry(ENTRY).await.unwrap_err();
+        let error = client(&[&node], 2000).put_entry(ENTRY).await.unwrap_err();
         assert!(check(&error), "{kind:?}: {error}");
         assert!(
             error.to_string().contains("the daemon's sentence"),
@@ -170,18 +170,19 @@ async fn a_query_fails_with_what_the_nodes_say() {
     }
 }
 
+fn overloaded(retry_after_ms: u64) -> Status {
+    let detail = wire::raft::ErrorDetail {
+        kind: ErrorKind::Overloaded.into(),
+        retry_after_ms,
+        ..Default::default()
+    };
+    wire::status::kind_status("too much is waiting", detail)
+}
+
 #[tokio::test]
 async fn overload_is_waited_out_as_long_as_the_node_asks() {
     let node = Fake::start().await;
-    let detail = wire::raft::ErrorDetail {
-        kind: ErrorKind::Overloaded.into(),
-        retry_after_ms: 300,
-        ..Default::default()
-    };
-    node.will(Step::Refuse(wire::status::kind_status(
-        "too much is waiting",
-        detail,
-    )));
+    node.will(Step::Refuse(overloaded(300)));
     let begun = Instant::now();
     client(&[&node], 5000).put_entry(ENTRY).await.unwrap();
     assert!(begun.elapsed() >= Duration::from_millis(300));
@@ -225,13 +226,24 @@ async fn two_nodes_that_send_to_each_other_do_not_keep_us_busy() {
         one.will(Step::Refuse(not_leader(two.reference("two"))));
         two.will(Step::Refuse(not_leader(one.reference("one"))));
     }
-    let mut client = client(&[&one, &two], 1000);
+    let mut client = client(&[&one, &two], 2000);
     let notices = notices_of(&mut client);
     let error = client.put_entry(ENTRY).await.unwrap_err();
     assert!(matches!(error, ClientError::NoLeader(_)), "{error}");
     assert_eq!(notices.lock().unwrap().len(), 1, "announced once");
     let attempts = one.sessions().len() + two.sessions().len();
-    assert!(attempts < 100, "{attempts} attempts in a second");
+    assert!(attempts < 150, "{attempts} attempts in 1.5 seconds");
+}
+
+/// A busy node may not answer a hurried attempt, and then nobody knows whether the entry was written.
+#[tokio::test]
+async fn the_last_round_of_a_write_has_time_for_an_answer() {
+    let node = Fake::start().await;
+    // A third round would have 400 ms at most.
+    let refused = || Step::Refuse(overloaded(800));
+    node.will(refused()).will(refused());
+    let error = client(&[&node], 2000).put_entry(ENTRY).await.unwrap_err();
+    assert!(matches!(error, ClientError::Overloaded(_)), "{error}");
 }
 
 #[tokio::test]

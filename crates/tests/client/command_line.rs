@@ -160,7 +160,7 @@ async fn every_kind_of_error_has_its_exit_code_and_sentence() {
     for (kind, code, sentence) in cases {
         let node = Fake::start().await;
         node.will_keep_refusing(kind, "because\u{1b}[2J.");
-        let words = ["--timeout", "1s", "PUT", "k", "v"];
+        let words = ["--timeout", "2s", "PUT", "k", "v"];
         let ran = node.run(&words).await;
         assert_eq!(ran.code, code, "{kind:?}: {}", ran.stderr);
         assert!(ran.stderr.starts_with(sentence), "{kind:?}: {}", ran.stderr);

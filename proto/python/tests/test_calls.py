@@ -121,6 +121,13 @@ def test_what_is_known_when_the_time_is_up():
     assert len(cluster.sessions) == 1
 
 
+def test_the_last_round_of_a_write_has_time_for_an_answer():
+    cluster = Cluster(None, *[refusal("NO_LEADER")] * 999)
+    with pytest.raises(NotWritten):
+        cluster.put()
+    assert 0.49 < cluster.asked[-1].seconds < 0.61
+
+
 def test_an_expired_session_is_replaced_if_nothing_can_have_been_applied():
     cluster = Cluster()
     cluster.put()

@@ -41,6 +41,10 @@ REFUSED_PATIENCE_SECONDS = 1.0
 #: With less time left no attempt begins: it would turn "not written" into "unknown".
 LAST_ATTEMPT_SECONDS = 0.1
 
+#: The same for another round of an entry that surely is not written so far; at most a quarter of the timeout.
+#: A busy node needs more time to commit the entry, or even to refuse it.
+LAST_WRITE_ROUND_SECONDS = 0.5
+
 #: Nodes that disagree about the leader could send us in circles.
 REDIRECTS_MAX = 4
 
@@ -268,7 +272,9 @@ class Calls:
             wait = max(wait, pause * random.uniform(0.5, 1.0))
             pause = min(pause * 2, PAUSE_SECONDS[1])
             until = min(deadline, begun + REFUSED_PATIENCE_SECONDS) if is_hopeless else deadline
-            if self._now() + wait + LAST_ATTEMPT_SECONDS >= until:
+            next_round = self._now() + wait
+            reserve = min(LAST_WRITE_ROUND_SECONDS, self._seconds / 4) if method == "PutEntry" and not doubt else 0
+            if next_round + LAST_ATTEMPT_SECONDS >= until or next_round + reserve >= deadline:
                 raise _error(heard, doubt)
             yield Sleep(wait)
 
