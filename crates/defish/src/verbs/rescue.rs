@@ -46,6 +46,9 @@ pub fn run(disk: &Path, out: &Path) -> Result<()> {
             // a newer version from another disk. No bucket is called `_renamed`.
             if target.symlink_metadata().is_ok() || create_unfinished(&target).is_err() {
                 target = out.join(format!("_renamed/{id}"));
+                while target.symlink_metadata().is_ok() {
+                    target.as_mut_os_string().push("+");
+                }
                 let place = target.display();
                 writeln!(stdout(), "{name} cannot have its name here, and is {place}")?;
             }
@@ -86,19 +89,27 @@ fn find_files(folder: &Path) -> Result<(Files, u64)> {
     let entries = fs::read_dir(folder.join("parts"))?.chain(aside);
     let mut entries: Vec<_> = entries.collect::<Result<_, _>>()?;
     // A part's file name is its id, and ids grow. So if a part number was uploaded twice, the higher id replaces the lower below.
-    entries.sort_by_key(fs::DirEntry::file_name);
+    // Among equal ids, those in `aside` are older, and come first.
+    let version_in = |entry: &fs::DirEntry| version_of(&entry.file_name().to_string_lossy());
+    entries.sort_by_cached_key(|entry| (version_in(entry).0, entry.path()));
     let (mut files, mut damaged) = (Files::new(), 0);
     for entry in entries {
         let path = entry.path();
         match label_of(&path) {
             Ok(label) => {
                 // A file has the id of its multipart upload. Without one (0), it has the id of its only part.
-                let version = match label.upload {
-                    0 => version_of(&entry.file_name().to_string_lossy()),
+                let mut version = match label.upload {
+                    0 => version_in(&entry),
                     upload => (upload, String::new()),
                 };
                 let name = (label.bucket.clone(), label.key.clone());
-                let parts = files.entry(name).or_default().entry(version).or_default();
+                let versions = files.entry(name).or_default();
+                // Two clusters may have given the same id, to a part in `aside` and to one in `parts`. Only a whole file has part 0.
+                let is_other_file = |parts: &Parts| label.upload == 0 || parts.contains_key(&0);
+                while versions.get(&version).is_some_and(is_other_file) {
+                    version.1.push('+');
+                }
+                let parts = versions.entry(version).or_default();
                 parts.insert(label.number, (path, label));
             }
             Err(error) => {
@@ -233,7 +244,10 @@ mod tests {
         assert_eq!(found, names);
 
         fs::write(parts.join("9"), "no label").unwrap();
+        fs::write(out.join("_renamed/2"), "of another cluster").unwrap();
         let error = run(folder.path(), &out).unwrap_err();
+        let found = ["2", "2+"].map(|it| fs::read_to_string(out.join("_renamed").join(it)).ok());
+        assert_eq!(found.map(Option::unwrap), ["of another cluster", "a/b"]);
         assert_eq!(error.to_string(), "1 file could not be rescued whole");
     }
 
@@ -241,22 +255,27 @@ mod tests {
     fn parts_of_several_clusters_with_the_same_id_are_all_rescued() {
         let folder = tempfile::tempdir().unwrap();
         let [parts, aside, out] = ["parts", "aside", "out"].map(|it| folder.path().join(it));
-        fs::create_dir(parts).unwrap();
+        fs::create_dir(&parts).unwrap();
         fs::create_dir(&aside).unwrap();
-        let names = ["5", "5+", "9+"];
-        for name in names {
+        let names = ["5", "5+", "5 in parts", "9+"];
+        let paths = [
+            aside.join("5"),
+            aside.join("5+"),
+            parts.join("5"),
+            aside.join("9+"),
+        ];
+        for (name, path) in names.iter().zip(paths) {
             let mut label = Label::default();
             (label.bucket, label.key) = ("b".to_owned(), "cat".to_owned());
             label.add(name.as_bytes());
-            fs::write(
-                aside.join(name),
-                [name.as_bytes(), &label.ending()].concat(),
-            )
-            .unwrap();
+            fs::write(path, [name.as_bytes(), &label.ending()].concat()).unwrap();
         }
         run(folder.path(), &out).unwrap();
         let read = |it| fs::read_to_string(out.join(it)).unwrap_or_default();
-        assert_eq!(["b/cat.5", "b/cat.5+", "b/cat"].map(read), names);
+        assert_eq!(
+            ["b/cat.5", "b/cat.5+", "b/cat.5++", "b/cat"].map(read),
+            names
+        );
     }
 
     #[test]
