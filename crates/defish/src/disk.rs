@@ -35,6 +35,7 @@ use rustix::io::{ReadWriteFlags, pread, preadv2};
 use tokio::{sync::oneshot, time::timeout};
 use wire::task::spawn_blocking;
 
+use crate::probe::Probe;
 use crate::{hex, locked};
 
 /// The largest label, with its length, its checksum and the [`ENDING`]. A part of 5 GiB has 20 KiB of checksums, and a name has 1 KiB.
@@ -172,6 +173,8 @@ pub struct Disk {
     pub id: u64,
     /// The cluster to whose log the parts belong, as the mark names it; empty: none yet.
     pub cluster: Vec<u8>,
+    /// Says whether the disk hangs.
+    pub probe: Probe,
     /// To the thread that stores parts which have come whole, with their last pieces.
     to_store: Sender<(Arriving, Vec<Bytes>, Caller)>,
     /// The ids of all parts whose names are synced.
@@ -214,6 +217,7 @@ impl Disk {
             ids: Mutex::new(ids_in(&folder.join("parts")).with_context(name)?),
             // The ids of new parts, for the repair task.
             arrived: Mutex::default(),
+            probe: Probe::start(folder.join("mark")),
             to_store,
             _locked: lock,
         })

@@ -236,7 +236,9 @@ impl StoreHealth {
             _ => format!("{:016x}", self.store),
         };
         let advice = if self.is_away {
-            format!("{node} does not answer: start it. If it is gone for good: defish leave {word}")
+            format!(
+                "{node} does not answer: start it, or read its log if it runs. If it is gone for good: defish leave {word}"
+            )
         } else {
             format!(
                 "the disk of {node} is nearly full: from {FULL_FOR_REPAIR} % on it takes no copies of other nodes, and from \

@@ -65,6 +65,8 @@ impl Node {
     /// Tells the keeper which stores the log lists, which of them answer now, how full this disk is, and which parts have arrived.
     /// `reachable` gets those that answer.
     async fn look_around(&self, reachable: &mut Vec<Store>) -> Result<Around> {
+        // Otherwise this store would take back the copies that the others replace.
+        anyhow::ensure!(!self.own.disk.probe.hangs(), "the disk hangs");
         let Stores { stores } = self.index.query(Question::Stores(())).await?;
         let answers = stores.iter().map(|store| async {
             // Another store may have that address now.

@@ -5,7 +5,7 @@
 //! - [`serve`] starts the store and the gateway, which share a [`node`]: [`disk`] has the parts of files, and [`peers`] brings them from node to node.
 //! - [`s3`] answers clients. It asks and changes the [`index`], sends bytes to several stores, and reads them from any
 //!   ([`reading`]).
-//! - [`keeping`] repairs, and deletes what nobody needs. [`health`] says how everything is.
+//! - [`keeping`] repairs, and deletes what nobody needs. [`probe`] notices a disk that hangs. [`health`] says how everything is.
 //! - [`secure`] says who speaks TLS.
 //! - [`verbs`] is the command line.
 
@@ -16,6 +16,7 @@ mod keeping;
 mod node;
 mod page;
 mod peers;
+mod probe;
 mod reading;
 mod s3;
 mod secure;

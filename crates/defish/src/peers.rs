@@ -147,7 +147,7 @@ impl Peers {
     /// Asks who is at an address.
     ///
     /// # Errors
-    /// There is no store.
+    /// There is no store, or its disk hangs.
     pub async fn store_at(&self, address: &str) -> Result<u64> {
         number(&self.get(address, "store/0/0/0").await?)
     }
@@ -212,7 +212,7 @@ pub fn router(store: OwnStore) -> Router {
 /// - `GET part/ID/BEGIN/LENGTH` reads up to one block of a part.
 /// - `GET label/ID/0/0` reads the trailer of a part, which has its checksums and the name of its file.
 /// - `GET suspect/ID/0/0` has this store check its copy of a part soon.
-/// - `GET store/0/0/0` answers with the id of this store.
+/// - `GET store/0/0/0` answers with the id of this store. While its disk hangs it fails, so the store counts as away.
 async fn answer(
     State(store): State<OwnStore>,
     Path((what, id, size_or_offset, length)): Path<(String, u64, u64, usize)>,
@@ -248,6 +248,7 @@ async fn answer(
             let noted = disk.run(move |disk| disk.note_suspect(id)).await;
             noted.map(|()| Bytes::new())
         }
+        (&Method::GET, "store") if disk.probe.hangs() => Err(ErrorKind::TimedOut.into()),
         (&Method::GET, "store") => Ok(disk.id.to_string().into()),
         _ => return StatusCode::BAD_REQUEST.into_response(),
     };

@@ -116,6 +116,52 @@ fn uploads_do_not_wait_for_a_node_that_is_known_to_hang() {
 }
 
 #[test]
+fn the_copies_on_a_disk_that_hangs_are_made_anew() {
+    let files = Files::started(4);
+    let here = files.file("here");
+    std::fs::write(&here, [7; 5000]).unwrap();
+    files.says(1, &["put", &here, "photos/cat.jpg"]);
+    await_three_copies(&files);
+    let holds = |node: &usize| {
+        files
+            .says(1, &["store", &format!("n{node}")])
+            .contains("cat")
+    };
+    let node = (1..=4).find(holds).unwrap();
+
+    // The store reads its file `mark` to see whether its disk answers. A pipe in that place makes it wait.
+    let mark = files.cluster.data(node).join("files/mark");
+    let [pipe, new] = ["pipe", "new"].map(|name| mark.with_file_name(name));
+    assert!(
+        Command::new("mkfifo")
+            .arg(&pipe)
+            .status()
+            .unwrap()
+            .success()
+    );
+    let marked = std::fs::read(&mark).unwrap();
+    std::fs::hard_link(&pipe, &new).unwrap();
+    std::fs::rename(&new, &mark).unwrap();
+    let status = || String::from_utf8(files.run(1, &["status"]).stdout).unwrap();
+    let warning = format!("n{node} does not answer");
+    files.cluster.eventually("it is replaced", 2 * SOON, |_| {
+        (status().contains(&warning) && !holds(&node)).then_some(())
+    });
+    let log = files.cluster.log(node, Process::StateMachine);
+    assert!(log.contains("check this disk"), "{log}");
+
+    std::fs::write(&new, marked).unwrap();
+    std::fs::rename(&new, &mark).unwrap();
+    // A writer ends the wait. If it also reads, it does not wait itself.
+    let writer = std::fs::File::options().read(true).write(true).open(&pipe);
+    drop(writer.unwrap());
+    files.cluster.eventually("it is back", SOON, |_| {
+        (!status().contains(&warning)).then_some(())
+    });
+    await_three_copies(&files);
+}
+
+#[test]
 fn each_zone_gets_a_copy() {
     let mut files = Files::new(4);
     files.cluster.set_for(4, "DEFISH_ZONE", "garage");

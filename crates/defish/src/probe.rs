@@ -1,0 +1,80 @@
+//! Notices a disk that hangs. Its store answers from memory, so without this nobody would replace its copies.
+//!
+//! Only a read that does not end counts. A disk that refuses writes, or some reads, still has copies that others may need.
+
+use std::fs::File;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use rustix::fs::{Advice, fadvise};
+
+use crate::locked;
+
+/// A disk hangs if one read takes longer.
+const READ_TIME_MAX: Duration = Duration::from_secs(15);
+
+/// The time between two reads.
+const PAUSE: Duration = Duration::from_secs(2);
+
+/// The pause after a read that was slow and has failed. A disk may need minutes for each attempt to read a bad place.
+const PAUSE_AFTER_BAD_PLACE: Duration = Duration::from_secs(600);
+
+/// Reads one small file again and again, on a thread of its own, until it is dropped.
+pub struct Probe {
+    /// The present read; `None` in a pause.
+    read: Arc<Mutex<Option<Read>>>,
+}
+
+struct Read {
+    begun: Instant,
+    /// The log says already that this read does not end.
+    is_logged: bool,
+}
+
+impl Probe {
+    /// Begins to read this file, which must be synced.
+    pub fn start(file: PathBuf) -> Probe {
+        let read = Arc::new(Mutex::new(None));
+        let shared = Arc::downgrade(&read);
+        std::thread::spawn(move || {
+            while let Some(read) = shared.upgrade() {
+                let (begun, is_logged) = (Instant::now(), false);
+                *locked(&read) = Some(Read { begun, is_logged });
+                let is_bad_place = read_from_disk(&file).is_err() && begun.elapsed() > PAUSE;
+                *locked(&read) = None;
+                std::thread::sleep(if is_bad_place {
+                    PAUSE_AFTER_BAD_PLACE
+                } else {
+                    PAUSE
+                });
+            }
+        });
+        Probe { read }
+    }
+
+    /// Whether the disk hangs now.
+    pub fn hangs(&self) -> bool {
+        let mut read = locked(&self.read);
+        let Some(read) = read
+            .as_mut()
+            .filter(|it| it.begun.elapsed() > READ_TIME_MAX)
+        else {
+            return false;
+        };
+        if !std::mem::replace(&mut read.is_logged, true) {
+            tracing::error!(
+                "check this disk: it has not answered a read for {READ_TIME_MAX:?}. Until it does, this store counts as away"
+            );
+        }
+        true
+    }
+}
+
+/// Asks the system to drop its copy of a file from memory, and reads the file. ZFS has a cache of its own, and may answer from that.
+fn read_from_disk(path: &Path) -> io::Result<String> {
+    let file = File::open(path)?;
+    fadvise(&file, 0, None, Advice::DontNeed)?;
+    io::read_to_string(file)
+}
