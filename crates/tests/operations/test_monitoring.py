@@ -73,11 +73,18 @@ class Cluster:
         """The first scrape of which `is_so` is true."""
         return until(what, lambda: is_so(scrape := self.scrape()) and scrape)
 
-    def when_settled(self, what, is_so):
-        """The same, when no entry is on its way: a phase would hold it there for minutes."""
-        return self.when(
-            what, lambda it: is_so(it) and it.all("leeky_raft_applied_index") == it.all("leeky_raft_commit_index")
-        )
+    def when_settled(self, what, is_so, without_leader=0):
+        """The same, when no entry is on its way and no election runs: a phase would hold that moment for minutes.
+        `without_leader` is the number of nodes that run, and know no leader."""
+
+        def is_settled(it):
+            return (
+                it.all("leeky_raft_applied_index") == it.all("leeky_raft_commit_index")
+                and sum(it.all("leeky_raft_is_leader")) == 1
+                and it.all("leeky_raft_has_leader").count(0) == without_leader
+            )
+
+        return self.when(what, lambda it: is_so(it) and is_settled(it))
 
     def when_without_alarm(self, what, is_so):
         """The same, when no node has an alarm. A busy machine can raise that of a slow disk, and only writes end it."""
@@ -222,7 +229,9 @@ def test_a_node_that_has_lost_its_log(cluster):
     shutil.rmtree(cluster.folder / "node-3" / "data" / "raft")
     cluster.attempt("start", 3)
     lost = cluster.when_settled(
-        "a node without a leader", lambda it: all(it.all("up")) and it.all("leeky_raft_has_leader") == [1, 1, 0]
+        "a node without a leader",
+        lambda it: all(it.all("up")) and it.all("leeky_raft_has_leader") == [1, 1, 0],
+        without_leader=1,
     )
     expect_alarms([well, Phase(LONG, lost)], "LeekyNodeDoesNotServe", "LeekyStatusHasAlarm")
 
