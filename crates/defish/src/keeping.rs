@@ -65,8 +65,6 @@ impl Node {
     /// Tells the keeper which stores the log lists, which of them answer now, how full this disk is, and which parts have arrived.
     /// `reachable` gets those that answer.
     async fn look_around(&self, reachable: &mut Vec<Store>) -> Result<Around> {
-        // Otherwise this store would take back the copies that the others replace.
-        anyhow::ensure!(!self.own.disk.probe.hangs(), "the disk hangs");
         let Stores { stores } = self.index.query(Question::Stores(())).await?;
         let answers = stores.iter().map(|store| async {
             // Another store may have that address now.
@@ -76,6 +74,8 @@ impl Node {
         *reachable = join_all(answers).await.into_iter().flatten().collect();
         let silent = stores.iter().filter(|it| !reachable.contains(it));
         locked(&self.failures).silent = silent.map(|it| it.id).collect();
+        // Otherwise this store would take back the copies that the others replace.
+        anyhow::ensure!(!self.own.disk.probe.hangs(), "the disk hangs");
         Ok(Around {
             reachable: reachable.iter().map(|store| store.id).collect(),
             stores,

@@ -65,7 +65,8 @@ impl Probe {
         };
         if !std::mem::replace(&mut read.is_logged, true) {
             tracing::error!(
-                "check this disk: it has not answered a read for {READ_TIME_MAX:?}. Until it does, this store counts as away"
+                "check this disk: it has not answered a read for {READ_TIME_MAX:?}. Until it does, this store counts as away. \
+                 Stop this node, or it takes files again when the disk answers"
             );
         }
         true

@@ -149,6 +149,15 @@ fn the_copies_on_a_disk_that_hangs_are_made_anew() {
     });
     let log = files.cluster.log(node, Process::StateMachine);
     assert!(log.contains("check this disk"), "{log}");
+    let parts = mark.with_file_name("parts");
+    let on_its_disk = || std::fs::read_dir(&parts).unwrap().count();
+    files.cluster.eventually("it avoids its disk", SOON, |_| {
+        let before = on_its_disk();
+        for _ in 0..10 {
+            files.says(node, &["put", &here, "photos/dog.jpg"]);
+        }
+        (on_its_disk() == before).then_some(())
+    });
 
     std::fs::write(&new, marked).unwrap();
     std::fs::rename(&new, &mark).unwrap();
