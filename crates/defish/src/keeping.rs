@@ -74,7 +74,8 @@ impl Node {
         *reachable = join_all(answers).await.into_iter().flatten().collect();
         let silent = stores.iter().filter(|it| !reachable.contains(it));
         locked(&self.failures).silent = silent.map(|it| it.id).collect();
-        // Otherwise this store would take back the copies that the others replace.
+        // The keeper rests while this disk hangs, or it would take back the copies that the others replace. This check comes after
+        // `silent` is set, so that uploads through this node avoid its disk, too.
         anyhow::ensure!(!self.own.disk.probe.hangs(), "the disk hangs");
         Ok(Around {
             reachable: reachable.iter().map(|store| store.id).collect(),

@@ -29,7 +29,7 @@ pub struct Probe {
 
 struct Read {
     begun: Instant,
-    /// The log says already that this read does not end.
+    /// Whether the error about this read was logged already.
     is_logged: bool,
 }
 
@@ -54,7 +54,7 @@ impl Probe {
         Probe { read }
     }
 
-    /// Whether the disk hangs now.
+    /// Whether the disk hangs now. Logs an error once for each read that hangs.
     pub fn hangs(&self) -> bool {
         let mut read = locked(&self.read);
         let Some(read) = read

@@ -161,7 +161,7 @@ fn the_copies_on_a_disk_that_hangs_are_made_anew() {
 
     std::fs::write(&new, marked).unwrap();
     std::fs::rename(&new, &mark).unwrap();
-    // A writer ends the wait. If it also reads, it does not wait itself.
+    // The store waits until somebody opens the pipe for writing. Opening it for reading, too, keeps this test from blocking.
     let writer = std::fs::File::options().read(true).write(true).open(&pipe);
     drop(writer.unwrap());
     files.cluster.eventually("it is back", SOON, |_| {
