@@ -289,12 +289,13 @@ where
                     continue;
                 }
             };
-            // Each `BODY_PIECE` bytes restart the timeout. So a slow caller may take long in total, but one that sends a trickle is
-            // cut off.
+            // Each `BODY_PIECE` bytes restart the timeout, and show that the connection is not idle. So a slow caller may take long in
+            // total, but one that sends a trickle is cut off.
             self.bytes_since_deadline_reset += data.len();
             if self.bytes_since_deadline_reset >= BODY_PIECE {
                 self.bytes_since_deadline_reset = 0;
                 self.deadline = None;
+                self.call.connection.note_use();
             }
             // Not gRPC, or a message so large that the decoder will refuse it: pass the bytes on at once. The handler collects them,
             // so they still count against the port's memory limit (`hold`).

@@ -312,3 +312,22 @@ async fn who_holds_too_much_is_closed_and_the_idlest_first() {
     slots[1].connection.given_up().await;
     assert!(begun.elapsed() < SOON);
 }
+
+#[tokio::test]
+async fn a_long_upload_is_not_closed_before_an_idle_connection() {
+    let port = Port::new("HTTPPort", Protocol::Web, few(2));
+    let (from, to) = (NOWHERE, NOWHERE);
+    let busy = port.enter(Ends { from, to }).await.unwrap();
+    let parts = Parts(VecDeque::from([vec![0; 1 << 20].into()]), false);
+    let mut body = RequestBody::new(parts, Call::begin(busy.connection.clone()), false);
+    let idle = port.enter(Ends { from, to }).await.unwrap();
+    // The port measures time in milliseconds.
+    sleep(Duration::from_millis(5)).await;
+    frames(&mut body).await;
+    tokio::spawn(async move { port.enter(Ends { from, to }).await });
+    tokio::select! {
+        _ = busy.connection.given_up() => panic!("the upload was closed"),
+        _ = idle.connection.given_up() => {}
+        () = sleep(SOON) => panic!("none was closed"),
+    }
+}
