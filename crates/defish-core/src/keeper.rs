@@ -32,6 +32,13 @@ use crate::placing::preferred_stores;
 /// One task ends when so many bytes were copied or checked, so that reports and deletions need not wait for long.
 const BYTES_AT_ONCE: u64 = 256 << 20;
 
+/// A walk leaves further old copies to the next one when it has checked so many bytes: ten minutes of work beside clients. Terabytes
+/// that were written together are due together, and repairs and deletions must not wait until all of them are read.
+const CHECKED_BYTES_OF_A_WALK: u64 = 24 << 30;
+
+/// A copy that seems unread for so long was marked as damaged. Its check does not wait for the next walk.
+const UNREAD_IF_SUSPECT: Duration = Duration::from_secs(50 * 365 * 24 * 3600);
+
 /// While any node serves clients, a store copies and checks at most so many bytes in a second.
 const BYTES_BESIDE_CLIENTS: f64 = (40 << 20) as f64;
 
@@ -91,7 +98,7 @@ pub enum Task {
     /// [`Done::Disk`]. Only names that are synced count. If a folder cannot be read: [`Done::Failed`], since what is not in the list is
     /// reported as lost.
     List(u64, u64, usize),
-    /// Do all of this, in any order: [`Done::Worked`].
+    /// Do these jobs in order: at least the first, and as many as there is time for. [`Done::Worked`].
     Work(Vec<Job>),
     /// Put this into the log: [`Done::Answer`]. If nobody knows whether it got there: [`Done::Failed`].
     Send(Report),
@@ -114,7 +121,7 @@ pub enum Done {
     Answer(Reply),
     /// Parts on the disk.
     Disk(Vec<OnDisk>),
-    /// For each job whether it was done.
+    /// For each job that was begun, whether it was done.
     Worked(Vec<bool>),
     /// It failed, or nobody knows.
     Failed,
@@ -138,7 +145,7 @@ pub struct Around {
 pub struct OnDisk {
     /// Its id.
     pub id: u64,
-    /// How long ago it was written, or last read whole and found good.
+    /// How long ago it was written, or last read whole and found good. For a copy that may be damaged: the time since 1970.
     pub unread: Duration,
 }
 
@@ -170,13 +177,15 @@ impl Job {
     }
 }
 
-/// The parts that lack a copy and could be copied to this store, as a walk has seen them.
+/// The parts that need another holder and could be copied to this store, as a walk has seen them.
 #[derive(Debug, Default, PartialEq)]
 struct Shortage {
     /// The lowest id.
     first: Option<u64>,
-    /// How many have lost a holder. Others may only wait for their third copy to be recorded.
-    with_lost_holder: u64,
+    /// How many have a holder that is lost or leaves. Others may only wait for their third copy to be recorded.
+    to_replace: u64,
+    /// The highest id among those. A walk may scan a page several times, and each part counts once.
+    last_counted: Option<u64>,
     /// The size of the largest that did not fit on this disk. The keeper deletes the bytes of deleted files early, to make that room.
     room_wanted: u64,
 }
@@ -212,6 +221,10 @@ pub struct Keeper {
     /// The last id of that page.
     page_to: u64,
     walk_ended: Duration,
+    /// How much of old copies this walk has checked. Failed checks do not count, or they could keep the later ones waiting for ever.
+    checked_bytes: u64,
+    /// This walk has left some checks to the next one.
+    are_checks_left: bool,
     /// This walk copies only parts that at most so many reachable stores hold. With [`COPIES`] it is a full walk, which does everything.
     max_reachable_holders: usize,
     /// What the log says about the parts of the page.
@@ -334,6 +347,16 @@ impl Keeper {
         part.holders.len() < COPIES || self.lost_holder(part).is_some()
     }
 
+    /// Whether a holder of this part is lost, or leaves.
+    fn has_holder_to_replace(&self, part: &Part) -> bool {
+        let leaves = |store: &Store| store.leaving && part.is_on(store.id);
+        self.lost_holder(part).is_some() || self.around.stores.iter().any(leaves)
+    }
+
+    fn needs_holder(&self, part: &Part) -> bool {
+        part.holders.len() < COPIES || self.has_holder_to_replace(part)
+    }
+
     /// For how long the repair has made no progress.
     fn stuck_for(&self) -> Duration {
         self.walk_ended.saturating_sub(self.short_since)
@@ -366,13 +389,13 @@ impl Keeper {
         let stores = &self.around.stores;
         let stores_now = BTreeMap::from_iter(stores.iter().map(|it| (it.id, it.leaving)));
         // Pause only briefly between walks while a store is being drained (an operator waits for that), while this disk is full (a
-        // walk frees the space of deleted files), or while lost copies are not replaced.
+        // walk frees the space of deleted files), while old copies wait for their check, or while lost copies are not replaced.
         let is_draining = stores.iter().any(|it| it.leaving && self.can_reach(it.id));
         let is_disk_full = !self.has_room(0) || self.room_wanted() > 0;
         let brief = self.pace.report.min(self.pace.walk);
-        let pause = if is_draining || is_disk_full {
+        let pause = if is_draining || is_disk_full || self.are_checks_left {
             brief
-        } else if self.last_shortage.with_lost_holder > 0 {
+        } else if self.last_shortage.to_replace > 0 {
             // A copy that fails again and again is tried less and less often.
             (self.stuck_for() / 4).clamp(brief, self.pace.walk)
         } else {
@@ -399,6 +422,7 @@ impl Keeper {
 
     fn begin_walk(&mut self, max_reachable_holders: usize) {
         self.failed.clear();
+        (self.checked_bytes, self.are_checks_left) = (0, false);
         (self.page_from, self.max_reachable_holders) = (Some(0), max_reachable_holders);
     }
 
@@ -476,7 +500,11 @@ impl Keeper {
                 None => self.plan_copy(id, part),
                 // The copy was not verified for too long: read it, and compare its checksums.
                 Some(time) if is_holder && is_full_walk && *time >= self.pace.read => {
-                    self.jobs.push((Job::Check(id, part), None));
+                    if self.checked_bytes < CHECKED_BYTES_OF_A_WALK || *time >= UNREAD_IF_SUSPECT {
+                        self.jobs.push((Job::Check(id, part), None));
+                    } else {
+                        self.are_checks_left = true;
+                    }
                 }
                 Some(_) => {}
             }
@@ -490,9 +518,12 @@ impl Keeper {
         from.retain(|holder| self.around.reachable.contains(holder));
         let is_its_turn =
             self.max_reachable_holders >= COPIES || from.len() <= self.max_reachable_holders;
-        if self.lacks_copy(&part) && !from.is_empty() {
+        if self.needs_holder(&part) && !from.is_empty() {
             self.shortage.first.get_or_insert(id);
-            self.shortage.with_lost_holder += u64::from(self.lost_holder(&part).is_some());
+            if self.has_holder_to_replace(&part) && self.shortage.last_counted < Some(id) {
+                self.shortage.to_replace += 1;
+                self.shortage.last_counted = Some(id);
+            }
             if !self.has_room(part.size) {
                 self.shortage.room_wanted = self.shortage.room_wanted.max(part.size);
             }
@@ -519,7 +550,7 @@ impl Keeper {
             ),
         };
         // A preferred store may answer, and yet fail to copy. So while a repair is stuck, one store after another joins in.
-        let extra_stores = match self.lacks_copy(part) {
+        let extra_stores = match self.needs_holder(part) {
             true => (self.stuck_for().as_millis() / self.pace.gone.as_millis().max(1)) as usize,
             false => 0,
         };
@@ -636,9 +667,8 @@ impl Keeper {
     /// requests to be listed as a holder of a *part* (a piece of a file), and `lacks` are parts whose copy here is bad. `results` says
     /// for the first jobs in `self.jobs` whether each has succeeded. The other jobs were not begun.
     fn finish_jobs(&mut self, now: Duration, results: &[bool]) -> Task {
-        let jobs = mem::take(&mut self.jobs);
-        let has_more_jobs = results.len() < jobs.len();
-        for ((job, take), has_succeeded) in jobs.into_iter().zip(results) {
+        let mut jobs = mem::take(&mut self.jobs).into_iter();
+        for (has_succeeded, (job, take)) in results.iter().zip(jobs.by_ref()) {
             if !has_succeeded {
                 self.failed.insert(job.id());
             }
@@ -651,6 +681,9 @@ impl Keeper {
                     self.report.takes.push(take);
                 }
                 (Job::Check(id, _), None) if !has_succeeded => self.report.lacks.push(id),
+                (Job::Check(_, part), None) => {
+                    self.checked_bytes += part.size.max(LEAST_COUNTED_BYTES);
+                }
                 (Job::Aside(id, _), _) if !has_succeeded => drop(self.undecided.insert(id)),
                 (Job::Aside(id, part), _) => {
                     self.undecided.remove(&id);
@@ -660,7 +693,14 @@ impl Keeper {
                 _ => {}
             }
         }
-        // `LookAround` scans the same page of the index again, and finds the jobs that are left.
+        // `LookAround` scans the same page of the index again, and finds the jobs that are left. New parts may be on no page, and
+        // more may come all the time. So they are kept in `arrived`, and a walk does not wait for them.
+        let mut has_more_jobs = false;
+        for (job, _) in jobs {
+            let is_new = matches!(job, Job::CheckArrived(..));
+            self.arrived.extend(is_new.then(|| job.id()));
+            has_more_jobs |= !is_new || self.page_from.is_none();
+        }
         match has_more_jobs && !results.is_empty() {
             true => Task::LookAround,
             false => self.advance_walk(now),
@@ -714,6 +754,7 @@ fn request_to_hold(id: u64, part: &Part, instead_of: Option<u64>) -> Take {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::model::{Disposals, PartOf, Parts};
 
     #[test]
     fn a_disk_that_has_become_full_or_has_room_again_is_reported_at_once() {
@@ -870,5 +911,112 @@ mod tests {
         keeper.finish_jobs(now, &[true]);
         // The next walk tries it again.
         assert_eq!(look(&mut keeper), Task::Work(vec![copy(1)]));
+    }
+
+    #[test]
+    fn all_large_parts_that_have_arrived_are_offered_without_waiting_for_a_walk() {
+        let (mut keeper, now) = (keeper_among(3, [1000; 4]), Duration::ZERO);
+        let part = Part {
+            size: BYTES_AT_ONCE,
+            holders: vec![1, 2],
+            ..Part::default()
+        };
+        let disposal = Disposal {
+            part: Some(part.clone()),
+            ..spare()
+        };
+        keeper.page_from = None;
+        keeper.arrived = [7, 8].into();
+        keeper.ask_for_page(now);
+        let disposals = vec![disposal; 2];
+        let answer = Reply::Disposals(Disposals { disposals });
+        let task = keeper.next(now, Done::Answer(answer));
+        assert_eq!(task, Task::Work(vec![Job::CheckArrived(7, part)]));
+        keeper.next(now, Done::Worked(vec![true]));
+        let (store, parts) = (3, vec![7, 8]);
+        let asked = Question::MayDelete(MayDelete { store, parts });
+        assert_eq!(keeper.ask_for_page(now), Task::Ask(asked));
+    }
+
+    #[test]
+    fn a_walk_goes_on_while_new_parts_wait_for_their_check() {
+        let mut keeper = keeper_among(3, [1000; 4]);
+        let job = |id| (Job::CheckArrived(id, Part::default()), None);
+        (keeper.jobs, keeper.page_to) = (vec![job(7), job(8)], 99);
+        keeper.next(Duration::ZERO, Done::Worked(vec![true]));
+        assert_eq!((keeper.page_from, keeper.arrived), (Some(100), [8].into()));
+    }
+
+    #[test]
+    fn a_page_that_is_scanned_again_does_not_look_like_progress() {
+        let mut keeper = keeper_among(3, [1000; 4]);
+        let part = Part {
+            holders: vec![1, 2, 99],
+            ..Part::default()
+        };
+        for id in [0, 1, 0, 1, 2] {
+            keeper.plan_copy(id, part.clone());
+        }
+        assert_eq!(keeper.shortage.to_replace, 3);
+    }
+
+    #[test]
+    fn many_copies_that_are_due_for_a_check_do_not_make_one_long_walk() {
+        let (minute, pace) = (Duration::from_secs(60), Pace::default());
+        let mut keeper = Keeper::new(1, &Started::default(), b"", pace.clone());
+        let part = Part {
+            size: BYTES_AT_ONCE,
+            holders: vec![1],
+            ..Part::default()
+        };
+        let around = Around {
+            disk: (1000, 1000),
+            ..Around::default()
+        };
+        // 300 copies are due. The first 100 are damaged, and cannot be repaired.
+        let mut unread = vec![pace.read; 300];
+        let (mut now, mut done, mut walks) = (Duration::ZERO, Done::Nothing, vec![Vec::new()]);
+        while now < minute * 55 {
+            done = match keeper.next(now, done) {
+                Task::LookAround => Done::Around(around.clone()),
+                Task::Send(_) => Done::Answer(Reply::Done(())),
+                Task::Ask(_) => {
+                    let of = |id| PartOf {
+                        id,
+                        part: part.clone(),
+                    };
+                    let (parts, to) = ((0..300).map(of).collect(), u64::MAX);
+                    Done::Answer(Reply::Parts(Parts { parts, to }))
+                }
+                Task::List(..) => {
+                    let listed = (0..)
+                        .zip(&unread)
+                        .map(|(id, &unread)| OnDisk { id, unread });
+                    Done::Disk(listed.collect())
+                }
+                Task::Work(jobs) => {
+                    let id = jobs[0].id() as usize;
+                    now += Duration::from_secs(1);
+                    if id >= 100 {
+                        unread[id] = Duration::ZERO;
+                        walks.last_mut().unwrap().push(id);
+                    }
+                    // A reader finds the last one damaged.
+                    if id == 105 {
+                        unread[299] = Duration::MAX;
+                    }
+                    Done::Worked(vec![id >= 100])
+                }
+                Task::Rest(time) => {
+                    now += time;
+                    walks.push(Vec::new());
+                    Done::Nothing
+                }
+                other => panic!("{other:?}"),
+            };
+        }
+        walks.retain(|checked| !checked.is_empty());
+        assert_eq!(Vec::from_iter(walks.iter().map(Vec::len)), [97, 96, 7]);
+        assert!(walks[0].contains(&299));
     }
 }

@@ -81,7 +81,7 @@ messages! {
         /// Headers that readers get back as they came, by names in lower case: `content-type`, `x-amz-checksum-sha256`, and what the
         /// writer says about the file, `x-amz-meta-...`.
         headers: Headers = [btree_map = "string, bytes", tag = "5"],
-        /// All bytes, if they are few. Such a file has no parts.
+        /// All bytes, if they are few. Such a file has no parts. In an open upload: the encoded [`Condition`] that it began with.
         inline: Option<Bytes> = [bytes = "bytes", optional, tag = "7"],
         /// Set by the log: how many parts an upload had ([`Manifest`]). 0: the file came by one PUT, and its one part has the file's id.
         parts: u32 = [uint32, tag = "8"],

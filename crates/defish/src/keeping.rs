@@ -2,7 +2,7 @@
 //! serves clients, it pauses after each block, so that disks and network have time for them.
 
 use std::io::ErrorKind;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use bytes::Bytes;
@@ -18,6 +18,9 @@ use crate::reading::block_at;
 
 /// A check gives up when so many blocks could not be repaired. Each attempt may wait for all other stores.
 const UNREPAIRED_BLOCKS_MAX: usize = 8;
+
+/// After this time no further job of a task begins. If a store has died meanwhile, each job may wait for it until a deadline.
+const WORK_TIME_MAX: Duration = Duration::from_secs(15);
 
 impl Node {
     /// Runs the background repair of this node's *store* (its folder of *parts*, the pieces of files): it makes missing copies,
@@ -85,8 +88,8 @@ impl Node {
         })
     }
 
-    /// Does the jobs one after another, and returns for each whether it has succeeded. They are a few seconds of work, or one large
-    /// part, so the `reachable` nodes are asked once whether they serve clients.
+    /// Does jobs one after another for up to [`WORK_TIME_MAX`], and returns for each whether it has succeeded. The `reachable` nodes
+    /// are asked once whether they serve clients.
     async fn work(&self, jobs: Vec<Job>, reachable: &[Store]) -> Vec<bool> {
         let answers = reachable.iter().map(|it| self.serves_clients(&it.address));
         let is_slow = join_all(answers).await.contains(&true);
@@ -95,8 +98,15 @@ impl Node {
             let speed = if is_slow { "slowly" } else { "at full speed" };
             tracing::info!("copying {copies} parts {speed}");
         }
-        let results = stream::iter(jobs).then(|job| self.perform(job, reachable, is_slow));
-        results.collect().await
+        let begun = Instant::now();
+        let mut results = Vec::new();
+        for job in jobs {
+            results.push(self.perform(job, reachable, is_slow).await);
+            if begun.elapsed() > WORK_TIME_MAX {
+                break;
+            }
+        }
+        results
     }
 
     /// Does one job of the background repair on the *part* (piece of a file) `id` on this node's disk. Returns whether the job has

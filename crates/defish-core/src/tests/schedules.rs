@@ -784,6 +784,22 @@ fn another_store_repairs_what_the_preferred_one_does_not() {
 }
 
 #[test]
+fn a_store_can_leave_while_another_cannot_copy() {
+    let mut world = World::new(6, 30);
+    (0..20).for_each(|tag| drop(world.put(&tag.to_string(), tag)));
+    world.pass(HOUR, 3);
+    world.nodes[3].cannot_copy = true;
+    let (store, going) = (world.nodes[0].disk.mark, Going::Leaves.into());
+    world.order(0, Order::StoreGoes(StoreGoes { store, going }));
+    world.pass(MINUTE, 5);
+    let is_empty = |world: &World| world.nodes[0].disk.parts.is_empty();
+    assert!(!is_empty(&world), "the preferred one comes first");
+    world.pass(MINUTE, 25);
+    assert!(is_empty(&world));
+    assert_eq!((whole_files(&world), world.verdict()), (20, Ok(())));
+}
+
+#[test]
 fn a_restored_log_finds_the_parts_that_have_moved_since() {
     let mut world = World::new(3, 31);
     world.put("monday", 1);

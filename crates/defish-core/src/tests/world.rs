@@ -452,7 +452,11 @@ impl World {
                     });
                 Done::Disk(listed.collect())
             }
-            Task::Work(jobs) => {
+            Task::Work(mut jobs) => {
+                // The time for the task may be over after any job.
+                if self.dice.per_mille(self.trouble) {
+                    jobs.truncate(1 + self.dice.roll() as usize % jobs.len());
+                }
                 Done::Worked(jobs.into_iter().map(|job| self.job(at, job)).collect())
             }
             Task::EnterCluster => {
