@@ -32,7 +32,8 @@ use rustix::fs::{
     CWD, FlockOperation, Mode, OFlags, ResolveFlags, flock, openat2, statvfs, syncfs,
 };
 use rustix::io::{ReadWriteFlags, pread, preadv2};
-use tokio::{sync::oneshot, time::timeout};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
+use tokio::time::timeout;
 use wire::task::spawn_blocking;
 
 use crate::probe::Probe;
@@ -43,6 +44,10 @@ const LABEL_BYTES_MAX: usize = (64 << 10) + 4 + 4 + ENDING.len();
 
 /// So many parts can wait for the keeper's next look. It finds the others when it goes through the whole disk.
 const ARRIVED_MAX: usize = 100_000;
+
+/// So many parts can be on their way to this disk. Each keeps about [`WRITE_BYTES`] in memory until the disk takes them, even if its
+/// sender has given up. The port has fewer connections, so only a disk that falls behind reaches this limit.
+const ARRIVING_MAX: usize = 300;
 
 /// How long a reader waits for this disk.
 const READ_DEADLINE: Duration = Duration::from_secs(5);
@@ -84,6 +89,10 @@ pub struct Label {
     /// Its number in that upload.
     #[prost(uint32, tag = "6")]
     pub number: u32,
+    /// When its last byte came, by the clock of the gateway, in milliseconds since 1970. Ids do not tell which of two parts is newer,
+    /// because each gateway takes many at once. 0: not known.
+    #[prost(uint64, tag = "7")]
+    pub date: u64,
 }
 
 impl Label {
@@ -152,6 +161,9 @@ pub enum NotStored {
     /// The rest of the disk is kept for the log.
     #[error("the disk would be over {FULL_FOR_UPLOADS} % full: delete files, or add a node")]
     Full,
+    /// The disk hangs, or is much slower than those of other nodes.
+    #[error("{ARRIVING_MAX} parts are waiting for the disk: check it")]
+    Busy,
     /// The disk could not write it.
     #[error("the disk could not write the part: {0}")]
     Disk(#[from] io::Error),
@@ -177,6 +189,8 @@ pub struct Disk {
     pub probe: Probe,
     /// To the thread that stores parts which have come whole, with their last pieces.
     to_store: Sender<(Arriving, Vec<Bytes>, Caller)>,
+    /// See [`ARRIVING_MAX`].
+    arriving: Arc<Semaphore>,
     /// The ids of all parts whose names are synced.
     ids: Mutex<BTreeSet<u64>>,
     /// Those that have come since somebody asked.
@@ -219,6 +233,7 @@ impl Disk {
             arrived: Mutex::default(),
             probe: Probe::start(folder.join("mark")),
             to_store,
+            arriving: Arc::new(Semaphore::new(ARRIVING_MAX)),
             _locked: lock,
         })
     }
@@ -262,7 +277,7 @@ impl Disk {
         size: u64,
         pieces: impl Stream<Item = Result<Bytes, E>>,
     ) -> Result<(), NotStored> {
-        let (mut part, mut pieces) = (self.receive(id, size), std::pin::pin!(pieces));
+        let (mut part, mut pieces) = (self.receive(id, size)?, std::pin::pin!(pieces));
         let (mut unwritten, mut unwritten_bytes) = (Vec::new(), 0);
         while let Some(piece) = pieces.next().await {
             let piece = piece.map_err(|_| NotStored::NotWhole)?;
@@ -292,9 +307,11 @@ impl Disk {
     }
 
     /// Each attempt has a temporary file of its own.
-    fn receive(self: &Arc<Disk>, id: u64, size: u64) -> Arriving {
+    fn receive(self: &Arc<Disk>, id: u64, size: u64) -> Result<Arriving, NotStored> {
         let name = format!("incoming/{}", rand::random::<u128>());
-        Arriving {
+        let permit = self.arriving.clone().try_acquire_owned();
+        Ok(Arriving {
+            _permit: permit.map_err(|_| NotStored::Busy)?,
             disk: self.clone(),
             id,
             size,
@@ -303,7 +320,7 @@ impl Disk {
             computed: Label::default(),
             unsynced: 0,
             label_bytes: Vec::new(),
-        }
+        })
     }
 
     /// Reads some bytes of a part. The caller checks them: it has the checksums from the log.
@@ -530,6 +547,7 @@ pub fn label_of(path: &Path) -> io::Result<Label> {
 
 /// A part that is arriving. If it is dropped before it is stored, nothing of it stays.
 struct Arriving {
+    _permit: OwnedSemaphorePermit,
     disk: Arc<Disk>,
     id: u64,
     size: u64,
@@ -549,12 +567,11 @@ impl Arriving {
     /// bytes of data, followed by a *label*: a trailer with the sender's checksums. Both go to the file. The checksums of the data are
     /// computed on the way, and the label is collected, so that `check` can compare them at the end.
     fn write(&mut self, pieces: &[Bytes]) -> Result<(), NotStored> {
-        if self.file.is_none() {
-            // Refuse before the disk is completely full: the Raft log needs the remaining space, or files could not even be deleted.
-            let (bytes, free) = self.disk.room()?;
-            if !has_room(bytes, free.saturating_sub(self.size), FULL_FOR_UPLOADS) {
-                return Err(NotStored::Full);
-            }
+        // Refuse before the disk is completely full: the Raft log needs the remaining space, or files could not even be deleted. Other
+        // uploads may have taken room since the last time.
+        let ((bytes, free), to_come) = (self.disk.room()?, self.size - self.computed.size);
+        if !has_room(bytes, free.saturating_sub(to_come), FULL_FOR_UPLOADS) {
+            return Err(NotStored::Full);
         }
         for piece in pieces {
             let data_bytes_left = (self.size - self.computed.size) as usize;
@@ -621,7 +638,7 @@ impl Arriving {
 impl Drop for Arriving {
     fn drop(&mut self) {
         // If it cannot be removed now, the next start does it.
-        let _ = fs::remove_file(&self.path);
+        let _ = self.file.as_ref().map(|_| fs::remove_file(&self.path));
     }
 }
 
@@ -689,6 +706,8 @@ fn sync_parts_in_rounds(folder: &File, queue: &Receiver<(Arriving, Vec<Bytes>, C
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
+
+    use futures_util::FutureExt as _;
 
     use super::*;
 
@@ -773,7 +792,7 @@ mod tests {
         let disk = Arc::new(Disk::open(folder.path()).unwrap());
         let mark = disk.id;
         store(&disk, 1, b"kept").await.unwrap();
-        let mut unfinished = std::mem::ManuallyDrop::new(disk.receive(2, 9));
+        let mut unfinished = std::mem::ManuallyDrop::new(disk.receive(2, 9).unwrap());
         unfinished.write(&[Bytes::from_static(b"half")]).unwrap();
         assert_eq!(arriving(folder.path()), 1);
         disk.enter_cluster(b"first").unwrap();
@@ -875,5 +894,33 @@ mod tests {
             (disk.take_arrived().len(), arriving(folder.path())),
             (32, 0)
         );
+    }
+
+    #[tokio::test]
+    async fn a_disk_that_does_not_write_does_not_fill_the_memory() {
+        let folder = tempfile::tempdir().unwrap();
+        let mut disk = Disk::open(folder.path()).unwrap();
+        // Nobody takes parts out of this queue, as if the thread that writes them hung.
+        let (to_store, queue) = mpsc::channel();
+        disk.to_store = to_store;
+        let disk = Arc::new(disk);
+        // Each sender gives up at once.
+        let ended = (0..1000).filter_map(|id| store(&disk, id, b"lost").now_or_never());
+        let refused = ended.filter(Result::is_err).count();
+        assert_eq!(refused, 1000 - ARRIVING_MAX);
+        assert_eq!(queue.try_iter().count(), ARRIVING_MAX);
+        let waits = store(&disk, 1, b"next").now_or_never().is_none();
+        assert!(waits, "there is room again when the queue is empty");
+    }
+
+    #[tokio::test]
+    async fn an_upload_ends_when_others_have_taken_its_room() {
+        let folder = tempfile::tempdir().unwrap();
+        let disk = Arc::new(Disk::open(folder.path()).unwrap());
+        let (mut part, piece) = (disk.receive(1, 9).unwrap(), [Bytes::from_static(b"some")]);
+        part.write(&piece).unwrap();
+        // What is still to come does not fit any more.
+        part.size = disk.room().unwrap().0;
+        assert!(matches!(part.write(&piece), Err(NotStored::Full)));
     }
 }

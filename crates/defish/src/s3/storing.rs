@@ -293,6 +293,7 @@ impl Replication {
     /// Ends the part, and waits until enough stores have it on disk. Returns the checksums of its blocks, and who has it. After an error
     /// some stores may have it: no file has that part, and they delete it.
     async fn finish(mut self) -> S3Result<(Vec<u32>, Vec<Holder>)> {
+        self.label.date = wire::unix_ms();
         self.send(self.label.ending()).await?;
         let holders = self.await_holders(SYNC_DEADLINE).await?;
         // The others need not hurry: their keeper tells the log that they have the part, too.
@@ -342,7 +343,8 @@ fn wrong_length(size: u64) -> S3Error {
     s3_error!(IncompleteBody, "{why}. Nothing was stored")
 }
 
-fn body_broke_off(error: impl std::fmt::Display) -> S3Error {
+/// The answer when the body of a request cannot be read to its end.
+pub fn body_broke_off(error: impl std::fmt::Display) -> S3Error {
     s3_error!(
         IncompleteBody,
         "the request broke off: {error}. Nothing was stored"
