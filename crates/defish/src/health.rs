@@ -1,7 +1,5 @@
 //! How the file store is, as its stores have told the log: what `defish status` and `/metrics` say.
 
-use std::time::UNIX_EPOCH;
-
 use defish_core::keeper::{Pace, pause_beside_clients};
 use defish_core::limits::{COPIES, FULL_FOR_REPAIR, FULL_FOR_UPLOADS, LEAST_COPIES};
 use defish_core::model::{self, Question, Store, Stores};
@@ -16,6 +14,16 @@ pub const UNREADABLE: &str = "some files may have no copy on a node that answers
 /// The warning when too few stores take uploads.
 const UNWRITABLE: &str =
     "new files of more than 1 KiB are refused: too few nodes answer and have room";
+
+/// The warning when a part is left with one holder. That one stays in the log even if its copy is damaged, so no count shows a loss.
+const ONE_HOLDER: &str = "some files have only one holder. If the number of copies that are short does not fall for two hours, that \
+    copy may be damaged, too: look for `check this disk` in the logs of the nodes, and write again what cannot be read";
+
+/// A store that answers, and has not reported for so long, repairs nothing. Its longest job, a part of 5 GiB, takes minutes.
+const SILENCE_MAX_MS: u64 = 60 * 60 * 1000;
+
+/// A store reports once in a minute. A report that is so much older than another one says nothing about the present.
+const REPORT_AGE_MAX_MS: u64 = 5 * 60 * 1000;
 
 /// All of it.
 #[derive(Debug, Serialize)]
@@ -60,22 +68,22 @@ impl Health {
     pub async fn query(index: &IndexClient) -> IndexResult<Health> {
         let counts = index.query(Question::Status(())).await?;
         let Stores { stores } = index.query(Question::Stores(())).await?;
-        Ok(Self::at(now(), &counts, &stores))
+        Ok(Self::at(wire::unix_ms() / 1000, &counts, &stores))
     }
 
     /// Asks the state of this node, which may be a moment old.
     pub async fn query_stale(index: &IndexClient) -> IndexResult<Health> {
         let counts = index.query_stale(Question::Status(())).await?;
         let Stores { stores } = index.query_stale(Question::Stores(())).await?;
-        Ok(Self::at(now(), &counts, &stores))
+        Ok(Self::at(wire::unix_ms() / 1000, &counts, &stores))
     }
 
     /// Computes the health summary of the file store for `defish status` and the metrics. `now` is in seconds since 1970. `index` has
     /// the counts of copies. `stores` has the last status report of each *store* (a node's folder of file bytes), with the stores that
     /// it could not reach (`missing`). `copies_short` in the result counts the copies that are missing or unreachable.
     fn at(now: u64, index: &model::Index, stores: &[Store]) -> Health {
-        // A report is trusted unless a later one calls its sender unreachable. A store is *away* if most trusted reports of the others
-        // miss it.
+        // A report is trusted unless it is old, or a later one calls its sender unreachable. A store is *away* if most trusted reports
+        // of the others miss it.
         let trusted_reports = witnesses(stores);
         let store_rows = stores.iter().map(|store| StoreHealth {
             store: store.id,
@@ -93,6 +101,13 @@ impl Health {
         let mut copies_short = absent.values().sum();
         let mut warnings =
             Vec::from_iter(store_rows.iter().filter_map(|it| it.advice(&store_rows)));
+        let last_report = stores.iter().map(|it| it.heard).max().unwrap_or(0);
+        for (store, row) in stores.iter().zip(&store_rows) {
+            if !row.is_away && last_report - store.heard > SILENCE_MAX_MS {
+                let advice = "has not reported for an hour, and repairs nothing: read its log";
+                warnings.push(format!("{} {advice}", store.node));
+            }
+        }
         // The index counts copies, and does not say here which stores share a part. So this is a doubt, and no certainty.
         let may_be_unreadable = absent.len() >= fewest_copies(index);
         if may_be_unreadable {
@@ -113,6 +128,8 @@ impl Health {
                 warnings.push(format!(
                     "each file needs {COPIES} stores, and there are {staying}: add a node"
                 ));
+            } else if index.on_one > 0 && !may_be_unreadable {
+                warnings.push(ONE_HOLDER.to_owned());
             }
         }
         // `repair` is the time at which a store will begin to replace the copies of the stores that it misses. Nobody waits for a store
@@ -172,11 +189,6 @@ impl Health {
     }
 }
 
-/// In seconds since 1970.
-fn now() -> u64 {
-    UNIX_EPOCH.elapsed().unwrap_or_default().as_secs()
-}
-
 /// How many copies the rarest part has.
 fn fewest_copies(index: &model::Index) -> usize {
     match (index.on_one, index.on_two) {
@@ -205,7 +217,7 @@ fn repair_seconds(index: &model::Index, short: u64, takers: usize) -> u64 {
 fn witnesses(stores: &[Store]) -> Vec<&Store> {
     let is_outdated = |store: &Store| {
         let mut later = stores.iter().filter(|it| it.heard > store.heard);
-        later.any(|it| it.missing.contains(&store.id))
+        later.any(|it| it.missing.contains(&store.id) || it.heard - store.heard > REPORT_AGE_MAX_MS)
     };
     stores.iter().filter(|it| !is_outdated(it)).collect()
 }
@@ -374,5 +386,36 @@ mod tests {
         index.alone = true;
         let health = Health::at(0, &index, &[store(1, &[], 0)]);
         assert_eq!((health.copies_short, health.look.len()), (0, 0));
+    }
+
+    #[test]
+    fn a_store_that_has_long_stopped_reporting_does_not_hide_a_dead_one() {
+        let mut stores = [store(1, &[], 0), store(2, &[], 0), store(3, &[2], 0)];
+        let away = [60_000, 600_000].map(|later| {
+            stores[2].heard = later;
+            Health::at(0, &index(&[]), &stores).stores[1].is_away
+        });
+        assert_eq!(away, [false, true]);
+    }
+
+    #[test]
+    fn a_person_is_called_when_a_part_is_left_with_one_holder() {
+        let (mut index, stores) = five(&[]);
+        index.on_one = 1;
+        let look = Health::at(0, &index, &stores).look;
+        assert!(look.concat().contains("only one holder"), "{look:?}");
+    }
+
+    #[test]
+    fn a_person_is_called_when_a_store_answers_and_does_not_report() {
+        let (index, mut stores) = five(&[]);
+        stores[1..]
+            .iter_mut()
+            .for_each(|it| it.heard += 2 * SILENCE_MAX_MS);
+        let look = Health::at(0, &index, &stores).look;
+        assert!(
+            look.len() == 1 && look[0].contains("has not reported"),
+            "{look:?}"
+        );
     }
 }
