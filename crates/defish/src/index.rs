@@ -241,14 +241,20 @@ impl IndexClient {
             index: self.clone(),
             must_be_closed: false,
         };
-        let mut kept = self.tickets.lock().await;
+        // While the log does not answer, each caller would wait for the attempts of all callers before it.
+        let kept = timeout(CALL_DEADLINE, self.tickets.lock()).await;
+        let mut kept = kept.map_err(|_| no_ticket("it has not answered in time"))?;
         if let Some((tickets, opened)) = &mut *kept
             && let Some(id) = tickets.next().filter(|_| opened.elapsed() < TICKET_KEPT)
         {
             return Ok(ticket(id));
         }
         let opened = Instant::now();
-        let first: u64 = expect_kind(self.append(Order::OpenTickets(self.owner)).await?)?;
+        let first: u64 = match self.append(Order::OpenTickets(self.owner)).await {
+            // Tickets that nobody uses do no harm, so the caller's change has certainly not been made.
+            Err(IndexError::Unknown(why)) => return Err(no_ticket(&why)),
+            answer => expect_kind(answer?)?,
+        };
         *kept = Some((first + 1..first + TICKETS, opened));
         Ok(ticket(first))
     }
@@ -381,6 +387,12 @@ fn decode(kind: ResultKind, data: &[u8]) -> IndexResult {
 pub fn expect_kind<T: TryFrom<Reply>>(reply: Reply) -> IndexResult<T> {
     let sentence = "the index gave an answer of another kind: run the same version on all nodes";
     reply.try_into().map_err(|_| refused(sentence))
+}
+
+/// The error for a change that could not begin. Clients of S3 try again after it.
+fn no_ticket(why: &str) -> IndexError {
+    let sentence = format!("the log takes no changes now: {why}. Nothing was changed: try again");
+    IndexError::Refused(Refusal::new(Why::TicketEnded, sentence))
 }
 
 fn refused(sentence: &str) -> IndexError {

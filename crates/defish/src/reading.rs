@@ -11,7 +11,7 @@ use axum::body::Body;
 use bytes::Bytes;
 use defish_core::limits::BLOCK_BYTES;
 use defish_core::model::{File, Found, Ids, Part, Parts, Question};
-use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use futures_util::{StreamExt as _, TryStreamExt as _, future::OptionFuture, stream};
 
 use crate::node::Node;
 
@@ -71,14 +71,16 @@ impl Reading {
     /// When the first block cannot be read. If a later one cannot, the body ends with an error.
     pub async fn into_body(self) -> Result<Body> {
         let (mut left, reading) = (self.range.clone(), Arc::new(self));
-        let reads = std::iter::from_fn(move || {
+        let mut reads = std::iter::from_fn(move || {
             let (part, number, wanted) = reading.first_block(&left)?;
             left.start += wanted.len() as u64;
             let reading = reading.clone();
             Some(async move { anyhow::Ok(reading.block(part, number).await?.slice(wanted)) })
         });
-        let mut pieces = Box::pin(stream::iter(reads).buffered(BLOCKS_AT_ONCE));
-        let first = pieces.try_next().await?;
+        let first = OptionFuture::from(reads.next()).await.transpose()?;
+        // Each later block has a task of its own. Otherwise it would stand still while a slow client reads, and its store would seem late.
+        let tasks = stream::iter(reads).map(wire::task::spawn);
+        let pieces = tasks.buffered(BLOCKS_AT_ONCE).map(|ended| ended?);
         let later = pieces.inspect_err(|error| tracing::error!("a download breaks off: {error}"));
         Ok(Body::from_stream(stream::iter(first.map(Ok)).chain(later)))
     }
