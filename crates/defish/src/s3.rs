@@ -4,6 +4,7 @@
 
 mod access;
 mod checks;
+mod chunks;
 mod conditions;
 mod finding;
 mod headers;

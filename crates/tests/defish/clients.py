@@ -6,10 +6,13 @@ S3 has it."""
 import base64
 import concurrent.futures
 import hashlib
+import http.client
 import os
 import sys
 import urllib.error
+import urllib.parse
 import urllib.request
+import zlib
 
 import boto3
 from boto3.s3.transfer import TransferConfig
@@ -44,6 +47,10 @@ def body(answer):
     return answer["Body"].read()
 
 
+def crc32(data):
+    return base64.b64encode(zlib.crc32(data).to_bytes(4, "big")).decode()
+
+
 def status_of(request):
     try:
         return urllib.request.urlopen(request, timeout=10).status
@@ -67,6 +74,7 @@ def files():
     assert (body(got), got["ContentType"], got["Metadata"]) == (text, "text/plain", {"who": "me & you"})
     refused("NoSuchKey", one.get_object, Bucket="one", Key="b")
     refused(404, one.head_object, Bucket="one", Key="b")
+    refused(404, one.get_object, Bucket="one", Key="<Message>Policy condition")
     refused("NoSuchBucket", one.put_object, Bucket="none", Key="b", Body=b"")
     large = os.urandom(3 * MIB + 5)
     one.put_object(Bucket="one", Key="large", Body=large)
@@ -76,6 +84,9 @@ def files():
     refused("InvalidRange", one.get_object, Bucket="one", Key="large", Range="bytes=9999999-")
     for ignored in ("bytes=0-1,5-6", "lines=3"):
         assert body(one.get_object(Bucket="one", Key="large", Range=ignored)) == large
+    # Who resumes a download gets the rest only of the same file.
+    for known, status in [(got["ETag"], 206), (got["ResponseMetadata"]["HTTPHeaders"]["last-modified"], 206), ('"0"', 200)]:
+        assert send("GET", "/one/large", {"Range": "bytes=5-", "If-Range": known}) == status, known
     refused("MetadataTooLarge", one.put_object, Bucket="one", Key="b", Body=b"", Metadata={"long": "x" * 3000})
     assert one.head_object(Bucket="one", Key="large")["ContentLength"] == len(large)
     refused("BadDigest", one.put_object, Bucket="one", Key="large", Body=b"x" * 5000, ContentMD5="1B2M2Y8AsgTpgAmY7PhCfg==")
@@ -85,6 +96,32 @@ def files():
     one.delete_object(Bucket="one", Key="large")
     refused("NoSuchKey", other.get_object, Bucket="one", Key="large")
     assert body(other.get_object(Bucket="one", Key="copy")) == large
+    # The library for Go sends a second line of this header.
+    lines = [("Content-Encoding", "gzip"), ("Content-Encoding", "aws-chunked"), ("Cache-Control", "private"), ("Cache-Control", "no-store")]
+    address = urllib.parse.urlsplit(one.generate_presigned_url("put_object", Params={"Bucket": "one", "Key": "packed"}))
+    connection = http.client.HTTPConnection(address.netloc, timeout=10)
+    connection.putrequest("PUT", f"{address.path}?{address.query}")
+    for name, value in [*lines, ("Content-Length", "0")]:
+        connection.putheader(name, value)
+    connection.endheaders()
+    assert connection.getresponse().status == 200
+    got = other.head_object(Bucket="one", Key="packed")
+    assert (got.get("ContentEncoding"), got["CacheControl"]) == ("gzip", "private,no-store"), got
+
+
+def chunks():
+    """The library for Go sends a whole file as one chunk, and its checksum after it."""
+    large = os.urandom(20 * MIB)
+    headers = {"Content-Encoding": "aws-chunked", "x-amz-decoded-content-length": str(len(large)), "x-amz-trailer": "x-amz-checksum-crc32"}
+    whole = b"%x\r\n%b\r\n0\r\nx-amz-checksum-crc32:%b\r\n\r\n" % (len(large), large, crc32(large).encode())
+    # It breaks off in the middle or before the checksum, or has another checksum.
+    for data, status in [(whole[:MIB], 400), (whole[:-38], 400), (whole[:-12] + b"AAAAAA==\r\n\r\n", 400), (whole, 200)]:
+        refused(404, other.head_object, Bucket="one", Key="chunk")
+        request = AWSRequest("PUT", sys.argv[1] + "/one/chunk", headers)
+        request.context["checksum"] = {"request_algorithm": {"in": "trailer"}}
+        S3SigV4Auth(boto3.Session().get_credentials(), "s3", "us-east-1").add_auth(request)
+        assert status_of(urllib.request.Request(request.url, data, dict(request.headers), method="PUT")) == status, len(data)
+    assert body(other.get_object(Bucket="one", Key="chunk")) == large
 
 
 def conditions():
@@ -106,15 +143,29 @@ def conditions():
             (412, "If-None-Match", f'"0", {etag}'),
             (412, "If-Match", '"0", "1"'),
             (400, "If-Match", '""'),
+            (400, "If-None-Match", ""),
+            (400, "If-Unmodified-Since", ""),
         ]:
             assert send(method, "/one/dated", {header: value}) == status, (method, header, value)
     assert body(other.get_object(Bucket="one", Key="dated")) == b"old"
     assert send("PUT", "/one/dated", {"If-Match": f'"0", {etag}'}, b"new") == 200
     assert send("PUT", "/one/dated", {"If-Unmodified-Since": future}, b"newer") == 200
     assert send("DELETE", "/one/dated", {"If-Unmodified-Since": future}) == 204
+    # The library minio-go names its condition only at the beginning of an upload.
+    etag = one.put_object(Bucket="one", Key="begun", Body=b"old")["ETag"]
+    for condition in ({"If-None-Match": "*"}, {"If-Match": '"0"'}, {"If-Match": etag}):
+        assert send("POST", "/one/begun?uploads=", {**condition, "x-amz-checksum-type": "full_object"}) == 200
+        upload = {"Bucket": "one", "Key": "begun", "UploadId": other.list_multipart_uploads(Bucket="one")["Uploads"][0]["UploadId"]}
+        parts = {"Parts": [{"PartNumber": 1, "ETag": other.upload_part(**upload, PartNumber=1, Body=b"new")["ETag"]}]}
+        if etag in condition.values():
+            other.complete_multipart_upload(**upload, MultipartUpload=parts, ChecksumCRC32=crc32(b"new"))
+        else:
+            refused(412, other.complete_multipart_upload, **upload, MultipartUpload=parts)
+            other.abort_multipart_upload(**upload)
+    assert body(one.get_object(Bucket="one", Key="begun")) == b"new"
     # Of eight who want the lock, one gets it.
     for turn in range(25):
-        def wants(number):
+        def wants(number, turn=turn):
             try:
                 nodes[number % len(nodes)].put_object(Bucket="one", Key=f"lock{turn}", Body=str(number), IfNoneMatch="*")
                 return number
@@ -138,6 +189,9 @@ def listings():
         pages = list(pages)
         assert [it["Key"] for page in pages for it in page.get("Contents", [])] == ["B", "top"]
         assert [it["Prefix"] for page in pages for it in page.get("CommonPrefixes", [])] == ["a/", "b/", "ü/"]
+    # The library for Java decodes the prefix of an answer, and asks for the next page with it.
+    for listing in (other.list_objects, other.list_objects_v2, other.list_object_versions):
+        assert urllib.parse.unquote_plus(listing(Bucket="names", Prefix="c++ %3A/", EncodingType="url")["Prefix"]) == "c++ %3A/"
     refused("BucketNotEmpty", one.delete_bucket, Bucket="names")
     gone = one.delete_objects(Bucket="names", Delete={"Objects": [{"Key": name} for name in names + ["none"]]})
     assert len(gone["Deleted"]) == len(names) + 1 and "Errors" not in gone
@@ -174,6 +228,15 @@ def uploads():
     sum_of_sums = base64.b64encode(hashlib.sha256(hashlib.sha256(b"small").digest()).digest()).decode()
     assert one.complete_multipart_upload(**whole, MpuObjectSize=5, ChecksumSHA256=sum_of_sums)["ChecksumSHA256"] == f"{sum_of_sums}-1"
     upload["UploadId"] = one.create_multipart_upload(Bucket="one", Key="half")["UploadId"]
+    only = one.upload_part(**upload, PartNumber=1, Body=b"small", ChecksumAlgorithm="CRC32")
+    done = one.complete_multipart_upload(**upload, MultipartUpload={"Parts": [{"PartNumber": 1, "ETag": only["ETag"]}]})
+    assert (done["ChecksumType"], done["ChecksumCRC32"]) == ("FULL_OBJECT", crc32(b"small"))
+    # Without a type, a checksum of the checksums is verified, too.
+    whole["UploadId"] = upload["UploadId"] = one.create_multipart_upload(Bucket="one", Key="half")["UploadId"]
+    one.upload_part(**upload, PartNumber=1, Body=b"small", ChecksumAlgorithm="SHA256")
+    refused("BadDigest", one.complete_multipart_upload, **whole, ChecksumSHA256="A" * 43 + "=")
+    one.complete_multipart_upload(**whole, ChecksumSHA256=sum_of_sums)
+    upload["UploadId"] = one.create_multipart_upload(Bucket="one", Key="half", ContentType="multipart/mixed; boundary=a")["UploadId"]
     one.abort_multipart_upload(**upload)
     refused("NoSuchUpload", one.upload_part, **upload, PartNumber=1, Body=b"late")
 
@@ -206,7 +269,14 @@ def refusals():
     for method in ("PUT", "DELETE"):
         assert send(method, "/one/c?annotation=") == send(method, "/one/c?inventedNextYear=") == 501
     assert send("PUT", "/one/c?partNumber=2") == 404
+    # As from a script whose variable is not set.
+    refused("InvalidArgument", one.copy_object, Bucket="one", Key="c", CopySource="")
+    refused("InvalidArgument", one.copy_object, Bucket="one", Key="c", CopySource="one/copy", CopySourceIfMatch="")
     assert send("DELETE", "/bare?uploadId=5") == 501
+    assert send("POST", "/one?delete=", data=b"<Delete><Object><Key>c<![CDATA[opy]]></Key></Object></Delete>") == 501
+    # As from a client that has the bucket in the name of the host.
+    assert send("GET", "/?list-type=2") == 400
+    assert send("GET", "/?max-keys=1") == 200
     assert send("PUT", "/bare", data=b"a file without a name") == 400
     assert send("PUT", "/one/c", {"x-amz-checksum-sha512": "AAAA"}) == 501
     refused("NotImplemented", one.create_bucket, Bucket="locked", ObjectLockEnabledForBucket=True)
@@ -214,17 +284,20 @@ def refusals():
     assert body(one.get_object(Bucket="one", Key="c")) == b"2"
     assert post_form("form") == 204 and body(other.get_object(Bucket="one", Key="form")) == b"meow"
     assert post_form("${filename}") == 501
+    # Each piece that comes from the network ends as if a boundary began.
+    assert post_form("form", "\r" * 8 * MIB) == 204 and body(other.get_object(Bucket="one", Key="form")) == b"\r" * 8 * MIB
+    assert post_form("form", "x" * (8 * MIB + 1)) == post_form("form", "x" * 10 * MIB) == 400
 
 
-def post_form(name, **more):
+def post_form(name, content="meow", **more):
     """Sends a file as a browser does, and returns the status."""
     form = one.generate_presigned_post("one", name, more, [{field: value} for field, value in more.items()])
-    fields = [(f'"{field}"', value) for field, value in form["fields"].items()] + [('"file"; filename="cat"', "meow")]
+    fields = [(f'"{field}"', value) for field, value in form["fields"].items()] + [('"file"; filename="cat"', content)]
     text = "".join(f"--cut\r\nContent-Disposition: form-data; name={field}\r\n\r\n{value}\r\n" for field, value in fields) + "--cut--\r\n"
     return status_of(urllib.request.Request(form["url"], text.encode(), {"Content-Type": "multipart/form-data; boundary=cut"}))
 
 
 one.create_bucket(Bucket="one")
-for part in (files, conditions, listings, uploads, addresses, refusals):
+for part in (files, chunks, conditions, listings, uploads, addresses, refusals):
     part()
     print(part.__name__, "are as S3 has them", flush=True)

@@ -30,7 +30,7 @@ settings = {
 
 
 def run(line):
-    done = subprocess.run(line.split(), env={**os.environ, **settings}, capture_output=True, text=True, timeout=60)
+    done = subprocess.run(line.split(), env={**os.environ, **settings}, capture_output=True, text=True, timeout=60, check=False)
     assert done.returncode == 0, f"{line}: {done.stdout}{done.stderr}"
     return done.stdout
 

@@ -73,7 +73,7 @@ export async function send(method, path, params, { headers = {}, file, onprogres
 // Without a bucket, the folders are all buckets.
 export async function list(bucket, prefix, most, token = "") {
   const params = { "list-type": 2, "encoding-type": "url", delimiter: "/", prefix, "max-keys": most, "continuation-token": token };
-  const xml = parseXml(await send("GET", bucket, params));
+  const xml = parseXml(await send("GET", bucket, bucket ? params : {}));
   const folders = [...xml.querySelectorAll("Bucket > Name, CommonPrefixes > Prefix")].map((it) => decodeURIComponent(it.textContent));
   const files = [...xml.querySelectorAll("Contents")].map((file) => {
     const [key, etag, size, date] = ["Key", "ETag", "Size", "LastModified"].map((name) => field(file, name));

@@ -50,8 +50,6 @@ impl Node {
         let Some(credentials) = &request.credentials else {
             return Err(s3_error!(AccessDenied, "the request is not signed"));
         };
-        // Refuses an old signature of version 2, against replay. The library checks the age of version 4.
-        check_age(&request.headers)?;
         let key = self.key(&credentials.access_key).await?;
         let is_wrong_bucket = !bucket.is_empty() && !is_for(&key, bucket);
         if key.role() < needed || is_wrong_bucket {
@@ -86,7 +84,7 @@ const SIGNED_SECONDS_MAX: u32 = 7 * 24 * 3600;
 
 /// Refuses a request with a signature of version 2, which begins with `AWS `, if its date is far from this clock, so that nobody can
 /// repeat it later. The library checks only the dates of version 4.
-fn check_age(headers: &HeaderMap) -> S3Result<()> {
+pub fn check_age(headers: &HeaderMap) -> S3Result<()> {
     let text = |name: &str| headers.get(name).and_then(|it| it.to_str().ok());
     if !text("authorization").is_some_and(|it| it.starts_with("AWS ")) {
         return Ok(());

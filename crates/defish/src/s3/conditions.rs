@@ -61,7 +61,7 @@ pub fn has_write_conditions(request: &Request) -> bool {
 /// # Errors
 /// 412 if one fails.
 pub fn check_write_conditions(request: &Request, file: &File) -> S3Result<()> {
-    let Condition { is_not, .. } = etags(request)?;
+    let Condition { is_not, .. } = etags(request);
     let must_match = matches(request, "", MUST_MATCH, file);
     // If-Modified-Since is only for reads.
     if must_match == Some(false) || !is_not.is_empty() && is_among(&is_not, file) {
@@ -76,7 +76,7 @@ impl Node {
     /// The log compares single ETags. A date or a list is judged here, by the file that is there now. Then the log makes sure that
     /// the file still has the same ETag.
     pub async fn write_condition(&self, request: &Request) -> S3Result<Condition> {
-        let mut condition = etags(request)?;
+        let mut condition = etags(request);
         let has_list = condition.is.contains(',') || condition.is_not.contains(',');
         if has_list || request.header(MUST_MATCH.date).is_some() {
             match self.index.find(&request.bucket, &request.key).await?.file {
@@ -92,19 +92,10 @@ impl Node {
 }
 
 /// If-Match and If-None-Match of a request that changes a file.
-///
-/// # Errors
-/// One of them is empty, as when a script has not set its variable. It must not be taken for no condition.
-fn etags(request: &Request) -> S3Result<Condition> {
-    let etag = |name: &str| match bare_etag(&request.header(name).unwrap_or_default()) {
-        "" if request.http.headers.contains_key(name) => Err(s3_error!(
-            InvalidArgument,
-            "{name} is empty, and nothing was changed"
-        )),
-        etag => Ok(etag.to_owned()),
-    };
-    let (is, is_not) = (etag(MUST_MATCH.etags)?, etag(MUST_DIFFER.etags)?);
-    Ok(Condition { is, is_not })
+fn etags(request: &Request) -> Condition {
+    let etag = |name: &str| bare_etag(&request.header(name).unwrap_or_default()).to_owned();
+    let (is, is_not) = (etag(MUST_MATCH.etags), etag(MUST_DIFFER.etags));
+    Condition { is, is_not }
 }
 
 /// Whether the file matches these headers. `None`: the request has neither.
@@ -128,7 +119,7 @@ fn is_among(etags: &str, file: &File) -> bool {
 }
 
 /// ETags are in the log without quotation marks.
-fn bare_etag(text: &str) -> &str {
+pub fn bare_etag(text: &str) -> &str {
     text.trim().trim_start_matches("W/").trim_matches('"')
 }
 

@@ -75,6 +75,10 @@ impl Node {
     ) -> S3Result<bool> {
         let (size, parts_count) = (reading.file.size, reading.file.parts);
         let (mut checksum_headers, mut is_partial) = (checksums(&reading.file), false);
+        // A client that resumes a download sends the ETag or the date that it saw first. If the file has changed, it gets all of it.
+        let is_same_file = (request.http.headers.get("if-range"))
+            .is_none_or(|it| it == headers["etag"] || it == headers["last-modified"]);
+        let range = request.header("range").filter(|_| is_same_file);
         if request.has("partNumber") {
             let number = request.number_or("partNumber", 0)? as usize;
             // Clients count parts from 1 on.
@@ -89,7 +93,7 @@ impl Node {
                 let record = self.index.parts(vec![id]).await?.remove(&id);
                 checksum_headers.extend(record.and_then(|it| as_header(&it.checksum)));
             }
-        } else if let Ok(range) = dto::Range::parse(&request.header("range").unwrap_or_default()) {
+        } else if let Ok(range) = dto::Range::parse(&range.unwrap_or_default()) {
             let outside = |_| s3_error!(InvalidRange, "the file has {size} bytes");
             (reading.range, is_partial) = (range.check(size).map_err(outside)?, true);
             // No checksum is stored for an arbitrary range.

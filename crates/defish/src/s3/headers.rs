@@ -33,7 +33,9 @@ pub fn headers_to_keep(headers: &HeaderMap) -> Headers {
     for (name, value) in headers {
         let (name, value) = (name.as_str(), value.as_bytes());
         if name.starts_with("x-amz-meta-") || STORED_HEADERS.contains(&name) && !value.is_empty() {
-            kept.insert(name.to_owned(), value.to_vec());
+            // Several lines of one header are one list.
+            let list = kept.entry(name.to_owned()).and_modify(|it| it.push(b','));
+            list.or_default().extend(value);
         }
     }
     // `aws-chunked` describes only the transfer of this request, not the stored bytes, so remove it from the encodings.

@@ -5,7 +5,7 @@ use defish_core::model::{
     Buckets, List, ListParts, Listed, Listing, Path, Question, Role, UploadParts,
 };
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
-use s3s::S3Result;
+use s3s::{S3Result, s3_error};
 
 use super::access::is_for;
 use super::checks::as_header;
@@ -18,6 +18,9 @@ use crate::{node::Node, reading::Reading};
 /// The most names or parts on a page.
 const PAGE: u32 = 1000;
 
+/// Parameters that only a list of one bucket has. Some clients send others, such as `max-keys`, for the list of all buckets, too.
+const BUCKET_PARAMS: [&str; 3] = ["list-type", "uploads", "versions"];
+
 /// Encodes all but the characters that stay as they are in the path of an address.
 pub const UNRESERVED: &AsciiSet = &NON_ALPHANUMERIC
     .remove(b'-')
@@ -29,6 +32,11 @@ pub const UNRESERVED: &AsciiSet = &NON_ALPHANUMERIC
 impl Node {
     /// Lists the buckets that the caller's key may use. A page has those whose names come after the `continuation-token`.
     pub async fn list_buckets(&self, request: &Request) -> Response {
+        // The client has put the bucket into the name of the host. It would take this answer for an empty bucket.
+        if BUCKET_PARAMS.iter().any(|it| request.has(it)) {
+            let sentence = "the address names no bucket: let the client use path style";
+            return Err(s3_error!(InvalidRequest, "{sentence}"));
+        }
         // An unsigned request gets an empty list, and no error. For a signed one, `""` means that no single bucket is checked.
         let mut key = None;
         if request.http.credentials.is_some() {
@@ -80,10 +88,11 @@ impl Node {
         let page: Listing = self.index.query(page_query(request, after, most)?).await?;
         Xml::response(&format!("List{root_tag}Result"), |xml| {
             xml.add(bucket_tag, &request.bucket);
-            // `encoded` URL-encodes a name if the client has asked for that. Only ListObjectsV2 does so with the prefix.
-            match is_v2(request) {
-                true => xml.add("Prefix", encoded(request, prefix)),
-                false => xml.add("Prefix", prefix),
+            // `encoded` URL-encodes a name if the client has asked for that. Some clients decode the prefix of ListObjects, and boto3
+            // does not. So it is encoded only if decoding would change it.
+            match marker_tag == "Marker" && !prefix.contains(['%', '+']) {
+                true => xml.add("Prefix", prefix),
+                false => xml.add("Prefix", encoded(request, prefix)),
             }
             xml.add(marker_tag, encoded(request, after));
             xml.add(limit_tag, most);

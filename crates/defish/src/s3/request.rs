@@ -83,7 +83,13 @@ impl Request {
 
     /// What the body says in XML.
     pub async fn xml<T: for<'xml> Deserialize<'xml>>(&mut self) -> S3Result<T> {
-        let read = T::deserialize(&mut Deserializer::new(&self.body().await?));
+        let body = self.body().await?;
+        // The library skips such text, so another file would be deleted than the client has named.
+        if String::from_utf8_lossy(&body).contains("<![CDATA[") {
+            let sentence = "write the XML without CDATA. Nothing was changed";
+            return Err(s3_error!(NotImplemented, "{sentence}"));
+        }
+        let read = T::deserialize(&mut Deserializer::new(&body));
         read.map_err(|error| s3_error!(MalformedXML, "{error}"))
     }
 }

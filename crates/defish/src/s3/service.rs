@@ -3,24 +3,27 @@
 use std::sync::Arc;
 
 use axum::Router;
-use axum::body::to_bytes;
+use axum::body::{Body, HttpBody as _, to_bytes};
 use axum::error_handling::HandleError;
 use axum::extract::Request;
 use axum::http::header::{CONNECTION, CONTENT_LENGTH, CONTENT_TYPE, EXPECT, HeaderValue};
 use axum::http::{HeaderMap, Method, StatusCode};
 use axum::middleware::{Next, from_fn};
-use axum::{response::Response, routing::get_service};
+use axum::response::{IntoResponse as _, Response};
+use axum::routing::get_service;
 use defish_core::limits::BUCKET_NAMES;
-use s3s::HttpError;
 use s3s::config::{S3Config, StaticConfigProvider};
-use s3s::service::S3ServiceBuilder;
+use s3s::{HttpError, S3Result, s3_error, service::S3ServiceBuilder};
 use tokio::sync::Semaphore;
 
-use super::headers::set;
+use super::{access::check_age, chunks::cut_chunks, headers::set, storing::body_broke_off};
 use crate::{node::Node, page};
 
 /// The largest file in the form of a browser. It is in memory as a whole, before anybody knows who sends it.
 const FORM_BYTES_MAX: u64 = 8 << 20;
+
+/// Room for the other fields of a form.
+const FORM_FIELDS_BYTES_MAX: u64 = 1 << 20;
 
 /// The longest error.
 const ERROR_BYTES_MAX: usize = 16 << 10;
@@ -57,26 +60,53 @@ pub fn service(node: Node) -> Router {
 /// Whether a browser sends a form, with the file in one of its fields.
 pub fn is_form(method: &Method, headers: &HeaderMap) -> bool {
     // The S3 library takes it for a form in any case of letters.
-    let kind = headers
-        .get(CONTENT_TYPE)
-        .and_then(|it| it.as_bytes().get(..10));
-    method == Method::POST && kind.is_some_and(|it| it.eq_ignore_ascii_case(b"multipart/"))
+    method == Method::POST && begins_with(headers, "content-type", "multipart/form-data")
 }
 
-/// HTTP middleware around the S3 library. It limits how many browser form uploads run at once, because each is held in memory as a
-/// whole. It adds a request id to error responses, keeps browsers from running stored files, and works around a bug of boto3, the S3
-/// client for Python.
+/// Whether a header begins with this text, in any case of letters.
+fn begins_with(headers: &HeaderMap, name: &str, text: &str) -> bool {
+    let beginning = headers
+        .get(name)
+        .and_then(|it| it.as_bytes().get(..text.len()));
+    beginning.is_some_and(|it| it.eq_ignore_ascii_case(text.as_bytes()))
+}
+
+/// Passes a request on to the S3 library, with its body in pieces that the library can handle. Refuses an old signature of version 2.
+async fn pass_on(request: Request, next: Next) -> S3Result<Response> {
+    check_age(request.headers())?;
+    if !is_form(request.method(), request.headers()) {
+        let is_chunked = begins_with(request.headers(), "x-amz-content-sha256", "STREAMING-");
+        let request = request.map(|body| if is_chunked { cut_chunks(body) } else { body });
+        return Ok(next.run(request).await);
+    }
+    let ((head, form), most) = (request.into_parts(), FORM_BYTES_MAX + FORM_FIELDS_BYTES_MAX);
+    if form.size_hint().lower() > most {
+        let sentence = "the file of a form has at most 8 MiB. Nothing was stored";
+        return Err(s3_error!(EntityTooLarge, "{sentence}"));
+    }
+    // The library gets a form in one piece: it fails if a piece ends with a carriage return, and the next one is large.
+    let _permit = FORMS.acquire().await;
+    let form = to_bytes(form, most as usize).await;
+    Ok(next
+        .run(Request::from_parts(
+            head,
+            form.map_err(body_broke_off)?.into(),
+        ))
+        .await)
+}
+
+/// HTTP middleware around the S3 library. It adds a request id to error responses, keeps browsers from running stored files, and works
+/// around a bug of boto3, the S3 client for Python.
 async fn adapt(request: Request, next: Next) -> Response {
     let headers = request.headers();
     // With `Expect`, boto3 waits for "100 Continue". The server sends that when it begins to read a body, so never for an empty file.
     // boto3 then misreads the next response on the same connection. Closing the connection prevents that.
     let is_empty = headers.get(CONTENT_LENGTH).is_some_and(|it| it == "0");
     let must_close = is_empty && headers.contains_key(EXPECT);
-    let _permit = match is_form(request.method(), headers) {
-        true => FORMS.acquire().await.ok(),
-        false => None,
-    };
-    let mut response = next.run(request).await;
+    let mut response = pass_on(request, next).await.unwrap_or_else(|error| {
+        let response = error.to_http_response().map(|it| it.map(Body::new));
+        response.unwrap_or_else(|_| StatusCode::INTERNAL_SERVER_ERROR.into_response())
+    });
     if response.status().is_client_error() || response.status().is_server_error() {
         response = rewrite_error(response).await;
     }
@@ -105,12 +135,14 @@ async fn rewrite_error(response: Response) -> Response {
     head.headers.insert("x-amz-request-id", id.into());
     let text = to_bytes(body, ERROR_BYTES_MAX).await.unwrap_or_default();
     let mut text = String::from_utf8_lossy(&text).into_owned();
+    // Only the beginning counts, since the rest of a message may be a name that the client has chosen.
+    let says = |words: &str| text.contains(&format!("<Message>{words}"));
     // Amazon answers 403, not 400, to a form upload that breaks its policy, and to a presigned URL without a valid time.
-    if text.contains("Policy condition") || text.contains("missing presigned url") {
+    if says("Policy condition") || says("missing presigned url") {
         head.status = StatusCode::FORBIDDEN;
     }
     // The client s3cmd first signs for the region "US", and retries with the region that an error with this code names.
-    if text.contains("invalid credential region") {
+    if says("invalid credential region") {
         text = text.replace("InvalidRequest", "AuthorizationHeaderMalformed");
         text = text.replace("</Error>", "<Region>us-east-1</Region></Error>");
     }
@@ -132,7 +164,7 @@ mod tests {
     fn a_form_is_known_in_any_case_of_letters() {
         for (kind, expected) in [
             ("Multipart/Form-Data; boundary=a", true),
-            ("text/xml", false),
+            ("multipart/mixed; boundary=a", false),
         ] {
             let headers = HeaderMap::from_iter([(CONTENT_TYPE, HeaderValue::from_static(kind))]);
             assert_eq!(is_form(&Method::POST, &headers), expected, "{kind}");

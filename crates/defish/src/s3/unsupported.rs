@@ -5,6 +5,7 @@ use axum::http::{HeaderMap, HeaderValue, Method};
 use s3s::{S3Result, s3_error};
 
 use super::checks::{CHECKSUM_NAMES, CHECKSUM_PREFIX};
+use super::conditions::bare_etag;
 use super::request::Request;
 
 /// How the headers of such features begin.
@@ -25,6 +26,9 @@ const UNREADABLE: &str = "abac analytics annotation intelligent-tiering inventor
 
 /// The parameters that any change may have, besides those that begin with `x-`: those of a presigned address of version 2.
 const OF_SIGNATURES: &str = "AWSAccessKeyId Expires Signature content-md5 content-type";
+
+/// How the headers begin that name a condition or the source of a copy.
+const NEVER_EMPTY: [&str; 3] = ["if-", "x-amz-if-", "x-amz-copy-source"];
 
 /// Checks the parameters and the headers of a request.
 ///
@@ -56,7 +60,23 @@ pub fn check_request(request: &Request) -> S3Result<()> {
             return Err(s3_error!(NoSuchVersion, "files have no versions here"));
         }
     }
+    if !method.is_safe() {
+        check_conditions(request)?;
+    }
     check_headers(&request.http.headers)
+}
+
+/// Refuses a change that would be made without the condition, or without the source, that its client has in mind.
+fn check_conditions(request: &Request) -> S3Result<()> {
+    // A header is empty when a script has not set its variable. A copy without a source would write an empty file.
+    for (name, value) in &request.http.headers {
+        let is_needed = NEVER_EMPTY.iter().any(|it| name.as_str().starts_with(it));
+        if is_needed && bare_etag(&String::from_utf8_lossy(value.as_bytes())).is_empty() {
+            let sentence = format!("{name} is empty, and nothing was changed");
+            return Err(s3_error!(InvalidArgument, "{sentence}"));
+        }
+    }
+    Ok(())
 }
 
 /// Checks the headers of a request, or the fields of a form.

@@ -1,17 +1,19 @@
 //! Uploads in parts: how they begin, and how they become files.
 
-use defish_core::limits::PARTS;
+use defish_core::limits::{INLINE_BYTES, PARTS};
 use defish_core::model::{
     BeginUpload, Complete, Condition, File, Headers, ListParts, Named, Order, Path, Question,
     UploadOf, UploadPart, UploadParts, Why,
 };
 use md5::{Digest as _, Md5};
+use prost::Message as _;
 use s3s::dto::{CompletedMultipartUpload, ETag};
-use s3s::{S3Result, s3_error};
+use s3s::{S3Error, S3Result, s3_error};
 
 use super::checks::{
     CHECKSUM_NAMES, CHECKSUM_PREFIX, CHECKSUM_TYPE, as_header, checksum_mismatch, combined,
 };
+use super::conditions::has_write_conditions;
 use super::headers::{checksums, headers_to_keep, set};
 use super::request::{Request, Response, upload_id};
 use super::xml::Xml;
@@ -29,7 +31,15 @@ impl Node {
             "CRC64NVME" => "FULL_OBJECT".to_owned(),
             _ => "COMPOSITE".to_owned(),
         });
+        // Amazon's library for C writes the type in small letters.
         let checksum_type = request.header(CHECKSUM_TYPE).or(default_type);
+        let checksum_type = checksum_type.map(|it| it.to_uppercase());
+        // The library minio-go names its condition only here, so it is kept until the upload is completed.
+        let condition = self.write_condition(request).await?.encode_to_vec();
+        if condition.len() > INLINE_BYTES {
+            return Err(s3_error!(InvalidArgument, "no ETag is so long"));
+        }
+        file.inline = Some(condition.into());
         file.headers = headers_to_keep(&request.http.headers);
         let type_header = checksum_type.map(|it| (CHECKSUM_TYPE.to_owned(), it.into_bytes()));
         file.headers.extend(type_header.clone());
@@ -72,9 +82,14 @@ impl Node {
             // This may be a retry for an upload that is complete. Then the command gets the earlier answer, and else a refusal.
             Err(error) if error.is(Why::NoSuchUpload) => complete.parts.clear(),
             uploaded => {
-                let checksum = whole_checksum(request, uploaded?, &complete.parts)?;
+                let uploaded: UploadParts = uploaded?;
+                let kept = uploaded.file.inline.clone().unwrap_or_default();
+                let checksum = whole_checksum(request, uploaded, &complete.parts)?;
                 complete.headers.extend(as_header(&checksum));
-                complete.condition = self.write_condition(request).await?;
+                complete.condition = match has_write_conditions(request) {
+                    true => self.write_condition(request).await?,
+                    false => Condition::decode(kept).map_err(S3Error::internal_error)?,
+                };
             }
         }
         // `named` has the id and the ETag of the new file.
@@ -110,21 +125,22 @@ fn whole_checksum(
         let sentence = format!("the parts have {size} bytes, not the size that was announced");
         return Err(s3_error!(InvalidRequest, "{sentence}. Nothing was stored"));
     }
-    // The client chose the type when the upload began. `FULL_OBJECT` is a checksum of all bytes; the other type is a checksum of
-    // the parts' checksums.
+    // The client may have chosen the type when the upload began. `FULL_OBJECT`, the default, is a checksum of all bytes; the other
+    // type is a checksum of the parts' checksums. A client that has chosen none may name either.
     let kind = uploaded.file.headers.get(CHECKSUM_TYPE);
-    let Some(computed) = combined(&parts, kind.is_some_and(|it| it == b"FULL_OBJECT")) else {
-        return Ok(String::new());
-    };
+    let computed = combined(&parts, kind.is_none_or(|it| it == b"FULL_OBJECT"));
+    let of_sums = combined(&parts, false).filter(|_| kind.is_none());
     // A checksum of checksums ends with a hyphen and the number of parts. Clients may leave that out.
-    let accepted = [&*computed, computed.split('-').next().unwrap_or_default()];
-    for name in CHECKSUM_NAMES {
+    let all = computed.iter().chain(&of_sums);
+    let accepted =
+        Vec::from_iter(all.flat_map(|it| [it, it.split('-').next().unwrap_or_default()]));
+    for name in CHECKSUM_NAMES.into_iter().filter(|_| !accepted.is_empty()) {
         let expected = request.header(&format!("{CHECKSUM_PREFIX}{name}"));
         if expected.is_some_and(|it| !accepted.contains(&&*format!("{name}={it}"))) {
             return Err(checksum_mismatch());
         }
     }
-    Ok(computed)
+    Ok(computed.unwrap_or_default())
 }
 
 /// The upload that a request names.
