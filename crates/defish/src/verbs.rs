@@ -41,7 +41,7 @@ pub enum Verb {
     Get {
         /// Its bucket and its name
         remote: String,
-        /// Where to write it: a file, a folder, or /dev/stdout
+        /// Where to write it: a file or a folder; - or /dev/stdout is standard output
         local: PathBuf,
         #[command(flatten)]
         s3: remote::Options,

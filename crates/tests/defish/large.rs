@@ -1,6 +1,7 @@
 //! The command line with large files.
 
-use std::io::Write as _;
+use std::io::{Read as _, Write as _};
+use std::os::unix::process::ExitStatusExt as _;
 use std::process::{Child, Stdio};
 
 use defish_core::limits::{BLOCK_BYTES, PAGE_BYTES, PART_BYTES};
@@ -101,6 +102,33 @@ fn an_upload_that_fails_leaves_nothing() {
         .eventually("only its two parts are left", SOON, |cluster| {
             (parts(cluster).ok()?.len() == 2).then_some(())
         });
+}
+
+#[test]
+fn an_interrupted_download_leaves_nothing_and_stops_a_loop_of_the_shell() {
+    let files = Files::started(1);
+    let folder = files.file("downloads");
+    std::fs::create_dir(&folder).unwrap();
+    // A node that sends only the beginning of a file.
+    let node = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = format!("http://{}", node.local_addr().unwrap());
+    let mut get = files.command(1, &["get", "photos/cat", &folder]);
+    let mut get = get.env("AWS_ENDPOINT_URL", address).spawn().unwrap();
+    node.set_nonblocking(true).unwrap();
+    let cluster = &files.cluster;
+    let (mut caller, _) = cluster.eventually("it calls", SOON, |_| node.accept().ok());
+    caller.read_exact(&mut [0]).unwrap();
+    let beginning = b"HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\nme";
+    caller.write_all(beginning).unwrap();
+    let names = || std::fs::read_dir(&folder).unwrap();
+    cluster.eventually("it writes", SOON, |_| names().next()?.ok());
+    let (id, signal) = (
+        rustix::process::Pid::from_child(&get),
+        rustix::process::Signal::INT,
+    );
+    rustix::process::kill_process(id, signal).unwrap();
+    assert_eq!(get.wait().unwrap().signal(), Some(signal.as_raw()));
+    assert_eq!(names().count(), 0);
 }
 
 #[test]

@@ -11,7 +11,11 @@ mod large;
 mod repair;
 mod secure;
 
-use files::{Files, SOON};
+use std::fs::{File, Permissions};
+use std::io::{Seek as _, Write as _};
+use std::os::unix::fs::PermissionsExt as _;
+
+use files::{Files, SOON, have_copies};
 use wire::raft::NodeStatus;
 
 #[test]
@@ -191,4 +195,75 @@ fn a_revoked_key_opens_nothing() {
         String::from_utf8_lossy(&refused.stderr).contains("InvalidAccessKeyId"),
         "{refused:?}"
     );
+}
+
+#[test]
+fn no_key_is_made_for_a_bucket_without_a_name() {
+    let files = Files::started(1);
+    for bucket in ["", "s3://photos"] {
+        let refused = files.run(1, &["keys", "create", "anna", "--bucket", bucket]);
+        assert_eq!(refused.status.code(), Some(2), "{refused:?}");
+    }
+    assert!(!files.says(1, &["keys", "list"]).contains("anna"));
+}
+
+#[test]
+fn standard_input_and_output_go_on_where_the_shell_has_left_them() {
+    let files = Files::started(1);
+    let (here, all) = (files.file("here"), files.file("all"));
+    std::fs::write(&here, "head body").unwrap();
+    let mut input = File::open(&here).unwrap();
+    input.seek_relative(5).unwrap();
+    let mut put = files.command(1, &["put", "/dev/stdin", "photos/body"]);
+    assert!(put.stdin(input).status().unwrap().success());
+    let mut output = File::create(&all).unwrap();
+    for name in ["/dev/stdout", "/dev/fd/1", "-"] {
+        let mut get = files.command(1, &["get", "photos/body", name]);
+        let get = get.stdout(output.try_clone().unwrap());
+        assert!(get.current_dir(files.file("")).status().unwrap().success());
+        output.write_all(b", ").unwrap();
+    }
+    assert_eq!(std::fs::read_to_string(all).unwrap(), "body, body, body, ");
+}
+
+#[test]
+fn a_download_replaces_only_its_file_and_keeps_it_private() {
+    let files = Files::started(1);
+    let (here, beside) = (files.file("here"), files.file("here.unfinished"));
+    std::fs::write(&here, "secret").unwrap();
+    std::fs::write(&beside, "of another download").unwrap();
+    files.says(1, &["put", &here, "photos/secret"]);
+    std::fs::write(&here, "older").unwrap();
+    std::fs::set_permissions(&here, Permissions::from_mode(0o4600)).unwrap();
+    files.says(1, &["get", "photos/secret", &here]);
+    assert_eq!(std::fs::read(&here).unwrap(), b"secret");
+    let mode = std::fs::metadata(&here).unwrap().permissions().mode();
+    assert_eq!(mode & 0o7777, 0o600);
+    assert_eq!(std::fs::read(beside).unwrap(), b"of another download");
+}
+
+#[test]
+fn a_reader_that_has_gone_changes_no_work_and_no_exit_code() {
+    let mut files = Files::started(3);
+    let unread = |files: &Files, words: &[&str]| {
+        let (_, output) = std::io::pipe().unwrap();
+        let status = files.command(1, words).stdout(output).status();
+        status.unwrap().code()
+    };
+    let (here, rescued) = (files.file("here"), files.file("rescued"));
+    std::fs::write(&here, [7; 5000]).unwrap();
+    files.says(1, &["put", &here, "photos/cat.jpg"]);
+    files
+        .cluster
+        .eventually("three copies", SOON, |it| have_copies(it, 3).ok());
+    files.cluster.kill(3);
+    let data = files.cluster.data(3);
+    std::fs::write(data.join("files/parts/1"), "no label").unwrap();
+    let rescue = ["rescue", data.to_str().unwrap(), &rescued];
+    assert_eq!(unread(&files, &rescue), Some(1));
+    let cat = std::fs::read(format!("{rescued}/photos/cat.jpg"));
+    assert_eq!(cat.unwrap(), [7; 5000]);
+    files.cluster.eventually("somebody should look", SOON, |_| {
+        (unread(&files, &["status", "--exit-code"]) == Some(22)).then_some(())
+    });
 }

@@ -55,9 +55,7 @@ fn repair_is_slow_only_while_some_node_serves_a_client() {
     };
 
     // The download stops in the middle, because its file is a pipe that nobody reads.
-    let pipe = Command::new("mkfifo")
-        .arg(files.file("back.unfinished"))
-        .status();
+    let pipe = Command::new("mkfifo").arg(files.file("back")).status();
     assert!(pipe.unwrap().success());
     let await_quiet = |files: &Files| {
         files.cluster.eventually("no client", SOON, |_| {

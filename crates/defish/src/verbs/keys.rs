@@ -4,6 +4,7 @@ use std::io::{Write as _, stdout};
 use std::sync::Arc;
 
 use clap::{Subcommand, ValueEnum};
+use defish_core::limits::BUCKET_NAMES;
 use defish_core::model::{Key, Keys, Order, Question, Role};
 use rand::distr::{Alphanumeric, SampleString as _};
 
@@ -23,8 +24,8 @@ pub enum Verb {
         #[arg(long, value_enum, default_value = "writer")]
         role: Allowed,
         /// Only for this bucket
-        #[arg(long, default_value = "")]
-        bucket: String,
+        #[arg(long, value_parser = bucket_name)]
+        bucket: Option<String>,
     },
     /// List all keys, without their secrets
     List,
@@ -42,8 +43,14 @@ pub enum Allowed {
     Reader = Role::Reader as isize,
     /// And to write and to delete
     Writer = Role::Writer as isize,
-    /// And to make buckets
+    /// And to make and delete buckets
     Admin = Role::Admin as isize,
+}
+
+/// Above all, refuses an empty name, as from a variable that is not set: the key would be for all buckets.
+fn bucket_name(name: &str) -> Result<String, &'static str> {
+    let is_valid = s3s::path::check_bucket_name(name);
+    is_valid.then(|| name.to_owned()).ok_or(BUCKET_NAMES)
 }
 
 /// `defish keys`: creates, lists or revokes the access keys with which S3 clients sign their requests. The keys are stored in the file
@@ -57,7 +64,7 @@ pub async fn run(index: IndexClient, verb: Verb) -> anyhow::Result<()> {
                 secret: random(SECRET_LENGTH),
                 name,
                 role: role as i32,
-                bucket,
+                bucket: bucket.unwrap_or_default(),
             };
             // `append_once` uses an idempotency key, so that a late retry cannot bring back a key that was revoked meanwhile.
             Arc::new(index)
@@ -75,7 +82,8 @@ pub async fn run(index: IndexClient, verb: Verb) -> anyhow::Result<()> {
                     "" => "all buckets".to_owned(),
                     bucket => format!("the bucket {bucket}"),
                 };
-                writeln!(stdout(), "{}  {role} of {scope}: {}", key.id, key.name)?;
+                let name = super::printable(&key.name);
+                writeln!(stdout(), "{}  {role} of {scope}: {name}", key.id)?;
             }
         }
         Verb::Revoke { id } => {

@@ -9,11 +9,12 @@ use axum::body::Body;
 use axum::http::{Method, StatusCode, request::Builder};
 use defish_core::limits::{FILE_BYTES, LEAST_PART_BYTES, PART_BYTES, PARTS};
 use futures_util::TryStreamExt as _;
-use tokio::{fs::File, io::AsyncReadExt as _, time::timeout};
+use tokio::io::{AsyncReadExt as _, AsyncSeekExt as _};
+use tokio::{fs::File, time::timeout};
 use tokio_util::io::ReaderStream;
 
 use super::remote::{self, Remote, element, expect, read_xml, split_name};
-use super::transfer::Progress;
+use super::transfer::{Progress, standard};
 use crate::locked;
 
 /// How much of a file is read at once.
@@ -27,7 +28,7 @@ const ABORT_DEADLINE: Duration = Duration::from_secs(15);
 
 #[derive(Debug, clap::Args)]
 pub struct Put {
-    /// The file on this machine; /dev/stdin reads standard input
+    /// The file on this machine; - or /dev/stdin reads standard input
     local: PathBuf,
     /// Its bucket, which is made if it is missing, and its name there; after a slash at the end comes the local name
     remote: String,
@@ -48,6 +49,7 @@ impl Put {
         let s3 = &self.s3.clone().open()?;
         let mut path = self.remote.trim_start_matches('/').to_owned();
         if path.ends_with('/') {
+            ensure!(self.local != Path::new("-"), "write a name after {path}");
             path += &self.local.file_name().unwrap_or_default().to_string_lossy();
         }
         let (bucket, _) = split_name(&path)?;
@@ -150,10 +152,14 @@ struct Source {
 
 impl Source {
     async fn open(local: &Path, part_mib: Option<u64>) -> Result<Source> {
-        let file = File::open(local).await?;
-        let about = file.metadata().await?;
+        let mut file = match standard(std::io::stdin(), ["/dev/stdin", "/dev/fd/0"], local)? {
+            Some(input) => input,
+            None => File::open(local).await?,
+        };
+        let (about, skipped) = (file.metadata().await?, file.stream_position().await);
         // The files in /proc have the size 0, whatever is in them.
-        let left = Some(about.len()).filter(|size| about.is_file() && *size > 0);
+        let left = skipped.ok().and_then(|it| about.len().checked_sub(it));
+        let left = left.filter(|left| about.is_file() && *left > 0);
         let size = left.unwrap_or(0);
         ensure!(
             size <= FILE_BYTES,

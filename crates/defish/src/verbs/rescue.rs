@@ -2,24 +2,23 @@
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
-use std::io::{Read as _, Write as _, stdout};
+use std::io::{self, Read as _, Write as _, stdout};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result};
 use defish_core::limits::BLOCK_BYTES;
 
-use super::{printable, status::files_counted};
+use super::{printable, status::files_counted, transfer::unfinished};
 use crate::disk::{Label, id_of, label_of};
+
+/// So many files with the same id can be in the folder `_renamed`. Each cluster that has used a disk may have given that id.
+const SAME_IDS_MAX: usize = 100;
 
 /// The parts of one file, by their numbers.
 type Parts = BTreeMap<u32, (PathBuf, Label)>;
 
-/// The id of a file, and the plus signs at the end of its part's file name. A store adds one when it moves a part to `aside`, and
-/// finds a part of another cluster with the same id there.
-type Version = (u64, String);
-
-/// Files by bucket and name. One name can have several versions, of which the newest is the highest.
-type Files = BTreeMap<(String, String), BTreeMap<Version, Parts>>;
+/// Files by bucket and name. One name can have several versions, each with its id. The newest is the last.
+type Files = BTreeMap<(String, String), Vec<(u64, Parts)>>;
 
 /// `defish rescue`: recovers the files from the disk of one node, without a cluster, and writes them to `out/BUCKET/NAME`. A file that
 /// is damaged or lacks parts is reported, and makes the command fail at its end.
@@ -35,97 +34,75 @@ pub fn run(disk: &Path, out: &Path) -> Result<()> {
     let (files, mut failed) = find_files(folder)?;
     let mut written = 0;
     for ((bucket, key), versions) in files {
-        for (newer_versions, ((id, signs), parts)) in versions.into_iter().rev().enumerate() {
-            let id = format!("{id}{signs}");
-            let mut target = target(out, &bucket, &key);
-            if newer_versions > 0 {
-                target.add_extension(&id);
+        let (name, named) = (format!("{bucket}/{key}"), target(out, &bucket, &key));
+        for (newer_versions, (id, parts)) in versions.iter().rev().enumerate() {
+            let places = [named.clone(), named.with_added_extension(id.to_string())];
+            // S3 allows longer names than a disk does, and a file `a` beside a file `a/b`. No bucket is called `_renamed`.
+            let renamed = |signs| out.join(format!("_renamed/{id}{}", "+".repeat(signs)));
+            let places = places.into_iter().skip(newer_versions.min(1));
+            let result = rescue(parts, places.chain((0..SAME_IDS_MAX).map(renamed)));
+            written += u64::from(result.is_ok());
+            failed += u64::from(result.is_err());
+            match result {
+                Ok(place) if place == named => {}
+                Ok(place) => say(format!("a version of {name} is {}", place.display())),
+                Err(error) => say(format!("{name}: {error:#}")),
             }
-            let name = format!("{bucket}/{}", printable(&key));
-            // S3 allows longer names than a disk does, and a file `a` beside a file `a/b`. And nothing is overwritten: it may be
-            // a newer version from another disk. No bucket is called `_renamed`.
-            if target.symlink_metadata().is_ok() || create_unfinished(&target).is_err() {
-                target = out.join(format!("_renamed/{id}"));
-                while target.symlink_metadata().is_ok() {
-                    target.as_mut_os_string().push("+");
-                }
-                let place = target.display();
-                writeln!(stdout(), "{name} cannot have its name here, and is {place}")?;
-            }
-            match write(&target, &parts) {
-                Ok(()) => written += 1,
-                Err(error) => {
-                    failed += 1;
-                    writeln!(stdout(), "{name}: {error:#}")?;
-                }
-            }
-            // Warn about a file from a multipart upload (`upload` is not 0): nothing on the disk says how many parts it had, so its
-            // end may be missing.
-            if let Some((last, (_, label))) = parts.last_key_value()
-                && label.upload != 0
-            {
+            // Only the parts of a multipart upload have numbers. Nothing on the disk says how many there were.
+            if let Some(last @ 1..) = parts.keys().next_back() {
                 let doubt = "One disk cannot tell whether later ones are missing";
-                writeln!(
-                    stdout(),
-                    "{name} came in parts, and the last one here is part {last}. {doubt}"
-                )?;
+                say(format!("{name} came in parts, up to part {last}. {doubt}"));
             }
         }
     }
     let note = "Files of up to 1 KiB are in the log, and not on this disk";
     let written = files_counted(written);
-    writeln!(stdout(), "rescued to {}: {written}. {note}", out.display())?;
+    say(format!("rescued to {}: {written}. {note}", out.display()));
     let failed_files = files_counted(failed);
     anyhow::ensure!(failed == 0, "{failed_files} could not be rescued whole");
     Ok(())
 }
 
+/// Prints a line. The rescue goes on if nobody reads it.
+fn say(line: String) {
+    let _ = writeln!(stdout(), "{}", printable(&line));
+}
+
 /// For recovery without a cluster: reads the *label* (trailer) of each *part* (piece of a file) in a node's `folder`, and groups the
-/// parts by bucket and name, then by the id of the file's version, then by part number. Also returns how many parts have no
-/// readable label.
+/// parts by bucket and name, then by version, then by part number. Also returns how many parts have no readable label.
 fn find_files(folder: &Path) -> Result<(Files, u64)> {
     // `aside` has the parts that were moved away, for example after the index was restored from a backup. It may be missing.
     let aside = fs::read_dir(folder.join("aside")).into_iter().flatten();
-    let entries = fs::read_dir(folder.join("parts"))?.chain(aside);
-    let mut entries: Vec<_> = entries.collect::<Result<_, _>>()?;
-    // A part's file name is its id, and ids grow. So if a part number was uploaded twice, the higher id replaces the lower below.
-    // Among equal ids, those in `aside` are older, and come first.
-    let version_in = |entry: &fs::DirEntry| version_of(&entry.file_name().to_string_lossy());
-    entries.sort_by_cached_key(|entry| (version_in(entry).0, entry.path()));
-    let (mut files, mut damaged) = (Files::new(), 0);
-    for entry in entries {
-        let path = entry.path();
+    let (mut found, mut damaged) = (Vec::new(), 0);
+    for entry in fs::read_dir(folder.join("parts"))?.chain(aside) {
+        let (name, path) = entry.map(|it| (it.file_name(), it.path()))?;
+        // In `aside`, a name that was taken has got a plus sign.
+        let id = id_of(name.to_string_lossy().trim_end_matches('+').as_ref());
         match label_of(&path) {
-            Ok(label) => {
-                // A file has the id of its multipart upload. Without one (0), it has the id of its only part.
-                let mut version = match label.upload {
-                    0 => version_in(&entry),
-                    upload => (upload, String::new()),
-                };
-                let name = (label.bucket.clone(), label.key.clone());
-                let versions = files.entry(name).or_default();
-                // Two clusters may have given the same id, to a part in `aside` and to one in `parts`. Only a whole file has part 0.
-                let is_other_file = |parts: &Parts| label.upload == 0 || parts.contains_key(&0);
-                while versions.get(&version).is_some_and(is_other_file) {
-                    version.1.push('+');
-                }
-                let parts = versions.entry(version).or_default();
-                parts.insert(label.number, (path, label));
-            }
+            Ok(label) => found.push((id.unwrap_or(0), path, label)),
             Err(error) => {
                 damaged += 1;
                 let path = path.display();
-                writeln!(stdout(), "{path} is damaged, and left out: {error}")?;
+                say(format!("{path} is damaged, and left out: {error}"));
             }
         }
     }
+    // The oldest first. Among equal dates and ids, those in `aside` are older.
+    found.sort_by_cached_key(|(id, path, label)| (label.date, *id, path.clone()));
+    let mut files = Files::new();
+    for (id, path, label) in found {
+        let name = (label.bucket.clone(), label.key.clone());
+        let versions = files.entry(name).or_default();
+        // A file has the id of its multipart upload. Without one (0), it has the id of its only part, whose number is 0.
+        let id = if label.upload == 0 { id } else { label.upload };
+        let is_its_upload = |it: &(u64, Parts)| it.0 == label.upload && !it.1.contains_key(&0);
+        let begun = versions.iter().position(is_its_upload);
+        let mut parts = begun.map_or_else(Parts::new, |at| versions.remove(at).1);
+        // A part that was uploaded again replaces the earlier one.
+        parts.insert(label.number, (path, label));
+        versions.push((id, parts));
+    }
     Ok((files, damaged))
-}
-
-/// Splits the name of a part's file into the id and the plus signs.
-fn version_of(name: &str) -> Version {
-    let (id, signs) = name.split_at(name.trim_end_matches('+').len());
-    (id_of(id.as_ref()).unwrap_or(0), signs.to_owned())
 }
 
 /// Where a file goes. A name that would lead out of the folder is written in another way.
@@ -141,44 +118,72 @@ fn target(out: &Path, bucket: &str, key: &str) -> PathBuf {
     target
 }
 
-/// Makes the empty file `target.unfinished`, and its folders.
-fn create_unfinished(target: &Path) -> Result<(File, PathBuf)> {
-    fs::create_dir_all(target.parent().unwrap_or(target))?;
-    let unfinished = target.with_added_extension("unfinished");
-    Ok((File::create(&unfinished)?, unfinished))
+/// Recovers one file to the first of `places` that is free and that the disk allows, and returns that place. Nothing is overwritten: it
+/// may be a newer version from another disk. If another disk has given the same bytes, they are not written again.
+fn rescue(parts: &Parts, places: impl Iterator<Item = PathBuf>) -> Result<PathBuf> {
+    let mut refusal = io::Error::from(io::ErrorKind::AlreadyExists);
+    for place in places {
+        let folder = fs::create_dir_all(place.parent().unwrap_or(&place));
+        let unfinished = unfinished(&place);
+        let created = match folder.and_then(|()| place.symlink_metadata()) {
+            Ok(_) if has_bytes_of(&place, parts).unwrap_or(false) => return Ok(place),
+            Ok(_) => continue,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => File::create_new(&unfinished),
+            Err(error) => Err(error),
+        };
+        match created {
+            Ok(file) => {
+                let rest = || format!("{} has what could be rescued", unfinished.display());
+                write(file, parts).with_context(rest)?;
+                return Ok(fs::rename(unfinished, &place).map(|()| place)?);
+            }
+            Err(error) => refusal = error,
+        }
+    }
+    Err(refusal).context("it cannot be written")
 }
 
-/// Recovers one file: concatenates its `parts` into `target`. Each part is a file on disk with the data and then a *label*, a trailer
-/// with the size and a checksum for each block.
-///
-/// The bytes go to `target.unfinished`, which is renamed at the end. If a block is damaged or a part number is missing, an error is
-/// returned, and that file stays with what was written, so that the operator can still use it.
-fn write(target: &Path, parts: &Parts) -> Result<()> {
-    let (mut file, unfinished) = create_unfinished(target)?;
+/// Whether the file at `place` has the bytes of all parts of a file. Where this disk has a damaged block, its checksum must do.
+fn has_bytes_of(place: &Path, parts: &Parts) -> io::Result<bool> {
+    let size: u64 = parts.values().map(|(_, label)| label.size).sum();
+    let mut is_same = missing_numbers(parts).is_empty() && place.metadata()?.len() == size;
+    let file = File::open(place)?;
     for (path, label) in parts.values() {
-        // The label follows the bytes.
-        let mut part = File::open(path)?.take(label.size);
-        for sum in &label.sums {
-            let mut block = Vec::new();
-            part.by_ref().take(BLOCK_BYTES).read_to_end(&mut block)?;
-            anyhow::ensure!(
-                crc32c::crc32c(&block) == *sum,
-                "part {} is damaged: {} is as far as it is good",
-                path.display(),
-                unfinished.display()
-            );
-            file.write_all(&block)?;
+        let part = File::open(path)?;
+        let mut pairs = blocks(&file, label).zip(blocks(&part, label));
+        is_same = is_same && pairs.all(|(old, new)| old.is_some() && (new.is_none() || old == new));
+    }
+    Ok(is_same)
+}
+
+/// Joins the `parts` of a file. After an error, `file` has what comes before the first damaged block, or all parts that this disk has.
+fn write(mut file: File, parts: &Parts) -> Result<()> {
+    for (path, label) in parts.values() {
+        for block in blocks(&File::open(path)?, label) {
+            let damage = || format!("it ends at damage to {}", path.display());
+            file.write_all(&block.with_context(damage)?)?;
         }
     }
     file.sync_all()?;
-    let missing = missing_numbers(parts);
+    let missing = missing_numbers(parts).join(", ");
     anyhow::ensure!(
         missing.is_empty(),
-        "these parts are not on this disk, or were never written: {}. The others are joined in {}",
-        missing.join(", "),
-        unfinished.display()
+        "these parts are not on this disk, or were never written: {missing}"
     );
-    Ok(fs::rename(unfinished, target)?)
+    Ok(())
+}
+
+/// Reads the blocks of one part. `None` stands for a block that cannot be read, or has not the checksum of the label.
+fn blocks(from: &File, label: &Label) -> impl Iterator<Item = Option<Vec<u8>>> {
+    let mut part = from.take(label.size);
+    label.sums.iter().map(move |sum| {
+        let mut block = Vec::new();
+        part.by_ref()
+            .take(BLOCK_BYTES)
+            .read_to_end(&mut block)
+            .ok()?;
+        (crc32c::crc32c(&block) == *sum).then_some(block)
+    })
 }
 
 /// The gaps in the numbers of the parts, like `1` and `3 to 5`. Those of an upload begin at 1; the only part of a PUT has 0.
@@ -200,82 +205,146 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
 
+    /// A folder for tests, with the disk of a store and the folder `out` in it.
+    struct Folder(tempfile::TempDir);
+
+    impl Folder {
+        fn new() -> Folder {
+            let folder = tempfile::tempdir().unwrap();
+            for name in ["parts", "aside"] {
+                fs::create_dir(folder.path().join(name)).unwrap();
+            }
+            Folder(folder)
+        }
+
+        fn path(&self, name: &str) -> PathBuf {
+            self.0.path().join(name)
+        }
+
+        /// Stores `text` as a part of the file `key` in the bucket `b`.
+        fn store(&self, part: &str, key: &str, text: &str, mut label: Label) {
+            (label.bucket, label.key) = ("b".to_owned(), key.to_owned());
+            label.add(text.as_bytes());
+            fs::write(self.path(part), [text.as_bytes(), &label.ending()].concat()).unwrap();
+        }
+
+        fn rescue(&self) -> Result<()> {
+            run(self.0.path(), &self.path("out"))
+        }
+
+        fn read(&self, rescued: &str) -> String {
+            fs::read_to_string(self.path("out").join(rescued)).unwrap_or_default()
+        }
+
+        fn names_in(&self, folder: &str) -> Vec<String> {
+            let files = fs::read_dir(self.path("out").join(folder)).unwrap();
+            let mut names =
+                Vec::from_iter(files.map(|it| it.unwrap().file_name().into_string().unwrap()));
+            names.sort();
+            names
+        }
+    }
+
+    fn dated(date: u64, upload: u64, number: u32) -> Label {
+        Label {
+            date,
+            upload,
+            number,
+            ..Label::default()
+        }
+    }
+
     #[test]
-    fn a_file_with_a_gap_does_not_get_its_name() {
-        let folder = tempfile::tempdir().unwrap();
-        let [part, target] = ["part", "cat"].map(|it| folder.path().join(it));
-        File::create(&part).unwrap();
-        let parts = |numbers: [u32; 2]| {
-            numbers
-                .map(|it| (it, (part.clone(), Label::default())))
-                .into()
-        };
-        let error = write(&target, &parts([2, 6])).unwrap_err().to_string();
-        assert!(error.contains("never written: 1, 3 to 5."), "{error}");
-        assert!(!target.exists() && target.with_extension("unfinished").exists());
-        write(&target, &parts([1, 2])).unwrap();
-        assert!(target.exists());
+    fn a_file_with_a_gap_or_with_damage_does_not_get_its_name() {
+        let folder = Folder::new();
+        folder.store("parts/2", "cat", "two ", dated(0, 9, 2));
+        folder.store("parts/6", "cat", "six", dated(0, 9, 6));
+        folder.store("parts/7", "dog", "bark", Label::default());
+        let mut damaged = fs::read(folder.path("parts/7")).unwrap();
+        damaged[0] = b'p';
+        fs::write(folder.path("parts/7"), damaged).unwrap();
+        let error = folder.rescue().unwrap_err().to_string();
+        assert_eq!(error, "2 files could not be rescued whole");
+        let names = folder.names_in("b");
+        assert!(names.iter().all(|it| it.ends_with(".unfinished")));
+        assert_eq!(folder.read(&format!("b/{}", names[0])), "two six");
+        let (files, _) = find_files(folder.0.path()).unwrap();
+        let (_, parts) = &files.values().next().unwrap()[0];
+        assert_eq!(missing_numbers(parts), ["1", "3 to 5"]);
+
+        for number in [1, 3, 4, 5] {
+            folder.store(&format!("parts/{number}"), "cat", "- ", dated(0, 9, number));
+        }
+        assert!(folder.rescue().is_err());
+        assert_eq!(folder.read("b/cat"), "- two - - - six");
     }
 
     #[test]
     fn every_file_is_rescued_and_keeps_its_name_if_the_disk_allows_it() {
-        let folder = tempfile::tempdir().unwrap();
-        let [parts, out] = ["parts", "out"].map(|it| folder.path().join(it));
-        fs::create_dir(&parts).unwrap();
-        let long = "x".repeat(300);
+        let (folder, long) = (Folder::new(), "x".repeat(300));
         let names = ["Grüße/猫 50%.jpg", "a", "a/b", &long, "%2E", "."];
         for (id, key) in names.iter().enumerate() {
-            let mut label = Label::default();
-            (label.bucket, label.key) = ("b".to_owned(), key.to_string());
-            label.add(key.as_bytes());
-            let bytes = [key.as_bytes(), &label.ending()].concat();
-            fs::write(parts.join(id.to_string()), bytes).unwrap();
+            folder.store(&format!("parts/{id}"), key, key, Label::default());
         }
-        run(folder.path(), &out).unwrap();
+        folder.rescue().unwrap();
         let places = [
             "b/Grüße/猫 50%.jpg",
             "b/a",
             "_renamed/2",
             "_renamed/3",
             "b/%2E",
-            "_renamed/5",
+            "b/%2E.5",
         ];
-        let found = places.map(|it| fs::read_to_string(out.join(it)).unwrap_or_default());
-        assert_eq!(found, names);
+        assert_eq!(places.map(|it| folder.read(it)), names);
 
-        fs::write(parts.join("9"), "no label").unwrap();
-        fs::write(out.join("_renamed/2"), "of another cluster").unwrap();
-        let error = run(folder.path(), &out).unwrap_err();
-        let found = ["2", "2+"].map(|it| fs::read_to_string(out.join("_renamed").join(it)).ok());
-        assert_eq!(found.map(Option::unwrap), ["of another cluster", "a/b"]);
+        fs::write(folder.path("parts/9"), "no label").unwrap();
+        fs::write(folder.path("out/_renamed/2"), "c/d").unwrap();
+        let error = folder.rescue().unwrap_err();
         assert_eq!(error.to_string(), "1 file could not be rescued whole");
+        let found = ["_renamed/2", "_renamed/2+"].map(|it| folder.read(it));
+        assert_eq!(found, ["c/d", "a/b"]);
+        // What was there is not written again.
+        assert_eq!(folder.names_in("_renamed"), ["2", "2+", "3"]);
+        assert_eq!(folder.names_in("b"), ["%2E", "%2E.5", "Grüße", "a"]);
+    }
+
+    #[test]
+    fn what_was_written_last_gets_the_name_whatever_its_id() {
+        let folder = Folder::new();
+        folder.store("parts/8", "cat", "old", dated(1, 0, 0));
+        folder.store("parts/7", "cat", "new", dated(2, 0, 0));
+        folder.store("parts/6", "dog", "first attempt", dated(1, 3, 1));
+        folder.store("parts/5", "dog", "second attempt", dated(2, 3, 1));
+        folder.rescue().unwrap();
+        let found = ["b/cat", "b/cat.8", "b/dog"].map(|it| folder.read(it));
+        assert_eq!(found, ["new", "old", "second attempt"]);
+    }
+
+    #[test]
+    fn two_versions_with_the_same_checksum_are_both_rescued_under_a_long_name() {
+        let (folder, name) = (Folder::new(), "ü".repeat(125));
+        let texts = ["vrsvxkqp", "edknxurb"];
+        let [first, second] = texts.map(|it| crc32c::crc32c(it.as_bytes()));
+        assert_eq!(first, second);
+        // As if they were on two disks.
+        for text in texts {
+            folder.store("parts/1", &name, text, Label::default());
+            folder.rescue().unwrap();
+        }
+        let found = [format!("b/{name}"), format!("b/{name}.1")].map(|it| folder.read(&it));
+        assert_eq!(found, texts);
     }
 
     #[test]
     fn parts_of_several_clusters_with_the_same_id_are_all_rescued() {
-        let folder = tempfile::tempdir().unwrap();
-        let [parts, aside, out] = ["parts", "aside", "out"].map(|it| folder.path().join(it));
-        fs::create_dir(&parts).unwrap();
-        fs::create_dir(&aside).unwrap();
-        let names = ["5", "5+", "5 in parts", "9+"];
-        let paths = [
-            aside.join("5"),
-            aside.join("5+"),
-            parts.join("5"),
-            aside.join("9+"),
-        ];
-        for (name, path) in names.iter().zip(paths) {
-            let mut label = Label::default();
-            (label.bucket, label.key) = ("b".to_owned(), "cat".to_owned());
-            label.add(name.as_bytes());
-            fs::write(path, [name.as_bytes(), &label.ending()].concat()).unwrap();
+        let folder = Folder::new();
+        let parts = ["aside/5", "aside/5+", "parts/5", "aside/9+"];
+        for part in parts {
+            folder.store(part, "cat", part, Label::default());
         }
-        run(folder.path(), &out).unwrap();
-        let read = |it| fs::read_to_string(out.join(it)).unwrap_or_default();
-        assert_eq!(
-            ["b/cat.5", "b/cat.5+", "b/cat.5++", "b/cat"].map(read),
-            names
-        );
+        folder.rescue().unwrap();
+        let places = ["_renamed/5+", "_renamed/5", "b/cat.5", "b/cat"];
+        assert_eq!(places.map(|it| folder.read(it)), parts);
     }
 
     #[test]

@@ -20,14 +20,15 @@ pub struct Options {
 /// Prints how the file store is.
 pub async fn run(index: &IndexClient, options: Options) -> anyhow::Result<()> {
     let health = Health::query(index).await?;
-    match options.json {
-        true => writeln!(stdout(), "{}", serde_json::to_string_pretty(&health)?)?,
-        false => print_for_people(&health)?,
-    }
+    let printed = match options.json {
+        true => writeln!(stdout(), "{}", serde_json::to_string_pretty(&health)?),
+        false => print_for_people(&health),
+    };
+    // Also if nobody has read all of that.
     if options.exit_code && !health.look.is_empty() {
         output::exit(LOOK);
     }
-    Ok(())
+    Ok(printed?)
 }
 
 /// Prints the text of `defish status`: a line for each *store* (a node's folder of file copies), the totals, the number of missing

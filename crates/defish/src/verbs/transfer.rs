@@ -1,13 +1,18 @@
 //! `defish get` and `delete`, and how far a transfer is.
 
-use std::io::{IsTerminal as _, Write as _, stderr};
-use std::path::Path;
+use std::fs::Permissions;
+use std::io::{self, IsTerminal as _, Write as _, stderr};
+use std::os::fd::AsFd;
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
 use axum::body::Body;
 use axum::http::{Method, Response, StatusCode};
 use futures_util::StreamExt as _;
+use signal_hook::consts::{SIGINT, SIGTERM};
+use signal_hook::{iterator::Signals, low_level::emulate_default_handler};
 use tokio::fs::{self, File};
 use tokio::{io::AsyncWriteExt as _, time::timeout};
 
@@ -70,38 +75,83 @@ impl Drop for Progress {
     }
 }
 
+/// Standard input or output, if `local` is `-` or one of its other `names`. To open it by its name would begin anew at the start of a
+/// file, and fails for a socket.
+pub fn standard(stream: impl AsFd, names: [&str; 2], local: &Path) -> io::Result<Option<File>> {
+    let is_meant = local == "-" || names.iter().any(|it| local == *it);
+    let stream = is_meant.then(|| stream.as_fd().try_clone_to_owned());
+    Ok(stream.transpose()?.map(|it| File::from_std(it.into())))
+}
+
 /// `defish get`: downloads the file `remote`, which is `BUCKET/NAME`, by S3. If `local` is a folder, the file gets its own name in it.
 ///
-/// The bytes go to `local.unfinished`, which is synced and then renamed to `local`, or removed after a failure. But standard
+/// The bytes go to a new file beside `local`, which is synced and then renamed to `local`, or removed after a failure. But standard
 /// output, a device or a pipe must not be replaced: it is written directly.
 pub async fn get(s3: &Remote, remote: &str, local: &Path) -> Result<()> {
     let (bucket, key) = split_name(remote)?;
+    let mut direct = standard(io::stdout(), ["/dev/stdout", "/dev/fd/1"], local)?;
     let local = match Path::new(key).file_name() {
         Some(name) if local.is_dir() => &local.join(name),
         _ => local,
     };
     let answer = s3.ask(Method::GET, &format!("{bucket}/{key}"), "").await?;
     let answer = expect(StatusCode::OK, answer).await?;
-    if local == "/dev/stdout" || local.metadata().is_ok_and(|it| !it.is_file()) {
-        let written =
-            async { write(answer, &mut File::options().append(true).open(local).await?).await };
-        let written = written.await;
+    let not_written = || format!("{} was not written", local.display());
+    if direct.is_none() && local.metadata().is_ok_and(|it| !it.is_file()) {
+        let opened = File::options().append(true).open(local).await;
+        direct = Some(opened.with_context(not_written)?);
+    }
+    if let Some(mut file) = direct {
+        let written = write(answer, &mut file).await;
         return written.with_context(|| format!("{} did not get the whole file", local.display()));
     }
     // A link stays, and the file behind it is replaced.
     let local = &local.canonicalize().unwrap_or_else(|_| local.to_owned());
-    let unfinished = local.with_added_extension("unfinished");
-    let written = async {
-        let mut file = File::create(&unfinished).await?;
-        write(answer, &mut file).await?;
-        file.sync_all().await?;
-        anyhow::Ok(fs::rename(&unfinished, local).await?)
-    };
-    let written = written.await;
+    let unfinished = unfinished(local);
+    remove_at_signal(unfinished.clone())?;
+    let written = replace(answer, &unfinished, local).await;
     if written.is_err() {
         let _ = fs::remove_file(&unfinished).await;
     }
-    written.with_context(|| format!("{} was not written", local.display()))
+    written.with_context(not_written)
+}
+
+/// Removes a file when the process is told to end. The signal still ends the process: only then does Ctrl-C stop a loop of the shell.
+fn remove_at_signal(file: PathBuf) -> io::Result<()> {
+    let mut signals = Signals::new([SIGINT, SIGTERM])?;
+    std::thread::spawn(move || {
+        for signal in &mut signals {
+            let _ = std::fs::remove_file(&file);
+            let _ = emulate_default_handler(signal);
+        }
+    });
+    Ok(())
+}
+
+/// The name that a file has until it is whole. It is random, because several processes may write a file with the same name. A long
+/// name is cut, since a disk allows only 255 bytes.
+pub fn unfinished(path: &Path) -> PathBuf {
+    let name = path.file_name().unwrap_or_default().to_string_lossy();
+    let name = &name[..name.floor_char_boundary(200)];
+    path.with_file_name(format!("{name}.{:x}.unfinished", rand::random::<u32>()))
+}
+
+/// Writes the body of an answer to the new file `unfinished`, which then gets the name and the permissions of `local`.
+async fn replace(answer: Response<Body>, unfinished: &Path, local: &Path) -> Result<()> {
+    let old_mode = local.metadata().ok().map(|it| it.mode() & 0o777);
+    let mut options = File::options();
+    options
+        .write(true)
+        .create_new(true)
+        .mode(old_mode.unwrap_or(0o666));
+    let mut file = options.open(unfinished).await?;
+    if let Some(mode) = old_mode {
+        // The umask may have taken some away. Some disks have no permissions.
+        let _ = file.set_permissions(Permissions::from_mode(mode)).await;
+    }
+    write(answer, &mut file).await?;
+    file.sync_all().await?;
+    Ok(std::fs::rename(unfinished, local)?)
 }
 
 /// Writes the body of an answer to a file.
