@@ -87,10 +87,11 @@ pub enum Verb {
         #[command(flatten)]
         raft: Raft,
     },
-    /// Write the files on a disk that is left of a cluster under their names, without a cluster
+    /// Write the files on the disks that are left of a cluster under their names, without a cluster
     Rescue {
-        /// The data directory of the node, or its folder of files
-        disk: PathBuf,
+        /// The data directories of the nodes, or their folders of files
+        #[arg(required = true, value_name = "DISK")]
+        disks: Vec<PathBuf>,
         /// Where the files go
         out: PathBuf,
     },
@@ -156,8 +157,8 @@ async fn perform(verb: Verb) -> Result<()> {
         Verb::Store { node, raft } => held::print_files(&raft.index().await?, &node).await,
         Verb::Leave { node, undo, raft } => leave::run(&raft.index().await?, &node, undo).await,
         Verb::Status { options, raft } => status::run(&raft.index().await?, options).await,
-        // Recovers files from the disk of a node, without any cluster.
-        Verb::Rescue { disk, out } => rescue::run(&disk, &out),
+        // Recovers files from the disks of nodes, without any cluster.
+        Verb::Rescue { disks, out } => rescue::run(&disks, &out),
         Verb::Keys { verb, raft } => keys::run(raft.index().await?, verb).await,
     }
 }

@@ -1,8 +1,9 @@
-//! `defish rescue`: files from a disk that is left of a cluster.
+//! `defish rescue`: files from the disks that are left of a cluster.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
-use std::io::{self, Read as _, Write as _, stdout};
+use std::io::{self, Write as _, stdout};
+use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result};
@@ -14,24 +15,22 @@ use crate::disk::{Label, id_of, label_of};
 /// So many files with the same id can be in the folder `_renamed`. Each cluster that has used a disk may have given that id.
 const SAME_IDS_MAX: usize = 100;
 
-/// The parts of one file, by their numbers.
-type Parts = BTreeMap<u32, (PathBuf, Label)>;
+/// The parts of one file, by their numbers: the copies of each, and their label.
+type Parts = BTreeMap<u32, (Vec<PathBuf>, Label)>;
 
 /// Files by bucket and name. One name can have several versions, each with its id. The newest is the last.
 type Files = BTreeMap<(String, String), Vec<(u64, Parts)>>;
 
-/// `defish rescue`: recovers the files from the disk of one node, without a cluster, and writes them to `out/BUCKET/NAME`. A file that
+/// `defish rescue`: recovers the files from the disks of nodes, without a cluster, and writes them to `out/BUCKET/NAME`. A file that
 /// is damaged or lacks parts is reported, and makes the command fail at its end.
 ///
-/// The disk may have several versions of one name. The newest gets the name, and the older ones get their id as an extension. They are
+/// The disks may have several versions of one name. The newest gets the name, and the older ones get their id as an extension. They are
 /// kept because the newest may be an upload that never finished.
-pub fn run(disk: &Path, out: &Path) -> Result<()> {
-    // `disk` may be the node's data directory, or the folder `files` in it.
-    let folders = [disk.join("files"), disk.to_owned()];
-    let folder = folders.iter().find(|it| it.join("parts").is_dir());
-    let wrong = "is no data directory of a node, and no folder of a store";
-    let folder = folder.with_context(|| format!("{} {wrong}", disk.display()))?;
-    let (files, mut failed) = find_files(folder)?;
+pub fn run(disks: &[PathBuf], out: &Path) -> Result<()> {
+    let forgotten = "belongs to a node, and nothing was written: name a folder for the files last";
+    let is_store = store_in(out).is_ok_and(|it| it.join("mark").is_file());
+    anyhow::ensure!(!is_store, "{} {forgotten}", out.display());
+    let (files, mut failed) = find_files(disks)?;
     let mut written = 0;
     for ((bucket, key), versions) in files {
         let (name, named) = (format!("{bucket}/{key}"), target(out, &bucket, &key));
@@ -48,14 +47,14 @@ pub fn run(disk: &Path, out: &Path) -> Result<()> {
                 Ok(place) => say(format!("a version of {name} is {}", place.display())),
                 Err(error) => say(format!("{name}: {error:#}")),
             }
-            // Only the parts of a multipart upload have numbers. Nothing on the disk says how many there were.
+            // Only the parts of a multipart upload have numbers. Nothing on the disks says how many there were.
             if let Some(last @ 1..) = parts.keys().next_back() {
-                let doubt = "One disk cannot tell whether later ones are missing";
+                let doubt = "The disks do not tell whether it was completed, or had more parts";
                 say(format!("{name} came in parts, up to part {last}. {doubt}"));
             }
         }
     }
-    let note = "Files of up to 1 KiB are in the log, and not on this disk";
+    let note = "Files of up to 1 KiB are in the log, and not on the disks";
     let written = files_counted(written);
     say(format!("rescued to {}: {written}. {note}", out.display()));
     let failed_files = files_counted(failed);
@@ -68,13 +67,25 @@ fn say(line: String) {
     let _ = writeln!(stdout(), "{}", printable(&line));
 }
 
-/// For recovery without a cluster: reads the *label* (trailer) of each *part* (piece of a file) in a node's `folder`, and groups the
-/// parts by bucket and name, then by version, then by part number. Also returns how many parts have no readable label.
-fn find_files(folder: &Path) -> Result<(Files, u64)> {
-    // `aside` has the parts that were moved away, for example after the index was restored from a backup. It may be missing.
-    let aside = fs::read_dir(folder.join("aside")).into_iter().flatten();
-    let (mut found, mut damaged) = (Vec::new(), 0);
-    for entry in fs::read_dir(folder.join("parts"))?.chain(aside) {
+/// The folder of the store. `disk` may be the node's data directory, or the folder `files` in it.
+fn store_in(disk: &Path) -> Result<PathBuf> {
+    let mut folders = [disk.join("files"), disk.to_owned()].into_iter();
+    let folder = folders.find(|it| it.join("parts").is_dir());
+    let wrong = "is no data directory of a node, and no folder of a store";
+    folder.with_context(|| format!("{} {wrong}", disk.display()))
+}
+
+/// For recovery without a cluster: reads the *label* (trailer) of each *part* (piece of a file) on the `disks`, and groups the parts by
+/// bucket and name, then by version, then by part number. Also returns how many parts have no readable label.
+fn find_files(disks: &[PathBuf]) -> Result<(Files, u64)> {
+    let (mut folders, mut found, mut damaged) = (Vec::new(), Vec::new(), 0);
+    for disk in disks {
+        let store = store_in(disk)?;
+        folders.push(fs::read_dir(store.join("parts"))?);
+        // `aside` has the parts that were moved away, for example after the index was restored from a backup. It may be missing.
+        folders.extend(fs::read_dir(store.join("aside")));
+    }
+    for entry in folders.into_iter().flatten() {
         let (name, path) = entry.map(|it| (it.file_name(), it.path()))?;
         // In `aside`, a name that was taken has got a plus sign.
         let id = id_of(name.to_string_lossy().trim_end_matches('+').as_ref());
@@ -90,7 +101,8 @@ fn find_files(folder: &Path) -> Result<(Files, u64)> {
     // The oldest first. Among equal dates and ids, those in `aside` are older.
     found.sort_by_cached_key(|(id, path, label)| (label.date, *id, path.clone()));
     let mut files = Files::new();
-    for (id, path, label) in found {
+    for copies in found.chunk_by(|one, other| one.0 == other.0 && one.2 == other.2) {
+        let (id, label) = (copies[0].0, copies[0].2.clone());
         let name = (label.bucket.clone(), label.key.clone());
         let versions = files.entry(name).or_default();
         // A file has the id of its multipart upload. Without one (0), it has the id of its only part, whose number is 0.
@@ -99,7 +111,8 @@ fn find_files(folder: &Path) -> Result<(Files, u64)> {
         let begun = versions.iter().position(is_its_upload);
         let mut parts = begun.map_or_else(Parts::new, |at| versions.remove(at).1);
         // A part that was uploaded again replaces the earlier one.
-        parts.insert(label.number, (path, label));
+        let paths = Vec::from_iter(copies.iter().map(|it| it.1.clone()));
+        parts.insert(label.number, (paths, label));
         versions.push((id, parts));
     }
     Ok((files, damaged))
@@ -119,14 +132,14 @@ fn target(out: &Path, bucket: &str, key: &str) -> PathBuf {
 }
 
 /// Recovers one file to the first of `places` that is free and that the disk allows, and returns that place. Nothing is overwritten: it
-/// may be a newer version from another disk. If another disk has given the same bytes, they are not written again.
+/// may be a newer version from another disk. If an earlier run has written the same bytes, it is not written again.
 fn rescue(parts: &Parts, places: impl Iterator<Item = PathBuf>) -> Result<PathBuf> {
     let mut refusal = io::Error::from(io::ErrorKind::AlreadyExists);
     for place in places {
         let folder = fs::create_dir_all(place.parent().unwrap_or(&place));
         let unfinished = unfinished(&place);
         let created = match folder.and_then(|()| place.symlink_metadata()) {
-            Ok(_) if has_bytes_of(&place, parts).unwrap_or(false) => return Ok(place),
+            Ok(_) if has_bytes_of(&place, parts) => return Ok(place),
             Ok(_) => continue,
             Err(error) if error.kind() == io::ErrorKind::NotFound => File::create_new(&unfinished),
             Err(error) => Err(error),
@@ -143,24 +156,23 @@ fn rescue(parts: &Parts, places: impl Iterator<Item = PathBuf>) -> Result<PathBu
     Err(refusal).context("it cannot be written")
 }
 
-/// Whether the file at `place` has the bytes of all parts of a file. Where this disk has a damaged block, its checksum must do.
-fn has_bytes_of(place: &Path, parts: &Parts) -> io::Result<bool> {
-    let size: u64 = parts.values().map(|(_, label)| label.size).sum();
-    let mut is_same = missing_numbers(parts).is_empty() && place.metadata()?.len() == size;
-    let file = File::open(place)?;
-    for (path, label) in parts.values() {
-        let part = File::open(path)?;
-        let mut pairs = blocks(&file, label).zip(blocks(&part, label));
+/// Whether the file at `place` has the bytes of all parts of a file. Where all copies of a block are damaged, its checksum must do.
+fn has_bytes_of(place: &Path, parts: &Parts) -> bool {
+    let (mut is_same, mut size) = (missing_numbers(parts).is_empty(), 0);
+    let place = [place.to_owned()];
+    for (copies, label) in parts.values() {
+        let mut pairs = blocks(&place, size, label).zip(blocks(copies, 0, label));
         is_same = is_same && pairs.all(|(old, new)| old.is_some() && (new.is_none() || old == new));
+        size += label.size;
     }
-    Ok(is_same)
+    is_same && place[0].metadata().is_ok_and(|it| it.len() == size)
 }
 
-/// Joins the `parts` of a file. After an error, `file` has what comes before the first damaged block, or all parts that this disk has.
+/// Joins the `parts` of a file. After an error, `file` has what comes before the first damaged block, or all parts that the disks have.
 fn write(mut file: File, parts: &Parts) -> Result<()> {
-    for (path, label) in parts.values() {
-        for block in blocks(&File::open(path)?, label) {
-            let damage = || format!("it ends at damage to {}", path.display());
+    for (copies, label) in parts.values() {
+        for block in blocks(copies, 0, label) {
+            let damage = || format!("it ends at damage to {}", copies[0].display());
             file.write_all(&block.with_context(damage)?)?;
         }
     }
@@ -168,21 +180,24 @@ fn write(mut file: File, parts: &Parts) -> Result<()> {
     let missing = missing_numbers(parts).join(", ");
     anyhow::ensure!(
         missing.is_empty(),
-        "these parts are not on this disk, or were never written: {missing}"
+        "these parts are on none of these disks, or were never written: {missing}"
     );
     Ok(())
 }
 
-/// Reads the blocks of one part. `None` stands for a block that cannot be read, or has not the checksum of the label.
-fn blocks(from: &File, label: &Label) -> impl Iterator<Item = Option<Vec<u8>>> {
-    let mut part = from.take(label.size);
-    label.sums.iter().map(move |sum| {
-        let mut block = Vec::new();
-        part.by_ref()
-            .take(BLOCK_BYTES)
-            .read_to_end(&mut block)
-            .ok()?;
-        (crc32c::crc32c(&block) == *sum).then_some(block)
+/// Reads the blocks of a part that begins at the byte `start`, each from the first of its `copies` that has the checksum of the label.
+/// `None` stands for a block that no copy has.
+fn blocks(copies: &[PathBuf], start: u64, label: &Label) -> impl Iterator<Item = Option<Vec<u8>>> {
+    let begins = (0..label.size).step_by(BLOCK_BYTES as usize);
+    begins.zip(&label.sums).map(move |(begin, sum)| {
+        copies.iter().find_map(|path| {
+            let mut block = vec![0; BLOCK_BYTES.min(label.size - begin) as usize];
+            File::open(path)
+                .ok()?
+                .read_exact_at(&mut block, start + begin)
+                .ok()?;
+            (crc32c::crc32c(&block) == *sum).then_some(block)
+        })
     })
 }
 
@@ -229,7 +244,7 @@ mod tests {
         }
 
         fn rescue(&self) -> Result<()> {
-            run(self.0.path(), &self.path("out"))
+            run(&[self.path("")], &self.path("out"))
         }
 
         fn read(&self, rescued: &str) -> String {
@@ -268,7 +283,7 @@ mod tests {
         let names = folder.names_in("b");
         assert!(names.iter().all(|it| it.ends_with(".unfinished")));
         assert_eq!(folder.read(&format!("b/{}", names[0])), "two six");
-        let (files, _) = find_files(folder.0.path()).unwrap();
+        let (files, _) = find_files(&[folder.path("")]).unwrap();
         let (_, parts) = &files.values().next().unwrap()[0];
         assert_eq!(missing_numbers(parts), ["1", "3 to 5"]);
 
@@ -333,6 +348,31 @@ mod tests {
         }
         let found = [format!("b/{name}"), format!("b/{name}.1")].map(|it| folder.read(&it));
         assert_eq!(found, texts);
+    }
+
+    #[test]
+    fn several_disks_give_a_file_that_none_has_whole() {
+        let [one, other] = [Folder::new(), Folder::new()];
+        one.store("parts/1", "cat", "one ", dated(1, 9, 1));
+        other.store("parts/2", "cat", "two ", dated(2, 9, 2));
+        // Each disk has both of these parts, and another one damaged.
+        for (disk, damaged) in [(&one, "parts/3"), (&other, "parts/4")] {
+            disk.store("parts/3", "cat", "three", dated(3, 9, 3));
+            disk.store("parts/4", "dog", "bark", dated(4, 0, 0));
+            let file = File::options().write(true).open(disk.path(damaged));
+            file.unwrap().write_all(b"?").unwrap();
+        }
+        let disks = [one.path(""), other.path("")];
+        run(&disks, &one.path("out")).unwrap();
+        assert_eq!(one.names_in("b"), ["cat", "dog"]);
+        assert_eq!(
+            ["b/cat", "b/dog"].map(|it| one.read(it)),
+            ["one two three", "bark"]
+        );
+
+        fs::write(other.path("mark"), "").unwrap();
+        let error = run(&disks[..1], &disks[1]).unwrap_err().to_string();
+        assert!(error.contains("belongs to a node"), "{error}");
     }
 
     #[test]
