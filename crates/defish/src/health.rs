@@ -248,8 +248,17 @@ impl StoreHealth {
             _ => format!("{:016x}", self.store),
         };
         let advice = if self.is_away {
+            let others = all
+                .iter()
+                .filter(|it| !it.is_away && !it.is_leaving)
+                .count();
+            let first = if others < COPIES && self.copies > 0 {
+                "add a node, then "
+            } else {
+                ""
+            };
             format!(
-                "{node} does not answer: start it, or read its log if it runs. If it is gone for good: defish leave {word}"
+                "{node} does not answer: start it, or read its log if it runs. If it is gone for good: {first}defish leave {word}"
             )
         } else {
             format!(

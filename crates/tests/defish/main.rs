@@ -148,6 +148,7 @@ fn a_node_leaves_when_others_have_its_files() {
     assert!(status.contains("\"copies_short\": 8"), "{status}");
     assert!(status.contains("\"whole_in_s\": null"), "{status}");
     assert!(status.contains("n3 does not answer"), "{status}");
+    assert!(status.contains("add a node, then defish leave"), "{status}");
     let refused = files.run(1, &["leave", "n3"]);
     let said = String::from_utf8_lossy(&refused.stderr);
     assert!(said.contains("add a node first"), "{said}");

@@ -146,11 +146,12 @@ async fn rewrite_error(response: Response) -> Response {
         text = text.replace("InvalidRequest", "AuthorizationHeaderMalformed");
         text = text.replace("</Error>", "<Region>us-east-1</Region></Error>");
     }
-    if text.contains("InvalidBucketName</Code></Error>") {
-        text = text.replace(
-            "</Code>",
-            &format!("</Code><Message>{BUCKET_NAMES}</Message>"),
-        );
+    for (code, sentence) in [
+        ("InvalidBucketName", BUCKET_NAMES),
+        ("KeyTooLongError", "a name has at most 1,024 bytes"),
+    ] {
+        let explained = format!("{code}</Code><Message>{sentence}</Message></Error>");
+        text = text.replace(&format!("{code}</Code></Error>"), &explained);
     }
     text = text.replace("</Error>", &format!("<RequestId>{id}</RequestId></Error>"));
     Response::from_parts(head, text.into())

@@ -18,7 +18,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::checks::{Checks, as_header};
-use crate::disk::Label;
+use crate::disk::{Label, NotStored};
 use crate::index::expect_kind;
 use crate::node::Node;
 
@@ -310,7 +310,8 @@ impl Replication {
     /// `self.needed` acknowledgements, and then a while for the others. Returns the stores that have the bytes. If they are too few,
     /// returns an error with the failures of the other stores.
     async fn await_holders(&mut self, patience: Duration) -> S3Result<Vec<Holder>> {
-        // Dropping the senders ends the streams.
+        // Dropping the senders ends the streams. If too few are left, that happens in the middle of the part.
+        let is_cut_short = self.senders.len() < self.needed;
         self.senders.clear();
         let (mut holders, mut reasons, begun) = (Vec::new(), Vec::new(), Instant::now());
         let mut deadline = begun + patience;
@@ -329,6 +330,8 @@ impl Replication {
         if holders.len() >= self.needed {
             return Ok(holders);
         }
+        // The stores that work are not to blame for that.
+        reasons.retain(|it| !is_cut_short || !it.contains(&NotStored::NotWhole.to_string()));
         let (have, needed, reasons) = (holders.len(), self.needed, reasons.join("; "));
         let why = format!(
             "only {have} of the {needed} stores that are needed have taken the bytes: {reasons}"

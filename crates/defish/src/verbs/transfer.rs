@@ -3,7 +3,7 @@
 use std::fs::Permissions;
 use std::io::{self, IsTerminal as _, Write as _, stderr};
 use std::os::fd::AsFd;
-use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, fchown};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -97,7 +97,8 @@ pub async fn get(s3: &Remote, remote: &str, local: &Path) -> Result<()> {
     let answer = s3.ask(Method::GET, &format!("{bucket}/{key}"), "").await?;
     let answer = expect(StatusCode::OK, answer).await?;
     let not_written = || format!("{} was not written", local.display());
-    if direct.is_none() && local.metadata().is_ok_and(|it| !it.is_file()) {
+    let is_special = local.starts_with("/dev/fd") || local.metadata().is_ok_and(|it| !it.is_file());
+    if direct.is_none() && is_special {
         let opened = File::options().append(true).open(local).await;
         direct = Some(opened.with_context(not_written)?);
     }
@@ -136,18 +137,22 @@ pub fn unfinished(path: &Path) -> PathBuf {
     path.with_file_name(format!("{name}.{:x}.unfinished", rand::random::<u32>()))
 }
 
-/// Writes the body of an answer to the new file `unfinished`, which then gets the name and the permissions of `local`.
+/// Writes the body of an answer to the new file `unfinished`, which then gets the name, owner and permissions of `local`.
 async fn replace(answer: Response<Body>, unfinished: &Path, local: &Path) -> Result<()> {
-    let old_mode = local.metadata().ok().map(|it| it.mode() & 0o777);
+    let old = local.metadata().ok();
+    let mode = old.as_ref().map_or(0o666, |it| it.mode() & 0o777);
     let mut options = File::options();
-    options
+    let mut file = options
         .write(true)
         .create_new(true)
-        .mode(old_mode.unwrap_or(0o666));
-    let mut file = options.open(unfinished).await?;
-    if let Some(mode) = old_mode {
-        // The umask may have taken some away. Some disks have no permissions.
+        .mode(mode)
+        .open(unfinished)
+        .await?;
+    if let Some(old) = old {
+        // The umask may have taken permissions away. Only root can give a file to another user, and some disks have no users.
         let _ = file.set_permissions(Permissions::from_mode(mode)).await;
+        let _ = fchown(&file, None, Some(old.gid()));
+        let _ = fchown(&file, Some(old.uid()), None);
     }
     write(answer, &mut file).await?;
     file.sync_all().await?;
