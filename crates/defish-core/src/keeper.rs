@@ -975,7 +975,8 @@ mod tests {
         };
         // 300 copies are due. The first 100 are damaged, and cannot be repaired.
         let mut unread = vec![pace.read; 300];
-        let (mut now, mut done, mut walks) = (Duration::ZERO, Done::Nothing, vec![Vec::new()]);
+        let (mut now, mut done) = (Duration::ZERO, Done::Nothing);
+        let (mut walks, mut checked) = (Vec::new(), Vec::new());
         while now < minute * 55 {
             done = match keeper.next(now, done) {
                 Task::LookAround => Done::Around(around.clone()),
@@ -999,7 +1000,7 @@ mod tests {
                     now += Duration::from_secs(1);
                     if id >= 100 {
                         unread[id] = Duration::ZERO;
-                        walks.last_mut().unwrap().push(id);
+                        checked.push(id);
                     }
                     // A reader finds the last one damaged.
                     if id == 105 {
@@ -1009,7 +1010,7 @@ mod tests {
                 }
                 Task::Rest(time) => {
                     now += time;
-                    walks.push(Vec::new());
+                    walks.push(mem::take(&mut checked));
                     Done::Nothing
                 }
                 other => panic!("{other:?}"),

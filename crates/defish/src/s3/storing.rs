@@ -332,6 +332,9 @@ impl Replication {
         }
         // The stores that work are not to blame for that.
         reasons.retain(|it| !is_cut_short || !it.contains(&NotStored::NotWhole.to_string()));
+        if reasons.is_empty() {
+            reasons.push("the others have not answered in time".to_owned());
+        }
         let (have, needed, reasons) = (holders.len(), self.needed, reasons.join("; "));
         let why = format!(
             "only {have} of the {needed} stores that are needed have taken the bytes: {reasons}"

@@ -61,7 +61,7 @@ pub async fn run(index: &IndexClient, node: &str, undo: bool) -> Result<()> {
     }
     // "The log" is the Raft cluster: the node is still a member of that.
     let next = format!("`raft-client leave {node}` takes it out of the log, too");
-    let next = format!("{next}. Repeat this command when `defish status` says that it has left");
+    let next = format!("{next}. Run `defish leave {node}` again when `defish status` tells you to");
     writeln!(stdout(), "{node} holds nothing any more: stop it. {next}")?;
     Ok(())
 }

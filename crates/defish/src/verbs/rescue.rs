@@ -7,6 +7,7 @@ use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result};
+use bytes::Bytes;
 use defish_core::limits::BLOCK_BYTES;
 
 use super::{printable, status::files_counted, transfer::unfinished};
@@ -75,34 +76,66 @@ fn store_in(disk: &Path) -> Result<PathBuf> {
     folder.with_context(|| format!("{} {wrong}", disk.display()))
 }
 
-/// For recovery without a cluster: reads the *label* (trailer) of each *part* (piece of a file) on the `disks`, and groups the parts by
-/// bucket and name, then by version, then by part number. Also returns how many parts have no readable label.
-fn find_files(disks: &[PathBuf]) -> Result<(Files, u64)> {
-    let (mut folders, mut found, mut damaged) = (Vec::new(), Vec::new(), 0);
+/// The copies of parts on the `disks`, each with its id. Also returns how many folders cannot be read to their end.
+fn find_copies(disks: &[PathBuf]) -> Result<(Vec<(u64, PathBuf)>, u64)> {
+    let (mut copies, mut failed) = (Vec::new(), 0);
     for disk in disks {
-        let store = store_in(disk)?;
-        folders.push(fs::read_dir(store.join("parts"))?);
         // `aside` has the parts that were moved away, for example after the index was restored from a backup. It may be missing.
-        folders.extend(fs::read_dir(store.join("aside")));
+        let store = store_in(disk)?;
+        for folder in ["parts", "aside"].map(|it| store.join(it)) {
+            let listed = fs::read_dir(&folder).and_then(|entries| {
+                for entry in entries {
+                    let (name, path) = entry.map(|it| (it.file_name(), it.path()))?;
+                    // In `aside`, a name that was taken has got a plus sign.
+                    let id = id_of(name.to_string_lossy().trim_end_matches('+').as_ref());
+                    copies.push((id.unwrap_or(0), path));
+                }
+                Ok(())
+            });
+            if let Some(error) = listed
+                .err()
+                .filter(|it| it.kind() != io::ErrorKind::NotFound)
+            {
+                failed += 1;
+                say(format!("{} cannot be read: {error}", folder.display()));
+            }
+        }
     }
-    for entry in folders.into_iter().flatten() {
-        let (name, path) = entry.map(|it| (it.file_name(), it.path()))?;
-        // In `aside`, a name that was taken has got a plus sign.
-        let id = id_of(name.to_string_lossy().trim_end_matches('+').as_ref());
-        match label_of(&path) {
-            Ok(label) => found.push((id.unwrap_or(0), path, label)),
-            Err(error) => {
+    Ok((copies, failed))
+}
+
+/// For recovery without a cluster: reads the *label* (trailer) of each *part* (piece of a file) on the `disks`, and groups the parts by
+/// bucket and name, then by version, then by part number. Also returns how many parts and folders are left out.
+fn find_files(disks: &[PathBuf]) -> Result<(Files, u64)> {
+    let (copies, mut damaged) = find_copies(disks)?;
+    let (mut found, mut unlabelled) = (BTreeMap::new(), Vec::new());
+    for (id, path) in copies {
+        let Ok(mut label) = label_of(&path) else {
+            unlabelled.push((id, path));
+            continue;
+        };
+        // Copies that an older node has made have no date.
+        let date = std::mem::take(&mut label.date);
+        let part = found.entry((id, label.ending()));
+        let (paths, label) = part.or_insert((Vec::new(), label));
+        label.date = label.date.max(date);
+        paths.push(path);
+    }
+    // A copy without a label may have blocks that the others lack. Their checksums tell.
+    for (id, path) in unlabelled {
+        match found.range_mut((id, Bytes::new())..).next() {
+            Some((part, (paths, _))) if part.0 == id => paths.push(path),
+            _ => {
                 damaged += 1;
-                let path = path.display();
-                say(format!("{path} is damaged, and left out: {error}"));
+                say(format!("{} is damaged, and left out", path.display()));
             }
         }
     }
     // The oldest first. Among equal dates and ids, those in `aside` are older.
-    found.sort_by_cached_key(|(id, path, label)| (label.date, *id, path.clone()));
+    let mut found = Vec::from_iter(found);
+    found.sort_by_cached_key(|((id, _), (paths, label))| (label.date, *id, paths[0].clone()));
     let mut files = Files::new();
-    for copies in found.chunk_by(|one, other| one.0 == other.0 && one.2 == other.2) {
-        let (id, label) = (copies[0].0, copies[0].2.clone());
+    for ((id, _), (paths, label)) in found {
         let name = (label.bucket.clone(), label.key.clone());
         let versions = files.entry(name).or_default();
         // A file has the id of its multipart upload. Without one (0), it has the id of its only part, whose number is 0.
@@ -111,7 +144,6 @@ fn find_files(disks: &[PathBuf]) -> Result<(Files, u64)> {
         let begun = versions.iter().position(is_its_upload);
         let mut parts = begun.map_or_else(Parts::new, |at| versions.remove(at).1);
         // A part that was uploaded again replaces the earlier one.
-        let paths = Vec::from_iter(copies.iter().map(|it| it.1.clone()));
         parts.insert(label.number, (paths, label));
         versions.push((id, parts));
     }
@@ -362,6 +394,10 @@ mod tests {
             let file = File::options().write(true).open(disk.path(damaged));
             file.unwrap().write_all(b"?").unwrap();
         }
+        // One copy has lost its label, and one its date.
+        let copy = File::options().write(true).open(one.path("parts/4"));
+        copy.unwrap().set_len(4).unwrap();
+        other.store("parts/3", "cat", "three", dated(0, 9, 3));
         let disks = [one.path(""), other.path("")];
         run(&disks, &one.path("out")).unwrap();
         assert_eq!(one.names_in("b"), ["cat", "dog"]);
@@ -369,6 +405,11 @@ mod tests {
             ["b/cat", "b/dog"].map(|it| one.read(it)),
             ["one two three", "bark"]
         );
+
+        fs::remove_dir(other.path("aside")).unwrap();
+        fs::write(other.path("aside"), "no folder").unwrap();
+        assert!(run(&disks, &one.path("out/again")).is_err());
+        assert_eq!(one.read("again/b/dog"), "bark");
 
         fs::write(other.path("mark"), "").unwrap();
         let error = run(&disks[..1], &disks[1]).unwrap_err().to_string();
