@@ -45,6 +45,9 @@ const BODY_PAUSE: Duration = Duration::from_secs(60);
 /// How often `raft` is asked whether it has a cluster by now.
 const CLUSTER_PAUSE: Duration = Duration::from_millis(200);
 
+/// How often `raft` is asked whether the node still has its address.
+const ADDRESS_PAUSE: Duration = Duration::from_secs(5);
+
 /// The folder of the store in the data directory. The state machine has another one, since a node that gives up its id also gives
 /// up its state, and never its parts.
 const FOLDER: &str = "files";
@@ -164,7 +167,21 @@ async fn serve_files(config: Config, state: Reader, pace: Pace) -> Result<()> {
     tokio::select! {
         () = port.clone().serve(listener, router, std::future::pending()) => Ok(()),
         ended = security.watch(&config, &member, ip, &port) => ended,
+        ended = watch_address(&config, own_raft, ip) => ended,
         ended = node.run_keeper(started, pace) => ended,
+    }
+}
+
+/// Ends with an error when the node has another address than `ip`. The process is then started again, tells the log its new address,
+/// and gets a certificate for it.
+async fn watch_address(config: &Config, own_raft: SocketAddr, ip: IpAddr) -> Result<()> {
+    loop {
+        tokio::time::sleep(ADDRESS_PAUSE).await;
+        let (_, new, _) = await_cluster(config, own_raft).await;
+        anyhow::ensure!(
+            new == ip,
+            "the node has moved from {ip} to {new}: the file store begins again"
+        );
     }
 }
 

@@ -74,10 +74,9 @@ impl Files {
 
     /// The address of S3 on a node.
     pub fn s3(&self, node: usize) -> String {
-        let node = self.cluster.node(node);
-        let is_secure = node.data.join(AUTHORITY).exists();
+        let is_secure = self.cluster.node(node).data.join(AUTHORITY).exists();
         let scheme = if is_secure { "https" } else { "http" };
-        format!("{scheme}://{}:6006", node.ip)
+        format!("{scheme}://{}:6006", self.cluster.address(node).ip())
     }
 
     /// Makes a key, with which [`Files::run`] signs from now on.

@@ -5,6 +5,12 @@
 mod clients;
 #[path = "../daemons/cluster/mod.rs"]
 mod cluster;
+#[allow(dead_code)]
+#[path = "../daemons/cluster_more"]
+mod cluster_more {
+    pub mod machines;
+    pub mod namespace;
+}
 
 mod files;
 mod large;
@@ -15,6 +21,7 @@ use std::fs::{File, Permissions};
 use std::io::{Seek as _, Write as _};
 use std::os::unix::fs::PermissionsExt as _;
 
+use cluster::Process;
 use files::{Files, SOON, have_copies};
 use wire::raft::NodeStatus;
 
@@ -267,4 +274,49 @@ fn a_reader_that_has_gone_changes_no_work_and_no_exit_code() {
     files.cluster.eventually("somebody should look", SOON, |_| {
         (unread(&files, &["status", "--exit-code"]) == Some(22)).then_some(())
     });
+}
+
+#[test]
+fn stores_are_found_when_their_addresses_change_while_they_run() {
+    use cluster_more::{machines::Wire, namespace};
+    if !namespace::is_inside() {
+        return namespace::run_inside(
+            "stores_are_found_when_their_addresses_change_while_they_run",
+        );
+    }
+    let (mut wire, mut files) = (Wire::new(), Files::new(3));
+    files.cluster.set("LEEKY_BIND_IP", "0.0.0.0");
+    files.cluster.set("LEEKY_INSECURE", "true");
+    files.cluster.set("LEEKY_INTRODUCERS", "10.99.0.1");
+    let machines = [1, 2, 3].map(|number| {
+        let address = format!("10.99.0.{number}");
+        let machine = wire.machine(&[&address]);
+        files
+            .cluster
+            .place(number, machine.namespace(), address.parse().unwrap());
+        machine
+    });
+    files.start();
+    for (number, machine) in (1..).zip(&machines).skip(1) {
+        let address = format!("10.99.0.2{number}");
+        machine.remove(&format!("10.99.0.{number}"));
+        machine.add(&address);
+        files
+            .cluster
+            .place(number, machine.namespace(), address.parse().unwrap());
+    }
+    // In a real node, the process that watches the others does this.
+    for node in [2, 3] {
+        files.cluster.exited(node, Process::StateMachine, SOON);
+        files.cluster.start_process(node, Process::StateMachine);
+    }
+    let here = files.file("here");
+    std::fs::write(&here, [7; 5000]).unwrap();
+    files.cluster.eventually("a file is stored", SOON, |_| {
+        let put = files.run(1, &["put", &here, "photos/cat.jpg"]);
+        put.status.success().then_some(())
+    });
+    files
+        .cluster
+        .eventually("three copies", SOON, |it| have_copies(it, 3).ok());
 }
