@@ -110,6 +110,11 @@ fn list_names(keys: &dyn Keys, list: &List) -> IndexResult<Listing> {
         && let Some(key) = keys.next(from.as_ref().map(Vec::as_slice))
         && key.starts_with(&prefix)
     {
+        from = Bound::Excluded(key.to_vec());
+        // `None` for an upload that is completed already.
+        let Some(mut file) = listed_file(keys, key)? else {
+            continue;
+        };
         if page.files.len() + page.prefixes.len() == most {
             page.more = true;
             break;
@@ -120,11 +125,7 @@ fn list_names(keys: &dyn Keys, list: &List) -> IndexResult<Listing> {
             from = behind_all_with_prefix(key_of(common));
             page.prefixes.push(common.to_owned());
             page.last = common.to_owned();
-            continue;
-        }
-        from = Bound::Excluded(key.to_vec());
-        // `None` for an upload that is completed already.
-        if let Some(mut file) = listed_file(keys, key)? {
+        } else {
             // A list needs neither headers nor bytes.
             file.headers.clear();
             file.inline = None;
