@@ -39,7 +39,7 @@ def refused(code, call, **arguments):
     except ClientError as error:
         found = error.response["Error"]["Code"], error.response["ResponseMetadata"]["HTTPStatusCode"]
         assert code in found, f"{code} was expected, and {found} came"
-        return
+        return error.response["Error"]
     raise AssertionError(f"{code} was expected, and it was done")
 
 
@@ -96,6 +96,12 @@ def files():
     one.delete_object(Bucket="one", Key="large")
     refused("NoSuchKey", other.get_object, Bucket="one", Key="large")
     assert body(other.get_object(Bucket="one", Key="copy")) == large
+    # Terraform writes a space in the source of a copy as a plus sign.
+    assert send("PUT", "/one/spaced", {"x-amz-copy-source": "one%2Fa%2F%C3%BC+%2B%26%3F"}) == 200
+    # Amazon's library for C downloads a file by these two requests.
+    assert one.get_object(Bucket="one", Key="spaced", PartNumber=1).get("ContentRange") == "bytes 0-6/7"
+    one.put_object(Bucket="one", Key="empty", Body=b"")
+    assert refused("InvalidRange", one.get_object, Bucket="one", Key="empty", Range="bytes=0-99")["ActualObjectSize"] == "0"
     # The library for Go sends a second line of this header.
     lines = [("Content-Encoding", "gzip"), ("Content-Encoding", "aws-chunked"), ("Cache-Control", "private"), ("Cache-Control", "no-store")]
     address = urllib.parse.urlsplit(one.generate_presigned_url("put_object", Params={"Bucket": "one", "Key": "packed"}))
@@ -209,6 +215,7 @@ def uploads():
     with open("again", "rb") as file:
         assert file.read() == large
     assert one.head_object(Bucket="one", Key="parts")["ETag"].endswith('-3"')
+    assert "CommonPrefixes" not in one.list_multipart_uploads(Bucket="one", Delimiter="r")
     assert body(other.get_object(Bucket="one", Key="parts", Range="bytes=8388600-8388700")) == large[8388600:8388701]
     upload = {"Bucket": "one", "Key": "half", "UploadId": one.create_multipart_upload(Bucket="one", Key="half")["UploadId"]}
     small = other.upload_part(**upload, PartNumber=2, Body=b"small")

@@ -85,9 +85,9 @@ impl Node {
             let part = number.checked_sub(1).and_then(|it| reading.parts.get(it));
             let missing = || s3_error!(InvalidPart, "the file has no part {number}");
             let (id, range) = part.ok_or_else(missing)?.clone();
-            // `parts_count` is 0 for a file from a single PUT. Its part 1 is the whole file, so the response is not partial.
-            (reading.range, is_partial) = (range, parts_count > 0);
-            if is_partial {
+            (reading.range, is_partial) = (range, size > 0);
+            // It is 0 for a file from a single PUT, whose part 1 is the whole file.
+            if parts_count > 0 {
                 set(headers, "x-amz-mp-parts-count", parts_count.to_string());
                 // The checksum of the part replaces that of the whole file.
                 let record = self.index.parts(vec![id]).await?.remove(&id);

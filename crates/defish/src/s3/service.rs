@@ -146,6 +146,10 @@ async fn rewrite_error(response: Response) -> Response {
         text = text.replace("InvalidRequest", "AuthorizationHeaderMalformed");
         text = text.replace("</Error>", "<Region>us-east-1</Region></Error>");
     }
+    // Amazon's library for C begins each download with a range, and knows an empty file by this.
+    if text.contains("<Message>the file has 0 bytes<") {
+        text = text.replace("</Error>", "<ActualObjectSize>0</ActualObjectSize></Error>");
+    }
     for (code, sentence) in [
         ("InvalidBucketName", BUCKET_NAMES),
         ("KeyTooLongError", "a name has at most 1,024 bytes"),

@@ -149,7 +149,8 @@ impl Node {
         let (from, "null") = source.split_once("?versionId=").unwrap_or((source, "null")) else {
             return Err(s3_error!(NoSuchVersion, "files have no versions here"));
         };
-        let (bucket, key) = split_path(from);
+        // As in S3, a plus sign stands for a space here.
+        let (bucket, key) = split_path(&from.replace('+', " "));
         let allowed = self.authorize(&request.http, Role::Reader, &bucket, &key);
         let mut from = allowed.await?;
         let found = self.find(&mut from).await?;
@@ -277,8 +278,9 @@ impl Node {
             let (key, id) = (wanted.key.clone(), file.map_or(0, |file| file.id));
             files.push(Deletion { key, id });
         }
+        // The ticket lets this node repeat the command. If the client repeated its request instead, it might delete a newer file.
         let order = Order::Delete(Delete { bucket, files });
-        let not_removed: Ids = expect_kind(self.index.append(order).await?)?;
+        let not_removed: Ids = expect_kind(self.index.append_once(order).await?)?;
         // A file that is missing, or that was replaced meanwhile and has no condition, counts as deleted.
         let has_failed = |it: &usize| found[*it].file.is_some() && has_condition(&wanted[*it]);
         let positions = not_removed.ids.into_iter().map(|it| it as usize);
