@@ -97,7 +97,7 @@ def files():
     refused("NoSuchKey", other.get_object, Bucket="one", Key="large")
     assert body(other.get_object(Bucket="one", Key="copy")) == large
     # Terraform writes a space in the source of a copy as a plus sign.
-    assert send("PUT", "/one/spaced", {"x-amz-copy-source": "one%2Fa%2F%C3%BC+%2B%26%3F"}) == 200
+    assert send("PUT", "/one/spaced", {"x-amz-copy-source": urllib.parse.quote_plus("one/a/ü +&?")}) == 200
     # Amazon's library for C downloads a file by these two requests.
     assert one.get_object(Bucket="one", Key="spaced", PartNumber=1).get("ContentRange") == "bytes 0-6/7"
     one.put_object(Bucket="one", Key="empty", Body=b"")
