@@ -36,7 +36,8 @@ const BYTES_AT_ONCE: u64 = 256 << 20;
 /// that were written together are due together, and repairs and deletions must not wait until all of them are read.
 const CHECKED_BYTES_OF_A_WALK: u64 = 24 << 30;
 
-/// A copy that seems unread for so long was marked as damaged. Its check does not wait for the next walk.
+/// When a reader finds damage, the disk dates the last check of that copy back to 1970. So a copy that seems unread for this long may
+/// be damaged, and its check does not wait for the next walk.
 const UNREAD_IF_SUSPECT: Duration = Duration::from_secs(50 * 365 * 24 * 3600);
 
 /// While any node serves clients, a store copies and checks at most so many bytes in a second.
@@ -221,7 +222,7 @@ pub struct Keeper {
     /// The last id of that page.
     page_to: u64,
     walk_ended: Duration,
-    /// How much of old copies this walk has checked. Failed checks do not count, or they could keep the later ones waiting for ever.
+    /// The bytes of old copies that this walk has checked. Failed checks do not count, or they could keep the later ones waiting for ever.
     checked_bytes: u64,
     /// This walk has left some checks to the next one.
     are_checks_left: bool,

@@ -638,7 +638,9 @@ impl Arriving {
 impl Drop for Arriving {
     fn drop(&mut self) {
         // If it cannot be removed now, the next start does it.
-        let _ = self.file.as_ref().map(|_| fs::remove_file(&self.path));
+        if self.file.is_some() {
+            let _ = fs::remove_file(&self.path);
+        }
     }
 }
 

@@ -241,7 +241,7 @@ impl IndexClient {
             index: self.clone(),
             must_be_closed: false,
         };
-        // While the log does not answer, each caller would wait for the attempts of all callers before it.
+        // Without this deadline, each caller would wait for the attempts of all callers before it while the log does not answer.
         let kept = timeout(CALL_DEADLINE, self.tickets.lock()).await;
         let mut kept = kept.map_err(|_| no_ticket("it has not answered in time"))?;
         if let Some((tickets, opened)) = &mut *kept
@@ -251,7 +251,7 @@ impl IndexClient {
         }
         let opened = Instant::now();
         let first: u64 = match self.append(Order::OpenTickets(self.owner)).await {
-            // Tickets that nobody uses do no harm, so the caller's change has certainly not been made.
+            // Only the request for tickets is in doubt. The caller's own command was never sent.
             Err(IndexError::Unknown(why)) => return Err(no_ticket(&why)),
             answer => expect_kind(answer?)?,
         };

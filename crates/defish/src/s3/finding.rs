@@ -86,7 +86,7 @@ impl Node {
             let missing = || s3_error!(InvalidPart, "the file has no part {number}");
             let (id, range) = part.ok_or_else(missing)?.clone();
             (reading.range, is_partial) = (range, size > 0);
-            // It is 0 for a file from a single PUT, whose part 1 is the whole file.
+            // `parts_count` is 0 for a file from a single PUT, whose part 1 is the whole file.
             if parts_count > 0 {
                 set(headers, "x-amz-mp-parts-count", parts_count.to_string());
                 // The checksum of the part replaces that of the whole file.

@@ -84,7 +84,7 @@ impl Request {
     /// What the body says in XML.
     pub async fn xml<T: for<'xml> Deserialize<'xml>>(&mut self) -> S3Result<T> {
         let body = self.body().await?;
-        // The library skips such text, so another file would be deleted than the client has named.
+        // The S3 library skips CDATA, also inside a name. A request could then delete the wrong file.
         if String::from_utf8_lossy(&body).contains("<![CDATA[") {
             let sentence = "write the XML without CDATA. Nothing was changed";
             return Err(s3_error!(NotImplemented, "{sentence}"));

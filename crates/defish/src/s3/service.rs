@@ -87,12 +87,8 @@ async fn pass_on(request: Request, next: Next) -> S3Result<Response> {
     // The library gets a form in one piece: it fails if a piece ends with a carriage return, and the next one is large.
     let _permit = FORMS.acquire().await;
     let form = to_bytes(form, most as usize).await;
-    Ok(next
-        .run(Request::from_parts(
-            head,
-            form.map_err(body_broke_off)?.into(),
-        ))
-        .await)
+    let form = form.map_err(body_broke_off)?;
+    Ok(next.run(Request::from_parts(head, form.into())).await)
 }
 
 /// HTTP middleware around the S3 library. It adds a request id to error responses, keeps browsers from running stored files, and works
@@ -146,10 +142,11 @@ async fn rewrite_error(response: Response) -> Response {
         text = text.replace("InvalidRequest", "AuthorizationHeaderMalformed");
         text = text.replace("</Error>", "<Region>us-east-1</Region></Error>");
     }
-    // Amazon's library for C begins each download with a range, and knows an empty file by this.
+    // Amazon's library for C begins each download with a range, and accepts the refusal for an empty file only with this element.
     if text.contains("<Message>the file has 0 bytes<") {
         text = text.replace("</Error>", "<ActualObjectSize>0</ActualObjectSize></Error>");
     }
+    // The S3 library gives these errors no message.
     for (code, sentence) in [
         ("InvalidBucketName", BUCKET_NAMES),
         ("KeyTooLongError", "a name has at most 1,024 bytes"),

@@ -330,7 +330,7 @@ impl Replication {
         if holders.len() >= self.needed {
             return Ok(holders);
         }
-        // The stores that work are not to blame for that.
+        // If this node has ended the streams early, healthy stores report an incomplete part. That is not why the upload failed.
         reasons.retain(|it| !is_cut_short || !it.contains(&NotStored::NotWhole.to_string()));
         if reasons.is_empty() {
             reasons.push("the others have not answered in time".to_owned());

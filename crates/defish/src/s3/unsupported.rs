@@ -27,7 +27,7 @@ const UNREADABLE: &str = "abac analytics annotation intelligent-tiering inventor
 /// The parameters that any change may have, besides those that begin with `x-`: those of a presigned address of version 2.
 const OF_SIGNATURES: &str = "AWSAccessKeyId Expires Signature content-md5 content-type";
 
-/// How the headers begin that name a condition or the source of a copy.
+/// The prefixes of the headers that name a condition or the source of a copy.
 const NEVER_EMPTY: [&str; 3] = ["if-", "x-amz-if-", "x-amz-copy-source"];
 
 /// Checks the parameters and the headers of a request.
@@ -61,13 +61,13 @@ pub fn check_request(request: &Request) -> S3Result<()> {
         }
     }
     if !method.is_safe() {
-        check_conditions(request)?;
+        refuse_empty_headers(request)?;
     }
     check_headers(&request.http.headers)
 }
 
 /// Refuses a change that would be made without the condition, or without the source, that its client has in mind.
-fn check_conditions(request: &Request) -> S3Result<()> {
+fn refuse_empty_headers(request: &Request) -> S3Result<()> {
     // A header is empty when a script has not set its variable. A copy without a source would write an empty file.
     for (name, value) in &request.http.headers {
         let is_needed = NEVER_EMPTY.iter().any(|it| name.as_str().starts_with(it));

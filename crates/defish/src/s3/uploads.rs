@@ -37,7 +37,8 @@ impl Node {
         // The library minio-go names its condition only here, so it is kept until the upload is completed.
         let condition = self.write_condition(request).await?.encode_to_vec();
         if condition.len() > INLINE_BYTES {
-            return Err(s3_error!(InvalidArgument, "no ETag is so long"));
+            let sentence = "the condition is too long for an ETag, and no upload has begun";
+            return Err(s3_error!(InvalidArgument, "{sentence}"));
         }
         file.inline = Some(condition.into());
         file.headers = headers_to_keep(&request.http.headers);

@@ -47,7 +47,7 @@ pub enum Allowed {
     Admin = Role::Admin as isize,
 }
 
-/// Above all, refuses an empty name, as from a variable that is not set: the key would be for all buckets.
+/// Checks the value of `--bucket`. An empty one, as from a variable that is not set, would make a key for all buckets.
 fn bucket_name(name: &str) -> Result<String, &'static str> {
     let is_valid = s3s::path::check_bucket_name(name);
     is_valid.then(|| name.to_owned()).ok_or(BUCKET_NAMES)

@@ -60,9 +60,11 @@ pub async fn run(index: &IndexClient, node: &str, undo: bool) -> Result<()> {
         return Ok(writeln!(stdout(), "{node} is off the list of stores")?);
     }
     // "The log" is the Raft cluster: the node is still a member of that.
-    let next = format!("`raft-client leave {node}` takes it out of the log, too");
-    let next = format!("{next}. Run `defish leave {node}` again when `defish status` tells you to");
-    writeln!(stdout(), "{node} holds nothing any more: stop it. {next}")?;
+    writeln!(
+        stdout(),
+        "{node} holds nothing any more: stop it. `raft-client leave {node}` takes it out of the log, too. Run `defish leave {node}` \
+         again when `defish status` tells you to"
+    )?;
     Ok(())
 }
 

@@ -14,7 +14,7 @@ use tokio::{fs::File, time::timeout};
 use tokio_util::io::ReaderStream;
 
 use super::remote::{self, Remote, element, expect, read_xml, split_name};
-use super::transfer::{Progress, standard};
+use super::transfer::{Progress, standard_stream};
 use crate::locked;
 
 /// How much of a file is read at once.
@@ -152,7 +152,8 @@ struct Source {
 
 impl Source {
     async fn open(local: &Path, part_mib: Option<u64>) -> Result<Source> {
-        let mut file = match standard(std::io::stdin(), ["/dev/stdin", "/dev/fd/0"], local)? {
+        let mut file = match standard_stream(std::io::stdin(), ["/dev/stdin", "/dev/fd/0"], local)?
+        {
             Some(input) => input,
             None => File::open(local).await?,
         };

@@ -28,9 +28,10 @@ type Files = BTreeMap<(String, String), Vec<(u64, Parts)>>;
 /// The disks may have several versions of one name. The newest gets the name, and the older ones get their id as an extension. They are
 /// kept because the newest may be an upload that never finished.
 pub fn run(disks: &[PathBuf], out: &Path) -> Result<()> {
-    let forgotten = "belongs to a node, and nothing was written: name a folder for the files last";
+    // If the user forgets the last argument, `out` is one of the disks.
+    let refusal = "belongs to a node, and nothing was written: name a folder for the files last";
     let is_store = store_in(out).is_ok_and(|it| it.join("mark").is_file());
-    anyhow::ensure!(!is_store, "{} {forgotten}", out.display());
+    anyhow::ensure!(!is_store, "{} {refusal}", out.display());
     let (files, mut failed) = find_files(disks)?;
     let mut written = 0;
     for ((bucket, key), versions) in files {
@@ -121,7 +122,7 @@ fn find_files(disks: &[PathBuf]) -> Result<(Files, u64)> {
         label.date = label.date.max(date);
         paths.push(path);
     }
-    // A copy without a label may have blocks that the others lack. Their checksums tell.
+    // A copy without a label may have good blocks that the others lack. `blocks` checks each against the label of another copy.
     for (id, path) in unlabelled {
         match found.range_mut((id, Bytes::new())..).next() {
             Some((part, (paths, _))) if part.0 == id => paths.push(path),
@@ -188,7 +189,7 @@ fn rescue(parts: &Parts, places: impl Iterator<Item = PathBuf>) -> Result<PathBu
     Err(refusal).context("it cannot be written")
 }
 
-/// Whether the file at `place` has the bytes of all parts of a file. Where all copies of a block are damaged, its checksum must do.
+/// Whether the file at `place` has the bytes of all parts of a file. Where all copies of a block are damaged, only its checksum is compared.
 fn has_bytes_of(place: &Path, parts: &Parts) -> bool {
     let (mut is_same, mut size) = (missing_numbers(parts).is_empty(), 0);
     let place = [place.to_owned()];

@@ -24,7 +24,7 @@ pub async fn run(index: &IndexClient, options: Options) -> anyhow::Result<()> {
         true => writeln!(stdout(), "{}", serde_json::to_string_pretty(&health)?),
         false => print_for_people(&health),
     };
-    // Also if nobody has read all of that.
+    // The exit code comes before an error of the output, so that `defish status --exit-code | head` keeps it.
     if options.exit_code && !health.look.is_empty() {
         output::exit(LOOK);
     }

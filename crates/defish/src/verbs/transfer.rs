@@ -75,9 +75,13 @@ impl Drop for Progress {
     }
 }
 
-/// Standard input or output, if `local` is `-` or one of its other `names`. To open it by its name would begin anew at the start of a
-/// file, and fails for a socket.
-pub fn standard(stream: impl AsFd, names: [&str; 2], local: &Path) -> io::Result<Option<File>> {
+/// Returns `stream`, which is standard input or output, if `local` is `-` or one of `names`. It is not opened by name: that would lose
+/// the position in a redirected file, and fails for a socket.
+pub fn standard_stream(
+    stream: impl AsFd,
+    names: [&str; 2],
+    local: &Path,
+) -> io::Result<Option<File>> {
     let is_meant = local == "-" || names.iter().any(|it| local == *it);
     let stream = is_meant.then(|| stream.as_fd().try_clone_to_owned());
     Ok(stream.transpose()?.map(|it| File::from_std(it.into())))
@@ -89,7 +93,7 @@ pub fn standard(stream: impl AsFd, names: [&str; 2], local: &Path) -> io::Result
 /// output, a device or a pipe must not be replaced: it is written directly.
 pub async fn get(s3: &Remote, remote: &str, local: &Path) -> Result<()> {
     let (bucket, key) = split_name(remote)?;
-    let mut direct = standard(io::stdout(), ["/dev/stdout", "/dev/fd/1"], local)?;
+    let mut direct = standard_stream(io::stdout(), ["/dev/stdout", "/dev/fd/1"], local)?;
     let local = match Path::new(key).file_name() {
         Some(name) if local.is_dir() => &local.join(name),
         _ => local,
