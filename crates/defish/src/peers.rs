@@ -34,6 +34,14 @@ const CONNECT_DEADLINE: Duration = Duration::from_secs(2);
 /// How long a store may take to answer, with a block at most, before another one is asked.
 const ANSWER_DEADLINE: Duration = Duration::from_secs(5);
 
+/// The kernel gives up a connection on which the other machine has taken nothing for so long: it has lost its power, its cable or its
+/// address. Otherwise an upload would wait for it as long as for a slow disk.
+#[cfg(target_os = "linux")]
+const MACHINE_SILENCE: Duration = Duration::from_secs(10);
+
+/// On a connection without traffic, the kernel asks so often whether the other machine is still there (TCP keep-alive).
+const KEEP_ALIVE_PAUSE: Duration = Duration::from_secs(2);
+
 /// Open connections to one store that nobody uses now.
 const IDLE_CONNECTIONS: usize = 32;
 
@@ -93,6 +101,10 @@ impl Peers {
         connector.enforce_http(false);
         connector.set_nodelay(true);
         connector.set_connect_timeout(Some(CONNECT_DEADLINE));
+        connector.set_keepalive(Some(KEEP_ALIVE_PAUSE));
+        connector.set_keepalive_interval(Some(KEEP_ALIVE_PAUSE));
+        #[cfg(target_os = "linux")]
+        connector.set_tcp_user_timeout(Some(MACHINE_SILENCE));
         connector.set_local_address((!own.is_unspecified()).then_some(own));
         // A node's address may have changed since its certificate was issued. So verify a name that is in every node's certificate.
         let any_node = FixedServerNameResolver::new(ANY_NODE.try_into()?);
@@ -321,5 +333,45 @@ mod tests {
         // Nor is somebody else taken for a store.
         let refused = ask(believing(b"").unwrap()).await.unwrap_err();
         assert!(refused.contains("UnknownIssuer"), "{refused}");
+    }
+
+    #[cfg(target_os = "linux")]
+    #[tokio::test]
+    async fn an_upload_notices_a_machine_that_has_vanished() {
+        use socket2::{SockFilter, SockRef};
+        use tokio::io::AsyncReadExt as _;
+
+        // The machine vanishes before it has acknowledged the bytes, or while its disk writes them.
+        let fails = async |has_the_bytes: bool| {
+            let here = Ipv4Addr::LOCALHOST.into();
+            let peers = Peers::new(Secret::new(b""), here, "http", believing(b"").unwrap());
+            let listener = TcpListener::bind((here, 0)).await.unwrap();
+            let address = listener.local_addr().unwrap().to_string();
+            let (vanished, awaited) = tokio::sync::oneshot::channel();
+            let body = Body::from_stream(futures_util::stream::once(async move {
+                if !has_the_bytes {
+                    awaited.await?;
+                }
+                anyhow::Ok("meow")
+            }));
+            let stored = async { peers.unwrap().store(&address, 1, 4, body).await };
+            let machine = async {
+                let (mut connection, _) = listener.accept().await.unwrap();
+                let mut request = Vec::new();
+                while has_the_bytes && !request.ends_with(b"\r\n0\r\n\r\n") {
+                    request.push(connection.read_u8().await.unwrap());
+                }
+                // A filter of one instruction, "return 0": the kernel drops all packets of this connection.
+                let drop_all = [SockFilter::new(0x06, 0, 0, 0)];
+                SockRef::from(&connection).attach_filter(&drop_all).unwrap();
+                let _ = vanished.send(());
+                connection
+            };
+            let (stored, _connection) = tokio::join!(stored, machine);
+            let error = stored.unwrap_err();
+            assert!(format!("{error:#}").contains("timed out"), "{error:#}");
+        };
+        let both = async { tokio::join!(fails(false), fails(true)) };
+        timeout(MACHINE_SILENCE * 5, both).await.unwrap();
     }
 }
