@@ -106,26 +106,31 @@ fn list_names(keys: &dyn Keys, list: &List) -> IndexResult<Listing> {
     let (prefix, name_begins) = (key_of(&list.prefix), key_of("").len());
     let most = RECORDS.min(list.most as usize);
     let (mut page, mut from) = (Listing::default(), page_start(list, key_of));
+    let mut completed = 0;
     while most > 0
         && let Some(key) = keys.next(from.as_ref().map(Vec::as_slice))
         && key.starts_with(&prefix)
     {
         from = Bound::Excluded(key.to_vec());
         // `None` for an upload that is completed already.
-        let Some(mut file) = listed_file(keys, key)? else {
+        let file = listed_file(keys, key)?;
+        let name = text(&key[name_begins..key.len() - suffix_bytes]);
+        let common = common_prefix(list, &name);
+        // A common prefix may have very many completed uploads. After `RECORDS` of them it is listed, without a search for an open one.
+        if file.is_none() && (common.is_none() || completed < RECORDS) {
+            completed += usize::from(common.is_some());
             continue;
-        };
+        }
         if page.files.len() + page.prefixes.len() == most {
             page.more = true;
             break;
         }
-        let name = text(&key[name_begins..key.len() - suffix_bytes]);
-        if let Some(common) = common_prefix(list, &name) {
+        if let Some(common) = common {
             // Skip all other names with this common prefix.
             from = behind_all_with_prefix(key_of(common));
             page.prefixes.push(common.to_owned());
             page.last = common.to_owned();
-        } else {
+        } else if let Some(mut file) = file {
             // A list needs neither headers nor bytes.
             file.headers.clear();
             file.inline = None;

@@ -11,7 +11,7 @@ use state_machine_sdk::{Entry, Outcome, StorageError};
 
 use super::world::*;
 use crate::Defish;
-use crate::limits::{KEY_BYTES, METADATA_BYTES};
+use crate::limits::{KEY_BYTES, METADATA_BYTES, RECORDS};
 use crate::model::*;
 
 #[test]
@@ -234,6 +234,34 @@ fn uploads_are_listed_until_they_are_files() {
         (vec![uploads[1].upload], folder())
     );
     assert_eq!(ids("a", 0), (vec![], folder()));
+}
+
+#[test]
+fn a_list_reads_a_limited_number_of_complete_uploads_in_folders() {
+    let mut world = World::new(2, 1);
+    let upload_and_list = |world: &mut World, numbers: std::ops::Range<usize>| {
+        for number in numbers {
+            let (upload, path) = (world.ticket(), world.path(&format!("a/{number}")));
+            let file = File::default();
+            let of = UploadOf { path, upload };
+            let path = of.path.clone();
+            world.order(upload, Order::BeginUpload(BeginUpload { path, file }));
+            let holders = [0, 1].map(|at| world.holder(at));
+            world.order(upload + 1, part_of(of.clone(), 7, holders.to_vec()));
+            world.order(upload + 2, Order::Complete(complete(of, "", 7)));
+        }
+        let question = List {
+            uploads: true,
+            ..list("", "/", "", 9)
+        };
+        let keys = Counting(&world.state, Cell::new(0));
+        let answer = crate::query::answer(&keys, Question::List(question));
+        let page = Listing::try_from(answer.ok().unwrap()).unwrap();
+        (page.prefixes, keys.1.get())
+    };
+    assert_eq!(upload_and_list(&mut world, 0..3), (vec![], 4));
+    let listed = upload_and_list(&mut world, 3..RECORDS + 10);
+    assert_eq!(listed, (vec!["a/".to_owned()], RECORDS + 2));
 }
 
 /// A node that has lost everything comes back as another one, at the address that it had.
