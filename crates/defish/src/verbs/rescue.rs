@@ -98,7 +98,9 @@ fn find_copies(disks: &[PathBuf]) -> Result<(Vec<(u64, PathBuf)>, u64)> {
                 .filter(|it| it.kind() != io::ErrorKind::NotFound)
             {
                 failed += 1;
-                say(format!("{} cannot be read: {error}", folder.display()));
+                let advice = "If you can mend that, rescue again into an empty folder: older versions may get the names now";
+                let folder = folder.display();
+                say(format!("{folder} cannot be read: {error}. {advice}"));
             }
         }
     }
@@ -111,9 +113,12 @@ fn find_files(disks: &[PathBuf]) -> Result<(Files, u64)> {
     let (copies, mut damaged) = find_copies(disks)?;
     let (mut found, mut unlabelled) = (BTreeMap::new(), Vec::new());
     for (id, path) in copies {
-        let Ok(mut label) = label_of(&path) else {
-            unlabelled.push((id, path));
-            continue;
+        let mut label = match label_of(&path) {
+            Ok(label) => label,
+            Err(error) => {
+                unlabelled.push((id, [path], error));
+                continue;
+            }
         };
         // Copies that an older node has made have no date.
         let date = std::mem::take(&mut label.date);
@@ -122,13 +127,16 @@ fn find_files(disks: &[PathBuf]) -> Result<(Files, u64)> {
         label.date = label.date.max(date);
         paths.push(path);
     }
-    // A copy without a label may have good blocks that the others lack. `blocks` checks each against the label of another copy.
-    for (id, path) in unlabelled {
-        match found.range_mut((id, Bytes::new())..).next() {
-            Some((part, (paths, _))) if part.0 == id => paths.push(path),
-            _ => {
+    // A copy without a label may have good blocks that the others lack. Its id alone does not tell whose copy it is, because each
+    // cluster that has used a disk may have given that id. So one of its blocks must fit the label of another copy.
+    for (id, copy, error) in unlabelled {
+        let same_id = found.range_mut((id, Bytes::new())..);
+        let mut parts = same_id.map_while(|(key, part)| (key.0 == id).then_some(part));
+        match parts.find(|(_, label)| blocks(&copy, 0, label).any(|it| it.is_some())) {
+            Some((paths, _)) => paths.extend(copy),
+            None => {
                 damaged += 1;
-                say(format!("{} is damaged, and left out", path.display()));
+                say(format!("{} is left out: {error}", copy[0].display()));
             }
         }
     }
@@ -427,6 +435,10 @@ mod tests {
         folder.rescue().unwrap();
         let places = ["_renamed/5+", "_renamed/5", "b/cat.5", "b/cat"];
         assert_eq!(places.map(|it| folder.read(it)), parts);
+
+        // This is no copy of another part with its id, so it is lost.
+        fs::write(folder.path("aside/5++"), "it has lost its label").unwrap();
+        assert!(folder.rescue().is_err());
     }
 
     #[test]
