@@ -21,11 +21,13 @@ from botocore.awsrequest import AWSRequest
 from botocore.client import Config
 from botocore.exceptions import ClientError
 
+# A node may wait a minute for its disks.
+DEADLINE_S = 60
 MIB = 1 << 20
 
 
 def client(address):
-    config = Config(retries={"max_attempts": 1}, read_timeout=60)
+    config = Config(retries={"max_attempts": 1}, read_timeout=DEADLINE_S)
     return boto3.client("s3", endpoint_url=address, region_name="us-east-1", config=config)
 
 
@@ -53,7 +55,7 @@ def crc32(data):
 
 def status_of(request):
     try:
-        return urllib.request.urlopen(request, timeout=10).status
+        return urllib.request.urlopen(request, timeout=DEADLINE_S).status
     except urllib.error.HTTPError as error:
         return error.code
 
@@ -105,7 +107,7 @@ def files():
     # The library for Go sends a second line of this header.
     lines = [("Content-Encoding", "gzip"), ("Content-Encoding", "aws-chunked"), ("Cache-Control", "private"), ("Cache-Control", "no-store")]
     address = urllib.parse.urlsplit(one.generate_presigned_url("put_object", Params={"Bucket": "one", "Key": "packed"}))
-    connection = http.client.HTTPConnection(address.netloc, timeout=10)
+    connection = http.client.HTTPConnection(address.netloc, timeout=DEADLINE_S)
     connection.putrequest("PUT", f"{address.path}?{address.query}")
     for name, value in [*lines, ("Content-Length", "0")]:
         connection.putheader(name, value)
@@ -250,7 +252,7 @@ def uploads():
 
 def addresses():
     address = one.generate_presigned_url("get_object", Params={"Bucket": "one", "Key": "c"})
-    assert urllib.request.urlopen(address, timeout=10).read() == b"2"
+    assert urllib.request.urlopen(address, timeout=DEADLINE_S).read() == b"2"
     assert status_of(address + "&response-content-type=text/html" * 2) in (400, 403)
     # An address for one upload copies nothing, unless its signer has asked for that.
     assert send("PUT", "/one/shared", {"x-amz-copy-source": "one/c"}, presigned=True) == 403
@@ -293,7 +295,10 @@ def refusals():
     assert post_form("${filename}") == 501
     # Each piece that comes from the network ends as if a boundary began.
     assert post_form("form", "\r" * 8 * MIB) == 204 and body(other.get_object(Bucket="one", Key="form")) == b"\r" * 8 * MIB
-    assert post_form("form", "x" * (8 * MIB + 1)) == post_form("form", "x" * 10 * MIB) == 400
+    assert post_form("form", "x" * (8 * MIB + 1)) == 400
+    # A form that is far too long is refused before it is read.
+    too_long = {"Content-Type": "multipart/form-data; boundary=cut", "Content-Length": str(10 * MIB)}
+    assert status_of(urllib.request.Request(sys.argv[1] + "/one", b"", too_long)) == 400
 
 
 def post_form(name, content="meow", **more):
