@@ -52,6 +52,10 @@ const ARRIVING_MAX: usize = 300;
 /// How long a reader waits for this disk.
 const READ_DEADLINE: Duration = Duration::from_secs(5);
 
+/// How long an upload waits for this disk to take [`WRITE_BYTES`]. It does not read from its connection meanwhile, so it would not notice
+/// that its sender has gone, and would keep one of the port's connections.
+const WRITE_DEADLINE: Duration = Duration::from_secs(60);
+
 /// See [`Disk::read_soon`].
 const CACHED_READ_BYTES_MAX: usize = 64 << 10;
 
@@ -191,6 +195,8 @@ pub struct Disk {
     to_store: Sender<(Arriving, Vec<Bytes>, Caller)>,
     /// See [`ARRIVING_MAX`].
     arriving: Arc<Semaphore>,
+    /// [`WRITE_DEADLINE`], except in a test.
+    write_deadline: Duration,
     /// The ids of all parts whose names are synced.
     ids: Mutex<BTreeSet<u64>>,
     /// Those that have come since somebody asked.
@@ -234,6 +240,7 @@ impl Disk {
             probe: Probe::start(folder.join("mark")),
             to_store,
             arriving: Arc::new(Semaphore::new(ARRIVING_MAX)),
+            write_deadline: WRITE_DEADLINE,
             _locked: lock,
         })
     }
@@ -285,7 +292,10 @@ impl Disk {
             unwritten.push(piece);
             if unwritten_bytes >= WRITE_BYTES {
                 let written = spawn_blocking(move || part.write(&unwritten).map(|()| part));
-                part = written.await.map_err(io::Error::from)??;
+                let written = timeout(self.write_deadline, written).await;
+                part = written
+                    .map_err(io::Error::from)?
+                    .map_err(io::Error::from)??;
                 (unwritten, unwritten_bytes) = (Vec::new(), 0);
             }
         }
@@ -924,5 +934,23 @@ mod tests {
         // What is still to come does not fit any more.
         part.size = disk.room().unwrap().0;
         assert!(matches!(part.write(&piece), Err(NotStored::Full)));
+    }
+
+    #[test]
+    fn an_upload_ends_when_the_disk_takes_nothing() {
+        let folder = tempfile::tempdir().unwrap();
+        let mut disk = Disk::open(folder.path()).unwrap();
+        disk.write_deadline = Duration::from_millis(10);
+        let mut runtime = tokio::runtime::Builder::new_current_thread();
+        let runtime = runtime.enable_time().max_blocking_threads(1).build();
+        let stored = runtime.unwrap().block_on(async {
+            // The only thread that may wait for the disk is busy until this block ends.
+            let (_hangs, awaited) = mpsc::channel::<()>();
+            spawn_blocking(move || awaited.recv());
+            let (disk, bytes) = (Arc::new(disk), vec![7; WRITE_BYTES]);
+            timeout(WRITE_DEADLINE / 4, store(&disk, 1, &bytes)).await
+        });
+        let error = stored.unwrap().unwrap_err().to_string();
+        assert!(error.ends_with("timed out"), "{error}");
     }
 }
