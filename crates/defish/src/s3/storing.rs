@@ -31,7 +31,7 @@ const PIECES_WAITING: usize = 8;
 /// A store that takes no more bytes for so long is left out.
 const STORE_PAUSE: Duration = Duration::from_secs(10);
 
-/// The same for a store that did not answer the keeper, if the part can do without it.
+/// The same for a store that is known to be silent, if the part can do without it.
 const SILENT_STORE_PAUSE: Duration = Duration::from_millis(250);
 
 /// So many parts may still be on their way to a slow store when their clients have an answer. Each needs a connection.
@@ -312,7 +312,7 @@ impl Replication {
     async fn await_holders(&mut self, patience: Duration) -> S3Result<Vec<Holder>> {
         // Dropping the senders ends the streams. If too few are left, that happens in the middle of the part.
         let is_cut_short = self.senders.len() < self.needed;
-        self.senders.clear();
+        let asked = Vec::from_iter(self.senders.drain(..).map(|(store, _)| store));
         let (mut holders, mut reasons, begun) = (Vec::new(), Vec::new(), Instant::now());
         let mut deadline = begun + patience;
         while let Ok(Some(answer)) = timeout_at(deadline, self.answers.join_next()).await {
@@ -329,6 +329,11 @@ impl Replication {
         }
         if holders.len() >= self.needed {
             return Ok(holders);
+        }
+        // A disk that hangs only on writes shows itself nowhere else. The client's next attempt shall go to other stores.
+        let has_stored = |store: &u64| holders.iter().any(|it| it.store == *store);
+        for store in asked.iter().filter(|it| !is_cut_short && !has_stored(it)) {
+            self.node.note_failure(*store);
         }
         // If this node has ended the streams early, healthy stores report an incomplete part. That is not why the upload failed.
         reasons.retain(|it| !is_cut_short || !it.contains(&NotStored::NotWhole.to_string()));
