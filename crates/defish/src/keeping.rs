@@ -12,7 +12,6 @@ use futures_util::{StreamExt as _, future::join_all, stream};
 
 use crate::disk::{Disk, Piece};
 use crate::index::{IndexError, IndexResult};
-use crate::locked;
 use crate::node::Node;
 use crate::reading::block_at;
 
@@ -30,7 +29,7 @@ impl Node {
     ///
     /// # Errors
     /// The index refuses this store's reports, or the disk fails. The process must restart then. It never returns `Ok`.
-    pub async fn run_keeper(self, started: Started, pace: Pace) -> Result<()> {
+    pub async fn run_keeper(&self, started: Started, pace: Pace) -> Result<()> {
         let (begun, disk) = (Instant::now(), &self.own.disk);
         let mut keeper = Keeper::new(disk.id, &started, &disk.cluster, pace);
         let (mut done, mut reachable) = (Done::Nothing, Vec::new());
@@ -69,16 +68,11 @@ impl Node {
     /// `reachable` gets those that answer.
     async fn look_around(&self, reachable: &mut Vec<Store>) -> Result<Around> {
         let Stores { stores } = self.index.query(Question::Stores(())).await?;
-        let answers = stores.iter().map(|store| async {
-            // Another store may have that address now.
-            let answering = self.peers.store_at(&store.address).await.ok();
-            (answering == Some(store.id)).then(|| store.clone())
-        });
+        // A silent store would delay each page of a repair by seconds. `watch_stores` notices when it is back.
+        let asked = stores.iter().filter(|it| !self.is_silent(it.id));
+        let answers = asked.map(|it| async { self.is_there(it).await.then(|| it.clone()) });
         *reachable = join_all(answers).await.into_iter().flatten().collect();
-        let silent = stores.iter().filter(|it| !reachable.contains(it));
-        locked(&self.failures).silent = silent.map(|it| it.id).collect();
-        // The keeper rests while this disk hangs, or it would take back the copies that the others replace. This check comes after
-        // `silent` is set, so that uploads through this node avoid its disk, too.
+        // The keeper rests while this disk hangs, or it would take back the copies that the others replace.
         anyhow::ensure!(!self.own.disk.probe.hangs(), "the disk hangs");
         Ok(Around {
             reachable: reachable.iter().map(|store| store.id).collect(),

@@ -1,10 +1,13 @@
 //! What the store and the gateway of a node share.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
+use std::convert::Infallible;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 
 use axum::{Router, extract::Request, http::StatusCode, middleware::map_request, routing::get};
+use defish_core::model::Store;
+use futures_util::future::join_all;
 use wire::listen::Call;
 
 use crate::index::IndexClient;
@@ -13,6 +16,9 @@ use crate::peers::{OwnStore, Peers};
 
 /// A store that has failed is asked last for so long.
 const AVOIDED: Duration = Duration::from_secs(10);
+
+/// The pause before all stores are asked again whether they are there.
+const WATCH_PAUSE: Duration = Duration::from_secs(1);
 
 /// A node counts as serving clients for so long after a request has begun, and until all its requests have ended.
 const CLIENTS_REMEMBERED: Duration = Duration::from_secs(2);
@@ -35,8 +41,8 @@ pub struct Node {
 pub struct Failures {
     /// When each last failed a request.
     last: HashMap<u64, Instant>,
-    /// Those that did not answer when the keeper last asked all. So clients need not wait to find that out.
-    pub silent: Vec<u64>,
+    /// Those that did not answer when they were last asked whether they are there. So nobody else must wait to find that out.
+    silent: HashSet<u64>,
 }
 
 impl Node {
@@ -46,9 +52,29 @@ impl Node {
         silent.contains(&store) || last.get(&store).is_some_and(|at| at.elapsed() < AVOIDED)
     }
 
-    /// Whether a store did not answer when the keeper last asked all stores.
+    /// Whether a store did not answer when it was last asked whether it is there.
     pub fn is_silent(&self, store: u64) -> bool {
         locked(&self.failures).silent.contains(&store)
+    }
+
+    /// Asks a store whether it is there, and remembers the result. Another store may have its address now.
+    pub async fn is_there(&self, store: &Store) -> bool {
+        let is_there = self.peers.store_at(&store.address).await.ok() == Some(store.id);
+        let silent = &mut locked(&self.failures).silent;
+        match is_there {
+            true => silent.remove(&store.id),
+            false => silent.insert(store.id),
+        };
+        is_there
+    }
+
+    /// Asks all stores again and again whether they are there. The keeper cannot do that, because one of its jobs may take minutes.
+    pub async fn watch_stores(&self) -> Infallible {
+        loop {
+            let stores = self.index.stores().await.unwrap_or_default();
+            join_all(stores.iter().map(|it| self.is_there(it))).await;
+            tokio::time::sleep(WATCH_PAUSE).await;
+        }
     }
 
     /// Remembers that a store has failed.

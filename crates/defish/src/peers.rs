@@ -35,7 +35,7 @@ const CONNECT_DEADLINE: Duration = Duration::from_secs(2);
 const ANSWER_DEADLINE: Duration = Duration::from_secs(5);
 
 /// The kernel gives up a connection on which the other machine has taken nothing for so long: it has lost its power, its cable or its
-/// address. Otherwise an upload would wait for it as long as for a slow disk.
+/// address. Otherwise an upload would wait for it as long as for a slow sync. A store that stops reading for so long is given up, too.
 #[cfg(target_os = "linux")]
 const MACHINE_SILENCE: Duration = Duration::from_secs(10);
 

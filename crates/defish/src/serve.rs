@@ -140,6 +140,10 @@ async fn serve_files(config: Config, state: Reader, pace: Pace) -> Result<()> {
     };
     // Commits the registration through Raft.
     let started = announce(&index, registration).await?;
+    // From now on other stores call, and would take this one for dead if the port were closed.
+    let address = SocketAddr::new(config.bind_ip, PORT);
+    let listener = TcpListener::bind(address).await;
+    let listener = listener.with_context(|| format!("cannot listen on {address}"))?;
     // A new store gets the cluster's id at once. A store from another cluster gets it after the keeper has moved its old parts away.
     if disk.cluster.is_empty() {
         disk.enter_cluster(&cluster)?;
@@ -159,15 +163,13 @@ async fn serve_files(config: Config, state: Reader, pace: Pace) -> Result<()> {
         failures: Arc::default(),
     };
 
-    let address = SocketAddr::new(config.bind_ip, PORT);
-    let listener = TcpListener::bind(address).await;
-    let listener = listener.with_context(|| format!("cannot listen on {address}"))?;
     tracing::info!("serving S3 on {scheme}://{address}, as store {store:016x}");
     let (port, router) = open_port(&node, &security);
     tokio::select! {
         () = port.clone().serve(listener, router, std::future::pending()) => Ok(()),
         ended = security.watch(&config, &member, ip, &port) => ended,
         ended = watch_address(&config, own_raft, ip) => ended,
+        never = node.watch_stores() => match never {},
         ended = node.run_keeper(started, pace) => ended,
     }
 }
