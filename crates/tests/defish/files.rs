@@ -70,6 +70,11 @@ impl Files {
         for node in self.cluster.numbers() {
             self.await_stores(node, nodes);
         }
+        // A store may have called another one in the moment before that one has opened its port.
+        self.cluster.eventually("no store is missed", SOON, |it| {
+            let is_missed = stores(it)?.iter().any(|it| !it.missing.is_empty());
+            (!is_missed).then_some(())
+        });
     }
 
     /// The address of S3 on a node.
@@ -167,6 +172,14 @@ pub fn ask(cluster: &Cluster, ask: &Question) -> Result<Reply, String> {
         }
     }
     Err(reason)
+}
+
+/// The stores in the log, with what each has last reported.
+pub fn stores(cluster: &Cluster) -> Option<Vec<model::Store>> {
+    match ask(cluster, &Question::Stores(())) {
+        Ok(Reply::Stores(all)) => Some(all.stores),
+        _ => None,
+    }
 }
 
 /// Puts an entry into the log, as a gateway does.

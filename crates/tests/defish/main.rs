@@ -45,6 +45,10 @@ fn a_file_is_read_from_every_node_and_outlives_one() {
             );
         }
     }
+    // The third copy may be recorded later than the others.
+    files
+        .cluster
+        .eventually("three copies", SOON, |it| have_copies(it, 3).ok());
     let holders = files.says(2, &["ls", "photos/large"]);
     assert!(holders.matches('n').count() >= 2, "{holders}");
     assert!(files.says(2, &["store", "n1"]).contains("photos/large"));
@@ -78,6 +82,8 @@ fn files_outlive_a_power_cut_of_all_nodes() {
     files.cluster.start_all();
     for node in 1..=3 {
         files.await_stores(node, 3);
+    }
+    for node in 1..=3 {
         files.says(node, &["get", "photos/cat.jpg", &back]);
         assert!(std::fs::read(&back).unwrap() == bytes, "from node {node}");
     }

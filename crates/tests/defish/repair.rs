@@ -6,11 +6,10 @@ use std::process::{Child, Command};
 use std::time::Instant;
 
 use defish_core::keeper::pause_beside_clients;
-use defish_core::model::{Question, Reply};
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::cluster::Process;
-use crate::files::{Files, SOON, ask, have_copies};
+use crate::files::{Files, SOON, have_copies, stores};
 
 /// A process that ends when this is dropped, also if the test fails.
 struct Running(Child);
@@ -91,19 +90,15 @@ fn repair_is_slow_only_while_some_node_serves_a_client() {
 fn uploads_do_not_wait_for_a_node_that_is_known_to_hang() {
     let files = Files::started(3);
     let leader = files.cluster.wait_for_voters(3, SOON);
-    let hanging = files.cluster.node(leader % 3 + 1);
+    let number = leader % 3 + 1;
+    let hanging = files.cluster.node(number);
     let id = hanging.pid(Process::StateMachine).unwrap();
     kill_process(Pid::from_raw(id.try_into().unwrap()).unwrap(), Signal::STOP).unwrap();
     files.cluster.eventually("both others miss it", SOON, |it| {
-        let Ok(Reply::Stores(all)) = ask(it, &Question::Stores(())) else {
-            return None;
-        };
-        (all.stores
-            .iter()
-            .filter(|it| !it.missing.is_empty())
-            .count()
-            == 2)
-            .then_some(())
+        let (stores, name) = (stores(it)?, format!("n{number}"));
+        let id = stores.iter().find(|it| it.node == name)?.id;
+        let mut others = stores.iter().filter(|it| it.id != id);
+        others.all(|it| it.missing == [id]).then_some(())
     });
     // More than the system takes for a process that reads nothing.
     let here = files.file("here");

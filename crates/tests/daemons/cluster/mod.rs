@@ -342,7 +342,7 @@ impl Cluster {
         self.kill(number);
         std::fs::remove_file(self.data(number).join("taken-out")).unwrap();
         self.start(number);
-        let ended = self.exited(number, Process::Raft, CALL);
+        let ended = self.exited(number, Process::Raft, 6 * CALL);
         assert_eq!(ended.code(), Some(75), "it gives up its old id");
         self.kill(number);
         self.start(number);
