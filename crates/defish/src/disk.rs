@@ -52,9 +52,9 @@ const ARRIVING_MAX: usize = 300;
 /// How long a reader waits for this disk.
 const READ_DEADLINE: Duration = Duration::from_secs(5);
 
-/// How long an upload waits for this disk to take [`WRITE_BYTES`]. It does not read from its connection meanwhile, so it would not notice
+/// How long an upload waits for one write to this disk. It does not read from its connection meanwhile, so it would not notice
 /// that its sender has gone, and would keep one of the port's connections.
-const WRITE_DEADLINE: Duration = Duration::from_secs(60);
+pub const WRITE_DEADLINE: Duration = Duration::from_secs(60);
 
 /// See [`Disk::read_soon`].
 const CACHED_READ_BYTES_MAX: usize = 64 << 10;
@@ -195,8 +195,6 @@ pub struct Disk {
     to_store: Sender<(Arriving, Vec<Bytes>, Caller)>,
     /// See [`ARRIVING_MAX`].
     arriving: Arc<Semaphore>,
-    /// [`WRITE_DEADLINE`], except in a test.
-    write_deadline: Duration,
     /// The ids of all parts whose names are synced.
     ids: Mutex<BTreeSet<u64>>,
     /// Those that have come since somebody asked.
@@ -240,7 +238,6 @@ impl Disk {
             probe: Probe::start(folder.join("mark")),
             to_store,
             arriving: Arc::new(Semaphore::new(ARRIVING_MAX)),
-            write_deadline: WRITE_DEADLINE,
             _locked: lock,
         })
     }
@@ -277,12 +274,14 @@ impl Disk {
     /// what is left, verifies the part, and gives the file its final name. That thread lets many small parts share one sync.
     ///
     /// # Errors
-    /// The part is incomplete or damaged, its id is taken, or the disk fails. The temporary file is removed then.
+    /// The part is incomplete or damaged, its id is taken, the disk fails, or a write in the middle takes longer than `write_deadline`.
+    /// The temporary file is removed then.
     pub async fn store<E>(
         self: &Arc<Disk>,
         id: u64,
         size: u64,
         pieces: impl Stream<Item = Result<Bytes, E>>,
+        write_deadline: Duration,
     ) -> Result<(), NotStored> {
         let (mut part, mut pieces) = (self.receive(id, size)?, std::pin::pin!(pieces));
         let (mut unwritten, mut unwritten_bytes) = (Vec::new(), 0);
@@ -292,7 +291,7 @@ impl Disk {
             unwritten.push(piece);
             if unwritten_bytes >= WRITE_BYTES {
                 let written = spawn_blocking(move || part.write(&unwritten).map(|()| part));
-                let written = timeout(self.write_deadline, written).await;
+                let written = timeout(write_deadline, written).await;
                 part = written
                     .map_err(io::Error::from)?
                     .map_err(io::Error::from)??;
@@ -742,7 +741,7 @@ mod tests {
     async fn take(disk: &Arc<Disk>, id: u64, size: u64, all: &[u8]) -> Result<(), NotStored> {
         let pieces = all.chunks(700_001).map(Bytes::copy_from_slice);
         let pieces = futures_util::stream::iter(pieces.map(Ok::<_, ()>));
-        disk.store(id, size, pieces).await
+        disk.store(id, size, pieces, WRITE_DEADLINE).await
     }
 
     fn arriving(folder: &Path) -> usize {
@@ -939,16 +938,16 @@ mod tests {
     #[test]
     fn an_upload_ends_when_the_disk_takes_nothing() {
         let folder = tempfile::tempdir().unwrap();
-        let mut disk = Disk::open(folder.path()).unwrap();
-        disk.write_deadline = Duration::from_millis(10);
+        let disk = Arc::new(Disk::open(folder.path()).unwrap());
         let mut runtime = tokio::runtime::Builder::new_current_thread();
         let runtime = runtime.enable_time().max_blocking_threads(1).build();
         let stored = runtime.unwrap().block_on(async {
             // The only thread that may wait for the disk is busy until this block ends.
             let (_hangs, awaited) = mpsc::channel::<()>();
             spawn_blocking(move || awaited.recv());
-            let (disk, bytes) = (Arc::new(disk), vec![7; WRITE_BYTES]);
-            timeout(WRITE_DEADLINE / 4, store(&disk, 1, &bytes)).await
+            let pieces = futures_util::stream::iter([anyhow::Ok(vec![7; WRITE_BYTES].into())]);
+            let stored = disk.store(1, u64::MAX, pieces, Duration::from_millis(10));
+            timeout(WRITE_DEADLINE / 4, stored).await
         });
         let error = stored.unwrap().unwrap_err().to_string();
         assert!(error.ends_with("timed out"), "{error}");

@@ -69,7 +69,7 @@ impl Node {
     async fn look_around(&self, reachable: &mut Vec<Store>) -> Result<Around> {
         let Stores { stores } = self.index.query(Question::Stores(())).await?;
         // A silent store would delay each page of a repair by seconds. `watch_stores` notices when it is back.
-        let asked = stores.iter().filter(|it| !self.is_silent(it.id));
+        let asked = stores.iter().filter(|it| !self.is_still_silent(it));
         let answers = asked.map(|it| async { self.is_there(it).await.then(|| it.clone()) });
         *reachable = join_all(answers).await.into_iter().flatten().collect();
         // The keeper rests while this disk hangs, or it would take back the copies that the others replace.
@@ -155,7 +155,9 @@ impl Node {
         };
         // If a block cannot be read, the stream ends without the label, and `store` discards the incomplete part.
         let pieces = stream::poll_fn(move |context| receiver.poll_recv(context));
-        let storing = self.own.disk.store(id, part.size, pieces.map(anyhow::Ok));
+        // No deadline: if the disk takes nothing, the keeper's reports end, and `defish status` warns of that.
+        let (disk, pieces) = (&self.own.disk, pieces.map(anyhow::Ok));
+        let storing = disk.store(id, part.size, pieces, Duration::MAX);
         let (read, stored) = tokio::join!(reading, storing);
         read.and(stored.map_err(Into::into))
     }

@@ -1,12 +1,12 @@
 //! What the store and the gateway of a node share.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::convert::Infallible;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 
 use axum::{Router, extract::Request, http::StatusCode, middleware::map_request, routing::get};
-use defish_core::model::Store;
+use defish_core::model::{Question, Store, Stores};
 use futures_util::future::join_all;
 use wire::listen::Call;
 
@@ -41,20 +41,26 @@ pub struct Node {
 pub struct Failures {
     /// When each last failed a request.
     last: HashMap<u64, Instant>,
-    /// Those that did not answer when they were last asked whether they are there. So nobody else must wait to find that out.
-    silent: HashSet<u64>,
+    /// Those that did not answer when they were last asked whether they are there. So nobody else must wait to find that out. Each has
+    /// the number of the start that was asked.
+    silent: HashMap<u64, u64>,
 }
 
 impl Node {
     /// Whether a store is silent or has failed lately, so that others are asked first.
     pub fn has_failed(&self, store: u64) -> bool {
         let Failures { last, silent } = &*locked(&self.failures);
-        silent.contains(&store) || last.get(&store).is_some_and(|at| at.elapsed() < AVOIDED)
+        silent.contains_key(&store) || last.get(&store).is_some_and(|at| at.elapsed() < AVOIDED)
     }
 
     /// Whether a store did not answer when it was last asked whether it is there.
     pub fn is_silent(&self, store: u64) -> bool {
-        locked(&self.failures).silent.contains(&store)
+        locked(&self.failures).silent.contains_key(&store)
+    }
+
+    /// Whether a store is silent, and has not started again since it was asked.
+    pub fn is_still_silent(&self, store: &Store) -> bool {
+        locked(&self.failures).silent.get(&store.id) == Some(&store.start)
     }
 
     /// Asks a store whether it is there, and remembers the result. Another store may have its address now.
@@ -63,7 +69,7 @@ impl Node {
         let silent = &mut locked(&self.failures).silent;
         match is_there {
             true => silent.remove(&store.id),
-            false => silent.insert(store.id),
+            false => silent.insert(store.id, store.start),
         };
         is_there
     }
@@ -71,7 +77,8 @@ impl Node {
     /// Asks all stores again and again whether they are there. The keeper cannot do that, because one of its jobs may take minutes.
     pub async fn watch_stores(&self) -> Infallible {
         loop {
-            let stores = self.index.stores().await.unwrap_or_default();
+            let stores = self.index.query_stale(Question::Stores(())).await;
+            let Stores { stores } = stores.unwrap_or_default();
             join_all(stores.iter().map(|it| self.is_there(it))).await;
             tokio::time::sleep(WATCH_PAUSE).await;
         }

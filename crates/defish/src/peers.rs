@@ -25,7 +25,7 @@ use tokio::time::timeout;
 use wire::listen::Call;
 use wire::tls::{ANY_NODE, ClientConfig, Speaker};
 
-use crate::disk::{Disk, Label};
+use crate::disk::{Disk, Label, WRITE_DEADLINE};
 use crate::hex;
 
 /// How long a store may take to accept a connection.
@@ -245,8 +245,8 @@ async fn answer(
     let disk = &store.disk;
     let read = match (request.method(), &*what) {
         (&Method::PUT, "part") => {
-            let stored = disk.store(id, size_or_offset, request.into_body().into_data_stream());
-            return match stored.await {
+            let pieces = request.into_body().into_data_stream();
+            return match disk.store(id, size_or_offset, pieces, WRITE_DEADLINE).await {
                 Ok(()) => store.start.to_string().into_response(),
                 Err(error) => (StatusCode::CONFLICT, error.to_string()).into_response(),
             };

@@ -72,8 +72,8 @@ impl Files {
         }
         // A store may have called another one in the moment before that one has opened its port.
         self.cluster.eventually("no store is missed", SOON, |it| {
-            let is_missed = stores(it)?.iter().any(|it| !it.missing.is_empty());
-            (!is_missed).then_some(())
+            let misses_none = |it: &model::Store| it.turn > 0 && it.missing.is_empty();
+            stores(it)?.iter().all(misses_none).then_some(())
         });
     }
 

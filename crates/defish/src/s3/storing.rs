@@ -18,7 +18,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::checks::{Checks, as_header};
-use crate::disk::{Label, NotStored};
+use crate::disk::{Label, NotStored, WRITE_DEADLINE};
 use crate::index::expect_kind;
 use crate::node::Node;
 
@@ -183,7 +183,7 @@ impl Node {
         let pieces = stream::poll_fn(move |context| pieces.poll_recv(context));
         let (store, pieces) = (to.id, pieces.map(Ok::<_, Infallible>));
         let incarnation = if store == self.own.disk.id {
-            let stored = self.own.disk.store(id, size, pieces).await;
+            let stored = self.own.disk.store(id, size, pieces, WRITE_DEADLINE).await;
             let stored = stored.map(|()| self.own.start);
             stored.map_err(|error| anyhow::anyhow!("{}: {error}", to.address))
         } else {
