@@ -550,7 +550,7 @@ pub fn label_of(path: &Path) -> io::Result<Label> {
     file.read_exact_at(&mut end, from)?;
     match Label::at_end_of(&end) {
         Some((label, begin)) if from + begin as u64 == label.size => Ok(label),
-        _ => Err(io::Error::new(ErrorKind::InvalidData, "it is damaged")),
+        _ => Err(ErrorKind::InvalidData.into()),
     }
 }
 

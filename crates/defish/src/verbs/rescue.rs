@@ -136,7 +136,8 @@ fn find_files(disks: &[PathBuf]) -> Result<(Files, u64)> {
             Some((paths, _)) => paths.extend(copy),
             None => {
                 damaged += 1;
-                say(format!("{} is left out: {error}", copy[0].display()));
+                let path = copy[0].display();
+                say(format!("{path} is damaged, and left out: {error}"));
             }
         }
     }
