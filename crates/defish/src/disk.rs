@@ -52,8 +52,8 @@ const ARRIVING_MAX: usize = 300;
 /// How long a reader waits for this disk.
 const READ_DEADLINE: Duration = Duration::from_secs(5);
 
-/// How long an upload waits for one write to this disk. It does not read from its connection meanwhile, so it would not notice
-/// that its sender has gone, and would keep one of the port's connections.
+/// How long an upload waits for one write to this disk. The store reads nothing from the connection meanwhile, and does not notice
+/// if the sender has gone. Without this deadline, a disk that hangs would use up all connections of the port.
 pub const WRITE_DEADLINE: Duration = Duration::from_secs(60);
 
 /// See [`Disk::read_soon`].

@@ -41,8 +41,8 @@ pub struct Node {
 pub struct Failures {
     /// When each last failed a request.
     last: HashMap<u64, Instant>,
-    /// Those that did not answer when they were last asked whether they are there. So nobody else must wait to find that out. Each has
-    /// the number of the start that was asked.
+    /// Those that have failed the last [`Node::is_there`], so that clients and the keeper need not wait for them. The value is the
+    /// incarnation number (`start`) that the store had then.
     silent: HashMap<u64, u64>,
 }
 
@@ -74,7 +74,7 @@ impl Node {
         is_there
     }
 
-    /// Asks all stores again and again whether they are there. The keeper cannot do that, because one of its jobs may take minutes.
+    /// Asks all stores again and again whether they are there. The keeper asks too seldom, because one of its jobs may take minutes.
     pub async fn watch_stores(&self) -> Infallible {
         loop {
             let stores = self.index.query_stale(Question::Stores(())).await;

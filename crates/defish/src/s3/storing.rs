@@ -330,7 +330,7 @@ impl Replication {
         if holders.len() >= self.needed {
             return Ok(holders);
         }
-        // A disk that hangs only on writes shows itself nowhere else. The client's next attempt shall go to other stores.
+        // Avoid these stores in the client's next attempt. If a disk hangs only on writes, its store still answers all questions.
         let has_stored = |store: &u64| holders.iter().any(|it| it.store == *store);
         for store in asked.iter().filter(|it| !is_cut_short && !has_stored(it)) {
             self.node.note_failure(*store);
