@@ -29,9 +29,11 @@ use futures_util::{Stream, StreamExt as _};
 use prost::Message as _;
 use rustix::buffer::spare_capacity;
 use rustix::fs::{
-    CWD, FlockOperation, Mode, OFlags, ResolveFlags, flock, openat2, statvfs, syncfs,
+    CWD, FlockOperation, Mode, OFlags, ResolveFlags, StatVfs, StatVfsMountFlags, flock, openat2,
+    statvfs, syncfs,
 };
 use rustix::io::{ReadWriteFlags, pread, preadv2};
+use tokio::runtime::Handle;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::time::timeout;
 use wire::task::spawn_blocking;
@@ -466,17 +468,31 @@ impl Disk {
         Ok(())
     }
 
-    /// How many bytes the disk has in all, and how many are free.
+    /// How many bytes the disk has in all, and how many count as free: see [`room_of`].
     ///
     /// # Errors
     /// When the system does not say.
     pub fn room(&self) -> io::Result<(u64, u64)> {
-        let about = statvfs(&self.folder)?;
-        let used = about.f_blocks.saturating_sub(about.f_bfree);
-        let bytes = |blocks: u64| blocks.saturating_mul(about.f_frsize);
-        // What is reserved for others is no room for this store.
-        Ok((bytes(used + about.f_bavail), bytes(about.f_bavail)))
+        Ok(room_of(&statvfs(&self.folder)?))
     }
+}
+
+/// How many bytes a file system has in all, and how many count as free. A read-only one has none.
+///
+/// Each part needs an inode, and ext4 has only one for each 16 KiB. So small files use up the inodes long before the bytes, and then
+/// the log cannot make a file either. Therefore the share of free bytes is at most that of free inodes.
+fn room_of(about: &StatVfs) -> (u64, u64) {
+    // What is reserved for others is no room for this store.
+    let all = about.f_blocks.saturating_sub(about.f_bfree) + about.f_bavail;
+    // Some file systems have no limit of inodes, and say 0.
+    let by_inodes = u128::from(all) * u128::from(about.f_favail);
+    let free = match by_inodes.checked_div(about.f_files.into()) {
+        _ if about.f_flag.contains(StatVfsMountFlags::RDONLY) => 0,
+        Some(by_inodes) => by_inodes.min(about.f_bavail.into()) as u64,
+        None => about.f_bavail,
+    };
+    let bytes = |blocks: u64| blocks.saturating_mul(about.f_frsize);
+    (bytes(all), bytes(free))
 }
 
 /// Makes what is missing of the folder of a store, and syncs it. The file `mark` says which store the folder is. Parts that are there
@@ -865,6 +881,23 @@ mod tests {
             part.await.unwrap().unwrap();
         }
         assert_eq!(disk.list(0..=u64::MAX, 99).len(), 8);
+    }
+
+    #[test]
+    fn a_disk_without_free_inodes_or_that_is_read_only_is_full() {
+        let room = |inodes, free_inodes, flags| {
+            let mut about = statvfs("/").unwrap();
+            (about.f_blocks, about.f_bfree, about.f_bavail) = (105, 85, 80);
+            (about.f_frsize, about.f_flag) = (10, flags);
+            (about.f_files, about.f_favail) = (inodes, free_inodes);
+            room_of(&about)
+        };
+        let writable = StatVfsMountFlags::empty();
+        assert_eq!(room(200, 190, writable), (1000, 800));
+        assert_eq!(room(200, 10, writable), (1000, 50));
+        assert_eq!(room(0, 0, writable), (1000, 800));
+        assert_eq!(room(7, u64::MAX, writable), (1000, 800));
+        assert_eq!(room(200, 190, StatVfsMountFlags::RDONLY), (1000, 0));
     }
 
     #[test]

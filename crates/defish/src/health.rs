@@ -263,7 +263,8 @@ impl StoreHealth {
         } else {
             format!(
                 "the disk of {node} is nearly full: from {FULL_FOR_REPAIR} % on it takes no copies of other nodes, and from \
-                 {FULL_FOR_UPLOADS} % on no new files. Delete files, or add a node"
+                 {FULL_FOR_UPLOADS} % on no new files. Delete files, or add a node. If `df` shows room, the disk lacks inodes (`df -i`), \
+                 or is mounted read-only"
             )
         };
         let is_unwell = self.is_away || self.disk_percent >= FULL_FOR_REPAIR;
