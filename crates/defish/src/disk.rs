@@ -322,7 +322,7 @@ impl Disk {
         let name = format!("incoming/{}", rand::random::<u128>());
         let permit = self.arriving.clone().try_acquire_owned();
         Ok(Arriving {
-            _permit: permit.map_err(|_| NotStored::Busy)?,
+            permit: Some(permit.map_err(|_| NotStored::Busy)?),
             disk: self.clone(),
             id,
             size,
@@ -572,7 +572,8 @@ pub fn label_of(path: &Path) -> io::Result<Label> {
 
 /// A part that is arriving. If it is dropped before it is stored, nothing of it stays.
 struct Arriving {
-    _permit: OwnedSemaphorePermit,
+    /// See [`ARRIVING_MAX`]. It is kept until the temporary file is removed.
+    permit: Option<OwnedSemaphorePermit>,
     disk: Arc<Disk>,
     id: u64,
     size: u64,
@@ -662,9 +663,16 @@ impl Arriving {
 
 impl Drop for Arriving {
     fn drop(&mut self) {
+        let Some(file) = self.file.take() else {
+            return;
+        };
+        let (path, permit) = (std::mem::take(&mut self.path), self.permit.take());
         // If it cannot be removed now, the next start does it.
-        if self.file.is_some() {
-            let _ = fs::remove_file(&self.path);
+        let remove = move || drop((fs::remove_file(path), file, permit));
+        // Removing gigabytes takes seconds, and a disk may hang. A thread that serves requests must not wait for that.
+        match Handle::try_current() {
+            Ok(_) => drop(spawn_blocking(remove)),
+            Err(_) => remove(),
         }
     }
 }
@@ -966,6 +974,26 @@ mod tests {
         // What is still to come does not fit any more.
         part.size = disk.room().unwrap().0;
         assert!(matches!(part.write(&piece), Err(NotStored::Full)));
+    }
+
+    #[test]
+    fn a_thread_that_serves_requests_does_not_remove_an_aborted_upload() {
+        let folder = tempfile::tempdir().unwrap();
+        let disk = Arc::new(Disk::open(folder.path()).unwrap());
+        let mut part = disk.receive(1, 9).unwrap();
+        part.write(&[Bytes::from_static(b"half")]).unwrap();
+        let mut runtime = tokio::runtime::Builder::new_current_thread();
+        let runtime = runtime.max_blocking_threads(1).build();
+        runtime.unwrap().block_on(async {
+            // The only thread that may wait for the disk does its jobs in order.
+            let (hangs, awaited) = mpsc::channel::<()>();
+            spawn_blocking(move || awaited.recv());
+            drop(part);
+            assert_eq!(arriving(folder.path()), 1);
+            drop(hangs);
+            spawn_blocking(|| ()).await.unwrap();
+            assert_eq!(arriving(folder.path()), 0);
+        });
     }
 
     #[test]
