@@ -1,13 +1,15 @@
 //! The command line with large files.
 
 use std::io::{Read as _, Write as _};
+use std::net::{TcpListener, TcpStream};
 use std::os::unix::process::ExitStatusExt as _;
-use std::process::{Child, Stdio};
+use std::process::{Child, Command, Stdio};
 
 use defish_core::limits::{BLOCK_BYTES, PAGE_BYTES, PART_BYTES};
 use defish_core::model::{Holder, List, Order, Path, PutFile, Question, Reply};
+use rustix::process::{Pid, Signal, kill_process};
 
-use crate::files::{Files, SOON, ask, order, parts};
+use crate::files::{Files, SOON, ask, defish, order, parts};
 
 const PART: usize = 5 << 20;
 
@@ -87,8 +89,8 @@ fn an_upload_that_fails_leaves_nothing() {
     let mut put = piping(&files, "photos/cat", &bytes(PART + PART / 2));
     let _open_input = put.stdin.take();
     assert_eq!(open_uploads(&files), 1);
-    let id = rustix::process::Pid::from_child(&put);
-    rustix::process::kill_process(id, rustix::process::Signal::INT).unwrap();
+    // Not SIGINT: tests that a script runs in its background ignore that, and so do their children.
+    kill_process(Pid::from_child(&put), Signal::TERM).unwrap();
     let interrupted = put.wait_with_output().unwrap();
     assert_eq!(
         (interrupted.status.code(), open_uploads(&files)),
@@ -104,31 +106,51 @@ fn an_upload_that_fails_leaves_nothing() {
         });
 }
 
-#[test]
-fn an_interrupted_download_leaves_nothing_and_stops_a_loop_of_the_shell() {
-    let files = Files::started(1);
-    let folder = files.file("downloads");
-    std::fs::create_dir(&folder).unwrap();
-    // A node that sends only the beginning of a file.
-    let node = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+/// Starts `defish get` into an empty folder, from a node that sends only the beginning of a file. `signals` is an option of `env`.
+fn stuck_download(files: &Files, folder: &str, signals: &str) -> (Child, TcpStream) {
+    std::fs::create_dir(folder).unwrap();
+    let node = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = format!("http://{}", node.local_addr().unwrap());
-    let mut get = files.command(1, &["get", "photos/cat", &folder]);
-    let mut get = get.env("AWS_ENDPOINT_URL", address).spawn().unwrap();
+    let mut get = Command::new("env");
+    get.arg(signals).arg(defish()).envs(files.key.clone());
+    let get = get.args(["get", "--endpoint", &address, "photos/cat", folder]);
+    let get = get.spawn().unwrap();
     node.set_nonblocking(true).unwrap();
     let cluster = &files.cluster;
     let (mut caller, _) = cluster.eventually("it calls", SOON, |_| node.accept().ok());
     caller.read_exact(&mut [0]).unwrap();
-    let beginning = b"HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\nme";
+    let beginning = b"HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\nme";
     caller.write_all(beginning).unwrap();
-    let names = || std::fs::read_dir(&folder).unwrap();
-    cluster.eventually("it writes", SOON, |_| names().next()?.ok());
-    let (id, signal) = (
-        rustix::process::Pid::from_child(&get),
-        rustix::process::Signal::INT,
-    );
-    rustix::process::kill_process(id, signal).unwrap();
-    assert_eq!(get.wait().unwrap().signal(), Some(signal.as_raw()));
-    assert_eq!(names().count(), 0);
+    cluster.eventually("it writes", SOON, |_| {
+        std::fs::read_dir(folder).unwrap().next()?.ok()
+    });
+    (get, caller)
+}
+
+#[test]
+fn an_interrupted_download_leaves_nothing_and_stops_a_loop_of_the_shell() {
+    let files = Files::started(1);
+    for signal in [Signal::INT, Signal::TERM, Signal::HUP] {
+        let folder = files.file(&signal.as_raw().to_string());
+        let (mut get, _node) = stuck_download(&files, &folder, "--default-signal");
+        kill_process(Pid::from_child(&get), signal).unwrap();
+        assert_eq!(get.wait().unwrap().signal(), Some(signal.as_raw()));
+        assert_eq!(std::fs::read_dir(folder).unwrap().count(), 0);
+    }
+}
+
+/// As under `nohup`, or in the background of a script.
+#[test]
+fn a_download_goes_on_at_signals_that_it_was_told_to_ignore() {
+    let files = Files::started(1);
+    let folder = files.file("downloads");
+    let (mut get, mut node) = stuck_download(&files, &folder, "--ignore-signal=HUP,INT");
+    for signal in [Signal::HUP, Signal::INT] {
+        kill_process(Pid::from_child(&get), signal).unwrap();
+    }
+    node.write_all(b"ow").unwrap();
+    assert!(get.wait().unwrap().success());
+    assert_eq!(std::fs::read(format!("{folder}/cat")).unwrap(), b"meow");
 }
 
 #[test]

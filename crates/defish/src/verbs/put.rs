@@ -12,9 +12,10 @@ use futures_util::TryStreamExt as _;
 use tokio::io::{AsyncReadExt as _, AsyncSeekExt as _};
 use tokio::{fs::File, time::timeout};
 use tokio_util::io::ReaderStream;
+use wire::task::spawn_blocking;
 
 use super::remote::{self, Remote, element, expect, read_xml, split_name};
-use super::transfer::{Progress, standard_stream};
+use super::transfer::{Progress, ending_signals, standard_stream};
 use crate::locked;
 
 /// How much of a file is read at once.
@@ -63,7 +64,8 @@ impl Put {
             let answer = s3.send(request, first.0, first.1).await?;
             return expect(StatusCode::OK, answer).await.map(drop);
         }
-        let interruption = state_machine_sdk::termination()?;
+        let mut signals = ending_signals()?;
+        let interruption = spawn_blocking(move || signals.forever().next());
         let begun = s3.ask(Method::POST, &path, "uploads=").await?;
         let begun = read_xml(expect(StatusCode::OK, begun).await?).await;
         let id = element(&begun, "UploadId").context("no upload has begun: try again")?;
@@ -73,7 +75,7 @@ impl Put {
                 Ok(()) => return Ok(()),
                 Err(error) => error,
             },
-            () = interruption => anyhow!("interrupted"),
+            _ = interruption => anyhow!("interrupted"),
         };
         // This changes nothing if the upload has become a file after all.
         let aborted = timeout(ABORT_DEADLINE, s3.ask(Method::DELETE, &path, &upload)).await;

@@ -11,7 +11,7 @@ use anyhow::{Context as _, Result};
 use axum::body::Body;
 use axum::http::{Method, Response, StatusCode};
 use futures_util::StreamExt as _;
-use signal_hook::consts::{SIGINT, SIGTERM};
+use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use signal_hook::{iterator::Signals, low_level::emulate_default_handler};
 use tokio::fs::{self, File};
 use tokio::{io::AsyncWriteExt as _, time::timeout};
@@ -121,9 +121,20 @@ pub async fn get(s3: &Remote, remote: &str, local: &Path) -> Result<()> {
     written.with_context(not_written)
 }
 
+/// Catches the signals that tell this process to end: Ctrl-C, `kill`, and a terminal that closes. Those that it was told to ignore, as
+/// by `nohup`, stay ignored.
+pub fn ending_signals() -> io::Result<Signals> {
+    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+    let ignored = status.lines().find_map(|it| it.strip_prefix("SigIgn:\t"));
+    // One bit for each signal, and the first signal has the number 1. If that is not known, `nohup` may have been used.
+    let ignored = ignored.and_then(|it| u128::from_str_radix(it, 16).ok());
+    let is_heeded = |it: &i32| ignored.map_or(*it != SIGHUP, |bits| bits >> (it - 1) & 1 == 0);
+    Signals::new([SIGHUP, SIGINT, SIGTERM].into_iter().filter(is_heeded))
+}
+
 /// Removes a file when the process is told to end. The signal still ends the process: only then does Ctrl-C stop a loop of the shell.
 fn remove_at_signal(file: PathBuf) -> io::Result<()> {
-    let mut signals = Signals::new([SIGINT, SIGTERM])?;
+    let mut signals = ending_signals()?;
     std::thread::spawn(move || {
         for signal in &mut signals {
             let _ = std::fs::remove_file(&file);
