@@ -25,6 +25,7 @@ use anyhow::Context as _;
 use bytes::Bytes;
 use defish_core::keeper::OnDisk;
 use defish_core::limits::{BLOCK_BYTES, FULL_FOR_UPLOADS, has_room};
+use defish_core::model::Part;
 use futures_util::{Stream, StreamExt as _};
 use prost::Message as _;
 use rustix::buffer::spare_capacity;
@@ -74,6 +75,9 @@ const MAX_SEPARATE_SYNCS: usize = 3;
 /// How every file of a part ends, after the length of the label and its checksum.
 const ENDING: &[u8; 8] = b"defish1\n";
 
+/// The folder in which `defish rescue` names files by their ids. No bucket can have this name.
+pub const RENAMED: &str = "_renamed";
+
 /// What the end of a part's file says about it.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Label {
@@ -102,6 +106,18 @@ pub struct Label {
 }
 
 impl Label {
+    /// The label for a part whose own is damaged on all disks. The log does not say to which file a part belongs, so the part is named
+    /// by its id.
+    pub fn substitute(id: u64, part: &Part) -> Label {
+        Label {
+            bucket: RENAMED.to_owned(),
+            key: id.to_string(),
+            size: part.size,
+            sums: part.checksums.clone(),
+            ..Label::default()
+        }
+    }
+
     /// Counts the next bytes of the part.
     pub fn add(&mut self, mut bytes: &[u8]) {
         while !bytes.is_empty() {
@@ -437,9 +453,9 @@ impl Disk {
     /// The label of a part.
     ///
     /// # Errors
-    /// See [`label_of`].
+    /// See [`label_of`]. Such a part is checked soon.
     pub fn label(&self, id: u64) -> io::Result<Label> {
-        label_of(&self.path(id))
+        label_of(&self.path(id)).inspect_err(|_| drop(self.note_suspect(id)))
     }
 
     /// Removes a part; that there is none is fine.

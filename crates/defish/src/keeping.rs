@@ -10,7 +10,7 @@ use defish_core::keeper::{Around, Done, Job, Keeper, Pace, Task, pause_beside_cl
 use defish_core::model::{Order, Part, Question, Reply, Started, Store, Stores};
 use futures_util::{StreamExt as _, future::join_all, stream};
 
-use crate::disk::{Disk, Piece};
+use crate::disk::{Disk, Label, Piece};
 use crate::index::{IndexError, IndexResult};
 use crate::node::Node;
 use crate::reading::block_at;
@@ -207,8 +207,13 @@ impl Node {
         }
         // Readers do not need the label, so the copy is good without it.
         let label = self.own.disk.run(move |disk| disk.label(id)).await;
+        let is_damaged = matches!(&label, Err(it) if it.kind() == ErrorKind::InvalidData);
         if !label.is_ok_and(|it| it.is_of(part.size, &part.checksums)) {
-            let good = self.label(id, &part).await;
+            let mut good = self.label(id, &part).await;
+            // Without a label, no other store could copy this one, which may be the last.
+            if good.is_err() && is_damaged && unrepaired == 0 {
+                good = Ok(Label::substitute(id, &part).ending());
+            }
             self.repair(id, Piece::Label, part.size, good).await;
         }
         unrepaired == 0 && self.on_disk(Disk::note_good, id).await

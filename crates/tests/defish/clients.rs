@@ -5,6 +5,8 @@
 #[path = "s3.rs"]
 mod s3;
 
+use std::io::{Read as _, Write as _};
+use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::{Mutex, PoisonError};
@@ -261,4 +263,44 @@ fn copies_that_are_all_damaged_in_other_places_repair_each_other() {
         file.assert_read_at(node);
     }
     file.wait_for_good_copies();
+}
+
+#[test]
+fn the_last_copy_is_copied_although_its_label_is_damaged() {
+    let mut file = OneFile::new(50_000);
+    let files = &mut file.files;
+    for node in [2, 3] {
+        files.cluster.kill_process(node, Process::StateMachine);
+        fs::remove_dir_all(files.cluster.data(node).join("files")).unwrap();
+    }
+    fs::write(&file.copies[0], &file.good[..50_009]).unwrap();
+    for node in [2, 3] {
+        files.cluster.start_process(node, Process::StateMachine);
+    }
+    let has_three = |cluster: &_| have_copies(cluster, 3).ok();
+    files.cluster.eventually("copies", 2 * SOON, has_three);
+    let (disk, rescued) = (files.cluster.data(2), files.file("rescued"));
+    files.says(1, &["rescue", disk.to_str().unwrap(), &rescued]);
+    let mut unnamed = fs::read_dir(format!("{rescued}/_renamed")).unwrap();
+    assert!(fs::read(unnamed.next().unwrap().unwrap().path()).unwrap() == file.bytes);
+    file.assert_read_at(3);
+}
+
+#[test]
+fn a_form_does_not_wait_for_ever_behind_browsers_that_have_vanished() {
+    let files = Files::started(1);
+    let head = "POST /photos HTTP/1.1\r\nHost: node\r\nContent-Type: multipart/form-data; boundary=cut\r\n\
+                Content-Length: 9\r\nExpect: 100-continue\r\n\r\n";
+    // The node answers 100 when it begins to read the form.
+    let begin_form = || {
+        let mut browser = TcpStream::connect((files.cluster.node(1).ip, 6006)).unwrap();
+        browser.set_read_timeout(Some(SOON)).unwrap();
+        browser.write_all(head.as_bytes()).unwrap();
+        let mut status = [0; "HTTP/1.1 100".len()];
+        browser.read_exact(&mut status).unwrap();
+        (status, browser)
+    };
+    let vanished = [(); 16].map(|()| begin_form());
+    assert!(vanished.iter().all(|it| it.0 == *b"HTTP/1.1 100"));
+    assert_eq!(begin_form().0, *b"HTTP/1.1 503");
 }

@@ -1,6 +1,7 @@
 //! S3 as a service behind a port: whose requests count, how large they are, and what clients need of HTTP.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::Router;
 use axum::body::{Body, HttpBody as _, to_bytes};
@@ -14,7 +15,7 @@ use axum::routing::get_service;
 use defish_core::limits::BUCKET_NAMES;
 use s3s::config::{S3Config, StaticConfigProvider};
 use s3s::{HttpError, S3Result, s3_error, service::S3ServiceBuilder};
-use tokio::sync::Semaphore;
+use tokio::{sync::Semaphore, time::timeout};
 
 use super::{access::check_age, chunks::cut_chunks, headers::set, storing::body_broke_off};
 use crate::{node::Node, page};
@@ -30,6 +31,9 @@ const ERROR_BYTES_MAX: usize = 16 << 10;
 
 /// So many forms are read at the same time. The others wait.
 static FORMS: Semaphore = Semaphore::const_new(16);
+
+/// How long a form waits for its turn. Meanwhile it has one of the port's connections.
+const FORM_WAIT: Duration = Duration::from_secs(10);
 
 /// Answers all requests of S3, and those of the page for browsers.
 pub fn service(node: Node) -> Router {
@@ -85,7 +89,9 @@ async fn pass_on(request: Request, next: Next) -> S3Result<Response> {
         return Err(s3_error!(EntityTooLarge, "{sentence}"));
     }
     // The library gets a form in one piece: it fails if a piece ends with a carriage return, and the next one is large.
-    let _permit = FORMS.acquire().await;
+    let busy = "other forms are being read. Nothing was stored: try again";
+    let permit = timeout(FORM_WAIT, FORMS.acquire()).await;
+    let _permit = permit.map_err(|_| s3_error!(SlowDown, "{busy}"))?;
     let form = to_bytes(form, most as usize).await;
     let form = form.map_err(body_broke_off)?;
     Ok(next.run(Request::from_parts(head, form.into())).await)

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use defish_core::limits::BLOCK_BYTES;
 
 use super::{printable, status::files_counted, transfer::unfinished};
-use crate::disk::{Label, id_of, label_of};
+use crate::disk::{Label, RENAMED, id_of, label_of};
 
 /// So many files with the same id can be in the folder `_renamed`. Each cluster that has used a disk may have given that id.
 const SAME_IDS_MAX: usize = 100;
@@ -38,8 +38,8 @@ pub fn run(disks: &[PathBuf], out: &Path) -> Result<()> {
         let (name, named) = (format!("{bucket}/{key}"), target(out, &bucket, &key));
         for (newer_versions, (id, parts)) in versions.iter().rev().enumerate() {
             let places = [named.clone(), named.with_added_extension(id.to_string())];
-            // S3 allows longer names than a disk does, and a file `a` beside a file `a/b`. No bucket is called `_renamed`.
-            let renamed = |signs| out.join(format!("_renamed/{id}{}", "+".repeat(signs)));
+            // S3 allows longer names than a disk does, and a file `a` beside a file `a/b`.
+            let renamed = |signs| out.join(format!("{RENAMED}/{id}{}", "+".repeat(signs)));
             let places = places.into_iter().skip(newer_versions.min(1));
             let result = rescue(parts, places.chain((0..SAME_IDS_MAX).map(renamed)));
             written += u64::from(result.is_ok());
