@@ -26,8 +26,12 @@ use s3s::{Body, S3Error, S3ErrorCode as Code, S3Request, S3Response, S3Result, s
 pub use self::{lists::UNRESERVED, request::Request, service::service};
 pub use self::{storing::PIECE_BYTES, xml::iso_date};
 use crate::{index::IndexError, node::Node};
+use headers::with_header;
 use request::Response;
 use uploads::upload_of;
+
+/// The region that clients are told. They may sign for any other one, too.
+pub const REGION: &str = "us-east-1";
 
 #[async_trait::async_trait]
 impl S3Route for Node {
@@ -73,7 +77,7 @@ impl S3Route for Node {
         }
         match (method.as_str(), is_file) {
             ("GET", false) => self.list_names(&request).await,
-            ("HEAD", false) => Ok(S3Response::new(Body::empty())),
+            ("HEAD", false) => Ok(with_header("x-amz-bucket-region", REGION)),
             ("DELETE", false) => {
                 self.index.append(Order::RemoveBucket(path)).await?;
                 Ok(no_content)

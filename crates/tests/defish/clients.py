@@ -104,6 +104,11 @@ def files():
     assert one.get_object(Bucket="one", Key="spaced", PartNumber=1).get("ContentRange") == "bytes 0-6/7"
     one.put_object(Bucket="one", Key="empty", Body=b"")
     assert refused("InvalidRange", one.get_object, Bucket="one", Key="empty", Range="bytes=0-99")["ActualObjectSize"] == "0"
+    one.put_object(Bucket="one", Key="digits", Body=b"123456789")
+    assert refused("InvalidRange", one.get_object, Bucket="one", Key="digits", Range="bytes=9-")["ActualObjectSize"] == "9"
+    copied = one.copy_object(Bucket="one", Key="summed", CopySource="one/digits", ChecksumAlgorithm="CRC32")
+    assert copied["CopyObjectResult"]["ChecksumCRC32"] == crc32(b"123456789")
+    assert one.head_bucket(Bucket="one")["BucketRegion"] == "us-east-1"
     # The library for Go sends a second line of this header.
     lines = [("Content-Encoding", "gzip"), ("Content-Encoding", "aws-chunked"), ("Cache-Control", "private"), ("Cache-Control", "no-store")]
     address = urllib.parse.urlsplit(one.generate_presigned_url("put_object", Params={"Bucket": "one", "Key": "packed"}))
@@ -135,8 +140,9 @@ def chunks():
 def conditions():
     etag = one.put_object(Bucket="one", Key="c", Body=b"1")["ETag"]
     refused(304, other.get_object, Bucket="one", Key="c", IfNoneMatch=etag)
-    refused(412, other.get_object, Bucket="one", Key="c", IfMatch='"0"')
-    refused(412, other.put_object, Bucket="one", Key="c", Body=b"2", IfNoneMatch="*")
+    # s3fs chooses its exceptions by these words.
+    assert "pre-conditions" in refused(412, other.get_object, Bucket="one", Key="c", IfMatch='"0"')["Message"]
+    assert refused(412, other.put_object, Bucket="one", Key="c", Body=b"2", IfNoneMatch="*")["Condition"] == "If-None-Match"
     refused(412, other.put_object, Bucket="one", Key="c", Body=b"2", IfMatch='"0"')
     other.put_object(Bucket="one", Key="c", Body=b"2", IfMatch=etag)
     refused(412, other.delete_object, Bucket="one", Key="c", IfMatch=etag)
@@ -292,6 +298,8 @@ def refusals():
     assert post_form("c", **{"x-amz-server-side-encryption": "AES256"}) == 501
     assert body(one.get_object(Bucket="one", Key="c")) == b"2"
     assert post_form("form") == 204 and body(other.get_object(Bucket="one", Key="form")) == b"meow"
+    assert post_form("dated", Expires="Tue, 01 Jan 2030 00:00:00 GMT") == 204
+    assert other.head_object(Bucket="one", Key="dated")["Expires"].year == 2030
     assert post_form("${filename}") == 501
     # Each piece that comes from the network ends as if a boundary began.
     assert post_form("form", "\r" * 8 * MIB) == 204 and body(other.get_object(Bucket="one", Key="form")) == b"\r" * 8 * MIB

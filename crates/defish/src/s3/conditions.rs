@@ -1,5 +1,6 @@
 //! The conditions of HTTP, such as `If-Match`. As in RFC 9110, a date counts only without the corresponding condition on the ETag.
 
+use axum::http::HeaderMap;
 use defish_core::model::{Condition, File};
 use httpdate::parse_http_date;
 use s3s::{S3Error, S3Result, s3_error};
@@ -40,7 +41,9 @@ pub fn check_read_conditions(request: &Request, prefix: &str, file: &File) -> S3
     // For a server-side copy, S3 answers 412 in the place of 304.
     let is_copy = !prefix.is_empty();
     if matches(request, prefix, MUST_MATCH, file) == Some(false) || client_has_file && is_copy {
-        return Err(precondition_failed());
+        // By the word "pre-conditions", which S3 uses, s3fs knows that a file was replaced while it was being read.
+        let sentence = format!("{CONDITION_FAILED}: one of the pre-conditions does not hold");
+        return Err(s3_error!(PreconditionFailed, "{sentence}"));
     }
     if client_has_file {
         let mut not_modified = s3_error!(NotModified);
@@ -48,6 +51,14 @@ pub fn check_read_conditions(request: &Request, prefix: &str, file: &File) -> S3
         return Err(not_modified);
     }
     Ok(())
+}
+
+/// The name of the request's condition as S3 writes it, if that is its only one.
+pub fn only_condition(headers: &HeaderMap) -> Option<&'static str> {
+    let is_condition = |name: &str| name.contains("if-") && !name.starts_with("x-amz-meta-");
+    let conditions = headers.keys().filter(|it| is_condition(it.as_str()));
+    let mut names = ["If-Match", "If-None-Match", "If-Unmodified-Since"].into_iter();
+    (conditions.count() == 1).then(|| names.find(|it| headers.contains_key(*it)))?
 }
 
 /// Whether a request that replaces or deletes a file has a condition.

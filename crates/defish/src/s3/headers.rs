@@ -5,6 +5,7 @@ use std::time::{Duration, SystemTime};
 use axum::http::{HeaderMap, HeaderName, HeaderValue};
 use defish_core::model::{File, Headers};
 use httpdate::fmt_http_date;
+use s3s::S3Response;
 
 use super::checks::{CHECKSUM_PREFIX, CHECKSUM_TYPE};
 
@@ -24,6 +25,13 @@ pub fn set(headers: &mut HeaderMap, name: &str, value: impl AsRef<[u8]>) {
     if let (Ok(name), Ok(value)) = (HeaderName::try_from(name), value) {
         headers.insert(name, value);
     }
+}
+
+/// An answer with one header and no body.
+pub fn with_header<T: Default>(name: &str, value: impl AsRef<[u8]>) -> S3Response<T> {
+    let mut response = S3Response::new(T::default());
+    set(&mut response.headers, name, value);
+    response
 }
 
 /// Selects the headers of an upload that are stored with the file and returned with its downloads: the user's metadata, and the

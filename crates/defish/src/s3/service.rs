@@ -1,5 +1,6 @@
 //! S3 as a service behind a port: whose requests count, how large they are, and what clients need of HTTP.
 
+use std::fmt::Display;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,6 +18,7 @@ use s3s::config::{S3Config, StaticConfigProvider};
 use s3s::{HttpError, S3Result, s3_error, service::S3ServiceBuilder};
 use tokio::{sync::Semaphore, time::timeout};
 
+use super::{REGION, conditions::only_condition};
 use super::{access::check_age, chunks::cut_chunks, headers::set, storing::body_broke_off};
 use crate::{node::Node, page};
 
@@ -105,12 +107,13 @@ async fn adapt(request: Request, next: Next) -> Response {
     // boto3 then misreads the next response on the same connection. Closing the connection prevents that.
     let is_empty = headers.get(CONTENT_LENGTH).is_some_and(|it| it == "0");
     let must_close = is_empty && headers.contains_key(EXPECT);
+    let condition = only_condition(headers);
     let mut response = pass_on(request, next).await.unwrap_or_else(|error| {
         let response = error.to_http_response().map(|it| it.map(Body::new));
         response.unwrap_or_else(|_| StatusCode::INTERNAL_SERVER_ERROR.into_response())
     });
     if response.status().is_client_error() || response.status().is_server_error() {
-        response = rewrite_error(response).await;
+        response = rewrite_error(response, condition).await;
     }
     // Stored files have the same origin as the page, which holds a visitor's key. In a sandbox, a file of HTML or SVG is shown
     // without its scripts, and as if it came from another origin. Chromium plays films and sound only if they keep their origin.
@@ -130,8 +133,9 @@ async fn adapt(request: Request, next: Next) -> Response {
 }
 
 /// Rewrites an S3 error response: adds a random request id, which clients display, and corrects some errors that the S3 library
-/// reports differently from Amazon S3. Those errors can be recognized only by their text.
-async fn rewrite_error(response: Response) -> Response {
+/// reports differently from Amazon S3. Those errors can be recognized only by their text. `condition` is the header that a status 412
+/// is about.
+async fn rewrite_error(response: Response, condition: Option<&str>) -> Response {
     let (mut head, body) = response.into_parts();
     let id = rand::random::<u64>();
     head.headers.insert("x-amz-request-id", id.into());
@@ -146,11 +150,16 @@ async fn rewrite_error(response: Response) -> Response {
     // The client s3cmd first signs for the region "US", and retries with the region that an error with this code names.
     if says("invalid credential region") {
         text = text.replace("InvalidRequest", "AuthorizationHeaderMalformed");
-        text = text.replace("</Error>", "<Region>us-east-1</Region></Error>");
+        text = with_element(&text, "Region", REGION);
     }
-    // Amazon's library for C begins each download with a range, and accepts the refusal for an empty file only with this element.
-    if text.contains("<Message>the file has 0 bytes<") {
-        text = text.replace("</Error>", "<ActualObjectSize>0</ActualObjectSize></Error>");
+    // Clients learn the size from a range that is refused. Without this element, smart_open takes the file for an empty one.
+    let size = text.split_once("InvalidRange</Code><Message>the file has ");
+    if let Some((size, _)) = size.and_then(|it| it.1.split_once(' ')) {
+        text = with_element(&text, "ActualObjectSize", size);
+    }
+    // By this element s3fs knows that a file exists already.
+    if let Some(header) = condition.filter(|_| head.status == StatusCode::PRECONDITION_FAILED) {
+        text = with_element(&text, "Condition", header);
     }
     // The S3 library gives these errors no message.
     for (code, sentence) in [
@@ -160,8 +169,12 @@ async fn rewrite_error(response: Response) -> Response {
         let explained = format!("{code}</Code><Message>{sentence}</Message></Error>");
         text = text.replace(&format!("{code}</Code></Error>"), &explained);
     }
-    text = text.replace("</Error>", &format!("<RequestId>{id}</RequestId></Error>"));
-    Response::from_parts(head, text.into())
+    Response::from_parts(head, with_element(&text, "RequestId", id).into())
+}
+
+/// The XML of an error with one more element, whose text must need no escapes.
+fn with_element(error: &str, name: &str, text: impl Display) -> String {
+    error.replace("</Error>", &format!("<{name}>{text}</{name}></Error>"))
 }
 
 #[cfg(test)]

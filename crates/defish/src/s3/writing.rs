@@ -10,15 +10,15 @@ use defish_core::model::{
 };
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use httpdate::HttpDate;
-use s3s::dto::{self, ETag, ObjectIdentifier, PostObjectInput, PostObjectOutput};
-use s3s::{Body, S3, S3ErrorCode, S3Request, S3Response, S3Result, s3_error};
+use s3s::dto::{self, ETag, ObjectIdentifier, PostObjectInput, PostObjectOutput, TimestampFormat};
+use s3s::{Body, S3, S3ErrorCode, S3Request, S3Result, s3_error};
 
 use super::checks::{CHECKSUM_PREFIX, CHECKSUM_TYPE, Checks, as_header};
 use super::conditions::{
     CONDITION_FAILED, check_write_conditions, has_write_conditions, precondition_failed,
 };
 use super::finding::download;
-use super::headers::{checksums, headers_to_keep, set, whole_seconds};
+use super::headers::{checksums, headers_to_keep, set, whole_seconds, with_header};
 use super::request::{Request, Response, split_path, upload_id};
 use super::storing::Put;
 use super::unsupported::check_headers;
@@ -45,6 +45,10 @@ impl S3 for Node {
         let lock = form.object_lock_mode.map(|it| it.as_str().into());
         let encryption = form.server_side_encryption.map(|it| it.as_str().into());
         let encryption = encryption.or(form.sse_customer_algorithm);
+        // The library has read the date, which may be of any year.
+        let mut expires = Vec::new();
+        let _ = (form.expires).map(|it| it.format(TimestampFormat::HttpDate, &mut expires));
+        set(&mut headers, "expires", expires);
         for (name, value) in [
             ("cache-control", form.cache_control),
             ("content-disposition", form.content_disposition),
@@ -74,10 +78,9 @@ impl S3 for Node {
         let body = form.body.map(Body::from).unwrap_or_default();
         // `Checks` verifies the checksums in the headers. `None`: a form has no HTTP trailers.
         let (named, _) = self.store(put, body, Checks::new(headers, None)).await?;
-        Ok(S3Response::new(PostObjectOutput {
-            e_tag: Some(ETag::Strong(named.etag)),
-            ..PostObjectOutput::default()
-        }))
+        let mut response = with_header::<PostObjectOutput>("etag", format!("\"{}\"", named.etag));
+        response.output.e_tag = Some(ETag::Strong(named.etag));
+        Ok(response)
     }
 }
 
@@ -98,9 +101,7 @@ impl Node {
             Err(error) if error.is(Why::BucketExists) => {}
             made => drop(made?),
         }
-        let mut response = S3Response::new(Body::empty());
-        set(&mut response.headers, "location", format!("/{name}"));
-        Ok(response)
+        Ok(with_header("location", format!("/{name}")))
     }
 
     /// Answers an S3 PUT, which writes a file, or with `uploadId` a part of a multipart upload. The bytes come from the request's
@@ -134,12 +135,11 @@ impl Node {
         put.file.size = size.ok_or_else(missing)?;
         let checks = Checks::new(request.http.headers, request.http.trailing_headers);
         let (named, checksum) = self.store(put, request.http.input, checks).await?;
-        let mut headers = HeaderMap::new();
-        set(&mut headers, "etag", format!("\"{}\"", named.etag));
+        let mut response = with_header("etag", format!("\"{}\"", named.etag));
         if let Some((name, sum)) = as_header(&checksum) {
-            set(&mut headers, &name, sum);
+            set(&mut response.headers, &name, sum);
         }
-        Ok(S3Response::with_headers(Body::empty(), headers))
+        Ok(response)
     }
 
     /// Answers S3's CopyObject and UploadPartCopy: reads the file `source`, and stores its bytes again at the destination `put`. There
@@ -175,7 +175,7 @@ impl Node {
                 headers: put.file.headers,
             };
             let named = self.index.append_once(Order::ReplaceHeaders(command));
-            return copy_response(is_part, &expect_kind(named.await?)?);
+            return copy_response(is_part, &expect_kind(named.await?)?, "");
         } else if !has_new_headers {
             // Take the source's headers without its checksums, which are computed again below.
             put.file.headers = mem::take(&mut source.file.headers);
@@ -190,14 +190,14 @@ impl Node {
         let algorithm = algorithm.or(source_header.map(|it| it.replace(CHECKSUM_PREFIX, "")));
         let checks = Checks::computing(&algorithm.unwrap_or_default());
         let stored = self.store(put, download(source).await?, checks).await;
-        let (named, _) = stored.map_err(|mut error| {
+        let (named, checksum) = stored.map_err(|mut error| {
             // The source has broken off, and not the request. So the client is to try again.
             if *error.code() == S3ErrorCode::IncompleteBody {
                 error.set_code(S3ErrorCode::InternalError);
             }
             error
         })?;
-        copy_response(is_part, &named)
+        copy_response(is_part, &named, &checksum)
     }
 
     /// Removes the file that was found at a path.
@@ -289,12 +289,15 @@ impl Node {
 }
 
 /// What a client hears about a copy.
-fn copy_response(is_part: bool, Named { date, etag, .. }: &Named) -> Response {
+fn copy_response(is_part: bool, Named { date, etag, .. }: &Named, checksum: &str) -> Response {
     let element = match is_part {
         true => "CopyPartResult",
         false => "CopyObjectResult",
     };
-    Xml::response(element, |xml| xml.add_date_and_etag(*date, etag))
+    Xml::response(element, |xml| {
+        xml.add_date_and_etag(*date, etag);
+        xml.add_checksums(as_header(checksum));
+    })
 }
 
 /// The bytes that a copy takes out of a file of this size.

@@ -19,10 +19,7 @@ use tokio::{sync::Notify, time::timeout};
 use wire::tls::believing;
 
 use crate::hex;
-use crate::s3::{UNRESERVED, iso_date};
-
-/// Any region will do: the signature only has to name the same one.
-const REGION: &str = "us-east-1";
+use crate::s3::{REGION, UNRESERVED, iso_date};
 
 /// The longest answer in XML that is read.
 const XML_BYTES_MAX: usize = 16 << 10;
