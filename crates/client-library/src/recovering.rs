@@ -13,6 +13,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use raft_core::recovery::{Objection, Survivor, best, may_begin};
 use raft_core::{ClusterId, Configuration, NodeId, Position};
+use raft_disk::KEEP_FILES;
 use raft_disk::recovery::Stage;
 use raft_disk::stopped::Stopped;
 use serde::Deserialize;
@@ -469,7 +470,7 @@ impl Survivors {
         if let Some((successor, address)) = &self.replaced {
             return refuse(format!(
                 "cluster {} at {address} took the place of this one in a recovery. Give this node an empty data \
-                 directory, and it joins that one; or stop that one first",
+                 directory, and it joins that one; or stop that one first. {KEEP_FILES}",
                 hex(successor)
             ));
         }
@@ -578,7 +579,7 @@ impl Survivors {
     /// # Errors
     /// The source refuses. The promises stay, so the call can be repeated.
     pub async fn begin(&mut self, deadline: Instant) -> Result<String, ClientError> {
-        let advice = "The others join it with empty data directories";
+        let advice = format!("The others join it with empty data directories. {KEEP_FILES}");
         let (request, successor) = (self.request(RecoverStep::Begin), hex(&self.successor));
         // A stopped source reads the instruction from its data directory when it is started.
         if let Some(stopped) = &mut self.stopped {

@@ -11,6 +11,7 @@ use std::sync::Arc;
 
 use raft_core::{Boot, ClusterId, NodeId, test_injects_bug};
 
+use crate::KEEP_FILES;
 use crate::disk::{Disk, DiskError, names, replace};
 use crate::fields::{self, Fields, sealed};
 use crate::segment::has_log;
@@ -43,7 +44,7 @@ pub enum IdentityError {
     #[error(
         "member says that this node is {member}, but {path} says {ours}: the two folders are of \
          different nodes. Put back the one that belongs here, or remove the whole data directory to \
-         begin as a new node"
+         begin as a new node. {KEEP_FILES}"
     )]
     OtherNode {
         /// The identity file.
@@ -57,7 +58,7 @@ pub enum IdentityError {
     #[error(
         "{path} says that this node belongs to cluster {cluster_id}, but its log is gone, and with it \
          what it promised. Restore the log beside it, or remove the whole data directory to begin as a \
-         new node"
+         new node. {KEEP_FILES}"
     )]
     WithoutLog {
         /// The identity file.
@@ -68,7 +69,7 @@ pub enum IdentityError {
     /// There is a log, and no identity.
     #[error(
         "{path} is missing, although there is a log beside it. Restore the file, or remove the whole \
-         data directory to begin as a new node"
+         data directory to begin as a new node. {KEEP_FILES}"
     )]
     LogWithoutIdentity {
         /// The identity file.
@@ -97,7 +98,7 @@ pub enum IdentityError {
     },
     /// The file is not what was written.
     #[error(
-        "{path} is damaged: {}. Restore it, or remove the whole data directory to begin as a new node",
+        "{path} is damaged: {}. Restore it, or remove the whole data directory to begin as a new node. {KEEP_FILES}",
         fields::DAMAGED
     )]
     Damaged {

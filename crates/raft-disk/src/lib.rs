@@ -237,3 +237,7 @@ pub use thread::{
     DiskThread, FULL_RETRY, IDLE_MARK, MAX_GROUP_BYTES, MAX_QUEUED_BYTES, MAX_QUEUED_WRITES,
     SubmitError,
 };
+
+/// Ends every advice to empty or to delete a data directory. The log and the state come back from other nodes, but that folder may
+/// have the last copy of a file.
+pub const KEEP_FILES: &str = "With the file store, keep the folder `files` in the data directory";

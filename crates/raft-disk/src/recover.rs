@@ -11,6 +11,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use raft_core::{ClusterId, Index, Position, SnapshotMeta, test_injects_bug};
 
+use crate::KEEP_FILES;
 use crate::damaged_log::DamagedLog;
 use crate::disk::{Disk, DiskError, Doing, NamedFile, names, sync_name};
 use crate::format::{self, BATCH_HEADER_BYTES, BatchHeader, Flaw, Item, LogState, SegmentHeader};
@@ -33,7 +34,7 @@ pub enum OpenError {
     #[error(
         "the log is damaged at byte {offset} of {path}: {what}. Its entries up to {} are intact. A \
          node must not start on a log that has lost what it promised: restore this file, or remove \
-         the node's data directory and let it join as a new node", intact.index
+         the node's data directory and let it join as a new node. {KEEP_FILES}", intact.index
     )]
     Damaged {
         /// The file.
@@ -50,7 +51,7 @@ pub enum OpenError {
     /// A whole segment is gone. Nothing was changed.
     #[error(
         "{path} is missing, although the log goes on after it. Restore it, or remove the node's data \
-         directory and let it join as a new node"
+         directory and let it join as a new node. {KEEP_FILES}"
     )]
     Missing {
         /// The file.
@@ -62,7 +63,7 @@ pub enum OpenError {
         "the log begins behind entry {base}, with {path}, and no complete snapshot covers what is \
          missing: {found}. Restore a file snapshot-* of this node that covers entry {base} beside it \
          (or the missing segments of the log), or remove the node's data directory and let it join as \
-         a new node"
+         a new node. {KEEP_FILES}"
     )]
     WithoutSnapshot {
         /// The log's first segment.

@@ -6,6 +6,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
+use raft_disk::KEEP_FILES;
 use raft_disk::restore::{self, RESTORE_FILE};
 use raft_disk::{PART_SUFFIX, Saving, SnapshotInfo, SnapshotReader};
 use rustix::fs::Mode;
@@ -96,6 +97,8 @@ expired. Nothing of the old cluster may be started beside it.
 2. Start this node first: member, raft, state-machine. It takes entries at once.
 3. Start the others with empty data directories. They join as in any cluster.
 
+With the file store, keep the folder `files` in the data directory of every node.
+
 Example:
   raft-client snapshot restore pizza.snapshot --data /var/lib/raft-1")]
 struct Restore {
@@ -165,7 +168,7 @@ impl Restore {
             "The state {} waits in {}\n\
              Now start this node first, as the first introducer or with FoundAlone: it begins a new \
              cluster. Then start the others with empty data directories: they join. Sessions of the old \
-             cluster have expired",
+             cluster have expired. {KEEP_FILES}",
             as_of(&info),
             self.data.join(RESTORE_FILE).display()
         );

@@ -4,6 +4,7 @@
 //! A token ends by log time. So it may end late, and never early, whatever the clocks show.
 
 use raft_core::NodeId;
+use raft_disk::KEEP_FILES;
 use tokio::time::Instant;
 use wire::raft::{self as pb, ErrorKind, JoinToken};
 use wire::tls::newcomers::{FIRST_FILE, hash, token_name};
@@ -97,7 +98,7 @@ pub fn check_new(shared: &DaemonState, node: NodeId) -> Result<(), CallError> {
     let sentence = format!(
         "join tokens are for new nodes, and {} ({node}) is known here. If it has lost its certificate, copy \
          secure/authority.pem of another node to the same place in its data directory. Or delete its data directory, and it \
-         joins as a new node",
+         joins as a new node. {KEEP_FILES}",
         shared.name_of(node)
     );
     Err((ErrorKind::Denied, sentence))

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use config::Config;
 use raft_core::{ClusterId, Format, NodeId};
+use raft_disk::KEEP_FILES;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tonic::transport::Channel;
@@ -242,7 +243,7 @@ impl Subscriber {
             self.shared.end(Ending::Failed(format!(
                 "member says that this node is {reported_id}, but the folder of raft says {}: the two folders \
                  are of different nodes. Put back the one that belongs here, or remove the whole data \
-                 directory to begin as a new node",
+                 directory to begin as a new node. {KEEP_FILES}",
                 self.shared.id
             )));
             return Err("it is another node's".to_owned());

@@ -19,6 +19,7 @@ use std::sync::Arc;
 
 use raft_core::dissolving::{Meeting, Stranger, meet};
 use raft_core::{ClusterId, Ended, Input};
+use raft_disk::KEEP_FILES;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
@@ -215,7 +216,7 @@ fn update_alarm(
         let report = found.others.get(address);
         let has_replaced_us = report.is_some_and(|report| replaced_by(shared, report).is_some());
         match has_replaced_us {
-            true => format!("{here}, {AFTER_RECOVERY}"),
+            true => format!("{here}, {AFTER_RECOVERY}. {KEEP_FILES}"),
             false => format!("{here}: {}", advice(*meeting, is_led)),
         }
     });
@@ -226,8 +227,8 @@ fn update_alarm(
 /// The text of an alarm: what an operator must do when this node has found a second cluster. `meeting` compares the two clusters.
 /// `Unled`: the other has no leader. `GivesWay`: ours has no entries of clients, and dissolves by itself. `Stays`: the other does so.
 /// `Both`: both have such entries. `is_led`: this node's own cluster has a leader.
-fn advice(meeting: Meeting, is_led: bool) -> &'static str {
-    match (meeting, is_led) {
+fn advice(meeting: Meeting, is_led: bool) -> String {
+    let advice = match (meeting, is_led) {
         (Meeting::Same, _) => "they are one",
         (Meeting::Unled, false) => {
             "neither has a leader that a majority follows. Start the other nodes of the one that you want to keep"
@@ -250,5 +251,9 @@ fn advice(meeting: Meeting, is_led: bool) -> &'static str {
             "both hold entries of clients, so neither gives way. Choose one. On each node of the other, save what \
              you need (raft-client snapshot save), stop it, delete its data directory and start it: it joins"
         }
+    };
+    match advice.contains("data directory") {
+        true => format!("{advice}. {KEEP_FILES}"),
+        false => advice.to_owned(),
     }
 }

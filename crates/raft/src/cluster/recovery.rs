@@ -29,6 +29,7 @@ use bytes::BytesMut;
 use config::Config;
 use raft_core::recovery::may_promise;
 use raft_core::{ClusterId, Input, NodeId, Position};
+use raft_disk::KEEP_FILES;
 use raft_disk::RealDisk;
 use raft_disk::recovery::{Recovery, Stage};
 use raft_disk::restore::RESTORE_FILE;
@@ -214,13 +215,13 @@ fn show(shared: &DaemonState, recovery: Option<&Recovery>) {
         Stage::Replaced => format!(
             "this node's cluster was given up for lost, and cluster {} took its place. This node keeps its data, and \
              takes no part. Give it an empty data directory, and it joins the new cluster. To go on with the old one \
-             instead, stop the new one, and say `raft-client recover --withdraw --yes`",
+             instead, stop the new one, and say `raft-client recover --withdraw --yes`. {KEEP_FILES}",
             recovery.successor
         ),
         // This node has agreed to the recovery, and has stopped taking part in the old cluster.
         Stage::Promised => format!(
             "{}. It takes no part in its cluster any more. Once the new cluster serves, give this node an empty data \
-             directory, and it joins. Until then `raft-client recover --withdraw` takes the promise back",
+             directory, and it joins. Until then `raft-client recover --withdraw` takes the promise back. {KEEP_FILES}",
             describe_promise(shared, recovery)
         ),
         // `Begun`: the new cluster starts from this node's log.

@@ -14,6 +14,7 @@ use raft_core::{
     Effect, Index, Input, Message, NodeId, Persisted, Position, Raft, Refusal, RoleName, Time,
     Versions,
 };
+use raft_disk::KEEP_FILES;
 use raft_disk::ended;
 use raft_node::entries::{Action, Caller, Callers, Entries, Surroundings};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
@@ -716,7 +717,7 @@ impl Driver {
             format!(
                 "{} will not work with this node: it was taken out of the cluster, its disk has lost data, or they are \
                  wrong. It keeps its id until most of the voters say so. If it was taken out, and the voters that it knew are gone for good, \
-                 stop it, delete its data directory {} and start it: it joins as a new node",
+                 stop it, delete its data directory {} and start it: it joins as a new node. {KEEP_FILES}",
                 self.names(&self.refused_by),
                 shared.config.data_dir.display()
             )

@@ -28,6 +28,7 @@ use std::time::SystemTime;
 
 use config::Config;
 use raft_core::{ClusterId, NodeId, most};
+use raft_disk::KEEP_FILES;
 use raft_disk::witness::{self, Answer, MemoryLost};
 use raft_disk::{LOCK_FILE, OpenError, RealDisk, retired};
 use tokio::time::Instant;
@@ -154,7 +155,7 @@ impl Waiting<'_> {
             (false, None) => "no other node says that there is a leader".to_owned(),
             (false, Some(other_cluster)) => format!(
                 "the nodes that answer belong to cluster {other_cluster}, and this one to {}. If that cluster took the place of \
-                 this one, stop this node, remove its data directory {}, and start it: it joins as a new node",
+                 this one, stop this node, remove its data directory {}, and start it: it joins as a new node. {KEEP_FILES}",
                 self.lost.cluster_id,
                 self.service.shared.config.data_dir.display()
             ),

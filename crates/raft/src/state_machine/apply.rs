@@ -11,6 +11,7 @@ use raft_core::waiters::Answer;
 use raft_core::{
     ClusterId, Entry, FIRST_VERSION, Index, Position, Raft, SessionTable, Time, Versions,
 };
+use raft_disk::KEEP_FILES;
 use raft_node::commits::{Batch, Commits, Hello, Next, Over};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
@@ -528,7 +529,7 @@ impl Apply {
             let sentence = format!(
                 "entry {index} was skipped by an operator, and this node's state machine had applied \
                  it: its state differs from the others'. If it does not get that of another node by itself, give it an \
-                 empty data directory"
+                 empty data directory. {KEEP_FILES}"
             );
             self.shared.alarm(CONTRADICTION_ALARM, Some(sentence));
         }

@@ -18,6 +18,7 @@ use std::sync::Arc;
 use raft_core::outcome_history::Answered;
 use raft_core::sessions::OutcomeKind;
 use raft_core::{Configuration, Index, Mark, NodeId, OutcomeHistory, Payload, StateComparison};
+use raft_disk::KEEP_FILES;
 use tokio::time::timeout;
 use tonic::transport::Channel;
 use wire::raft as pb;
@@ -279,7 +280,7 @@ impl Comparison {
             let sentence = format!(
                 "the state machines of this node and of {} differ {difference}. No majority of the voters \
                  agrees, so nobody can say which state is right. If that stays so while all voters run, correct \
-                 the program, and then give the nodes, one after the other, an empty data directory",
+                 the program, and then give the nodes, one after the other, an empty data directory. {KEEP_FILES}",
                 self.shared.name_of(other)
             );
             self.shared.alarm(TORN_ALARM, Some(sentence));

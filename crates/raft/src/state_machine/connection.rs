@@ -7,6 +7,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use raft_core::ClusterId;
+use raft_disk::KEEP_FILES;
 use raft_node::commits::{BatchFailure, Over};
 use tokio::net::UnixStream;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -176,7 +177,7 @@ fn check(hello: &pb::HandshakeReply, cluster: ClusterId) -> Result<(), Over> {
     match theirs {
         Some(theirs) if theirs != cluster.0 => Err(Over::Unusable(format!(
             "its state belongs to cluster {}, and this node to cluster {cluster}: give it an empty \
-             data directory",
+             data directory. {KEEP_FILES}",
             ClusterId(theirs)
         ))),
         _ => Ok(()),
