@@ -43,6 +43,7 @@ pub async fn run(index: &IndexClient, node: &str, undo: bool) -> Result<()> {
     let is_away = loop {
         let stores = Health::query(index).await?.stores;
         match stores.iter().find(|it| it.store == store) {
+            Some(it) if !it.is_leaving => bail!("{node} stays: its leave was undone"),
             Some(it) if it.copies > 0 => {
                 show_progress(&format!("{node} still holds {}", copies(it.copies)))
             }
