@@ -15,7 +15,7 @@ use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, IoSliceMut, Write as _};
 use std::ops::RangeInclusive;
-use std::os::unix::fs::FileExt as _;
+use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{self, Receiver, Sender};
 use std::sync::{Arc, Mutex};
@@ -30,7 +30,7 @@ use futures_util::{Stream, StreamExt as _};
 use prost::Message as _;
 use rustix::buffer::spare_capacity;
 use rustix::fs::{
-    CWD, FlockOperation, Mode, OFlags, ResolveFlags, StatVfs, StatVfsMountFlags, flock, openat2,
+    Access, CWD, FlockOperation, Mode, OFlags, ResolveFlags, StatVfs, access, flock, openat2,
     statvfs, syncfs,
 };
 use rustix::io::{ReadWriteFlags, pread, preadv2};
@@ -218,7 +218,7 @@ pub struct Disk {
     /// Those that have come since somebody asked.
     arrived: Mutex<Vec<u64>>,
     /// Locked while this process has the folder.
-    _locked: File,
+    lock: File,
 }
 
 impl Disk {
@@ -239,9 +239,10 @@ impl Disk {
         let (id, cluster) = mark.trim().split_once(' ').unwrap_or((mark.trim(), ""));
         let id = u64::from_str_radix(id, 16);
         let id = id.with_context(|| format!("{}/mark is no mark of a store", name()))?;
-        // `incoming` has the temporary files of uploads that the last process did not finish.
+        // `incoming` has the temporary files of uploads that the last process did not finish. A disk that has become read-only keeps
+        // them, and still serves its parts.
         for unfinished in fs::read_dir(folder.join("incoming")).with_context(name)? {
-            fs::remove_file(unfinished?.path()).with_context(name)?;
+            let _ = fs::remove_file(unfinished?.path());
         }
         let (to_store, arriving) = mpsc::channel();
         let parts_folder = File::open(folder.join("parts")).with_context(name)?;
@@ -256,7 +257,7 @@ impl Disk {
             probe: Probe::start(folder.join("mark")),
             to_store,
             arriving: Arc::new(Semaphore::new(ARRIVING_MAX)),
-            _locked: lock,
+            lock,
         })
     }
 
@@ -267,6 +268,16 @@ impl Disk {
     pub fn enter_cluster(&self, cluster: &[u8]) -> io::Result<()> {
         write_mark(&self.folder, self.id, &hex(cluster))?;
         File::open(&self.folder)?.sync_all()
+    }
+
+    /// Whether the folder is still the one that was opened, with all that a store needs. Somebody may have removed it, or mounted a
+    /// disk in its place: then this process would sync one disk, and write to another one. A disk that fails is no reason to say no.
+    pub fn is_in_place(&self) -> bool {
+        let is_gone = |name| fs::exists(self.folder.join(name)).is_ok_and(|is_there| !is_there);
+        let folders = [fs::metadata(&self.folder), self.lock.metadata()];
+        let folders = folders.map(|it| it.map(|it| (it.dev(), it.ino())));
+        !["mark", "parts", "incoming"].into_iter().any(is_gone)
+            && !matches!(folders, [Ok(now), Ok(opened)] if now != opened)
     }
 
     fn path(&self, id: u64) -> PathBuf {
@@ -484,6 +495,51 @@ impl Disk {
         Ok(())
     }
 
+    /// The parts in `aside`, each with its id.
+    ///
+    /// # Errors
+    /// When the disk fails.
+    pub fn list_aside(&self) -> io::Result<Vec<(u64, PathBuf)>> {
+        let files = fs::read_dir(self.folder.join("aside"))?;
+        let parts = files.map(|file| file.map(|it| Some((id_of(&it.file_name())?, it.path()))));
+        parts.filter_map(Result::transpose).collect()
+    }
+
+    /// Takes a file of [`Disk::list_aside`] back if it has the size and the checksums of `part`, and this store has no such copy.
+    /// Another part with its id is set aside. The caller syncs the folders, before the store serves.
+    ///
+    /// # Errors
+    /// When the disk fails.
+    pub fn bring_back(&self, id: u64, part: &Part, from: &Path) -> io::Result<()> {
+        let fits =
+            |path: &Path| label_of(path).is_ok_and(|it| it.is_of(part.size, &part.checksums));
+        // A copy whose repair could not be synced would end the process again.
+        let is_suspect = fs::metadata(from)?.modified()? == SystemTime::UNIX_EPOCH;
+        if is_suspect || !fits(from) || fits(&self.path(id)) {
+            return Ok(());
+        }
+        if fs::exists(self.path(id))? {
+            self.set_aside(id)?;
+        }
+        fs::rename(from, self.path(id))?;
+        locked(&self.ids).insert(id);
+        Ok(())
+    }
+
+    /// Syncs which parts are in `parts`, and which in `aside`.
+    ///
+    /// # Errors
+    /// When the disk fails.
+    pub fn sync_names(&self) -> io::Result<()> {
+        sync_names(&self.folder)
+    }
+
+    /// Whether this process may make files here. It may not if the disk is read-only, or the folders belong to another user.
+    pub fn is_writable(&self) -> bool {
+        let allows = |name| access(self.folder.join(name), Access::WRITE_OK).is_ok();
+        allows("incoming") && allows("parts")
+    }
+
     /// How many bytes the disk has in all, and how many count as free: see [`room_of`].
     ///
     /// # Errors
@@ -493,7 +549,7 @@ impl Disk {
     }
 }
 
-/// How many bytes a file system has in all, and how many count as free. A read-only one has none.
+/// How many bytes a file system has in all, and how many count as free.
 ///
 /// Each part needs an inode, and ext4 has only one for each 16 KiB. So small files use up the inodes long before the bytes, and then
 /// the log cannot make a file either. Therefore the share of free bytes is at most that of free inodes.
@@ -502,11 +558,8 @@ fn room_of(about: &StatVfs) -> (u64, u64) {
     let all = about.f_blocks.saturating_sub(about.f_bfree) + about.f_bavail;
     // Some file systems have no limit of inodes, and say 0.
     let by_inodes = u128::from(all) * u128::from(about.f_favail);
-    let free = match by_inodes.checked_div(about.f_files.into()) {
-        _ if about.f_flag.contains(StatVfsMountFlags::RDONLY) => 0,
-        Some(by_inodes) => by_inodes.min(about.f_bavail.into()) as u64,
-        None => about.f_bavail,
-    };
+    let by_inodes = by_inodes.checked_div(about.f_files.into());
+    let free = by_inodes.unwrap_or(u128::MAX).min(about.f_bavail.into()) as u64;
     let bytes = |blocks: u64| blocks.saturating_mul(about.f_frsize);
     (bytes(all), bytes(free))
 }
@@ -544,14 +597,20 @@ fn reports_sync_errors(release: &str) -> bool {
     (numbers.next(), numbers.next()) >= (Some(5), Some(8))
 }
 
-/// Writes a mark in the place of the old one. The caller syncs the folder.
-fn write_mark(folder: &Path, id: u64, cluster: &str) -> io::Result<()> {
-    // A part that was moved aside must not come back after a power failure: under the new mark it would be deleted as garbage.
+/// See [`Disk::sync_names`].
+fn sync_names(folder: &Path) -> io::Result<()> {
     for name in ["aside", "parts"] {
         // A person may have removed `aside`.
         fs::create_dir_all(folder.join(name))?;
         File::open(folder.join(name))?.sync_all()?;
     }
+    Ok(())
+}
+
+/// Writes a mark in the place of the old one. The caller syncs the folder.
+fn write_mark(folder: &Path, id: u64, cluster: &str) -> io::Result<()> {
+    // A part that was moved aside must not come back after a power failure: under the new mark it would be deleted as garbage.
+    sync_names(folder)?;
     let new = folder.join("incoming/mark");
     let mut file = File::create(&new)?;
     writeln!(file, "{id:016x} {cluster}")?;
@@ -559,9 +618,9 @@ fn write_mark(folder: &Path, id: u64, cluster: &str) -> io::Result<()> {
     fs::rename(new, folder.join("mark"))
 }
 
-/// The id of the part that has a file with this name.
+/// The id of the part that has a file with this name, also with the signs that [`move_aside`] adds.
 pub fn id_of(name: &OsStr) -> Option<u64> {
-    u64::from_str_radix(name.to_str()?, 16).ok()
+    u64::from_str_radix(name.to_str()?.trim_end_matches('+'), 16).ok()
 }
 
 /// The ids of all parts in a folder. What a person has put there is left alone.
@@ -661,10 +720,11 @@ impl Arriving {
         }
     }
 
-    /// Tells the caller what has become of the part, and the keeper if it is stored.
+    /// Tells the caller what has become of the part, and the keeper if a file with its id is new here. A person may have put that
+    /// one back, after the store had found that it was gone. Unless the keeper hears of it, it stands in the way of every copy.
     fn tell_result(self, caller: Caller, result: Result<(), NotStored>) {
-        if result.is_ok() {
-            locked(&self.disk.ids).insert(self.id);
+        let is_there = matches!(result, Ok(()) | Err(NotStored::Exists));
+        if is_there && (locked(&self.disk.ids).insert(self.id) || result.is_ok()) {
             let mut arrived = locked(&self.disk.arrived);
             if arrived.len() < ARRIVED_MAX {
                 arrived.push(self.id);
@@ -717,7 +777,7 @@ fn sync_parts_in_rounds(folder: &File, queue: &Receiver<(Arriving, Vec<Bytes>, C
     // Old Linux kernels do not report errors of `syncfs`, so it is not used on them.
     let release = fs::read_to_string("/proc/sys/kernel/osrelease");
     let may_sync_whole_disk = release.is_ok_and(|it| reports_sync_errors(&it));
-    let mut linked: Vec<(Arriving, Caller)> = Vec::new();
+    let mut linked: Vec<(Arriving, Caller, Result<(), NotStored>)> = Vec::new();
     loop {
         // Block for a new part only if no link is waiting for its sync.
         let first_part = linked.is_empty().then(|| queue.recv());
@@ -742,14 +802,13 @@ fn sync_parts_in_rounds(folder: &File, queue: &Receiver<(Arriving, Vec<Bytes>, C
                 exit_unless_synced(folder.sync_all());
             }
         }
-        for (part, caller) in linked.drain(..) {
-            part.tell_result(caller, Ok(()));
+        for (part, caller, result) in linked.drain(..) {
+            part.tell_result(caller, result);
         }
+        // A name that exists already may not be synced either, so a failure waits for the next round, too.
         for (part, caller) in written {
-            match part.link() {
-                Ok(()) => linked.push((part, caller)),
-                failed => part.tell_result(caller, failed),
-            }
+            let result = part.link();
+            linked.push((part, caller, result));
         }
     }
 }
@@ -848,7 +907,7 @@ mod tests {
         assert_eq!(arriving(folder.path()), 1);
         disk.enter_cluster(b"first").unwrap();
         assert!(Disk::open(folder.path()).is_err(), "it is in use");
-        flock(&disk._locked, FlockOperation::Unlock).unwrap();
+        flock(&disk.lock, FlockOperation::Unlock).unwrap();
         let again = Disk::open(folder.path()).unwrap();
         assert_eq!((again.id, arriving(folder.path())), (mark, 0));
         assert_eq!(again.list(0..=u64::MAX, 9).len(), 1);
@@ -908,20 +967,67 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_without_free_inodes_or_that_is_read_only_is_full() {
-        let room = |inodes, free_inodes, flags| {
+    fn a_disk_without_free_inodes_is_full() {
+        let room = |inodes, free_inodes| {
             let mut about = statvfs("/").unwrap();
             (about.f_blocks, about.f_bfree, about.f_bavail) = (105, 85, 80);
-            (about.f_frsize, about.f_flag) = (10, flags);
-            (about.f_files, about.f_favail) = (inodes, free_inodes);
+            (about.f_frsize, about.f_files, about.f_favail) = (10, inodes, free_inodes);
             room_of(&about)
         };
-        let writable = StatVfsMountFlags::empty();
-        assert_eq!(room(200, 190, writable), (1000, 800));
-        assert_eq!(room(200, 10, writable), (1000, 50));
-        assert_eq!(room(0, 0, writable), (1000, 800));
-        assert_eq!(room(7, u64::MAX, writable), (1000, 800));
-        assert_eq!(room(200, 190, StatVfsMountFlags::RDONLY), (1000, 0));
+        assert_eq!(room(200, 190), (1000, 800));
+        assert_eq!(room(200, 10), (1000, 50));
+        assert_eq!(room(0, 0), (1000, 800));
+        assert_eq!(room(7, u64::MAX), (1000, 800));
+    }
+
+    #[test]
+    fn a_store_notices_that_its_folder_is_replaced_or_takes_no_files() {
+        let data = tempfile::tempdir().unwrap();
+        let folder = data.path().join("files");
+        let disk = Disk::open(&folder).unwrap();
+        assert!(disk.is_in_place() && disk.is_writable());
+        fs::rename(&folder, data.path().join("hidden")).unwrap();
+        let other = Disk::open(&folder).unwrap();
+        assert!(!disk.is_in_place());
+        fs::remove_dir(folder.join("incoming")).unwrap();
+        assert!(!other.is_in_place() && !other.is_writable());
+    }
+
+    #[tokio::test]
+    async fn only_the_part_that_the_log_means_is_brought_back() {
+        let folder = tempfile::tempdir().unwrap();
+        let disk = Arc::new(Disk::open(folder.path()).unwrap());
+        // Four clusters have used one id.
+        for bytes in [b"a", b"b", b"c"] {
+            store(&disk, 1, bytes).await.unwrap();
+            if bytes == b"c" {
+                disk.note_suspect(1).unwrap();
+            }
+            disk.set_aside(1).unwrap();
+        }
+        store(&disk, 1, b"d").await.unwrap();
+        for (wanted, found) in [(b"x", b"d"), (b"c", b"d"), (b"b", b"b"), (b"d", b"d")] {
+            let mut part = Part::default();
+            (part.size, part.checksums) = (1, label(wanted).sums);
+            for (id, path) in disk.list_aside().unwrap() {
+                disk.bring_back(id, &part, &path).unwrap();
+            }
+            assert_eq!(disk.read(1, 0, 1).unwrap(), &found[..]);
+            assert_eq!(disk.list_aside().unwrap().len(), 3);
+        }
+    }
+
+    #[tokio::test]
+    async fn a_part_that_a_person_has_put_back_is_listed_when_it_is_copied() {
+        let folder = tempfile::tempdir().unwrap();
+        let disk = Arc::new(Disk::open(folder.path()).unwrap());
+        fs::write(disk.path(1), "put back").unwrap();
+        let copied = store(&disk, 1, b"put back").await;
+        assert!(matches!(copied, Err(NotStored::Exists)));
+        assert_eq!(
+            (disk.list(0..=9, 9).len(), disk.take_arrived()),
+            (1, vec![1])
+        );
     }
 
     #[test]

@@ -9,7 +9,8 @@ use crate::index::{IndexClient, IndexResult};
 
 /// The warning when the stores that are away may be all holders of a part.
 pub const UNREADABLE: &str = "some files may have no copy on a node that answers, and then nobody can read or repair them: keep the \
-    disks of the nodes that are away, and start them. After `raft-client leave`, remove DATADIR/taken-out first";
+    disks of the nodes that are away, and start them. After `raft-client leave`, remove DATADIR/taken-out first. If no node is away, \
+    some have started without their folder `files`: stop them, mount their disks, and start them";
 
 /// The warning when too few stores take uploads.
 const UNWRITABLE: &str =
@@ -264,7 +265,7 @@ impl StoreHealth {
             format!(
                 "the disk of {node} is nearly full: from {FULL_FOR_REPAIR} % on it takes no copies of other nodes, and from \
                  {FULL_FOR_UPLOADS} % on no new files. Delete files, or add a node. If `df` shows room, the disk lacks inodes (`df -i`), \
-                 or is mounted read-only"
+                 or the node cannot write to DATADIR/files/parts and incoming"
             )
         };
         let is_unwell = self.is_away || self.disk_percent >= FULL_FOR_REPAIR;

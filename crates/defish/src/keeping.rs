@@ -50,6 +50,10 @@ impl Node {
                 // The parts of an earlier cluster have been moved away, so write the id of the present cluster to the disk.
                 Task::EnterCluster => {
                     disk.enter_cluster(&started.index.cluster)?;
+                    tracing::warn!(
+                        "this disk was of another cluster. Parts that the log does not know are in files/aside: `defish rescue` \
+                         writes them out, and they come back if a snapshot is restored that knows them"
+                    );
                     Done::Nothing
                 }
                 Task::Rest(time) => {
@@ -74,10 +78,13 @@ impl Node {
         *reachable = join_all(answers).await.into_iter().flatten().collect();
         // The keeper rests while this disk hangs, or it would take back the copies that the others replace.
         anyhow::ensure!(!self.own.disk.probe.hangs(), "the disk hangs");
+        let (bytes, free) = self.own.disk.room()?;
+        // A disk that takes no files counts as full: then uploads avoid it, and `defish status` warns.
+        let free = if self.own.disk.is_writable() { free } else { 0 };
         Ok(Around {
             reachable: reachable.iter().map(|store| store.id).collect(),
             stores,
-            disk: self.own.disk.room()?,
+            disk: (bytes, free),
             arrived: self.own.disk.take_arrived(),
         })
     }
@@ -192,6 +199,7 @@ impl Node {
                 Ok(block) if crc32c::crc32c(&block) == *sum => continue,
                 // Somebody has removed the file. When the disk knows that, too, the part is copied anew.
                 Err(error) if error.kind() == ErrorKind::NotFound => {
+                    tracing::error!("check this disk: the file of part {id} is gone");
                     self.on_disk(Disk::delete, id).await;
                     return false;
                 }

@@ -14,7 +14,7 @@ use axum::response::{IntoResponse as _, Response};
 use bytes::Bytes;
 use config::{Config, LogFormat};
 use defish_core::model::{Order, Query, Question, Started, Store, StoreStarted};
-use defish_core::{Defish, keeper::Pace};
+use defish_core::{Defish, keeper::Pace, limits::RECORDS};
 use raft_client::Credentials;
 use state_machine_sdk::stored::{Reader, Stored};
 use state_machine_sdk::{Limits, Listen, serve, termination};
@@ -47,6 +47,9 @@ const CLUSTER_PAUSE: Duration = Duration::from_millis(200);
 
 /// How often `raft` is asked whether the node still has its address.
 const ADDRESS_PAUSE: Duration = Duration::from_secs(5);
+
+/// How often the store looks whether its folder is still in its place.
+const FOLDER_PAUSE: Duration = Duration::from_secs(1);
 
 /// The folder of the store in the data directory. The state machine has another one, since a node that gives up its id also gives
 /// up its state, and never its parts.
@@ -144,6 +147,9 @@ async fn serve_files(config: Config, state: Reader, pace: Pace) -> Result<()> {
     let address = SocketAddr::new(config.bind_ip, PORT);
     let listener = TcpListener::bind(address).await;
     let listener = listener.with_context(|| format!("cannot listen on {address}"))?;
+    if disk.cluster != cluster {
+        bring_back_known_parts(&disk, &index).await?;
+    }
     // A new store gets the cluster's id at once. A store from another cluster gets it after the keeper has moved its old parts away.
     if disk.cluster.is_empty() {
         disk.enter_cluster(&cluster)?;
@@ -169,9 +175,36 @@ async fn serve_files(config: Config, state: Reader, pace: Pace) -> Result<()> {
         () = port.clone().serve(listener, router, std::future::pending()) => Ok(()),
         ended = security.watch(&config, &member, ip, &port) => ended,
         ended = watch_address(&config, own_raft, ip) => ended,
+        ended = watch_folder(&node.own.disk) => ended,
         never = node.watch_stores() => match never {},
         ended = node.run_keeper(started, pace) => ended,
     }
+}
+
+/// Takes back from the folder `aside` the parts that the log knows. The nodes may have founded an empty cluster on their disks, before
+/// somebody has restored the snapshot. Or the store has lost its mark.
+async fn bring_back_known_parts(disk: &Arc<Disk>, index: &IndexClient) -> Result<()> {
+    for page in disk.run(Disk::list_aside).await?.chunks(RECORDS) {
+        let known = index.parts(page.iter().map(|it| it.0).collect()).await?;
+        for (id, path) in page.iter().cloned() {
+            if let Some(part) = known.get(&id).cloned()
+                && let Err(error) = disk.run(move |it| it.bring_back(id, &part, &path)).await
+            {
+                tracing::error!("check this disk: part {id} stays in files/aside: {error}");
+            }
+        }
+    }
+    Ok(disk.run(Disk::sync_names).await?)
+}
+
+/// Ends with an error when the folder of the store was replaced. The process is then started again, with what is there now.
+async fn watch_folder(disk: &Arc<Disk>) -> Result<()> {
+    while disk.run(|it| Ok(it.is_in_place())).await? {
+        tokio::time::sleep(FOLDER_PAUSE).await;
+    }
+    anyhow::bail!(
+        "the folder {FOLDER} was replaced, or a part of it was removed: the file store begins again"
+    )
 }
 
 /// Ends with an error when the node has another address than `ip`. The process is then started again, tells the log its new address,

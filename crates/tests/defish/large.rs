@@ -7,6 +7,7 @@ use std::process::{Child, Command, Stdio};
 
 use defish_core::limits::{BLOCK_BYTES, PAGE_BYTES, PART_BYTES};
 use defish_core::model::{Holder, List, Order, Path, PutFile, Question, Reply};
+use rustix::fs::{CWD, RenameFlags, renameat_with};
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::files::{Files, SOON, ask, defish, order, parts};
@@ -191,9 +192,11 @@ fn the_bytes_of_a_refused_file_are_deleted_soon() {
         files.cluster.data(node).join("files")
     });
     std::fs::write(&here, bytes(5000)).unwrap();
-    // Only node 1 can take a part.
+    // Only node 1 can take a part. The others get a file in the place of a folder, which they notice only when they write.
     for node in [2, 3] {
-        std::fs::remove_dir(store(node).join("incoming")).unwrap();
+        let [file, folder] = ["file", "incoming"].map(|it| store(node).join(it));
+        std::fs::write(&file, "").unwrap();
+        renameat_with(CWD, file, CWD, folder, RenameFlags::EXCHANGE).unwrap();
     }
     let refused = files.run(1, &["put", &here, "photos/cat.jpg"]);
     let said = String::from_utf8_lossy(&refused.stderr);

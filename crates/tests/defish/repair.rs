@@ -193,8 +193,9 @@ fn a_node_that_left_the_log_with_the_only_copy_can_bring_it_back() {
     files.cluster.set("LEEKY_FOUND_ALONE", "false");
     let others = [(); 3].map(|()| files.cluster.add());
     let parts = files.cluster.data(1).join("files/parts");
+    let part = parts.read_dir().unwrap().next().unwrap().unwrap().path();
     let hidden = parts.with_file_name("hidden");
-    std::fs::rename(&parts, &hidden).unwrap();
+    std::fs::rename(&part, &hidden).unwrap();
     others.iter().for_each(|node| files.cluster.start(*node));
     others.iter().for_each(|node| files.await_stores(*node, 4));
     files
@@ -211,7 +212,7 @@ fn a_node_that_left_the_log_with_the_only_copy_can_bring_it_back() {
         Some(76)
     );
     files.cluster.kill(1);
-    std::fs::rename(&hidden, &parts).unwrap();
+    std::fs::rename(&hidden, &part).unwrap();
 
     let status = files.cluster.eventually("it is missed", SOON, |_| {
         let status = String::from_utf8(files.run(2, &["status"]).stdout).unwrap();
@@ -234,5 +235,60 @@ fn a_node_that_left_the_log_with_the_only_copy_can_bring_it_back() {
     files.cluster.bring_back(1);
     await_three_copies(&files);
     files.says(2, &["get", "photos/cat.jpg", &back]);
+    assert_eq!(std::fs::read(&back).unwrap(), [7; 5000]);
+}
+
+#[test]
+fn files_come_back_if_the_nodes_have_founded_an_empty_cluster_before_the_restore() {
+    let mut files = Files::started(1);
+    let [here, back, saved] = ["here", "back", "saved"].map(|it| files.file(it));
+    let data = files.cluster.data(1);
+    let lose_the_log = |files: &mut Files| {
+        files.cluster.kill(1);
+        for folder in ["raft", "member", "state-machine"] {
+            std::fs::remove_dir_all(data.join(folder)).unwrap();
+        }
+    };
+    let snapshot = |files: &Files, words: &[&str]| {
+        let done = files.cluster.raft_client(&[&["snapshot"], words].concat());
+        assert!(done.status.success(), "{done:?}");
+        String::from_utf8(done.stdout).unwrap()
+    };
+    std::fs::write(&here, [7; 5000]).unwrap();
+    files.says(1, &["put", &here, "photos/cat.jpg"]);
+    snapshot(&files, &["save", &saved]);
+    lose_the_log(&mut files);
+    files.start();
+    files
+        .cluster
+        .eventually("the part lies aside", SOON, |_| {
+            std::fs::read_dir(data.join("files/aside")).ok()?.next()
+        })
+        .unwrap();
+    lose_the_log(&mut files);
+    let advice = snapshot(
+        &files,
+        &["restore", &saved, "--data", data.to_str().unwrap()],
+    );
+    assert!(advice.contains("keep the folder `files`"), "{advice}");
+    files.start();
+    files.says(1, &["get", "photos/cat.jpg", &back]);
+    assert_eq!(std::fs::read(&back).unwrap(), [7; 5000]);
+}
+
+#[test]
+fn a_store_that_loses_its_mark_begins_again_and_keeps_its_files() {
+    let mut files = Files::started(1);
+    let (here, back) = (files.file("here"), files.file("back"));
+    std::fs::write(&here, [7; 5000]).unwrap();
+    files.says(1, &["put", &here, "photos/cat.jpg"]);
+    std::fs::remove_file(files.cluster.data(1).join("files/mark")).unwrap();
+    // In a real node, the process that watches the others starts it again.
+    files.cluster.exited(1, Process::StateMachine, SOON);
+    files.cluster.start_process(1, Process::StateMachine);
+    files.cluster.eventually("it is read", SOON, |_| {
+        let read = files.run(1, &["get", "photos/cat.jpg", &back]);
+        read.status.success().then_some(())
+    });
     assert_eq!(std::fs::read(&back).unwrap(), [7; 5000]);
 }

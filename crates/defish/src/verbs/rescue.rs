@@ -87,9 +87,7 @@ fn find_copies(disks: &[PathBuf]) -> Result<(Vec<(u64, PathBuf)>, u64)> {
             let listed = fs::read_dir(&folder).and_then(|entries| {
                 for entry in entries {
                     let (name, path) = entry.map(|it| (it.file_name(), it.path()))?;
-                    // In `aside`, a name that was taken has got a plus sign.
-                    let id = id_of(name.to_string_lossy().trim_end_matches('+').as_ref());
-                    copies.push((id.unwrap_or(0), path));
+                    copies.push((id_of(&name).unwrap_or(0), path));
                 }
                 Ok(())
             });
