@@ -106,7 +106,7 @@ pub struct Label {
 }
 
 impl Label {
-    /// The label for a part whose own is damaged on all disks. The log does not say to which file a part belongs, so the part is named
+    /// The label for a part whose own is damaged, if no store gives one. The log does not say to which file a part belongs, so the part is named
     /// by its id.
     pub fn substitute(id: u64, part: &Part) -> Label {
         Label {
@@ -239,8 +239,8 @@ impl Disk {
         let (id, cluster) = mark.trim().split_once(' ').unwrap_or((mark.trim(), ""));
         let id = u64::from_str_radix(id, 16);
         let id = id.with_context(|| format!("{}/mark is no mark of a store", name()))?;
-        // `incoming` has the temporary files of uploads that the last process did not finish. A disk that has become read-only keeps
-        // them, and still serves its parts.
+        // `incoming` has the temporary files of uploads that the last process did not finish. One that cannot be removed does no
+        // harm, and the store still serves its parts.
         for unfinished in fs::read_dir(folder.join("incoming")).with_context(name)? {
             let _ = fs::remove_file(unfinished?.path());
         }
@@ -264,20 +264,30 @@ impl Disk {
     /// From now on the parts belong to this cluster. That counts from the next start on.
     ///
     /// # Errors
-    /// When the disk fails.
+    /// When the disk fails, or is another one now, whose mark must stay.
     pub fn enter_cluster(&self, cluster: &[u8]) -> io::Result<()> {
+        self.check_in_place()?;
         write_mark(&self.folder, self.id, &hex(cluster))?;
         File::open(&self.folder)?.sync_all()
     }
 
-    /// Whether the folder is still the one that was opened, with all that a store needs. Somebody may have removed it, or mounted a
-    /// disk in its place: then this process would sync one disk, and write to another one. A disk that fails is no reason to say no.
-    pub fn is_in_place(&self) -> bool {
+    /// Checks that the folder is still the one that was opened, with all that a store needs. A disk that fails passes this check.
+    ///
+    /// # Errors
+    /// Somebody has removed something, or has mounted a disk here: this process would sync one disk, and write to another one.
+    pub fn check_in_place(&self) -> io::Result<()> {
         let is_gone = |name| fs::exists(self.folder.join(name)).is_ok_and(|is_there| !is_there);
         let folders = [fs::metadata(&self.folder), self.lock.metadata()];
         let folders = folders.map(|it| it.map(|it| (it.dev(), it.ino())));
-        !["mark", "parts", "incoming"].into_iter().any(is_gone)
-            && !matches!(folders, [Ok(now), Ok(opened)] if now != opened)
+        let is_replaced = matches!(folders, [Ok(now), Ok(opened)] if now != opened);
+        if is_replaced || ["mark", "parts", "incoming"].into_iter().any(is_gone) {
+            let what = "was replaced, or something in it was removed: the file store begins again";
+            return Err(io::Error::other(format!(
+                "{} {what}",
+                self.folder.display()
+            )));
+        }
+        Ok(())
     }
 
     fn path(&self, id: u64) -> PathBuf {
@@ -464,9 +474,13 @@ impl Disk {
     /// The label of a part.
     ///
     /// # Errors
-    /// See [`label_of`]. Such a part is checked soon.
+    /// See [`label_of`]. A part whose label is damaged is checked soon.
     pub fn label(&self, id: u64) -> io::Result<Label> {
-        label_of(&self.path(id)).inspect_err(|_| drop(self.note_suspect(id)))
+        let label = label_of(&self.path(id));
+        if matches!(&label, Err(it) if it.kind() == ErrorKind::InvalidData) {
+            let _ = self.note_suspect(id);
+        }
+        label
     }
 
     /// Removes a part; that there is none is fine.
@@ -501,7 +515,7 @@ impl Disk {
     /// When the disk fails.
     pub fn list_aside(&self) -> io::Result<Vec<(u64, PathBuf)>> {
         let files = fs::read_dir(self.folder.join("aside"))?;
-        let parts = files.map(|file| file.map(|it| Some((id_of(&it.file_name())?, it.path()))));
+        let parts = files.map(|file| file.map(|it| Some((id_aside(&it.file_name())?, it.path()))));
         parts.filter_map(Result::transpose).collect()
     }
 
@@ -509,14 +523,16 @@ impl Disk {
     /// Another part with its id is set aside. The caller syncs the folders, before the store serves.
     ///
     /// # Errors
-    /// When the disk fails.
+    /// When the disk fails, or the file is marked by [`Disk::note_suspect`].
     pub fn bring_back(&self, id: u64, part: &Part, from: &Path) -> io::Result<()> {
         let fits =
             |path: &Path| label_of(path).is_ok_and(|it| it.is_of(part.size, &part.checksums));
-        // A copy whose repair could not be synced would end the process again.
-        let is_suspect = fs::metadata(from)?.modified()? == SystemTime::UNIX_EPOCH;
-        if is_suspect || !fits(from) || fits(&self.path(id)) {
+        if !fits(from) || fits(&self.path(id)) {
             return Ok(());
+        }
+        // A copy whose repair could not be synced would end the process again.
+        if fs::metadata(from)?.modified()? == SystemTime::UNIX_EPOCH {
+            return Err(io::Error::other("it may be damaged"));
         }
         if fs::exists(self.path(id))? {
             self.set_aside(id)?;
@@ -618,9 +634,14 @@ fn write_mark(folder: &Path, id: u64, cluster: &str) -> io::Result<()> {
     fs::rename(new, folder.join("mark"))
 }
 
-/// The id of the part that has a file with this name, also with the signs that [`move_aside`] adds.
-pub fn id_of(name: &OsStr) -> Option<u64> {
-    u64::from_str_radix(name.to_str()?.trim_end_matches('+'), 16).ok()
+/// The id of the part that has a file with this name.
+fn id_of(name: &OsStr) -> Option<u64> {
+    u64::from_str_radix(name.to_str()?, 16).ok()
+}
+
+/// The same for a name to which [`move_aside`] may have added signs.
+pub fn id_aside(name: &OsStr) -> Option<u64> {
+    id_of(name.to_str()?.trim_end_matches('+').as_ref())
 }
 
 /// The ids of all parts in a folder. What a person has put there is left alone.
@@ -715,7 +736,11 @@ impl Arriving {
     /// Gives the file its name in `parts`, which must not exist.
     fn link(&self) -> Result<(), NotStored> {
         match fs::hard_link(&self.path, self.disk.path(self.id)) {
-            Err(error) if error.kind() == ErrorKind::AlreadyExists => Err(NotStored::Exists),
+            Err(error) if error.kind() == ErrorKind::AlreadyExists => {
+                // The keeper will hear of that file, and a person who has put it here may not have synced it.
+                exit_unless_synced(File::open(self.disk.path(self.id))?.sync_all());
+                Err(NotStored::Exists)
+            }
             linked => Ok(linked?),
         }
     }
@@ -985,12 +1010,15 @@ mod tests {
         let data = tempfile::tempdir().unwrap();
         let folder = data.path().join("files");
         let disk = Disk::open(&folder).unwrap();
-        assert!(disk.is_in_place() && disk.is_writable());
+        assert!(disk.check_in_place().is_ok() && disk.is_writable());
         fs::rename(&folder, data.path().join("hidden")).unwrap();
         let other = Disk::open(&folder).unwrap();
-        assert!(!disk.is_in_place());
+        assert!(
+            disk.enter_cluster(b"first").is_err(),
+            "the mark is of another store"
+        );
         fs::remove_dir(folder.join("incoming")).unwrap();
-        assert!(!other.is_in_place() && !other.is_writable());
+        assert!(other.check_in_place().is_err() && !other.is_writable());
     }
 
     #[tokio::test]
@@ -1010,7 +1038,7 @@ mod tests {
             let mut part = Part::default();
             (part.size, part.checksums) = (1, label(wanted).sums);
             for (id, path) in disk.list_aside().unwrap() {
-                disk.bring_back(id, &part, &path).unwrap();
+                let _ = disk.bring_back(id, &part, &path);
             }
             assert_eq!(disk.read(1, 0, 1).unwrap(), &found[..]);
             assert_eq!(disk.list_aside().unwrap().len(), 3);

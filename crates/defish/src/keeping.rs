@@ -4,13 +4,13 @@
 use std::io::ErrorKind;
 use std::time::{Duration, Instant};
 
-use anyhow::Result;
+use anyhow::{Context as _, Result};
 use bytes::Bytes;
 use defish_core::keeper::{Around, Done, Job, Keeper, Pace, Task, pause_beside_clients};
 use defish_core::model::{Order, Part, Question, Reply, Started, Store, Stores};
 use futures_util::{StreamExt as _, future::join_all, stream};
 
-use crate::disk::{Disk, Label, Piece};
+use crate::disk::{Disk, Label, Piece, RENAMED};
 use crate::index::{IndexError, IndexResult};
 use crate::node::Node;
 use crate::reading::block_at;
@@ -169,17 +169,20 @@ impl Node {
         read.and(stored.map_err(Into::into))
     }
 
-    /// The label of a part, from the first holder that gives the right one.
+    /// The label of a part, from the first holder that gives the right one. A substitute counts only if there is nothing else.
     async fn label(&self, id: u64, part: &Part) -> Result<Bytes> {
-        let known = self.index.stores().await?;
+        let (known, mut substitute) = (self.index.stores().await?, None);
         for store in known.iter().filter(|it| part.holders.contains(&it.id)) {
             if let Ok(label) = self.peers.label(&store.address, id).await
                 && label.is_of(part.size, &part.checksums)
             {
-                return Ok(label.ending());
+                match label.bucket == RENAMED {
+                    true => substitute = Some(label.ending()),
+                    false => return Ok(label.ending()),
+                }
             }
         }
-        anyhow::bail!("no holder knows whose it is")
+        substitute.context("no holder knows whose it is")
     }
 
     /// Reads a part of this store whole, and repairs what does not have the checksums of the log. Returns whether the copy is good

@@ -147,13 +147,12 @@ async fn serve_files(config: Config, state: Reader, pace: Pace) -> Result<()> {
     let address = SocketAddr::new(config.bind_ip, PORT);
     let listener = TcpListener::bind(address).await;
     let listener = listener.with_context(|| format!("cannot listen on {address}"))?;
-    if disk.cluster != cluster {
-        bring_back_known_parts(&disk, &index).await?;
-    }
     // A new store gets the cluster's id at once. A store from another cluster gets it after the keeper has moved its old parts away.
     if disk.cluster.is_empty() {
         disk.enter_cluster(&cluster)?;
     }
+    // Only now: under a mark without a cluster, the next cluster would delete these parts as garbage.
+    bring_back_known_parts(&disk, &index).await?;
     let (store, start) = (disk.id, started.start);
     // `start` is the incarnation number of this process. The index issues idempotency keys only to the latest incarnation.
     (index.owner.store, index.owner.start) = (store, start);
@@ -184,13 +183,16 @@ async fn serve_files(config: Config, state: Reader, pace: Pace) -> Result<()> {
 /// Takes back from the folder `aside` the parts that the log knows. The nodes may have founded an empty cluster on their disks, before
 /// somebody has restored the snapshot. Or the store has lost its mark.
 async fn bring_back_known_parts(disk: &Arc<Disk>, index: &IndexClient) -> Result<()> {
+    disk.run(Disk::check_in_place).await?;
     for page in disk.run(Disk::list_aside).await?.chunks(RECORDS) {
         let known = index.parts(page.iter().map(|it| it.0).collect()).await?;
         for (id, path) in page.iter().cloned() {
             if let Some(part) = known.get(&id).cloned()
                 && let Err(error) = disk.run(move |it| it.bring_back(id, &part, &path)).await
             {
-                tracing::error!("check this disk: part {id} stays in files/aside: {error}");
+                tracing::error!(
+                    "part {id} stays in files/aside, where `defish rescue` reads it: {error}"
+                );
             }
         }
     }
@@ -199,12 +201,10 @@ async fn bring_back_known_parts(disk: &Arc<Disk>, index: &IndexClient) -> Result
 
 /// Ends with an error when the folder of the store was replaced. The process is then started again, with what is there now.
 async fn watch_folder(disk: &Arc<Disk>) -> Result<()> {
-    while disk.run(|it| Ok(it.is_in_place())).await? {
+    loop {
         tokio::time::sleep(FOLDER_PAUSE).await;
+        disk.run(Disk::check_in_place).await?;
     }
-    anyhow::bail!(
-        "the folder {FOLDER} was replaced, or a part of it was removed: the file store begins again"
-    )
 }
 
 /// Ends with an error when the node has another address than `ip`. The process is then started again, tells the log its new address,

@@ -240,4 +240,5 @@ pub use thread::{
 
 /// Ends every advice to empty or to delete a data directory. The log and the state come back from other nodes, but that folder may
 /// have the last copy of a file.
-pub const KEEP_FILES: &str = "With the file store, keep the folder `files` in the data directory";
+pub const KEEP_FILES: &str =
+    "Whenever you empty a data directory, keep the folder `files` of the file store";

@@ -133,7 +133,7 @@ fn a_data_directory_whose_folders_are_of_two_nodes_is_refused_with_both_ids() {
             format!(
                 "raft cannot start: member says that this node is {member_id}, but {} says {raft_id}: the two \
                  folders are of different nodes. Put back the one that belongs here, or remove the whole data \
-                 directory to begin as a new node. With the file store, keep the folder `files` in the data directory",
+                 directory to begin as a new node. Whenever you empty a data directory, keep the folder `files` of the file store",
                 identity.display()
             )
         );

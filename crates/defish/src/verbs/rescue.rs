@@ -11,7 +11,7 @@ use bytes::Bytes;
 use defish_core::limits::BLOCK_BYTES;
 
 use super::{printable, status::files_counted, transfer::unfinished};
-use crate::disk::{Label, RENAMED, id_of, label_of};
+use crate::disk::{Label, RENAMED, id_aside, label_of};
 
 /// So many files with the same id can be in the folder `_renamed`. Each cluster that has used a disk may have given that id.
 const SAME_IDS_MAX: usize = 100;
@@ -87,7 +87,7 @@ fn find_copies(disks: &[PathBuf]) -> Result<(Vec<(u64, PathBuf)>, u64)> {
             let listed = fs::read_dir(&folder).and_then(|entries| {
                 for entry in entries {
                     let (name, path) = entry.map(|it| (it.file_name(), it.path()))?;
-                    copies.push((id_of(&name).unwrap_or(0), path));
+                    copies.push((id_aside(&name).unwrap_or(0), path));
                 }
                 Ok(())
             });
