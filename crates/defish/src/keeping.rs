@@ -10,8 +10,9 @@ use defish_core::keeper::{Around, Done, Job, Keeper, Pace, Task, pause_beside_cl
 use defish_core::model::{Order, Part, Question, Reply, Started, Store, Stores};
 use futures_util::{StreamExt as _, future::join_all, stream};
 
-use crate::disk::{Disk, Label, Piece, RENAMED};
+use crate::disk::{Disk, Piece};
 use crate::index::{IndexError, IndexResult};
+use crate::label::{Label, RENAMED};
 use crate::node::Node;
 use crate::reading::block_at;
 

@@ -25,8 +25,8 @@ use tokio::time::timeout;
 use wire::listen::Call;
 use wire::tls::{ANY_NODE, ClientConfig, Speaker};
 
-use crate::disk::{Disk, Label, WRITE_DEADLINE};
-use crate::hex;
+use crate::disk::{Disk, WRITE_DEADLINE};
+use crate::{hex, label::Label};
 
 /// How long a store may take to accept a connection.
 const CONNECT_DEADLINE: Duration = Duration::from_secs(2);

@@ -18,9 +18,8 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::checks::{Checks, as_header};
-use crate::disk::{Label, NotStored, WRITE_DEADLINE};
-use crate::index::expect_kind;
-use crate::node::Node;
+use crate::disk::{NotStored, WRITE_DEADLINE};
+use crate::{index::expect_kind, label::Label, node::Node};
 
 /// The largest piece of a body that is read from the network at once. Each piece costs calls to the system, and wakes other tasks.
 pub const PIECE_BYTES: usize = 256 << 10;

@@ -11,7 +11,8 @@ use bytes::Bytes;
 use defish_core::limits::BLOCK_BYTES;
 
 use super::{printable, status::files_counted, transfer::unfinished};
-use crate::disk::{Label, RENAMED, id_aside, label_of};
+use crate::disk::id_aside;
+use crate::label::{Label, RENAMED, label_of};
 
 /// So many files with the same id can be in the folder `_renamed`. Each cluster that has used a disk may have given that id.
 const SAME_IDS_MAX: usize = 100;
