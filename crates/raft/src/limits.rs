@@ -69,6 +69,10 @@ pub const REFUSAL_SHOWN: Duration = Duration::from_secs(10);
 /// A node that is asked what is on its disk must answer within this time.
 pub const DISCOVER_DEADLINE: Duration = Duration::from_millis(500);
 
+/// The same in a secure cluster. Each question opens a connection, which then needs three round trips and more work. With the shorter
+/// time, a node that is 200 ms away is never taken in.
+pub const SECURE_DISCOVER_DEADLINE: Duration = Duration::from_millis(1500);
+
 /// To answer that question, a node asks its leader whether a majority follows it, for this time at most. This is less
 /// than [`DISCOVER_DEADLINE`], so that the rest of the answer arrives in any case.
 pub const CONFIRM_DEADLINE: Duration = Duration::from_millis(250);

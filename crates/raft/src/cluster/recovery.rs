@@ -40,8 +40,7 @@ use wire::raft::{self as pb, ErrorKind, RecoverStep};
 use crate::convert;
 use crate::joined;
 use crate::limits::{
-    DISCOVER_DEADLINE, DISCOVER_INTERVAL, MAX_DISCOVERED, RECOVERY_PAUSE, SAVE_CONFIRM,
-    SUCCESSOR_DEADLINE,
+    DISCOVER_INTERVAL, MAX_DISCOVERED, RECOVERY_PAUSE, SAVE_CONFIRM, SUCCESSOR_DEADLINE,
 };
 use crate::locked;
 use crate::node::directory;
@@ -421,8 +420,9 @@ async fn refuse_if_successor_may_exist(
 /// The step `Look` changes nothing there. `None`: no answer in time, or the node at that address now has another id or cluster.
 async fn ask_about_recovery(shared: &DaemonState, node: NodeId) -> Option<pb::RecoverReply> {
     let addresses = shared.addresses.all_of(node);
+    let deadline = crate::peers::discover::deadline(shared);
     let asked = async {
-        let connecting = shared.connect(Some(node), &addresses, DISCOVER_DEADLINE);
+        let connecting = shared.connect(Some(node), &addresses, deadline);
         let channel = connecting.await.ok()?;
         let look = pb::RecoverRequest {
             step: RecoverStep::Look.into(),
@@ -431,7 +431,7 @@ async fn ask_about_recovery(shared: &DaemonState, node: NodeId) -> Option<pb::Re
         let reply = RaftClient::new(channel).recover(look).await;
         Some(reply.ok()?.into_inner())
     };
-    let reply = timeout(DISCOVER_DEADLINE, asked).await.ok()??;
+    let reply = timeout(deadline, asked).await.ok()??;
     let is_itself = reply.node.as_ref()?.node_id == wire::id_bytes(node.0);
     (is_itself && reply.cluster_id == shared.cluster_bytes()).then_some(reply)
 }

@@ -7,9 +7,10 @@ use raft_core::{Boot, Input, NodeId, Term};
 use tokio::time::timeout;
 use wire::raft::ProbeRequest;
 
-use crate::limits::{DISCOVER_DEADLINE, PROBE_DEADLINE, SECURE_PROBE_DEADLINE};
+use crate::limits::{PROBE_DEADLINE, SECURE_PROBE_DEADLINE};
 use crate::net;
 use crate::node::links::{connect, exchange_receipts};
+use crate::peers::discover;
 use crate::say;
 use crate::shared::DaemonState;
 
@@ -61,8 +62,9 @@ pub fn challenge(shared: Arc<DaemonState>, peer: NodeId, number: u64) {
         // The same RPC can also verify an authentication token ("word"). 0: there is none to verify.
         let (addresses, no_word) = (shared.addresses.all_of(peer), 0);
         // Calls `Discover`. Receipts are a node's signed statements about its disk, which peers keep as proof.
-        let asked = exchange_receipts(&shared, peer, &addresses, no_word, DISCOVER_DEADLINE);
-        match timeout(DISCOVER_DEADLINE, asked).await {
+        let deadline = discover::deadline(&shared);
+        let asked = exchange_receipts(&shared, peer, &addresses, no_word, deadline);
+        match timeout(deadline, asked).await {
             // Another node may have taken over the address, so check who has answered.
             Ok(Ok(reply)) if reply.node_id == wire::id_bytes(peer.0) => {
                 shared.keep_receipts(peer, reply.receipts.as_ref());

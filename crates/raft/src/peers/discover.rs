@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
 
 use raft_core::{ClusterId, Ended, NodeId};
 use raft_disk::witness::Answer;
@@ -11,7 +12,7 @@ use tokio::time::timeout;
 use wire::raft::{DiscoverReply, DiscoverRequest};
 
 use crate::convert;
-use crate::limits::{DISCOVER_DEADLINE, MAX_DISCOVERED};
+use crate::limits::{DISCOVER_DEADLINE, MAX_DISCOVERED, SECURE_DISCOVER_DEADLINE};
 use crate::node::links::connect_to;
 use crate::shared::DaemonState;
 
@@ -33,6 +34,14 @@ pub struct DiskReport {
     pub is_taken_out: bool,
     /// Where the node has heard members of other clusters.
     pub strangers: Vec<IpAddr>,
+}
+
+/// How long a question about a disk may take, with the opening of its connection.
+pub fn deadline(shared: &DaemonState) -> Duration {
+    match shared.identity() {
+        Some(_) => SECURE_DISCOVER_DEADLINE,
+        None => DISCOVER_DEADLINE,
+    }
 }
 
 /// Asks this node what is on its disk. `None` if it did not answer, or if another node did.
@@ -78,7 +87,7 @@ async fn ask(
     confirm_leader: bool,
 ) -> Option<DiskReport> {
     let asked = async {
-        let connected = connect_to(shared, node, addresses, DISCOVER_DEADLINE).await;
+        let connected = connect_to(shared, node, addresses, deadline(shared)).await;
         let request = DiscoverRequest {
             from: wire::id_bytes(shared.id.0),
             is_led: confirm_leader,
@@ -93,7 +102,7 @@ async fn ask(
         shared.check_receipts(reply.told.as_ref());
         report_of(&reply)
     };
-    timeout(DISCOVER_DEADLINE, asked).await.ok()?
+    timeout(deadline(shared), asked).await.ok()?
 }
 
 /// Reads the reply. `None`: the id of the node or of its cluster is not valid.
