@@ -412,11 +412,17 @@ fn text(ran: &Ran) -> String {
 #[tokio::test]
 async fn each_planted_fault_is_found_and_named() {
     let mut running = JoinSet::new();
-    for (fault, name) in FAULTS {
+    // A kill must hit the middle of a batch to find this fault. All the other programs together would delay it.
+    let (alone, together): (Vec<_>, Vec<_>) =
+        FAULTS.into_iter().partition(|it| it.0 == "entry by entry");
+    for (fault, name) in together {
         running.spawn(async move { (fault, name, check(fault).await) });
     }
-    while let Some(ended) = running.join_next().await {
-        let (fault, name, ran) = ended.unwrap();
+    let mut results = running.join_all().await;
+    for (fault, name) in alone {
+        results.push((fault, name, check(fault).await));
+    }
+    for (fault, name, ran) in results {
         let text = text(&ran);
         let first = text.lines().find(|line| line.starts_with("FAILED"));
         let is_named = first.is_some_and(|line| line.contains(name));
