@@ -69,9 +69,9 @@ pub const REFUSAL_SHOWN: Duration = Duration::from_secs(10);
 /// A node that is asked what is on its disk must answer within this time.
 pub const DISCOVER_DEADLINE: Duration = Duration::from_millis(500);
 
-/// The same in a secure cluster. Each question opens a connection, which then needs three round trips and more work. With the shorter
-/// time, a node that is 200 ms away is never taken in.
-pub const SECURE_DISCOVER_DEADLINE: Duration = Duration::from_millis(1500);
+/// In a secure cluster, [`DISCOVER_DEADLINE`], [`CONFIRM_DEADLINE`] and [`SUCCESSOR_DEADLINE`] are so many times as long. Each question
+/// opens a connection, and with TLS it needs three round trips. Otherwise a node that is 200 ms away would never be taken in.
+pub const SECURE_DEADLINE_FACTOR: u32 = 3;
 
 /// To answer that question, a node asks its leader whether a majority follows it, for this time at most. This is less
 /// than [`DISCOVER_DEADLINE`], so that the rest of the answer arrives in any case.

@@ -40,12 +40,13 @@ use wire::raft::{self as pb, ErrorKind, RecoverStep};
 use crate::convert;
 use crate::joined;
 use crate::limits::{
-    DISCOVER_INTERVAL, MAX_DISCOVERED, RECOVERY_PAUSE, SAVE_CONFIRM, SUCCESSOR_DEADLINE,
+    DISCOVER_DEADLINE, DISCOVER_INTERVAL, MAX_DISCOVERED, RECOVERY_PAUSE, SAVE_CONFIRM,
+    SUCCESSOR_DEADLINE,
 };
 use crate::locked;
 use crate::node::directory;
 use crate::node::driver::Driver;
-use crate::peers::discover::{DiskReport, discover_at, introducers, known_at};
+use crate::peers::discover::{DiskReport, deadline_for, discover_at, introducers, known_at};
 use crate::say;
 use crate::shared::{CallError, DaemonState, Ending, invalid};
 use crate::state_machine::snapshots::Snapshots;
@@ -152,12 +153,14 @@ fn addresses(shared: &DaemonState) -> Vec<SocketAddr> {
 async fn others_are_led(shared: &DaemonState) -> bool {
     let until = Instant::now() + shared.config.elect_timeout_max * 2;
     loop {
+        // A silent node makes a round long. The last one must begin when the time is over, or it would miss a late leader.
+        let is_last = Instant::now() >= until;
         let asked = addresses(shared).into_iter();
         let asked = asked.map(|address| discover_at(shared, address));
         let answers = futures_util::future::join_all(asked).await;
         let mut answers = answers.into_iter().flatten();
         let is_led = answers.any(|disk| disk.is_led && disk.cluster == shared.cluster_id());
-        if is_led || Instant::now() >= until {
+        if is_led || is_last {
             return is_led;
         }
         sleep(DISCOVER_INTERVAL).await;
@@ -182,7 +185,8 @@ async fn successor_at(
     addresses: impl IntoIterator<Item = SocketAddr>,
 ) -> Option<(SocketAddr, Recovery)> {
     let asked = addresses.into_iter().map(|address| async move {
-        let disk = timeout(SUCCESSOR_DEADLINE, known_at(shared, address)).await;
+        let deadline = deadline_for(shared, SUCCESSOR_DEADLINE);
+        let disk = timeout(deadline, known_at(shared, address)).await;
         Some((address, replaced_by(shared, &disk.ok()??)?))
     });
     let answers = futures_util::future::join_all(asked).await;
@@ -420,7 +424,7 @@ async fn refuse_if_successor_may_exist(
 /// The step `Look` changes nothing there. `None`: no answer in time, or the node at that address now has another id or cluster.
 async fn ask_about_recovery(shared: &DaemonState, node: NodeId) -> Option<pb::RecoverReply> {
     let addresses = shared.addresses.all_of(node);
-    let deadline = crate::peers::discover::deadline(shared);
+    let deadline = deadline_for(shared, DISCOVER_DEADLINE);
     let asked = async {
         let connecting = shared.connect(Some(node), &addresses, deadline);
         let channel = connecting.await.ok()?;

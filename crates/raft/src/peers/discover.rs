@@ -12,7 +12,7 @@ use tokio::time::timeout;
 use wire::raft::{DiscoverReply, DiscoverRequest};
 
 use crate::convert;
-use crate::limits::{DISCOVER_DEADLINE, MAX_DISCOVERED, SECURE_DISCOVER_DEADLINE};
+use crate::limits::{DISCOVER_DEADLINE, MAX_DISCOVERED, SECURE_DEADLINE_FACTOR};
 use crate::node::links::connect_to;
 use crate::shared::DaemonState;
 
@@ -36,11 +36,11 @@ pub struct DiskReport {
     pub strangers: Vec<IpAddr>,
 }
 
-/// How long a question about a disk may take, with the opening of its connection.
-pub fn deadline(shared: &DaemonState) -> Duration {
+/// The deadline that this node uses for a question, if `in_open_cluster` is the one without TLS.
+pub fn deadline_for(shared: &DaemonState, in_open_cluster: Duration) -> Duration {
     match shared.identity() {
-        Some(_) => SECURE_DISCOVER_DEADLINE,
-        None => DISCOVER_DEADLINE,
+        Some(_) => in_open_cluster * SECURE_DEADLINE_FACTOR,
+        None => in_open_cluster,
     }
 }
 
@@ -86,8 +86,9 @@ async fn ask(
     addresses: &[SocketAddr],
     confirm_leader: bool,
 ) -> Option<DiskReport> {
+    let deadline = deadline_for(shared, DISCOVER_DEADLINE);
     let asked = async {
-        let connected = connect_to(shared, node, addresses, deadline(shared)).await;
+        let connected = connect_to(shared, node, addresses, deadline).await;
         let request = DiscoverRequest {
             from: wire::id_bytes(shared.id.0),
             is_led: confirm_leader,
@@ -102,7 +103,7 @@ async fn ask(
         shared.check_receipts(reply.told.as_ref());
         report_of(&reply)
     };
-    timeout(deadline(shared), asked).await.ok()?
+    timeout(deadline, asked).await.ok()?
 }
 
 /// Reads the reply. `None`: the id of the node or of its cluster is not valid.
