@@ -414,7 +414,7 @@ async fn each_planted_fault_is_found_and_named() {
     let mut running = JoinSet::new();
     // A kill must hit the middle of a batch to find this fault. All the other programs together would delay it.
     let (alone, together): (Vec<_>, Vec<_>) =
-        FAULTS.into_iter().partition(|it| it.0 == "entry by entry");
+        FAULTS.iter().partition(|it| it.0 == "entry by entry");
     for (fault, name) in together {
         running.spawn(async move { (fault, name, check(fault).await) });
     }
