@@ -184,7 +184,12 @@ async fn serve_files(config: Config, state: Reader, pace: Pace) -> Result<()> {
 /// somebody has restored the snapshot. Or the store has lost its mark.
 async fn bring_back_known_parts(disk: &Arc<Disk>, index: &IndexClient) -> Result<()> {
     disk.run(Disk::check_in_place).await?;
-    for page in disk.run(Disk::list_aside).await?.chunks(RECORDS) {
+    // The store can serve without that folder.
+    let unreadable = |error: &_| tracing::error!("files/aside cannot be read: {error}");
+    let Ok(aside) = disk.run(Disk::list_aside).await.inspect_err(unreadable) else {
+        return Ok(());
+    };
+    for page in aside.chunks(RECORDS) {
         let known = index.parts(page.iter().map(|it| it.0).collect()).await?;
         for (id, path) in page.iter().cloned() {
             if let Some(part) = known.get(&id).cloned()

@@ -45,7 +45,7 @@ impl S3 for Node {
         let lock = form.object_lock_mode.map(|it| it.as_str().into());
         let encryption = form.server_side_encryption.map(|it| it.as_str().into());
         let encryption = encryption.or(form.sse_customer_algorithm);
-        // The library has read the date, which may be of any year.
+        // The library has parsed this date. If the field is missing, the header is empty, and is not kept.
         let mut expires = Vec::new();
         let _ = (form.expires).map(|it| it.format(TimestampFormat::HttpDate, &mut expires));
         set(&mut headers, "expires", expires);
