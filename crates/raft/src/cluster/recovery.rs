@@ -46,7 +46,7 @@ use crate::limits::{
 use crate::locked;
 use crate::node::directory;
 use crate::node::driver::Driver;
-use crate::peers::discover::{DiskReport, deadline_for, discover_at, introducers, known_at};
+use crate::peers::discover::{DiskReport, discover_at, introducers, known_at};
 use crate::say;
 use crate::shared::{CallError, DaemonState, Ending, invalid};
 use crate::state_machine::snapshots::Snapshots;
@@ -185,7 +185,7 @@ async fn successor_at(
     addresses: impl IntoIterator<Item = SocketAddr>,
 ) -> Option<(SocketAddr, Recovery)> {
     let asked = addresses.into_iter().map(|address| async move {
-        let deadline = deadline_for(shared, SUCCESSOR_DEADLINE);
+        let deadline = shared.deadline_for(SUCCESSOR_DEADLINE);
         let disk = timeout(deadline, known_at(shared, address)).await;
         Some((address, replaced_by(shared, &disk.ok()??)?))
     });
@@ -424,7 +424,7 @@ async fn refuse_if_successor_may_exist(
 /// The step `Look` changes nothing there. `None`: no answer in time, or the node at that address now has another id or cluster.
 async fn ask_about_recovery(shared: &DaemonState, node: NodeId) -> Option<pb::RecoverReply> {
     let addresses = shared.addresses.all_of(node);
-    let deadline = deadline_for(shared, DISCOVER_DEADLINE);
+    let deadline = shared.deadline_for(DISCOVER_DEADLINE);
     let asked = async {
         let connecting = shared.connect(Some(node), &addresses, deadline);
         let channel = connecting.await.ok()?;

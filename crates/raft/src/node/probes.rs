@@ -10,7 +10,6 @@ use wire::raft::ProbeRequest;
 use crate::limits::{DISCOVER_DEADLINE, PROBE_DEADLINE, SECURE_PROBE_DEADLINE};
 use crate::net;
 use crate::node::links::{connect, exchange_receipts};
-use crate::peers::discover::deadline_for;
 use crate::say;
 use crate::shared::DaemonState;
 
@@ -62,7 +61,7 @@ pub fn challenge(shared: Arc<DaemonState>, peer: NodeId, number: u64) {
         // The same RPC can also verify an authentication token ("word"). 0: there is none to verify.
         let (addresses, no_word) = (shared.addresses.all_of(peer), 0);
         // Calls `Discover`. Receipts are a node's signed statements about its disk, which peers keep as proof.
-        let deadline = deadline_for(&shared, DISCOVER_DEADLINE);
+        let deadline = shared.deadline_for(DISCOVER_DEADLINE);
         let asked = exchange_receipts(&shared, peer, &addresses, no_word, deadline);
         match timeout(deadline, asked).await {
             // Another node may have taken over the address, so check who has answered.

@@ -3,7 +3,6 @@
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
-use std::time::Duration;
 
 use raft_core::{ClusterId, Ended, NodeId};
 use raft_disk::witness::Answer;
@@ -12,7 +11,7 @@ use tokio::time::timeout;
 use wire::raft::{DiscoverReply, DiscoverRequest};
 
 use crate::convert;
-use crate::limits::{DISCOVER_DEADLINE, MAX_DISCOVERED, SECURE_DEADLINE_FACTOR};
+use crate::limits::{DISCOVER_DEADLINE, MAX_DISCOVERED};
 use crate::node::links::connect_to;
 use crate::shared::DaemonState;
 
@@ -34,14 +33,6 @@ pub struct DiskReport {
     pub is_taken_out: bool,
     /// Where the node has heard members of other clusters.
     pub strangers: Vec<IpAddr>,
-}
-
-/// The deadline that this node uses for a question, if `in_open_cluster` is the one without TLS.
-pub fn deadline_for(shared: &DaemonState, in_open_cluster: Duration) -> Duration {
-    match shared.identity() {
-        Some(_) => in_open_cluster * SECURE_DEADLINE_FACTOR,
-        None => in_open_cluster,
-    }
 }
 
 /// Asks this node what is on its disk. `None` if it did not answer, or if another node did.
@@ -86,7 +77,7 @@ async fn ask(
     addresses: &[SocketAddr],
     confirm_leader: bool,
 ) -> Option<DiskReport> {
-    let deadline = deadline_for(shared, DISCOVER_DEADLINE);
+    let deadline = shared.deadline_for(DISCOVER_DEADLINE);
     let asked = async {
         let connected = connect_to(shared, node, addresses, deadline).await;
         let request = DiscoverRequest {

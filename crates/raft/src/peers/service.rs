@@ -646,7 +646,7 @@ impl Peer for PeerService {
         let is_taken_out = from.is_some_and(|from| shared.is_taken_out(from));
         // If asked, confirm by a ReadIndex that a majority follows a leader now. A cluster that is dissolving answers no, so that
         // nobody joins it (rule: to whom a cluster gives way).
-        let deadline = super::discover::deadline_for(shared, CONFIRM_DEADLINE);
+        let deadline = shared.deadline_for(CONFIRM_DEADLINE);
         let is_leader_confirmed =
             request.is_led && !shared.core().is_dissolving && shared.is_led(deadline).await;
         // Read the state only now: the ReadIndex took a while.
