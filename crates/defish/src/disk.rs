@@ -162,7 +162,7 @@ impl Disk {
     /// From now on the parts belong to this cluster. That counts from the next start on.
     ///
     /// # Errors
-    /// When the disk fails, or is another one now, whose mark must stay.
+    /// When the disk fails, or the folder was replaced: the mark of another store must not be overwritten.
     pub fn enter_cluster(&self, cluster: &[u8]) -> io::Result<()> {
         self.check_in_place()?;
         write_mark(&self.folder, self.id, &hex(cluster))?;
@@ -537,7 +537,7 @@ fn id_of(name: &OsStr) -> Option<u64> {
     u64::from_str_radix(name.to_str()?, 16).ok()
 }
 
-/// The same for a name to which [`move_aside`] may have added signs.
+/// The id of a part in `aside`, whose name may end with plus signs: see [`move_aside`].
 pub fn id_aside(name: &OsStr) -> Option<u64> {
     id_of(name.to_str()?.trim_end_matches('+').as_ref())
 }

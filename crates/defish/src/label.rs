@@ -46,8 +46,8 @@ pub struct Label {
 }
 
 impl Label {
-    /// The label for a part whose own is damaged, if no store gives one. The log does not say to which file a part belongs, so the part is named
-    /// by its id.
+    /// Replaces a damaged label when no other store has a good one. The log does not say to which file a part belongs, so this label
+    /// names the part by its id.
     pub fn substitute(id: u64, part: &Part) -> Label {
         Label {
             bucket: RENAMED.to_owned(),

@@ -151,7 +151,7 @@ async fn serve_files(config: Config, state: Reader, pace: Pace) -> Result<()> {
     if disk.cluster.is_empty() {
         disk.enter_cluster(&cluster)?;
     }
-    // Only now: under a mark without a cluster, the next cluster would delete these parts as garbage.
+    // The mark must name a cluster first. Otherwise a later cluster would take these parts for its own garbage, and delete them.
     bring_back_known_parts(&disk, &index).await?;
     let (store, start) = (disk.id, started.start);
     // `start` is the incarnation number of this process. The index issues idempotency keys only to the latest incarnation.

@@ -238,7 +238,7 @@ pub use thread::{
     SubmitError,
 };
 
-/// Ends every advice to empty or to delete a data directory. The log and the state come back from other nodes, but that folder may
-/// have the last copy of a file.
+/// The last sentence of a message that tells an operator to empty or delete a data directory. The log and the state come back from
+/// other nodes, but the folder `files` may have the last copy of a file.
 pub const KEEP_FILES: &str =
     "Whenever you empty a data directory, keep the folder `files` of the file store";
