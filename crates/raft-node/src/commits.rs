@@ -482,7 +482,8 @@ impl Commits {
             Some(_) if test_injects_bug!(OtherHistoryTaken) => Stage::Ready(epoch),
             Some(log_term) => Stage::Over(Over::Unusable(format!(
                 "it has applied entry {index} of term {term}, and this node's log has term {log_term} there: its \
-                 state is of another history. Give it an empty data directory. With the file store, keep the folder `files` in it"
+                 state is of another history. Give it an empty data directory. Whenever you empty a data directory, keep the \
+                 folder `files` of the file store"
             ))),
             None => Stage::Over(Over::Unreachable(format!(
                 "entry {index} cannot be read to compare"

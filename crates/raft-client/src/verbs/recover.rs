@@ -21,7 +21,7 @@ majority is among them, for then the cluster helps itself, or if another node ha
 What only the missing nodes had is lost. It is for you to say that they are switched off: one that still
 runs, and that nobody here can reach, would go on as the old cluster. All sessions expire. The new cluster
 has another cluster_id, and its indices begin far above all old ones. The other nodes join it with empty
-data directories. With the file store, keep the folder `files` in each of them.
+data directories. Whenever you empty a data directory, keep the folder `files` of the file store.
 
 If no raft runs any more that has the data, name the data directory of a node that is stopped: --data. It
 may also be one whose node has given up its id; its log is then in a folder raft-retired-... The nodes at

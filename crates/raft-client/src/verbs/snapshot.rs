@@ -97,7 +97,7 @@ expired. Nothing of the old cluster may be started beside it.
 2. Start this node first: member, raft, state-machine. It takes entries at once.
 3. Start the others with empty data directories. They join as in any cluster.
 
-With the file store, keep the folder `files` in the data directory of every node.
+Whenever you empty a data directory, keep the folder `files` of the file store.
 
 Example:
   raft-client snapshot restore pizza.snapshot --data /var/lib/raft-1")]

@@ -228,32 +228,28 @@ fn update_alarm(
 /// `Unled`: the other has no leader. `GivesWay`: ours has no entries of clients, and dissolves by itself. `Stays`: the other does so.
 /// `Both`: both have such entries. `is_led`: this node's own cluster has a leader.
 fn advice(meeting: Meeting, is_led: bool) -> String {
-    let advice = match (meeting, is_led) {
-        (Meeting::Same, _) => "they are one",
+    match (meeting, is_led) {
+        (Meeting::Same, _) => "they are one".to_owned(),
         (Meeting::Unled, false) => {
-            "neither has a leader that a majority follows. Start the other nodes of the one that you want to keep"
+            "neither has a leader that a majority follows. Start the other nodes of the one that you want to keep".to_owned()
         }
-        (Meeting::Unled, true) => {
+        (Meeting::Unled, true) => format!(
             "the other one has no leader that a majority follows. Start its other nodes; or, if they are gone for \
-             good, stop the node there, delete its data directory and start it again, and it joins this cluster"
-        }
-        (_, false) => {
+             good, stop the node there, delete its data directory and start it again, and it joins this cluster. {KEEP_FILES}"
+        ),
+        (_, false) => format!(
             "this one has no leader. Start its other nodes; or, if they are gone for good, stop this node, delete \
-             its data directory and start it again, and it joins the other cluster"
-        }
+             its data directory and start it again, and it joins the other cluster. {KEEP_FILES}"
+        ),
         (Meeting::GivesWay, true) => {
-            "this one holds no entry of a client, and gives way by itself. Nothing is to be done"
+            "this one holds no entry of a client, and gives way by itself. Nothing is to be done".to_owned()
         }
         (Meeting::Stays, true) => {
-            "the other one holds no entry of a client, and gives way by itself. Nothing is to be done"
+            "the other one holds no entry of a client, and gives way by itself. Nothing is to be done".to_owned()
         }
-        (Meeting::Both, true) => {
+        (Meeting::Both, true) => format!(
             "both hold entries of clients, so neither gives way. Choose one. On each node of the other, save what \
-             you need (raft-client snapshot save), stop it, delete its data directory and start it: it joins"
-        }
-    };
-    match advice.contains("data directory") {
-        true => format!("{advice}. {KEEP_FILES}"),
-        false => advice.to_owned(),
+             you need (raft-client snapshot save), stop it, delete its data directory and start it: it joins. {KEEP_FILES}"
+        ),
     }
 }
