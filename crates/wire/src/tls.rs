@@ -307,6 +307,8 @@ impl Authority {
             },
             // If the data directory itself is a file, whoever opens it says so.
             Err(error) if matches!(error.kind(), NotFound | NotADirectory) => Ok(None),
+            // A process that has too many open files gets that error also for a file that is not there.
+            Err(_) if file.try_exists().is_ok_and(|is_there| !is_there) => Ok(None),
             Err(error) => Err(TlsError::Unreadable { path, error }),
         }
     }
