@@ -55,10 +55,11 @@ pub fn check_read_conditions(request: &Request, prefix: &str, file: &File) -> S3
 
 /// The name of the request's condition as S3 writes it, if that is its only one.
 pub fn only_condition(headers: &HeaderMap) -> Option<&'static str> {
+    let names = ["If-Match", "If-None-Match", "If-Unmodified-Since"];
+    let name = names.into_iter().find(|it| headers.contains_key(*it))?;
     let is_condition = |name: &str| name.contains("if-") && !name.starts_with("x-amz-meta-");
     let conditions = headers.keys().filter(|it| is_condition(it.as_str()));
-    let mut names = ["If-Match", "If-None-Match", "If-Unmodified-Since"].into_iter();
-    (conditions.count() == 1).then(|| names.find(|it| headers.contains_key(*it)))?
+    (conditions.count() == 1).then_some(name)
 }
 
 /// Whether a request that replaces or deletes a file has a condition.

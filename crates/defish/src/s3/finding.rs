@@ -2,7 +2,7 @@
 
 use axum::http::{HeaderMap, Method, StatusCode};
 use defish_core::model::{Found, Path, Question};
-use s3s::{Body, S3Response, S3Result, dto, s3_error};
+use s3s::{Body, S3Error, S3Response, S3Result, dto, s3_error};
 
 use super::checks::as_header;
 use super::conditions::check_read_conditions;
@@ -94,7 +94,7 @@ impl Node {
                 checksum_headers.extend(record.and_then(|it| as_header(&it.checksum)));
             }
         } else if let Ok(range) = dto::Range::parse(&range.unwrap_or_default()) {
-            let outside = |_| s3_error!(InvalidRange, "the file has {size} bytes");
+            let outside = |_| outside_of_file(size);
             (reading.range, is_partial) = (range.check(size).map_err(outside)?, true);
             // No checksum is stored for an arbitrary range.
             checksum_headers.clear();
@@ -106,6 +106,17 @@ impl Node {
         }
         Ok(is_partial)
     }
+}
+
+/// The answer 416 to a range that a file of this size does not have.
+pub fn outside_of_file(size: u64) -> S3Error {
+    let mut error = s3_error!(InvalidRange, "the file has {size} bytes");
+    // These replace the headers that the library gives an error.
+    let mut headers = HeaderMap::new();
+    set(&mut headers, "content-type", "application/xml");
+    set(&mut headers, "content-range", format!("bytes */{size}"));
+    error.set_headers(headers);
+    error
 }
 
 /// The bytes of a file. If no store gives them, the error is never "no such key": a client that hears that might write the file anew.

@@ -8,7 +8,9 @@ use axum::Router;
 use axum::body::{Body, HttpBody as _, to_bytes};
 use axum::error_handling::HandleError;
 use axum::extract::Request;
-use axum::http::header::{CONNECTION, CONTENT_LENGTH, CONTENT_TYPE, EXPECT, HeaderValue};
+use axum::http::header::{
+    CONNECTION, CONTENT_LENGTH, CONTENT_RANGE, CONTENT_TYPE, EXPECT, HeaderValue,
+};
 use axum::http::{HeaderMap, Method, StatusCode};
 use axum::middleware::{Next, from_fn};
 use axum::response::{IntoResponse as _, Response};
@@ -153,8 +155,8 @@ async fn rewrite_error(response: Response, condition: Option<&str>) -> Response 
         text = with_element(&text, "Region", REGION);
     }
     // Clients learn the size from a range that is refused. Without this element, smart_open takes the file for an empty one.
-    let size = text.split_once("InvalidRange</Code><Message>the file has ");
-    if let Some((size, _)) = size.and_then(|it| it.1.split_once(' ')) {
+    let range = head.headers.get(CONTENT_RANGE);
+    if let Some(size) = range.and_then(|it| it.to_str().ok()?.strip_prefix("bytes */")) {
         text = with_element(&text, "ActualObjectSize", size);
     }
     // By this element s3fs knows that a file exists already.

@@ -17,7 +17,7 @@ use super::checks::{CHECKSUM_PREFIX, CHECKSUM_TYPE, Checks, as_header};
 use super::conditions::{
     CONDITION_FAILED, check_write_conditions, has_write_conditions, precondition_failed,
 };
-use super::finding::download;
+use super::finding::{download, outside_of_file};
 use super::headers::{checksums, headers_to_keep, set, whole_seconds, with_header};
 use super::request::{Request, Response, split_path, upload_id};
 use super::storing::Put;
@@ -312,7 +312,7 @@ fn copied_range(range: &str, size: u64) -> S3Result<std::ops::Range<u64>> {
             "the range is written bytes=FIRST-LAST"
         ));
     };
-    let outside = || s3_error!(InvalidRange, "the file has {size} bytes");
+    let outside = || outside_of_file(size);
     (last < size).then(|| first..last + 1).ok_or_else(outside)
 }
 
