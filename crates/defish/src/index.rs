@@ -59,7 +59,7 @@ pub enum IndexError {
     #[error("{}", .0.sentence)]
     Refused(Refusal),
     /// No answer, and nothing was changed.
-    #[error(transparent)]
+    #[error("{}", without_flag(.0))]
     NoAnswer(#[from] ClientError),
     /// Nobody knows whether it was done.
     #[error("whether it was done is not known: {0}. Look before you repeat it")]
@@ -70,6 +70,16 @@ impl IndexError {
     /// Whether the index has refused for this reason.
     pub fn is(&self, why: Why) -> bool {
         matches!(self, IndexError::Refused(refusal) if refusal.why() == why)
+    }
+}
+
+/// The text of an error. Some advise a longer `--timeout`, which neither `defish` nor a client of S3 can choose.
+fn without_flag(error: &ClientError) -> String {
+    match error {
+        ClientError::TimedOut(why) | ClientError::Overloaded(why) => format!(
+            "No answer in time: {why}. Nothing was changed: try again. raft-client status shows the nodes"
+        ),
+        other => other.to_string(),
     }
 }
 
@@ -315,7 +325,7 @@ impl Ticket {
     pub async fn append(mut self, order: Order) -> IndexResult {
         self.close_unless_used();
         let send = || self.index.put_entry(self.id, order.clone());
-        let answer = until_known(DOUBT_DEADLINE, false, send).await;
+        let answer = until_known(DOUBT_DEADLINE, None, send).await;
         self.must_be_closed = match &answer {
             Err(IndexError::Refused(refusal)) => !refusal.uses_up_ticket(),
             other => other.is_err(),
@@ -344,31 +354,31 @@ impl Drop for Ticket {
         // New tickets come from the log. So while it does not answer, these tasks cannot become many.
         wire::task::spawn(async move {
             let close = || index.put_entry(id, Order::CloseTicket(()));
-            until_known(CLOSING_DEADLINE, true, close).await
+            until_known(CLOSING_DEADLINE, Some(String::new()), close).await
         });
     }
 }
 
 /// Retries `send`, which appends a command to the Raft log, until it is known whether the command was executed, or until the time
-/// `patience` has passed. The command must be safe to repeat. `in_doubt`: an earlier attempt has an unknown outcome, and may still be
-/// committed.
+/// `patience` has passed. The command must be safe to repeat. `doubt` says why an earlier attempt has an unknown outcome, if there
+/// is one that may still be committed.
 async fn until_known<F: Future<Output = IndexResult>>(
     patience: Duration,
-    mut in_doubt: bool,
+    mut doubt: Option<String>,
     send: impl Fn() -> F,
 ) -> IndexResult {
     let begun = Instant::now();
     loop {
-        let reason = match send().await {
-            Err(IndexError::Unknown(reason)) => reason,
+        let reason = match (send().await, doubt) {
+            (Err(IndexError::Unknown(reason)), _) => reason,
             // `NoAnswer` means that this attempt surely changed nothing. But an earlier one may have, so the outcome is still unknown.
-            Err(IndexError::NoAnswer(error)) if in_doubt => error.to_string(),
-            answer => return answer,
+            (Err(IndexError::NoAnswer(_)), Some(reason)) => reason,
+            (answer, _) => return answer,
         };
-        in_doubt = true;
         if begun.elapsed() >= patience {
             return Err(IndexError::Unknown(reason));
         }
+        doubt = Some(reason);
         tokio::time::sleep(DOUBT_PAUSE).await;
     }
 }
@@ -410,7 +420,7 @@ mod tests {
     /// What a caller hears whose attempts have these outcomes, the last one first.
     async fn heard(outcomes: Vec<Result<Reply, IndexError>>) -> (Result<Reply, IndexError>, usize) {
         let left = RefCell::new(outcomes);
-        let answer = until_known(DOUBT_DEADLINE, false, || {
+        let answer = until_known(DOUBT_DEADLINE, None, || {
             ready(left.borrow_mut().pop().unwrap())
         })
         .await;
@@ -420,6 +430,21 @@ mod tests {
     fn unwritten() -> Result<Reply, IndexError> {
         let why = "an election".to_owned();
         Err(IndexError::NoAnswer(ClientError::NoLeader(why)))
+    }
+
+    #[test]
+    fn no_error_advises_a_flag_of_another_program() {
+        for error in [ClientError::TimedOut, ClientError::Overloaded] {
+            let text = IndexError::from(error("it is busy".to_owned())).to_string();
+            assert!(text.contains("busy") && !text.contains("--"), "{text}");
+        }
+    }
+
+    #[tokio::test]
+    async fn an_unknown_outcome_does_not_say_that_nothing_was_written() {
+        let doubt = Some("no answer came".to_owned());
+        let answer = until_known(Duration::ZERO, doubt, || ready(unwritten())).await;
+        assert!(matches!(answer, Err(IndexError::Unknown(why)) if why == "no answer came"));
     }
 
     #[tokio::test]
