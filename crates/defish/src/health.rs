@@ -109,6 +109,16 @@ impl Health {
                 warnings.push(format!("{} {advice}", store.node));
             }
         }
+        // Warn only if the store has stopped waiting. Its report says that only of the first one that it misses, so none may be away.
+        for store in trusted_reports.iter().filter(|it| it.repair <= it.heard) {
+            let missed = || (store_rows.iter()).filter(|it| store.missing.contains(&it.store));
+            if let Some(other) = missed().next().filter(|_| missed().all(|it| !it.is_away)) {
+                let (node, other) = (&store.node, &other.node);
+                warnings.push(format!(
+                    "{node} cannot reach {other}, but others can. If this lasts for minutes, open port 6006 between all nodes"
+                ));
+            }
+        }
         // The index counts copies, and does not say here which stores share a part. So this is a doubt, and no certainty.
         let may_be_unreadable = absent.len() >= fewest_copies(index);
         if may_be_unreadable {
@@ -265,7 +275,7 @@ impl StoreHealth {
             format!(
                 "the disk of {node} is nearly full: from {FULL_FOR_REPAIR} % on it takes no copies of other nodes, and from \
                  {FULL_FOR_UPLOADS} % on no new files. Delete files, or add a node. If `df` shows room, the disk lacks inodes (`df -i`), \
-                 or the node cannot write to DATADIR/files/parts and incoming"
+                 or the node cannot write to DATADIR/files/parts and incoming: check permissions and quotas, and read its log"
             )
         };
         let is_unwell = self.is_away || self.disk_percent >= FULL_FOR_REPAIR;
@@ -379,6 +389,22 @@ mod tests {
         let stores = [store(1, &[2], 0), store(2, &[1], 0), store(3, &[], 0)];
         let health = Health::at(20, &index(&[]), &stores);
         assert!(health.stores.iter().all(|it| !it.is_away));
+    }
+
+    #[test]
+    fn a_person_is_called_when_a_store_has_long_missed_one_that_others_reach() {
+        let (index, mut stores) = five(&[]);
+        let looks = [600_000, 0].map(|repair| {
+            stores[4] = store(5, &[2], repair);
+            Health::at(0, &index, &stores).look.concat()
+        });
+        assert_eq!(looks[0], "");
+        assert!(looks[1].starts_with("n5 cannot reach n2"), "{looks:?}");
+        // It may have missed the second one for only a moment.
+        let mut stores = five(&[3]).1;
+        stores[4] = store(5, &[2, 3], 0);
+        let look = Health::at(0, &index, &stores).look.concat();
+        assert!(!look.contains("cannot reach"), "{look}");
     }
 
     #[test]
