@@ -10,7 +10,7 @@ use defish_core::model::{Holder, List, Order, Path, PutFile, Question, Reply};
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::files::{Files, SOON, ask, defish, order, parts};
+use crate::files::{Files, SOON, ask, order, parts};
 
 const PART: usize = 5 << 20;
 
@@ -20,14 +20,27 @@ fn bytes(count: usize) -> Vec<u8> {
 
 /// Starts `defish put` in parts of 5 MiB, and writes to its standard input, which stays open.
 fn piping(files: &Files, name: &str, bytes: &[u8]) -> Child {
-    let mut put = files.command(1, &["put", "--part-size", "5", "/dev/stdin", name]);
-    let mut put = put
+    let put = files.command(1, &["put", "--part-size", "5", "/dev/stdin", name]);
+    let mut put = with_signals("--default-signal", &put)
         .stdin(Stdio::piped())
         .stderr(Stdio::piped())
         .spawn()
         .unwrap();
     put.stdin.as_mut().unwrap().write_all(bytes).unwrap();
     put
+}
+
+/// The same command, started by `env` with this option. Tests that a script runs in its background ignore SIGINT, and so would it.
+fn with_signals(option: &str, command: &Command) -> Command {
+    let mut env = Command::new("env");
+    env.arg(option).arg(command.get_program());
+    env.args(command.get_args());
+    env.envs(
+        command
+            .get_envs()
+            .filter_map(|(name, it)| Some((name, it?))),
+    );
+    env
 }
 
 fn open_uploads(files: &Files) -> usize {
@@ -90,8 +103,7 @@ fn an_upload_that_fails_leaves_nothing() {
     let mut put = piping(&files, "photos/cat", &bytes(PART + PART / 2));
     let _open_input = put.stdin.take();
     assert_eq!(open_uploads(&files), 1);
-    // Not SIGINT: tests that a script runs in its background ignore that, and so do their children.
-    kill_process(Pid::from_child(&put), Signal::TERM).unwrap();
+    kill_process(Pid::from_child(&put), Signal::INT).unwrap();
     let interrupted = put.wait_with_output().unwrap();
     assert_eq!(
         (interrupted.status.code(), open_uploads(&files)),
@@ -112,10 +124,8 @@ fn stuck_download(files: &Files, folder: &str, signals: &str) -> (Child, TcpStre
     std::fs::create_dir(folder).unwrap();
     let node = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = format!("http://{}", node.local_addr().unwrap());
-    let mut get = Command::new("env");
-    get.arg(signals).arg(defish()).envs(files.key.clone());
-    let get = get.args(["get", "--endpoint", &address, "photos/cat", folder]);
-    let get = get.spawn().unwrap();
+    let get = files.command(1, &["get", "--endpoint", &address, "photos/cat", folder]);
+    let get = with_signals(signals, &get).spawn().unwrap();
     node.set_nonblocking(true).unwrap();
     let cluster = &files.cluster;
     let (mut caller, _) = cluster.eventually("it calls", SOON, |_| node.accept().ok());
