@@ -65,6 +65,12 @@ pub fn is_own(state: &dyn Keys) -> bool {
     has_begun || state.next(Bound::Unbounded).is_none()
 }
 
+/// The secret with which stores authenticate each other. No query tells it. Empty: no store has started yet.
+pub fn secret(state: &dyn Keys) -> bytes::Bytes {
+    let index: Option<model::Index> = records::get(state, records::INDEX).unwrap_or_default();
+    index.unwrap_or_default().secret
+}
+
 /// The index as a program for the storage of the SDK: `Stored::open(folder, Defish)`. What it refuses has an answer, too;
 /// [`Outcome::Rejected`] is only for what it does not know.
 #[derive(Debug, Clone, Copy)]

@@ -19,7 +19,7 @@ use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{self, Receiver, Sender};
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::Context as _;
 use bytes::Bytes;
@@ -36,7 +36,7 @@ use rustix::io::{ReadWriteFlags, pread, preadv2};
 use tokio::runtime::Handle;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::time::timeout;
-use wire::task::spawn_blocking;
+use wire::{listen::descriptors, task::spawn_blocking};
 
 use crate::label::{LABEL_BYTES_MAX, Label, label_of};
 use crate::probe::Probe;
@@ -56,6 +56,9 @@ const READ_DEADLINE: Duration = Duration::from_secs(5);
 /// if the sender has gone. Without this deadline, a disk that hangs would use up all connections of the port.
 pub const WRITE_DEADLINE: Duration = Duration::from_secs(60);
 
+/// A disk that has refused a part counts as full for so long. Then it gets parts again, which shows whether somebody has mended it.
+const FULL_AFTER_FAILED_WRITE: Duration = Duration::from_secs(300);
+
 /// See [`Disk::read_soon`].
 const CACHED_READ_BYTES_MAX: usize = 64 << 10;
 
@@ -68,6 +71,9 @@ const UNSYNCED_BYTES: usize = 64 << 20;
 /// Files that are synced one by one. If more are waiting, the whole disk is synced: that takes as long as two or three files, unless
 /// other programs have written much.
 const MAX_SEPARATE_SYNCS: usize = 3;
+
+/// In the mark, in the place of a cluster's id: the parts may be of several clusters. See [`Disk::start_in_cluster`].
+const MIXED: &[u8] = &[0];
 
 /// Why a part was not stored.
 #[derive(Debug, thiserror::Error)]
@@ -115,6 +121,8 @@ pub struct Disk {
     ids: Mutex<BTreeSet<u64>>,
     /// Those that have come since somebody asked.
     arrived: Mutex<Vec<u64>>,
+    /// When the disk has last refused a part.
+    write_failed: Mutex<Option<Instant>>,
     /// Locked while this process has the folder.
     lock: File,
 }
@@ -155,8 +163,23 @@ impl Disk {
             probe: Probe::start(folder.join("mark")),
             to_store,
             arriving: Arc::new(Semaphore::new(ARRIVING_MAX)),
+            write_failed: Mutex::default(),
             lock,
         })
+    }
+
+    /// Writes the mark before this store takes any part of `cluster`. A new store belongs to that cluster at once. A store of another
+    /// cluster belongs to none, until the keeper has moved its old parts away. If it kept its mark, and somebody put the old logs back,
+    /// it would take the parts of `cluster` for garbage.
+    ///
+    /// # Errors
+    /// Those of [`Disk::enter_cluster`].
+    pub fn start_in_cluster(&self, cluster: &[u8]) -> io::Result<()> {
+        match &*self.cluster {
+            [] => self.enter_cluster(cluster),
+            own if own == cluster => Ok(()),
+            _ => self.enter_cluster(MIXED),
+        }
     }
 
     /// From now on the parts belong to this cluster. That counts from the next start on.
@@ -167,6 +190,15 @@ impl Disk {
         self.check_in_place()?;
         write_mark(&self.folder, self.id, &hex(cluster))?;
         File::open(&self.folder)?.sync_all()
+    }
+
+    /// Removes the mark. From its next start on, this is a new store: see [`prepare`].
+    ///
+    /// # Errors
+    /// Those of [`Disk::enter_cluster`].
+    pub fn give_up_id(&self) -> io::Result<()> {
+        self.check_in_place()?;
+        fs::remove_file(self.folder.join("mark"))
     }
 
     /// Checks that the folder is still the one that was opened, with all that a store needs. A disk that fails passes this check.
@@ -448,10 +480,24 @@ impl Disk {
         sync_names(&self.folder)
     }
 
-    /// Whether this process may make files here. It may not if the disk is read-only, or the folders belong to another user.
-    pub fn is_writable(&self) -> bool {
+    /// Whether this process can make files here. It cannot if the disk is read-only, or the folders belong to another user. Other
+    /// causes, such as a quota or a file system without hard links, show only when a write fails.
+    pub fn is_writable(&self, now: Instant) -> bool {
         let allows = |name| access(self.folder.join(name), Access::WRITE_OK).is_ok();
-        allows("incoming") && allows("parts")
+        let failed = *locked(&self.write_failed);
+        let has_failed = failed.is_some_and(|at| now < at + FULL_AFTER_FAILED_WRITE);
+        !has_failed && allows("incoming") && allows("parts")
+    }
+
+    /// Remembers the error of a write for [`Disk::is_writable`], and returns it. Too many open files say nothing about the disk.
+    fn note_failed_write(&self, error: io::Error) -> io::Error {
+        if !descriptors::are_short(&error) {
+            *locked(&self.write_failed) = Some(Instant::now());
+            tracing::error!(
+                "check this disk: a part was not written: {error}. The disk counts as full for {FULL_AFTER_FAILED_WRITE:?}"
+            );
+        }
+        error
     }
 
     /// How many bytes the disk has in all, and how many count as free: see [`room_of`].
@@ -481,6 +527,10 @@ fn room_of(about: &StatVfs) -> (u64, u64) {
 /// Makes what is missing of the folder of a store, and syncs it. The file `mark` says which store the folder is. Parts that are there
 /// without it may be of any time: they go to `aside`, and the store begins empty, with a new id.
 fn prepare(folder: &Path) -> io::Result<()> {
+    if folder.is_symlink() && !fs::exists(folder)? {
+        let sentence = "it is a link that leads nowhere: mount the disk. If the disk is new, make the folder on it";
+        return Err(io::Error::other(sentence));
+    }
     for name in ["incoming", "aside", "parts"] {
         fs::create_dir_all(folder.join(name))?;
     }
@@ -586,11 +636,12 @@ impl Arriving {
             if self.label_bytes.len() > LABEL_BYTES_MAX {
                 return Err(NotStored::NotWhole);
             }
+            let failed = |error| self.disk.note_failed_write(error);
             let file = match &mut self.file {
                 Some(file) => file,
-                none => none.insert(File::create_new(&self.path)?),
+                none => none.insert(File::create_new(&self.path).map_err(failed)?),
             };
-            file.write_all(piece)?;
+            file.write_all(piece).map_err(failed)?;
             self.unsynced += piece.len();
             // Sync now and then, so that the final sync is short.
             if self.unsynced >= UNSYNCED_BYTES {
@@ -623,7 +674,7 @@ impl Arriving {
                 exit_unless_synced(File::open(self.disk.path(self.id))?.sync_all());
                 Err(NotStored::Exists)
             }
-            linked => Ok(linked?),
+            linked => Ok(linked.map_err(|error| self.disk.note_failed_write(error))?),
         }
     }
 
@@ -892,7 +943,7 @@ mod tests {
         let data = tempfile::tempdir().unwrap();
         let folder = data.path().join("files");
         let disk = Disk::open(&folder).unwrap();
-        assert!(disk.check_in_place().is_ok() && disk.is_writable());
+        assert!(disk.check_in_place().is_ok() && disk.is_writable(Instant::now()));
         fs::rename(&folder, data.path().join("hidden")).unwrap();
         let other = Disk::open(&folder).unwrap();
         assert!(
@@ -900,7 +951,48 @@ mod tests {
             "the mark is of another store"
         );
         fs::remove_dir(folder.join("incoming")).unwrap();
-        assert!(other.check_in_place().is_err() && !other.is_writable());
+        assert!(other.check_in_place().is_err() && !other.is_writable(Instant::now()));
+    }
+
+    #[tokio::test]
+    async fn a_disk_that_has_refused_a_part_is_not_writable_for_a_while() {
+        for broken in ["incoming", "parts"] {
+            let folder = tempfile::tempdir().unwrap();
+            let disk = Arc::new(Disk::open(folder.path()).unwrap());
+            // As with a quota: the permissions allow a write, and it fails.
+            fs::remove_dir(folder.path().join(broken)).unwrap();
+            fs::write(folder.path().join(broken), "").unwrap();
+            disk.note_failed_write(rustix::io::Errno::MFILE.into());
+            assert!(disk.is_writable(Instant::now()));
+            let refused = store(&disk, 1, b"meow").await;
+            assert!(matches!(refused, Err(NotStored::Disk(_))), "{refused:?}");
+            assert!(!disk.is_writable(Instant::now()), "{broken}");
+            assert!(disk.is_writable(Instant::now() + FULL_AFTER_FAILED_WRITE));
+        }
+    }
+
+    #[test]
+    fn a_store_that_has_started_in_another_cluster_is_a_stranger_in_its_old_one() {
+        let folder = tempfile::tempdir().unwrap();
+        // Returns the cluster that the mark has named before.
+        let start_in = |cluster: &[u8]| {
+            let disk = Disk::open(folder.path()).unwrap();
+            disk.start_in_cluster(cluster).unwrap();
+            disk.cluster
+        };
+        let marks = [b"old", b"old", b"new", b"old", b"new"].map(|it| start_in(it));
+        assert_eq!(marks, [b"", &b"old"[..], b"old", MIXED, MIXED]);
+    }
+
+    #[test]
+    fn a_link_to_a_disk_that_is_not_mounted_is_explained() {
+        let data = tempfile::tempdir().unwrap();
+        let (link, folder) = (data.path().join("files"), data.path().join("disk"));
+        std::os::unix::fs::symlink(&folder, &link).unwrap();
+        let refused = Disk::open(&link).err().unwrap();
+        assert!(format!("{refused:#}").contains("mount the disk"));
+        fs::create_dir(&folder).unwrap();
+        Disk::open(&link).unwrap();
     }
 
     #[tokio::test]

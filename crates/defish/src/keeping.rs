@@ -62,8 +62,7 @@ impl Node {
                     Done::Nothing
                 }
                 Task::StartAgain => anyhow::bail!(
-                    "the log does not take reports of this start of the store any more: it begins again. If that happens again \
-                     and again, two nodes have copies of one folder"
+                    "the log does not take reports of this start of the store any more: it begins again"
                 ),
             };
         }
@@ -79,9 +78,10 @@ impl Node {
         *reachable = join_all(answers).await.into_iter().flatten().collect();
         // The keeper rests while this disk hangs, or it would take back the copies that the others replace.
         anyhow::ensure!(!self.own.disk.probe.hangs(), "the disk hangs");
-        let (bytes, free) = self.own.disk.room()?;
+        let ask = |disk: &Disk| Ok((disk.room()?, disk.is_writable(Instant::now())));
+        let ((bytes, free), is_writable) = self.own.disk.run(ask).await?;
         // A disk that takes no files counts as full: then uploads avoid it, and `defish status` warns.
-        let free = if self.own.disk.is_writable() { free } else { 0 };
+        let free = if is_writable { free } else { 0 };
         Ok(Around {
             reachable: reachable.iter().map(|store| store.id).collect(),
             stores,

@@ -13,7 +13,7 @@ use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse as _, Response};
 use bytes::Bytes;
 use config::{Config, LogFormat};
-use defish_core::model::{Order, Query, Question, Started, Store, StoreStarted};
+use defish_core::model::{Order, Query, Question, Started, Store, StoreStarted, Stores};
 use defish_core::{Defish, keeper::Pace, limits::RECORDS};
 use raft_client::Credentials;
 use state_machine_sdk::stored::{Reader, Stored};
@@ -26,7 +26,7 @@ use wire::{raft::NodeReference, tls::Speaker};
 
 use crate::disk::Disk;
 use crate::health::Health;
-use crate::index::{IndexClient, IndexError, LocalState, expect_kind, raft_client};
+use crate::index::{IndexClient, IndexError, IndexResult, LocalState, expect_kind, raft_client};
 use crate::node::{Node, watching_clients};
 use crate::peers::{self, OwnStore, Peers, Secret};
 use crate::s3::{PIECE_BYTES, service};
@@ -132,7 +132,15 @@ async fn serve_files(config: Config, state: Reader, pace: Pace) -> Result<()> {
     // This node's id and name, its address, and the cluster's id.
     let (member, ip, cluster) = await_cluster(&config, own_raft).await;
     let security = Security::read(&config, &member, ip)?;
-    let mut index = connect_to_index(own_raft, &security, state)?;
+    let mut index = connect_to_index(own_raft, &security, state.clone())?;
+    let scheme = security.scheme();
+    let connect_to_peers = |secret| Peers::new(secret, config.bind_ip, scheme, security.tls()?);
+    // After this query the state of this node is up to date, and has the secret if there is any store.
+    let Stores { stores } = until_answered(|| index.query(Question::Stores(()))).await?;
+    if let Some(before) = stores.iter().find(|it| it.id == disk.id) {
+        let peers = connect_to_peers(Secret::new(&state.read(defish_core::secret)))?;
+        give_up_id_if_cloned(&disk, before, &peers).await?;
+    }
     let registration = StoreStarted {
         store: describe_store(&disk, &member, ip)?,
         cluster: cluster.clone(),
@@ -141,25 +149,23 @@ async fn serve_files(config: Config, state: Reader, pace: Pace) -> Result<()> {
         // A proposal for the shared secret with which nodes authenticate each other. The index keeps the first that it gets.
         secret: rand::random::<[u8; 32]>().to_vec().into(),
     };
-    // Commits the registration through Raft.
-    let started = announce(&index, registration).await?;
+    // The log repeats its answer to the same process. That has the number of the start, and the secret of the stores.
+    let register = || index.append(Order::StoreStarted(registration.clone()));
+    let started: Started = expect_kind(until_answered(register).await?)?;
     // From now on other stores call, and would take this one for dead if the port were closed.
     let address = SocketAddr::new(config.bind_ip, PORT);
     let listener = TcpListener::bind(address).await;
     let listener = listener.with_context(|| format!("cannot listen on {address}"))?;
-    // A new store gets the cluster's id at once. A store from another cluster gets it after the keeper has moved its old parts away.
-    if disk.cluster.is_empty() {
-        disk.enter_cluster(&cluster)?;
-    }
-    // The mark must name a cluster first. Otherwise a later cluster would take these parts for its own garbage, and delete them.
+    // The mark comes first. Otherwise another cluster could take the parts that come back for its own garbage, and delete them.
+    disk.start_in_cluster(&cluster)?;
     bring_back_known_parts(&disk, &index).await?;
     let (store, start) = (disk.id, started.start);
     // `start` is the incarnation number of this process. The index issues idempotency keys only to the latest incarnation.
     (index.owner.store, index.owner.start) = (store, start);
-    let (secret, scheme) = (Secret::new(&started.index.secret), security.scheme());
+    let secret = Secret::new(&started.index.secret);
     let node = Node {
         index: Arc::new(index),
-        peers: Peers::new(secret.clone(), config.bind_ip, scheme, security.tls()?)?,
+        peers: connect_to_peers(secret.clone())?,
         own: OwnStore {
             disk,
             start,
@@ -178,6 +184,19 @@ async fn serve_files(config: Config, state: Reader, pace: Pace) -> Result<()> {
         never = node.watch_stores() => match never {},
         ended = node.run_keeper(started, pace) => ended,
     }
+}
+
+/// Asks whether a store with the id of `disk` still answers at the address of its last start (`before`). The port of this process is
+/// not open yet, so that would be another node with a copy of the folder. Each start of one of them would end the other one. So this
+/// one gives up the id, and ends with an error. When it is started again, it is a new store that offers the parts which it has.
+async fn give_up_id_if_cloned(disk: &Arc<Disk>, before: &Store, peers: &Peers) -> Result<()> {
+    let Store { node, address, .. } = before;
+    if peers.store_at(address).await.ok() != Some(disk.id) {
+        return Ok(());
+    }
+    let cloned = format!("{node} at {address} runs with a copy of this node's folder `files`");
+    disk.run(Disk::give_up_id).await.context(cloned.clone())?;
+    anyhow::bail!("{cloned}: the file store begins again as a new store, and loses no file")
 }
 
 /// Takes back from the folder `aside` the parts that the log knows. The nodes may have founded an empty cluster on their disks, before
@@ -274,13 +293,11 @@ fn describe_store(disk: &Disk, node: &NodeReference, ip: IpAddr) -> io::Result<S
     })
 }
 
-/// Tells the log that this store has started, until it answers. The answer has the number of the start, and the secret of the stores.
-async fn announce(index: &IndexClient, start: StoreStarted) -> Result<Started> {
+/// Repeats a call to the log until it is answered or refused.
+async fn until_answered<T, F: Future<Output = IndexResult<T>>>(call: impl Fn() -> F) -> Result<T> {
     loop {
-        match index.append(Order::StoreStarted(start.clone())).await {
-            Ok(reply) => return Ok(expect_kind(reply)?),
-            Err(error @ IndexError::Refused(_)) => return Err(error.into()),
-            // The log repeats the answer to the same process.
+        match call().await {
+            answer @ (Ok(_) | Err(IndexError::Refused(_))) => return Ok(answer?),
             Err(error) => tracing::info!("the store waits for the log: {error}"),
         }
         tokio::time::sleep(CLUSTER_PAUSE).await;

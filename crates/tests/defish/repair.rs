@@ -3,10 +3,10 @@
 use std::io::Write as _;
 use std::net::TcpStream;
 use std::process::{Child, Command};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use defish_core::keeper::pause_beside_clients;
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Pid, Resource, Rlimit, Signal, getrlimit, kill_process, prlimit};
 
 use crate::cluster::Process;
 use crate::files::{Files, SOON, have_copies, stores};
@@ -291,4 +291,52 @@ fn a_store_that_loses_its_mark_begins_again_and_keeps_its_files() {
         read.status.success().then_some(())
     });
     assert_eq!(std::fs::read(&back).unwrap(), [7; 5000]);
+}
+
+#[test]
+fn a_node_with_a_cloned_folder_becomes_a_new_store() {
+    let mut files = Files::started(2);
+    let here = files.file("here");
+    std::fs::write(&here, [7; 5000]).unwrap();
+    files.says(1, &["put", &here, "photos/cat.jpg"]);
+    let starts = |files: &Files| {
+        let stores = stores(&files.cluster).unwrap().into_iter();
+        Vec::from_iter(stores.map(|it| (it.id, it.start)))
+    };
+    let before = starts(&files);
+    let clone = files.cluster.add();
+    let [original, copy] = [2, clone].map(|it| files.cluster.data(it).join("files"));
+    std::fs::create_dir_all(files.cluster.data(clone)).unwrap();
+    let copied = Command::new("cp")
+        .arg("-a")
+        .args([&original, &copy])
+        .status();
+    assert!(copied.unwrap().success());
+    files.cluster.start(clone);
+    files.cluster.exited(clone, Process::StateMachine, SOON);
+    let log = files.cluster.log(clone, Process::StateMachine);
+    assert!(
+        log.contains("runs with a copy of this node's folder"),
+        "{log}"
+    );
+    assert_eq!(starts(&files), before);
+    // In a real node, the process that watches the others does this.
+    files.cluster.start_process(clone, Process::StateMachine);
+    await_three_copies(&files);
+}
+
+#[test]
+fn a_store_outlives_a_lack_of_file_descriptors() {
+    let mut files = Files::started(1);
+    let (here, process) = (files.file("here"), Process::StateMachine);
+    std::fs::write(&here, [7; 5000]).unwrap();
+    let pid = files.cluster.node(1).pid(process).unwrap();
+    let pid = Pid::from_raw(pid.try_into().unwrap());
+    let (current, maximum) = (Some(0), getrlimit(Resource::Nofile).maximum);
+    let limit = prlimit(pid, Resource::Nofile, Rlimit { current, maximum }).unwrap();
+    // Nothing tells when the store has looked for its certificate, which it does every 2 s.
+    std::thread::sleep(Duration::from_secs(5));
+    assert!(files.cluster.runs(1, process));
+    prlimit(pid, Resource::Nofile, limit).unwrap();
+    files.says(1, &["put", &here, "photos/cat.jpg"]);
 }
