@@ -100,23 +100,13 @@ impl Health {
         let mut absent = index.held.clone();
         absent.retain(|id, _| store_rows.iter().all(|it| it.store != *id || it.is_away));
         let mut copies_short = absent.values().sum();
-        let mut warnings =
-            Vec::from_iter(store_rows.iter().filter_map(|it| it.advice(&store_rows)));
+        let mut warnings = firewall_warnings(&trusted_reports, &store_rows);
+        warnings.extend(store_rows.iter().filter_map(|it| it.advice(&store_rows)));
         let last_report = stores.iter().map(|it| it.heard).max().unwrap_or(0);
         for (store, row) in stores.iter().zip(&store_rows) {
             if !row.is_away && last_report - store.heard > SILENCE_MAX_MS {
                 let advice = "has not reported for an hour, and repairs nothing: read its log";
                 warnings.push(format!("{} {advice}", store.node));
-            }
-        }
-        // Warn only if the store has stopped waiting. Its report says that only of the first one that it misses, so none may be away.
-        for store in trusted_reports.iter().filter(|it| it.repair <= it.heard) {
-            let missed = || (store_rows.iter()).filter(|it| store.missing.contains(&it.store));
-            if let Some(other) = missed().next().filter(|_| missed().all(|it| !it.is_away)) {
-                let (node, other) = (&store.node, &other.node);
-                warnings.push(format!(
-                    "{node} cannot reach {other}, but others can. If this lasts for minutes, open port 6006 between all nodes"
-                ));
             }
         }
         // The index counts copies, and does not say here which stores share a part. So this is a doubt, and no certainty.
@@ -237,6 +227,27 @@ fn witnesses(stores: &[Store]) -> Vec<&Store> {
 fn is_away(store: u64, witnesses: &[&Store]) -> bool {
     let others = || witnesses.iter().filter(|it| it.id != store);
     2 * others().filter(|it| it.missing.contains(&store)).count() > others().count()
+}
+
+/// Warns of each witness that misses stores which may be well.
+fn firewall_warnings(witnesses: &[&Store], all: &[StoreHealth]) -> Vec<String> {
+    let warning = |witness: &&Store| {
+        let missed = all.iter().filter(|it| witness.missing.contains(&it.store));
+        let (away, there): (Vec<_>, Vec<_>) = missed.partition(|it| it.is_away);
+        // `repair` is about the store that it has missed longest. If one is away, the others may be silent for only a moment.
+        let has_stopped_waiting = away.is_empty() && witness.repair <= witness.heard;
+        let problem = match there.first() {
+            // The reports do not tell whether the others have died, or only this one is cut off.
+            _ if witnesses.len() == 1 && away.len() > 1 => "the others. If they run".to_owned(),
+            Some(other) if has_stopped_waiting => format!("{}. If this lasts", other.node),
+            _ => return None,
+        };
+        let node = &witness.node;
+        Some(format!(
+            "{node} cannot reach {problem}, open port 6006 between all nodes"
+        ))
+    };
+    witnesses.iter().filter_map(warning).collect()
 }
 
 impl StoreHealth {
@@ -405,6 +416,13 @@ mod tests {
         stores[4] = store(5, &[2, 3], 0);
         let look = Health::at(0, &index, &stores).look.concat();
         assert!(!look.contains("cannot reach"), "{look}");
+        // The last report is of a store that reaches nobody.
+        stores[4] = store(5, &[1, 2, 3, 4], 600_000);
+        let look = Health::at(0, &index, &stores).look;
+        assert!(
+            look[0].starts_with("n5 cannot reach the others"),
+            "{look:?}"
+        );
     }
 
     #[test]
