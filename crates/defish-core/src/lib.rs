@@ -60,15 +60,13 @@ const UNKNOWN: &str = "this is no command that the file store knows, and nothing
 
 /// Whether this is the state of a file store, or a new one.
 pub fn is_own(state: &dyn Keys) -> bool {
-    let index: Result<Option<model::Index>, _> = records::get(state, records::INDEX);
-    let has_begun = index.is_ok_and(|index| index.is_some_and(|index| !index.cluster.is_empty()));
-    has_begun || state.next(Bound::Unbounded).is_none()
+    !index_of(state).cluster.is_empty() || state.next(Bound::Unbounded).is_none()
 }
 
-/// The secret with which stores authenticate each other. No query tells it. Empty: no store has started yet.
-pub fn secret(state: &dyn Keys) -> bytes::Bytes {
-    let index: Option<model::Index> = records::get(state, records::INDEX).unwrap_or_default();
-    index.unwrap_or_default().secret
+/// The record about the whole index, with the secret of the stores, which no query tells. The default: no store has started yet.
+pub fn index_of(state: &dyn Keys) -> model::Index {
+    let index = records::get(state, records::INDEX);
+    index.unwrap_or_default().unwrap_or_default()
 }
 
 /// The index as a program for the storage of the SDK: `Stored::open(folder, Defish)`. What it refuses has an answer, too;

@@ -489,9 +489,10 @@ impl Disk {
         !has_failed && allows("incoming") && allows("parts")
     }
 
-    /// Remembers the error of a write for [`Disk::is_writable`], and returns it. Too many open files say nothing about the disk.
+    /// Remembers the error of a write for [`Disk::is_writable`], unless that knows the cause already, and returns the error. Too many
+    /// open files say nothing about the disk.
     fn note_failed_write(&self, error: io::Error) -> io::Error {
-        if !descriptors::are_short(&error) {
+        if !descriptors::are_short(&error) && self.is_writable(Instant::now()) {
             *locked(&self.write_failed) = Some(Instant::now());
             tracing::error!(
                 "check this disk: a part was not written: {error}. The disk counts as full for {FULL_AFTER_FAILED_WRITE:?}"
@@ -952,6 +953,9 @@ mod tests {
         );
         fs::remove_dir(folder.join("incoming")).unwrap();
         assert!(other.check_in_place().is_err() && !other.is_writable(Instant::now()));
+        other.note_failed_write(ErrorKind::NotFound.into());
+        fs::create_dir(folder.join("incoming")).unwrap();
+        assert!(other.is_writable(Instant::now()), "at once");
     }
 
     #[tokio::test]

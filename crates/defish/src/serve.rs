@@ -137,9 +137,15 @@ async fn serve_files(config: Config, state: Reader, pace: Pace) -> Result<()> {
     let connect_to_peers = |secret| Peers::new(secret, config.bind_ip, scheme, security.tls()?);
     // After this query the state of this node is up to date, and has the secret if there is any store.
     let Stores { stores } = until_answered(|| index.query(Question::Stores(()))).await?;
-    if let Some(before) = stores.iter().find(|it| it.id == disk.id) {
-        let peers = connect_to_peers(Secret::new(&state.read(defish_core::secret)))?;
-        give_up_id_if_cloned(&disk, before, &peers).await?;
+    let known = state.read(defish_core::index_of);
+    // A restored state also lists the stores of the old cluster. They may still run, and are no rivals of the stores in this one.
+    let is_of_this_cluster = |it: &Store| known.cluster == cluster && it.start >= known.first;
+    if let Some(other) = stores.iter().find(|it| it.id == disk.id && is_of_this_cluster(it))
+        && let peers = connect_to_peers(Secret::new(&known.secret))?
+        // The port of this process is not open yet. So if this store's id answers at the address of its last start, it is another one.
+        && peers.store_at(&other.address).await.ok() == Some(disk.id)
+    {
+        return give_way_to_clone(&disk, other, &member).await;
     }
     let registration = StoreStarted {
         store: describe_store(&disk, &member, ip)?,
@@ -186,17 +192,18 @@ async fn serve_files(config: Config, state: Reader, pace: Pace) -> Result<()> {
     }
 }
 
-/// Asks whether a store with the id of `disk` still answers at the address of its last start (`before`). The port of this process is
-/// not open yet, so that would be another node with a copy of the folder. Each start of one of them would end the other one. So this
-/// one gives up the id, and ends with an error. When it is started again, it is a new store that offers the parts which it has.
-async fn give_up_id_if_cloned(disk: &Arc<Disk>, before: &Store, peers: &Peers) -> Result<()> {
-    let Store { node, address, .. } = before;
-    if peers.store_at(address).await.ok() != Some(disk.id) {
-        return Ok(());
-    }
+/// Ends with an error, because the store `other` runs with a copy of this one's folder. Each start of one of them would end the other
+/// one. So this store gives up its id. When it is started again, it is a new store, and offers the parts that it has.
+async fn give_way_to_clone(disk: &Arc<Disk>, other: &Store, own: &NodeReference) -> Result<()> {
+    let (node, address) = (&other.node, &other.address);
     let cloned = format!("{node} at {address} runs with a copy of this node's folder `files`");
+    // A node has one store, so a new one would take the other one off the list.
+    anyhow::ensure!(
+        other.node_id != own.node_id,
+        "{cloned}, and with its id. The file store has not started: stop the one of the two nodes that is the clone"
+    );
     disk.run(Disk::give_up_id).await.context(cloned.clone())?;
-    anyhow::bail!("{cloned}: the file store begins again as a new store, and loses no file")
+    anyhow::bail!("{cloned}: the file store begins again as a new store, and keeps its parts")
 }
 
 /// Takes back from the folder `aside` the parts that the log knows. The nodes may have founded an empty cluster on their disks, before

@@ -2,6 +2,7 @@
 
 use std::io::Write as _;
 use std::net::TcpStream;
+use std::path::Path;
 use std::process::{Child, Command};
 use std::time::{Duration, Instant};
 
@@ -293,6 +294,34 @@ fn a_store_that_loses_its_mark_begins_again_and_keeps_its_files() {
     assert_eq!(std::fs::read(&back).unwrap(), [7; 5000]);
 }
 
+/// Copies the folder `files` from one data directory to another one.
+fn copy_store(from: &Path, to: &Path) {
+    let mut copy = Command::new("cp");
+    copy.arg("-a").arg(from.join("files")).arg(to);
+    assert!(copy.status().unwrap().success());
+}
+
+#[test]
+fn stores_that_are_restored_beside_their_old_cluster_keep_their_ids() {
+    let (old, mut new) = (Files::started(2), Files::new(2));
+    let (saved, data) = (old.file("saved"), new.cluster.data(1));
+    old.cluster.says(&["snapshot", "save", &saved]);
+    let data = data.to_str().unwrap();
+    new.cluster
+        .says(&["snapshot", "restore", &saved, "--data", data]);
+    // The first one finds a state of another cluster, and the second one a record from before the restore.
+    for node in [1, 2] {
+        copy_store(&old.cluster.data(node), &new.cluster.data(node));
+        new.cluster.start(node);
+        let address = format!("{}:6006", new.cluster.node(node).ip);
+        new.cluster
+            .eventually("its record has the new address", SOON, |it| {
+                let stores = stores(it)?;
+                (stores.len() == 2 && stores.iter().any(|it| it.address == address)).then_some(())
+            });
+    }
+}
+
 #[test]
 fn a_node_with_a_cloned_folder_becomes_a_new_store() {
     let mut files = Files::started(2);
@@ -305,13 +334,7 @@ fn a_node_with_a_cloned_folder_becomes_a_new_store() {
     };
     let before = starts(&files);
     let clone = files.cluster.add();
-    let [original, copy] = [2, clone].map(|it| files.cluster.data(it).join("files"));
-    std::fs::create_dir_all(files.cluster.data(clone)).unwrap();
-    let copied = Command::new("cp")
-        .arg("-a")
-        .args([&original, &copy])
-        .status();
-    assert!(copied.unwrap().success());
+    copy_store(&files.cluster.data(2), &files.cluster.data(clone));
     files.cluster.start(clone);
     files.cluster.exited(clone, Process::StateMachine, SOON);
     let log = files.cluster.log(clone, Process::StateMachine);
