@@ -10,6 +10,7 @@ fn alone() -> Cluster {
     cluster.set("LEEKY_FOUND_ALONE", "true");
     cluster.start_all();
     cluster.wait_for_voters(1, Duration::from_secs(20));
+    cluster.wait_until_idle(Duration::from_secs(20));
     cluster
 }
 

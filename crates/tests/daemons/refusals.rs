@@ -375,6 +375,7 @@ fn client(cluster: &Cluster, words: &[&[u8]], input: &[u8]) -> Output {
 #[test]
 fn an_entry_that_is_too_large_or_empty_is_refused_and_nothing_is_written() {
     let mut cluster = alone();
+    cluster.wait_until_idle(SOON);
     let limit = 4 << 20;
     let address = cluster.address(1);
     let put = |bytes: usize| client(&cluster, &[b"entry", b"--stdin"], &entry_of(bytes));

@@ -203,6 +203,7 @@ fn an_index_older_than_the_history_is_refused_with_the_first_one_that_is_kept() 
     let mut cluster = alone();
     cluster.start_all();
     cluster.wait_for_voters(1, SOON);
+    cluster.wait_until_idle(SOON);
     let lines: Vec<String> = (0..5)
         .map(|n| put(&cluster, 1, &format!("PUT k{n} {n}")))
         .collect();

@@ -225,10 +225,6 @@ fn any_node_answers_what_ordinary_clients_send() {
 fn a_node_says_of_itself_what_the_command_line_says_of_all() {
     let cluster = Cluster::started(3, 3);
     let leader = leader_of(&cluster);
-    // The log has another format from then on.
-    cluster.eventually("version 2 of the key-value store", SOON, |cluster| {
-        (cluster.status(leader)?.machine_version == 2).then_some(())
-    });
     let page = Http::connect(cluster.address(leader)).ask("GET", "/v1/status", "", "");
     let page: Value = serde_json::from_str(&page.body).unwrap();
     let told: Value = serde_json::from_str(&cluster.says(&["status", "--json"])).unwrap();
@@ -436,6 +432,7 @@ fn tools_that_repeat_by_themselves_do_no_harm() {
     cluster.set("LEEKY_ELECT_TIMEOUT_MAX", "5000");
     cluster.start_all();
     cluster.wait_for_voters(3, SOON);
+    cluster.wait_until_idle(SOON);
     let leader = leader_of(&cluster);
     let address = cluster.address(leader);
     let session = Http::connect(address).open_session();

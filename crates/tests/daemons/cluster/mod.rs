@@ -8,7 +8,7 @@
 
 #![allow(dead_code, clippy::unwrap_used)]
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener};
 use std::path::PathBuf;
@@ -18,6 +18,7 @@ use std::time::{Duration, Instant};
 
 pub use tests::program;
 
+use raft_core::FORMAT;
 use rustix::process::{Pid, Signal, kill_process};
 use tonic::transport::{Channel, Endpoint};
 use wire::raft::raft_client::RaftClient;
@@ -109,11 +110,12 @@ impl Cluster {
         cluster
     }
 
-    /// A cluster that runs: every node is up and sees `voters` voters.
+    /// A cluster that runs: every node is up, sees `voters` voters, and has applied its whole log.
     pub fn started(nodes: usize, voters: usize) -> Cluster {
         let mut cluster = Cluster::new(nodes);
         cluster.start_all();
         cluster.wait_for_voters(voters, Duration::from_secs(30));
+        cluster.wait_until_idle(Duration::from_secs(30));
         cluster
     }
 
@@ -508,6 +510,21 @@ impl Cluster {
                 }
             },
         )
+    }
+
+    /// Waits until all nodes of a new cluster with the key-value store have applied the entries that it writes by itself. Call it
+    /// after [`Cluster::wait_for_voters`], which returns while those may still be on their way, in a test that looks at indices.
+    pub fn wait_until_idle(&self, within: Duration) {
+        self.eventually("the first entries are applied", within, |cluster| {
+            let mut lasts = BTreeSet::new();
+            for number in cluster.numbers() {
+                let status = cluster.status(number)?;
+                let has_newest = status.machine_version == 2 && status.log_format == FORMAT;
+                (has_newest && status.applied_index == status.last_index).then_some(())?;
+                lasts.insert(status.last_index);
+            }
+            (lasts.len() == 1).then_some(())
+        });
     }
 
     /// Waits until the state machine of a node answers. A query waits only a second for one that is starting.
