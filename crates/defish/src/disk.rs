@@ -10,6 +10,8 @@
 //! aside/       parts that the log does not know, or whose repair could not be synced, for a person to look at
 //! ```
 
+mod arriving;
+
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
 use std::fs::{self, File};
@@ -17,44 +19,31 @@ use std::io::{self, ErrorKind, IoSliceMut, Write as _};
 use std::ops::RangeInclusive;
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
-use std::sync::mpsc::{self, Receiver, Sender};
+use std::sync::mpsc::{self, Sender};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::Context as _;
 use bytes::Bytes;
 use defish_core::keeper::OnDisk;
-use defish_core::limits::{FULL_FOR_UPLOADS, has_room};
 use defish_core::model::Part;
-use futures_util::{Stream, StreamExt as _};
 use rustix::buffer::spare_capacity;
 use rustix::fs::{
     Access, CWD, FlockOperation, Mode, OFlags, ResolveFlags, StatVfs, access, flock, openat2,
-    statvfs, syncfs,
+    statvfs,
 };
 use rustix::io::{ReadWriteFlags, pread, preadv2};
-use tokio::runtime::Handle;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
-use tokio::time::timeout;
+use tokio::{sync::Semaphore, time::timeout};
 use wire::{listen::descriptors, task::spawn_blocking};
 
-use crate::label::{LABEL_BYTES_MAX, Label, label_of};
+use self::arriving::{ARRIVING_MAX, Arriving, Caller, sync_parts_in_rounds};
+pub use self::arriving::{NotStored, WRITE_DEADLINE};
+use crate::label::{Label, label_of};
 use crate::probe::Probe;
 use crate::{hex, locked};
 
-/// So many parts can wait for the keeper's next look. It finds the others when it goes through the whole disk.
-const ARRIVED_MAX: usize = 100_000;
-
-/// So many parts can be on their way to this disk. Each keeps about [`WRITE_BYTES`] in memory until the disk takes them, even if its
-/// sender has given up. The port has fewer connections, so only a disk that falls behind reaches this limit.
-const ARRIVING_MAX: usize = 300;
-
 /// How long a reader waits for this disk.
 const READ_DEADLINE: Duration = Duration::from_secs(5);
-
-/// How long an upload waits for one write to this disk. The store reads nothing from the connection meanwhile, and does not notice
-/// if the sender has gone. Without this deadline, a disk that hangs would use up all connections of the port.
-pub const WRITE_DEADLINE: Duration = Duration::from_secs(60);
 
 /// A disk that has refused a part counts as full for so long. Then it gets parts again, which shows whether somebody has mended it.
 const FULL_AFTER_FAILED_WRITE: Duration = Duration::from_secs(300);
@@ -62,38 +51,8 @@ const FULL_AFTER_FAILED_WRITE: Duration = Duration::from_secs(300);
 /// See [`Disk::read_soon`].
 const CACHED_READ_BYTES_MAX: usize = 64 << 10;
 
-/// How much of a part is collected before it is written.
-const WRITE_BYTES: usize = 1 << 20;
-
-/// After so many bytes a part is synced while it comes, so that its last sync is short.
-const UNSYNCED_BYTES: usize = 64 << 20;
-
-/// Files that are synced one by one. If more are waiting, the whole disk is synced: that takes as long as two or three files, unless
-/// other programs have written much.
-const MAX_SEPARATE_SYNCS: usize = 3;
-
 /// In the mark, in the place of a cluster's id: the parts may be of several clusters. See [`Disk::start_in_cluster`].
 const MIXED: &[u8] = &[0];
-
-/// Why a part was not stored.
-#[derive(Debug, thiserror::Error)]
-pub enum NotStored {
-    /// Another attempt has stored a part with this id.
-    #[error("there is a part with this id already")]
-    Exists,
-    /// Its end is missing, or its checksums are of other bytes.
-    #[error("the part is not whole: it ended early, or was changed on its way")]
-    NotWhole,
-    /// The rest of the disk is kept for the log.
-    #[error("the disk would be over {FULL_FOR_UPLOADS} % full: delete files, or add a node")]
-    Full,
-    /// The disk hangs, or is much slower than those of other nodes.
-    #[error("{ARRIVING_MAX} parts are waiting for the disk: check it")]
-    Busy,
-    /// The disk could not write it.
-    #[error("the disk could not write the part: {0}")]
-    Disk(#[from] io::Error),
-}
 
 /// A piece of a part's file.
 #[derive(Clone, Copy, PartialEq)]
@@ -234,71 +193,6 @@ impl Disk {
     ) -> io::Result<T> {
         let disk = self.clone();
         spawn_blocking(move || work(&disk)).await?
-    }
-
-    /// Writes the *part* (piece of a file) `id` to this node's disk. `pieces` brings its `size` bytes, followed by its [`Label`], a
-    /// trailer with the checksums. On success, the part is verified and synced.
-    ///
-    /// The bytes are written to a temporary file whenever `WRITE_BYTES` have been collected. At the end, a background thread writes
-    /// what is left, verifies the part, and gives the file its final name. That thread lets many small parts share one sync.
-    ///
-    /// # Errors
-    /// The part is incomplete or damaged, its id is taken, the disk fails, or a write in the middle takes longer than `write_deadline`.
-    /// The temporary file is removed then.
-    pub async fn store<E>(
-        self: &Arc<Disk>,
-        id: u64,
-        size: u64,
-        pieces: impl Stream<Item = Result<Bytes, E>>,
-        write_deadline: Duration,
-    ) -> Result<(), NotStored> {
-        let (mut part, mut pieces) = (self.receive(id, size)?, std::pin::pin!(pieces));
-        let (mut unwritten, mut unwritten_bytes) = (Vec::new(), 0);
-        while let Some(piece) = pieces.next().await {
-            let piece = piece.map_err(|_| NotStored::NotWhole)?;
-            unwritten_bytes += piece.len();
-            unwritten.push(piece);
-            if unwritten_bytes >= WRITE_BYTES {
-                let written = spawn_blocking(move || part.write(&unwritten).map(|()| part));
-                let written = timeout(write_deadline, written).await;
-                part = written
-                    .map_err(io::Error::from)?
-                    .map_err(io::Error::from)??;
-                (unwritten, unwritten_bytes) = (Vec::new(), 0);
-            }
-        }
-        // Only a large part has a file by now. Sync it here, so that it does not delay the small parts in the background thread. A
-        // failed sync ends the process, because a second attempt could report success for lost data.
-        if part.file.is_some() {
-            let last = std::mem::take(&mut unwritten);
-            let synced = spawn_blocking(move || {
-                part.write(&last)?;
-                part.sync_or_exit();
-                Ok::<_, NotStored>(part)
-            });
-            part = synced.await.map_err(io::Error::from)??;
-        }
-        let (caller, answer) = oneshot::channel();
-        // If the thread has ended, `caller` is dropped, and the next line reports the error.
-        let _ = self.to_store.send((part, unwritten, caller));
-        answer.await.map_err(io::Error::other)?
-    }
-
-    /// Each attempt has a temporary file of its own.
-    fn receive(self: &Arc<Disk>, id: u64, size: u64) -> Result<Arriving, NotStored> {
-        let name = format!("incoming/{}", rand::random::<u128>());
-        let permit = self.arriving.clone().try_acquire_owned();
-        Ok(Arriving {
-            permit: Some(permit.map_err(|_| NotStored::Busy)?),
-            disk: self.clone(),
-            id,
-            size,
-            path: self.folder.join(name),
-            file: None,
-            computed: Label::default(),
-            unsynced: 0,
-            label_bytes: Vec::new(),
-        })
     }
 
     /// Reads some bytes of a part. The caller checks them: it has the checksums from the log.
@@ -555,13 +449,6 @@ fn move_aside(folder: &Path, name: &OsStr) -> io::Result<()> {
     fs::rename(folder.join("parts").join(name), to)
 }
 
-/// Whether this release of Linux reports it when a sync of the whole disk has failed.
-fn reports_sync_errors(release: &str) -> bool {
-    // Linux does since 5.8.
-    let mut numbers = release.split('.').map(|it| it.parse().unwrap_or(0));
-    (numbers.next(), numbers.next()) >= (Some(5), Some(8))
-}
-
 /// See [`Disk::sync_names`].
 fn sync_names(folder: &Path) -> io::Result<()> {
     for name in ["aside", "parts"] {
@@ -599,119 +486,6 @@ fn ids_in(folder: &Path) -> io::Result<BTreeSet<u64>> {
     ids.filter_map(Result::transpose).collect()
 }
 
-/// A part that is arriving. If it is dropped before it is stored, nothing of it stays.
-struct Arriving {
-    /// See [`ARRIVING_MAX`]. It is kept until the temporary file is removed.
-    permit: Option<OwnedSemaphorePermit>,
-    disk: Arc<Disk>,
-    id: u64,
-    size: u64,
-    path: PathBuf,
-    /// Made by the first [`Arriving::write`].
-    file: Option<File>,
-    /// The size and the checksums of what has come.
-    computed: Label,
-    /// How many bytes were written since the last sync.
-    unsynced: usize,
-    /// What came after the part's own bytes.
-    label_bytes: Vec<u8>,
-}
-
-impl Arriving {
-    /// Appends the next `pieces` of an upload to its temporary file, which is created for the first piece. An upload is `self.size`
-    /// bytes of data, followed by a *label*: a trailer with the sender's checksums. Both go to the file. The checksums of the data are
-    /// computed on the way, and the label is collected, so that `check` can compare them at the end.
-    fn write(&mut self, pieces: &[Bytes]) -> Result<(), NotStored> {
-        // Refuse before the disk is completely full: the Raft log needs the remaining space, or files could not even be deleted. Other
-        // uploads may have taken room since the last time.
-        let ((bytes, free), to_come) = (self.disk.room()?, self.size - self.computed.size);
-        if !has_room(bytes, free.saturating_sub(to_come), FULL_FOR_UPLOADS) {
-            return Err(NotStored::Full);
-        }
-        for piece in pieces {
-            let data_bytes_left = (self.size - self.computed.size) as usize;
-            let (data, label_bytes) = piece.split_at(data_bytes_left.min(piece.len()));
-            self.computed.add(data);
-            self.label_bytes.extend(label_bytes);
-            // No label is so long: the sender has sent more data than it announced.
-            if self.label_bytes.len() > LABEL_BYTES_MAX {
-                return Err(NotStored::NotWhole);
-            }
-            let failed = |error| self.disk.note_failed_write(error);
-            let file = match &mut self.file {
-                Some(file) => file,
-                none => none.insert(File::create_new(&self.path).map_err(failed)?),
-            };
-            file.write_all(piece).map_err(failed)?;
-            self.unsynced += piece.len();
-            // Sync now and then, so that the final sync is short.
-            if self.unsynced >= UNSYNCED_BYTES {
-                self.sync_or_exit();
-            }
-        }
-        Ok(())
-    }
-
-    /// Syncs the temporary file. A failure ends the process.
-    fn sync_or_exit(&mut self) {
-        self.unsynced = 0;
-        exit_unless_synced(self.file.as_ref().map_or(Ok(()), File::sync_all));
-    }
-
-    /// Checks that all bytes have come, and that the label has their checksums.
-    fn check(&self) -> Result<(), NotStored> {
-        let (size, computed) = (self.size, &self.computed);
-        match Label::read(&self.label_bytes) {
-            Some(label) if computed.size == size && label.is_of(size, &computed.sums) => Ok(()),
-            _ => Err(NotStored::NotWhole),
-        }
-    }
-
-    /// Gives the file its name in `parts`, which must not exist.
-    fn link(&self) -> Result<(), NotStored> {
-        match fs::hard_link(&self.path, self.disk.path(self.id)) {
-            Err(error) if error.kind() == ErrorKind::AlreadyExists => {
-                // The keeper will hear of that file, and a person who has put it here may not have synced it.
-                exit_unless_synced(File::open(self.disk.path(self.id))?.sync_all());
-                Err(NotStored::Exists)
-            }
-            linked => Ok(linked.map_err(|error| self.disk.note_failed_write(error))?),
-        }
-    }
-
-    /// Tells the caller what has become of the part, and the keeper if a file with its id is new here. A person may have put that
-    /// one back, after the store had found that it was gone. Unless the keeper hears of it, it stands in the way of every copy.
-    fn tell_result(self, caller: Caller, result: Result<(), NotStored>) {
-        let is_there = matches!(result, Ok(()) | Err(NotStored::Exists));
-        if is_there && (locked(&self.disk.ids).insert(self.id) || result.is_ok()) {
-            let mut arrived = locked(&self.disk.arrived);
-            if arrived.len() < ARRIVED_MAX {
-                arrived.push(self.id);
-            }
-        }
-        // The temporary file goes first.
-        drop(self);
-        // Who does not wait any more needs no answer.
-        let _ = caller.send(result);
-    }
-}
-
-impl Drop for Arriving {
-    fn drop(&mut self) {
-        let Some(file) = self.file.take() else {
-            return;
-        };
-        let (path, permit) = (std::mem::take(&mut self.path), self.permit.take());
-        // If it cannot be removed now, the next start does it.
-        let remove = move || drop((fs::remove_file(path), file, permit));
-        // Removing gigabytes takes seconds, and a disk may hang. A thread that serves requests must not wait for that.
-        match Handle::try_current() {
-            Ok(_) => drop(spawn_blocking(remove)),
-            Err(_) => remove(),
-        }
-    }
-}
-
 /// Looks at what came of a sync. After a failure the system may have forgotten what it could not write, and the next attempt would
 /// say that all is well. So the process ends, and reads the disk again when it starts.
 fn exit_unless_synced(result: io::Result<()>) {
@@ -724,63 +498,13 @@ fn exit_unless_synced(result: io::Result<()>) {
     }
 }
 
-/// Who waits until a part is stored.
-type Caller = oneshot::Sender<Result<(), NotStored>>;
-
-/// The thread that makes uploaded *parts* (pieces of files) durable, until `queue` is closed. Each item of `queue` is a part with its
-/// temporary file, its bytes that are not written yet, and the channel for the result.
-///
-/// A part needs two syncs: its file is synced, then hard-linked into `folder`, and then `folder` is synced. To share syncs among
-/// parts, each round syncs the files of the new parts (`written`) together with the links of the previous round (`linked`).
-fn sync_parts_in_rounds(folder: &File, queue: &Receiver<(Arriving, Vec<Bytes>, Caller)>) {
-    // Old Linux kernels do not report errors of `syncfs`, so it is not used on them.
-    let release = fs::read_to_string("/proc/sys/kernel/osrelease");
-    let may_sync_whole_disk = release.is_ok_and(|it| reports_sync_errors(&it));
-    let mut linked: Vec<(Arriving, Caller, Result<(), NotStored>)> = Vec::new();
-    loop {
-        // Block for a new part only if no link is waiting for its sync.
-        let first_part = linked.is_empty().then(|| queue.recv());
-        // An error means that the queue is closed.
-        let Ok(first_part) = first_part.transpose() else {
-            return;
-        };
-        let mut written = Vec::new();
-        for (mut part, last_pieces, caller) in first_part.into_iter().chain(queue.try_iter()) {
-            match part.write(&last_pieces).and_then(|()| part.check()) {
-                Ok(()) => written.push((part, caller)),
-                failed => part.tell_result(caller, failed),
-            }
-        }
-        // For many files, one sync of the whole file system is faster. A failed sync ends the process, because a retry could report
-        // success for lost data.
-        if written.len() + linked.len() > MAX_SEPARATE_SYNCS && may_sync_whole_disk {
-            exit_unless_synced(syncfs(folder).map_err(Into::into));
-        } else {
-            written.iter_mut().for_each(|(part, _)| part.sync_or_exit());
-            if !linked.is_empty() {
-                exit_unless_synced(folder.sync_all());
-            }
-        }
-        for (part, caller, result) in linked.drain(..) {
-            part.tell_result(caller, result);
-        }
-        // A name that exists already may not be synced either, so a failure waits for the next round, too.
-        for (part, caller) in written {
-            let result = part.link();
-            linked.push((part, caller, result));
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
 
-    use futures_util::FutureExt as _;
-
     use super::*;
 
-    fn label(bytes: &[u8]) -> Label {
+    pub fn label(bytes: &[u8]) -> Label {
         let mut label = Label {
             bucket: "photos".to_owned(),
             key: "cat.jpg".to_owned(),
@@ -790,19 +514,19 @@ mod tests {
         label
     }
 
-    async fn store(disk: &Arc<Disk>, id: u64, bytes: &[u8]) -> Result<(), NotStored> {
+    pub async fn store(disk: &Arc<Disk>, id: u64, bytes: &[u8]) -> Result<(), NotStored> {
         let whole = [bytes, &label(bytes).ending()].concat();
         take(disk, id, bytes.len() as u64, &whole).await
     }
 
     /// Brings these bytes in pieces that end anywhere, also within the label.
-    async fn take(disk: &Arc<Disk>, id: u64, size: u64, all: &[u8]) -> Result<(), NotStored> {
+    pub async fn take(disk: &Arc<Disk>, id: u64, size: u64, all: &[u8]) -> Result<(), NotStored> {
         let pieces = all.chunks(700_001).map(Bytes::copy_from_slice);
         let pieces = futures_util::stream::iter(pieces.map(Ok::<_, ()>));
         disk.store(id, size, pieces, WRITE_DEADLINE).await
     }
 
-    fn arriving(folder: &Path) -> usize {
+    pub fn arriving(folder: &Path) -> usize {
         fs::read_dir(folder.join("incoming")).unwrap().count()
     }
 
@@ -825,44 +549,12 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_part_that_is_not_whole_is_no_part() {
-        let folder = tempfile::tempdir().unwrap();
-        let disk = Arc::new(Disk::open(folder.path()).unwrap());
-        let ending = label(b"the whole").ending();
-        let whole = [b"the whole", &ending[..]].concat();
-        let mut others = vec![b"the hwole".to_vec(), whole.clone(), whole.clone()];
-        others[0].extend(&ending[..]);
-        others[1].truncate(whole.len() - 1);
-        others[2].insert(9, b'!');
-        for other in others {
-            let taken = take(&disk, 1, 9, &other).await;
-            assert!(matches!(taken, Err(NotStored::NotWhole)), "{other:?}");
-        }
-        assert_eq!(
-            (disk.list(0..=u64::MAX, 99).len(), arriving(folder.path())),
-            (0, 0)
-        );
-        assert!(take(&disk, 1, 9, &vec![0; 100_000]).await.is_err());
-    }
-
-    #[tokio::test]
-    async fn nobody_replaces_a_part() {
-        let folder = tempfile::tempdir().unwrap();
-        let disk = Arc::new(Disk::open(folder.path()).unwrap());
-        store(&disk, 1, b"first").await.unwrap();
-        let other = store(&disk, 1, b"other").await;
-        assert!(matches!(other, Err(NotStored::Exists)));
-        assert_eq!(disk.read(1, 0, 5).unwrap(), &b"first"[..]);
-    }
-
-    #[tokio::test]
     async fn the_mark_says_which_store_it_is() {
         let folder = tempfile::tempdir().unwrap();
         let disk = Arc::new(Disk::open(folder.path()).unwrap());
         let mark = disk.id;
         store(&disk, 1, b"kept").await.unwrap();
-        let mut unfinished = std::mem::ManuallyDrop::new(disk.receive(2, 9).unwrap());
-        unfinished.write(&[Bytes::from_static(b"half")]).unwrap();
+        fs::write(folder.path().join("incoming/1"), "half").unwrap();
         assert_eq!(arriving(folder.path()), 1);
         disk.enter_cluster(b"first").unwrap();
         assert!(Disk::open(folder.path()).is_err(), "it is in use");
@@ -907,22 +599,6 @@ mod tests {
         fs::create_dir(disk.path(1)).unwrap();
         assert!(disk.delete(1).is_err());
         assert_eq!(disk.list(0..=u64::MAX, 9).len(), 1);
-    }
-
-    #[tokio::test]
-    async fn many_parts_at_once_all_arrive() {
-        let folder = tempfile::tempdir().unwrap();
-        let disk = Arc::new(Disk::open(folder.path()).unwrap());
-        // Large ones, which are written while they come.
-        let bytes = Arc::new(vec![7; WRITE_BYTES + 1]);
-        let parts = (0..8).map(|id| {
-            let (disk, bytes) = (disk.clone(), bytes.clone());
-            tokio::spawn(async move { store(&disk, id, &bytes).await })
-        });
-        for part in parts.collect::<Vec<_>>() {
-            part.await.unwrap().unwrap();
-        }
-        assert_eq!(disk.list(0..=u64::MAX, 99).len(), 8);
     }
 
     #[test]
@@ -1034,111 +710,5 @@ mod tests {
             (disk.list(0..=9, 9).len(), disk.take_arrived()),
             (1, vec![1])
         );
-    }
-
-    #[test]
-    fn old_systems_do_not_tell() {
-        let told = [
-            "4.19.0-27-amd64",
-            "5.7.1",
-            "5.8.0",
-            "5.10.0-1",
-            "6.1.0",
-            "?",
-        ]
-        .map(reports_sync_errors);
-        assert_eq!(told, [false, false, true, true, true, false]);
-    }
-
-    #[tokio::test]
-    async fn small_parts_are_stored_together() {
-        let folder = tempfile::tempdir().unwrap();
-        let disk = Arc::new(Disk::open(folder.path()).unwrap());
-        let store = |id: u64, ending: Bytes| {
-            let bytes = Bytes::copy_from_slice(&id.to_le_bytes());
-            let disk = disk.clone();
-            tokio::spawn(async move { take(&disk, id, 8, &[bytes, ending].concat()).await })
-        };
-        let good = (0..32u64).map(|id| store(id, label(&id.to_le_bytes()).ending()));
-        let good: Vec<_> = good.collect();
-        let bad = store(32, label(b"others!!").ending());
-        for part in good {
-            part.await.unwrap().unwrap();
-        }
-        assert!(matches!(bad.await.unwrap(), Err(NotStored::NotWhole)));
-        let again = store(1, label(&1u64.to_le_bytes()).ending()).await;
-        assert!(matches!(again.unwrap(), Err(NotStored::Exists)));
-        assert_eq!(disk.list(0..=u64::MAX, 99).len(), 32);
-        assert_eq!(disk.read(31, 0, 8).unwrap(), &31u64.to_le_bytes()[..]);
-        assert_eq!(
-            (disk.take_arrived().len(), arriving(folder.path())),
-            (32, 0)
-        );
-    }
-
-    #[tokio::test]
-    async fn a_disk_that_does_not_write_does_not_fill_the_memory() {
-        let folder = tempfile::tempdir().unwrap();
-        let mut disk = Disk::open(folder.path()).unwrap();
-        // Nobody takes parts out of this queue, as if the thread that writes them hung.
-        let (to_store, queue) = mpsc::channel();
-        disk.to_store = to_store;
-        let disk = Arc::new(disk);
-        // Each sender gives up at once.
-        let ended = (0..1000).filter_map(|id| store(&disk, id, b"lost").now_or_never());
-        let refused = ended.filter(Result::is_err).count();
-        assert_eq!(refused, 1000 - ARRIVING_MAX);
-        assert_eq!(queue.try_iter().count(), ARRIVING_MAX);
-        let waits = store(&disk, 1, b"next").now_or_never().is_none();
-        assert!(waits, "there is room again when the queue is empty");
-    }
-
-    #[tokio::test]
-    async fn an_upload_ends_when_others_have_taken_its_room() {
-        let folder = tempfile::tempdir().unwrap();
-        let disk = Arc::new(Disk::open(folder.path()).unwrap());
-        let (mut part, piece) = (disk.receive(1, 9).unwrap(), [Bytes::from_static(b"some")]);
-        part.write(&piece).unwrap();
-        // What is still to come does not fit any more.
-        part.size = disk.room().unwrap().0;
-        assert!(matches!(part.write(&piece), Err(NotStored::Full)));
-    }
-
-    #[test]
-    fn a_thread_that_serves_requests_does_not_remove_an_aborted_upload() {
-        let folder = tempfile::tempdir().unwrap();
-        let disk = Arc::new(Disk::open(folder.path()).unwrap());
-        let mut part = disk.receive(1, 9).unwrap();
-        part.write(&[Bytes::from_static(b"half")]).unwrap();
-        let mut runtime = tokio::runtime::Builder::new_current_thread();
-        let runtime = runtime.max_blocking_threads(1).build();
-        runtime.unwrap().block_on(async {
-            // The only thread that may wait for the disk does its jobs in order.
-            let (hangs, awaited) = mpsc::channel::<()>();
-            spawn_blocking(move || awaited.recv());
-            drop(part);
-            assert_eq!(arriving(folder.path()), 1);
-            drop(hangs);
-            spawn_blocking(|| ()).await.unwrap();
-            assert_eq!(arriving(folder.path()), 0);
-        });
-    }
-
-    #[test]
-    fn an_upload_ends_when_the_disk_takes_nothing() {
-        let folder = tempfile::tempdir().unwrap();
-        let disk = Arc::new(Disk::open(folder.path()).unwrap());
-        let mut runtime = tokio::runtime::Builder::new_current_thread();
-        let runtime = runtime.enable_time().max_blocking_threads(1).build();
-        let stored = runtime.unwrap().block_on(async {
-            // The only thread that may wait for the disk is busy until this block ends.
-            let (_hangs, awaited) = mpsc::channel::<()>();
-            spawn_blocking(move || awaited.recv());
-            let pieces = futures_util::stream::iter([anyhow::Ok(vec![7; WRITE_BYTES].into())]);
-            let stored = disk.store(1, u64::MAX, pieces, Duration::from_millis(10));
-            timeout(WRITE_DEADLINE / 4, stored).await
-        });
-        let error = stored.unwrap().unwrap_err().to_string();
-        assert!(error.ends_with("timed out"), "{error}");
     }
 }

@@ -2,8 +2,8 @@
 //!
 //! One program is the state machine of its node, a store for the bytes of files, a gateway for S3, and the command line.
 //!
-//! - [`serve`] starts the store and the gateway, which share a [`node`]: [`disk`] has the parts of files, each with a
-//!   [`label`], and [`peers`] brings them from node to node.
+//! - [`serve`] starts the store and the gateway, which share a [`node`] and a [`port`]: [`disk`] has the parts of files, each with
+//!   a [`label`], and [`peers`] brings them from node to node.
 //! - [`s3`] answers clients. It asks and changes the [`index`], sends bytes to several stores, and reads them from any
 //!   ([`reading`]).
 //! - [`keeping`] repairs, and deletes what nobody needs. [`probe`] notices a disk that hangs. [`health`] says how everything is.
@@ -18,6 +18,7 @@ mod label;
 mod node;
 mod page;
 mod peers;
+mod port;
 mod probe;
 mod reading;
 mod s3;

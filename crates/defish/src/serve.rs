@@ -7,10 +7,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use axum::extract::{Request, State};
-use axum::http::{StatusCode, header::AUTHORIZATION};
-use axum::middleware::{Next, from_fn_with_state};
-use axum::response::{IntoResponse as _, Response};
 use bytes::Bytes;
 use config::{Config, LogFormat};
 use defish_core::model::{Order, Query, Question, Started, Store, StoreStarted, Stores};
@@ -20,27 +16,14 @@ use state_machine_sdk::stored::{Reader, Stored};
 use state_machine_sdk::{Limits, Listen, serve, termination};
 use tokio::net::TcpListener;
 use tokio::runtime::{Builder, Handle};
-use wire::listen::{self, Call, Port, Protocol, exposition};
-use wire::task::spawn_blocking;
-use wire::{raft::NodeReference, tls::Speaker};
+use wire::{raft::NodeReference, task::spawn_blocking};
 
-use crate::disk::Disk;
-use crate::health::Health;
 use crate::index::{IndexClient, IndexError, IndexResult, LocalState, expect_kind, raft_client};
-use crate::node::{Node, watching_clients};
-use crate::peers::{self, OwnStore, Peers, Secret};
-use crate::s3::{PIECE_BYTES, service};
-use crate::secure::Security;
+use crate::peers::{OwnStore, Peers, Secret};
+use crate::{disk::Disk, node::Node, port::open_port, secure::Security};
 
 /// The port for S3, and for other stores.
 const PORT: u16 = 6006;
-
-/// Connections to that port. Each download has up to three blocks of 1 MiB in memory, and each upload up to 3 MiB of pieces for
-/// each store, so this limits both.
-const CONNECTIONS: usize = 256;
-
-/// A client may stop in the middle of a file for so long.
-const BODY_PAUSE: Duration = Duration::from_secs(60);
 
 /// How often `raft` is asked whether it has a cluster by now.
 const CLUSTER_PAUSE: Duration = Duration::from_millis(200);
@@ -135,17 +118,8 @@ async fn serve_files(config: Config, state: Reader, pace: Pace) -> Result<()> {
     let mut index = connect_to_index(own_raft, &security, state.clone())?;
     let scheme = security.scheme();
     let connect_to_peers = |secret| Peers::new(secret, config.bind_ip, scheme, security.tls()?);
-    // After this query the state of this node is up to date, and has the secret if there is any store.
-    let Stores { stores } = until_answered(|| index.query(Question::Stores(()))).await?;
-    let known = state.read(defish_core::index_of);
-    // A restored state also lists the stores of the old cluster. They may still run, and are no rivals of the stores in this one.
-    let is_of_this_cluster = |it: &Store| known.cluster == cluster && it.start >= known.first;
-    if let Some(other) = stores.iter().find(|it| it.id == disk.id && is_of_this_cluster(it))
-        && let peers = connect_to_peers(Secret::new(&known.secret))?
-        // The port of this process is not open yet. So if this store's id answers at the address of its last start, it is another one.
-        && peers.store_at(&other.address).await.ok() == Some(disk.id)
-    {
-        return give_way_to_clone(&disk, other, &member).await;
+    if let Some(other) = find_clone(disk.id, &cluster, &index, &state, connect_to_peers).await? {
+        return give_way_to_clone(&disk, &other, &member).await;
     }
     let registration = StoreStarted {
         store: describe_store(&disk, &member, ip)?,
@@ -190,6 +164,29 @@ async fn serve_files(config: Config, state: Reader, pace: Pace) -> Result<()> {
         never = node.watch_stores() => match never {},
         ended = node.run_keeper(started, pace) => ended,
     }
+}
+
+/// Looks for another process that runs with the id of this one's `store`, at the address of that store's last start. The port of this
+/// process must not be open yet.
+async fn find_clone(
+    store: u64,
+    cluster: &[u8],
+    index: &IndexClient,
+    state: &Reader,
+    connect_to_peers: impl Fn(Secret) -> Result<Peers>,
+) -> Result<Option<Store>> {
+    // After this query the state of this node is up to date, and has the secret if there is any store.
+    let Stores { stores } = until_answered(|| index.query(Question::Stores(()))).await?;
+    let known = state.read(defish_core::index_of);
+    // A restored state also lists the stores of the old cluster. They may still run, and do not disturb the stores of this one.
+    let is_listed =
+        |it: &Store| it.id == store && known.cluster == cluster && it.start >= known.first;
+    let Some(listed) = stores.into_iter().find(is_listed) else {
+        return Ok(None);
+    };
+    let peers = connect_to_peers(Secret::new(&known.secret))?;
+    let answer = peers.store_at(&listed.address).await;
+    Ok(answer.is_ok_and(|id| id == store).then_some(listed))
 }
 
 /// Ends with an error, because the store `other` runs with a copy of this one's folder. Each start of one of them would end the other
@@ -309,61 +306,4 @@ async fn until_answered<T, F: Future<Output = IndexResult<T>>>(call: impl Fn() -
         }
         tokio::time::sleep(CLUSTER_PAUSE).await;
     }
-}
-
-/// Builds the HTTP server of the file store, without starting it: the [`Port`], which limits connections and does TLS, and the routes
-/// for other nodes and for S3 clients. The middleware `screen` sees each request first: it refuses plain text if TLS is required, and
-/// answers `/metrics`.
-fn open_port(node: &Node, security: &Security) -> (Arc<Port>, axum::Router) {
-    let limits = listen::Limits {
-        connections: CONNECTIONS,
-        // No limit on buffered bytes: the bodies of uploads are streamed.
-        held_bytes: usize::MAX,
-        // How long a client may pause in the middle of a body.
-        body: BODY_PAUSE,
-        ..Default::default()
-    };
-    let port = Port::secured("S3", Protocol::Web, limits, security.identity().cloned());
-    port.set_buffer_bytes(PIECE_BYTES);
-    let screening = Screening {
-        index: node.index.clone(),
-        port: port.clone(),
-        is_tls_only: security.is_tls_only,
-    };
-    let router = peers::router(node.own.clone()).merge(watching_clients(service(node.clone())));
-    let screen = from_fn_with_state(Arc::new(screening), screen);
-    (port, router.layer(screen))
-}
-
-/// What [`screen`] needs.
-struct Screening {
-    index: Arc<IndexClient>,
-    port: Arc<Port>,
-    is_tls_only: bool,
-}
-
-/// The answer to who speaks plain text in a secure cluster, as clients of S3 show it.
-const PLAIN_TEXT: &str = "<Error><Code>InvalidRequest</Code><Message>this cluster is secure: call https:// instead of http://, and \
-                          let AWS_CA_BUNDLE name the file authority.crt of a node</Message></Error>";
-
-/// Middleware that sees each request to the S3 port first. It refuses plain text if TLS is required, answers `/metrics` for
-/// Prometheus, and passes all other requests on.
-async fn screen(State(screening): State<Arc<Screening>>, request: Request, next: Next) -> Response {
-    // The `speaker` is the peer of the connection. A peer without TLS is `Local` (this machine) or `Stranger` (any other).
-    let call = request.extensions().get::<Arc<Call>>();
-    let speaker = call.and_then(|call| call.connection().speaker());
-    let is_plain_text = matches!(speaker, None | Some(Speaker::Local | Speaker::Stranger));
-    if screening.is_tls_only && is_plain_text {
-        return (StatusCode::FORBIDDEN, PLAIN_TEXT).into_response();
-    }
-    // A signed request for `/metrics` is an S3 request for a bucket of that name.
-    if request.uri() != "/metrics" || request.headers().contains_key(AUTHORIZATION) {
-        return next.run(request).await;
-    }
-    let health = match Health::query_stale(&screening.index).await {
-        Ok(health) => health.metrics(),
-        Err(error) => return (StatusCode::SERVICE_UNAVAILABLE, error.to_string()).into_response(),
-    };
-    let connections = exposition("defish", &[&screening.port]);
-    (health + &config::build_info("defish") + &connections).into_response()
 }
