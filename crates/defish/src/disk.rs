@@ -133,12 +133,17 @@ impl Disk {
     ///
     /// # Errors
     /// Those of [`Disk::enter_cluster`].
-    pub fn start_in_cluster(&self, cluster: &[u8]) -> io::Result<()> {
-        match &*self.cluster {
+    pub fn start_in_cluster(&self, cluster: &[u8]) -> anyhow::Result<()> {
+        let written = match &*self.cluster {
             [] => self.enter_cluster(cluster),
             own if own == cluster => Ok(()),
             _ => self.enter_cluster(MIXED),
-        }
+        };
+        let folder = self.folder.display();
+        written.with_context(|| format!(
+            "the file store has not started, because it must write {folder}/mark in a new or restored cluster: \
+             make the disk writable, or free some room"
+        ))
     }
 
     /// From now on the parts belong to this cluster. That counts from the next start on.
@@ -662,6 +667,11 @@ mod tests {
         };
         let marks = [b"old", b"old", b"new", b"old", b"new"].map(|it| start_in(it));
         assert_eq!(marks, [b"", &b"old"[..], b"old", MIXED, MIXED]);
+        // Also root cannot write a folder as if it were a file.
+        fs::create_dir(folder.path().join("incoming/mark")).unwrap();
+        let refused = Disk::open(folder.path()).unwrap().start_in_cluster(b"new");
+        let refused = refused.unwrap_err().to_string();
+        assert!(refused.contains("make the disk writable"), "{refused}");
     }
 
     #[test]

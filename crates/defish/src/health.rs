@@ -236,9 +236,10 @@ fn firewall_warnings(witnesses: &[&Store], all: &[StoreHealth]) -> Vec<String> {
         let (away, there): (Vec<_>, Vec<_>) = missed.partition(|it| it.is_away);
         // `repair` is about the store that it has missed longest. If one is away, the others may be silent for only a moment.
         let has_stopped_waiting = away.is_empty() && witness.repair <= witness.heard;
+        let is_alone = witnesses.len() == 1 && away.len() + 1 == all.len();
         let problem = match there.first() {
             // The reports do not tell whether the others have died, or only this one is cut off.
-            _ if witnesses.len() == 1 && away.len() > 1 => "the others. If they run".to_owned(),
+            _ if is_alone && away.len() > 1 => "the others. If they run".to_owned(),
             Some(other) if has_stopped_waiting => format!("{}. If this lasts", other.node),
             _ => return None,
         };
@@ -423,6 +424,12 @@ mod tests {
             look[0].starts_with("n5 cannot reach the others"),
             "{look:?}"
         );
+        // The only report that counts is of a store that reaches some.
+        stores[0] = store(1, &[4, 5], 600_000);
+        stores[0].heard = stores[4].heard + 1;
+        let health = Health::at(0, &index, &stores);
+        assert_eq!(witnesses(&stores).len(), 1);
+        assert!(!health.look.concat().contains("cannot reach"), "{health:?}");
     }
 
     #[test]

@@ -200,7 +200,9 @@ async fn give_way_to_clone(disk: &Arc<Disk>, other: &Store, own: &NodeReference)
         "{cloned}, and with its id. The file store has not started: stop the one of the two nodes that is the clone"
     );
     disk.run(Disk::give_up_id).await.context(cloned.clone())?;
-    anyhow::bail!("{cloned}: the file store begins again as a new store, and keeps its parts")
+    anyhow::bail!(
+        "{cloned}: the file store begins again as a new store, and keeps only the copies that are needed"
+    )
 }
 
 /// Takes back from the folder `aside` the parts that the log knows. The nodes may have founded an empty cluster on their disks, before
@@ -305,5 +307,29 @@ async fn until_answered<T, F: Future<Output = IndexResult<T>>>(call: impl Fn() -
             Err(error) => tracing::info!("the store waits for the log: {error}"),
         }
         tokio::time::sleep(CLUSTER_PAUSE).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    #[tokio::test]
+    async fn a_clone_gives_up_its_id_unless_the_whole_node_was_cloned() {
+        let folder = tempfile::tempdir().unwrap();
+        let disk = Arc::new(Disk::open(folder.path()).unwrap());
+        let own = NodeReference {
+            node_id: "own".into(),
+            ..NodeReference::default()
+        };
+        for (node_id, keeps_mark) in [("own", true), ("other", false)] {
+            let other = Store {
+                node_id: node_id.into(),
+                ..Store::default()
+            };
+            give_way_to_clone(&disk, &other, &own).await.unwrap_err();
+            assert_eq!(folder.path().join("mark").exists(), keeps_mark);
+        }
     }
 }
