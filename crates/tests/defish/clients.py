@@ -120,6 +120,12 @@ def files():
     assert connection.getresponse().status == 200
     got = other.head_object(Bucket="one", Key="packed")
     assert (got.get("ContentEncoding"), got["CacheControl"]) == ("gzip", "private,no-store"), got
+    # boto3 takes only ASCII in `Metadata`. It sends other headers as UTF-8, and reads them as Latin-1.
+    unchecked = client(sys.argv[1])
+    unchecked.meta.events.register("before-call.s3", lambda params, **_: params["headers"].update({"x-amz-meta-who": "Zoë 日本"}))
+    unchecked.put_object(Bucket="one", Key="packed", Body=b"")
+    got = other.head_object(Bucket="one", Key="packed")
+    assert got["Metadata"]["who"].encode("latin-1").decode() == "Zoë 日本", got
 
 
 def chunks():
