@@ -36,7 +36,7 @@ use rustix::io::{ReadWriteFlags, pread, preadv2};
 use tokio::{sync::Semaphore, time::timeout};
 use wire::{listen::descriptors, task::spawn_blocking};
 
-use self::arriving::{ARRIVING_MAX, Arriving, Caller, sync_parts_in_rounds};
+use self::arriving::{ARRIVING_MAX, WholePart, sync_parts_in_rounds};
 pub use self::arriving::{NotStored, WRITE_DEADLINE};
 use crate::label::{Label, label_of};
 use crate::probe::Probe;
@@ -53,6 +53,9 @@ const CACHED_READ_BYTES_MAX: usize = 64 << 10;
 
 /// In the mark, in the place of a cluster's id: the parts may be of several clusters. See [`Disk::start_in_cluster`].
 const MIXED: &[u8] = &[0];
+
+/// With this empty file, a process that ends after a failed sync tells the next one. That one removes it with the rest of `incoming`.
+const SYNC_FAILED: &str = "incoming/sync-failed";
 
 /// A piece of a part's file.
 #[derive(Clone, Copy, PartialEq)]
@@ -72,8 +75,8 @@ pub struct Disk {
     pub cluster: Vec<u8>,
     /// Says whether the disk hangs.
     pub probe: Probe,
-    /// To the thread that stores parts which have come whole, with their last pieces.
-    to_store: Sender<(Arriving, Vec<Bytes>, Caller)>,
+    /// To the thread that stores parts which have come whole.
+    to_store: Sender<WholePart>,
     /// See [`ARRIVING_MAX`].
     arriving: Arc<Semaphore>,
     /// The ids of all parts whose names are synced.
@@ -104,6 +107,7 @@ impl Disk {
         let (id, cluster) = mark.trim().split_once(' ').unwrap_or((mark.trim(), ""));
         let id = u64::from_str_radix(id, 16);
         let id = id.with_context(|| format!("{}/mark is no mark of a store", name()))?;
+        let has_sync_failed = folder.join(SYNC_FAILED).exists();
         // `incoming` has the temporary files of uploads that the last process did not finish. One that cannot be removed does no
         // harm, and the store still serves its parts.
         for unfinished in fs::read_dir(folder.join("incoming")).with_context(name)? {
@@ -111,8 +115,9 @@ impl Disk {
         }
         let (to_store, arriving) = mpsc::channel();
         let parts_folder = File::open(folder.join("parts")).with_context(name)?;
-        std::thread::spawn(move || sync_parts_in_rounds(&parts_folder, &arriving));
-        Ok(Disk {
+        let store = folder.to_owned();
+        std::thread::spawn(move || sync_parts_in_rounds(&store, &parts_folder, &arriving));
+        let disk = Disk {
             folder: folder.to_owned(),
             id,
             cluster: hex_simd::decode_to_vec(cluster).unwrap_or_default(),
@@ -124,7 +129,11 @@ impl Disk {
             arriving: Arc::new(Semaphore::new(ARRIVING_MAX)),
             write_failed: Mutex::default(),
             lock,
-        })
+        };
+        if has_sync_failed {
+            disk.note_failed_write(io::Error::other("a sync has failed before this start"));
+        }
+        Ok(disk)
     }
 
     /// Writes the mark before this store takes any part of `cluster`. A new store belongs to that cluster at once. A store of another
@@ -296,7 +305,7 @@ impl Disk {
         file.set_modified(SystemTime::UNIX_EPOCH)?;
         // Otherwise the next process would write to the same bad place, and end again.
         let set_aside = |_: &io::Error| drop(self.set_aside(id));
-        exit_unless_synced(file.sync_all().inspect_err(set_aside));
+        exit_unless_synced(&self.folder, file.sync_all().inspect_err(set_aside));
         Ok(())
     }
 
@@ -492,13 +501,16 @@ fn ids_in(folder: &Path) -> io::Result<BTreeSet<u64>> {
 }
 
 /// Looks at what came of a sync. After a failure the system may have forgotten what it could not write, and the next attempt would
-/// say that all is well. So the process ends, and reads the disk again when it starts.
-fn exit_unless_synced(result: io::Result<()>) {
+/// say that all is well. So the process ends, and reads the disk again when it starts. It leaves a note in the `folder` of the store.
+/// Without that, the next process would look healthy, take the next upload, and end again.
+fn exit_unless_synced(folder: &Path, result: io::Result<()>) {
     if let Err(error) = result {
         output::complain(format_args!(
             "[DEFISH] the disk could not keep what was written: {error}. The parts that were arriving are not stored. This \
              process ends, and begins again with what is on the disk"
         ));
+        // A disk that cannot take the note is probably read-only or full, which the next process sees by itself.
+        let _ = File::create(folder.join(SYNC_FAILED));
         output::exit(1);
     }
 }

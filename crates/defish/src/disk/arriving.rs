@@ -2,7 +2,7 @@
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write as _};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, mpsc::Receiver};
 use std::time::Duration;
 
@@ -182,7 +182,8 @@ impl Arriving {
     /// Syncs the temporary file. A failure ends the process.
     fn sync_or_exit(&mut self) {
         self.unsynced = 0;
-        exit_unless_synced(self.file.as_ref().map_or(Ok(()), File::sync_all));
+        let synced = self.file.as_ref().map_or(Ok(()), File::sync_all);
+        exit_unless_synced(&self.disk.folder, synced);
     }
 
     /// Checks that all bytes have come, and that the label has their checksums.
@@ -199,7 +200,8 @@ impl Arriving {
         match fs::hard_link(&self.path, self.disk.path(self.id)) {
             Err(error) if error.kind() == ErrorKind::AlreadyExists => {
                 // The keeper will hear of that file, and a person who has put it here may not have synced it.
-                exit_unless_synced(File::open(self.disk.path(self.id))?.sync_all());
+                let synced = File::open(self.disk.path(self.id))?.sync_all();
+                exit_unless_synced(&self.disk.folder, synced);
                 Err(NotStored::Exists)
             }
             linked => Ok(linked.map_err(|error| self.disk.note_failed_write(error))?),
@@ -240,14 +242,16 @@ impl Drop for Arriving {
 }
 
 /// Who waits until a part is stored.
-pub type Caller = oneshot::Sender<Result<(), NotStored>>;
+type Caller = oneshot::Sender<Result<(), NotStored>>;
 
-/// The thread that makes uploaded *parts* (pieces of files) durable, until `queue` is closed. Each item of `queue` is a part with its
-/// temporary file, its bytes that are not written yet, and the channel for the result.
+/// A part that has come whole, with its last pieces, which are not written yet.
+pub type WholePart = (Arriving, Vec<Bytes>, Caller);
+
+/// The thread that makes uploaded *parts* (pieces of files) durable, until `queue` is closed. `folder` is that of the whole store.
 ///
-/// A part needs two syncs: its file is synced, then hard-linked into `folder`, and then `folder` is synced. To share syncs among
+/// A part needs two syncs: its file is synced, then hard-linked into `parts`, and then that folder is synced. To share syncs among
 /// parts, each round syncs the files of the new parts (`written`) together with the links of the previous round (`linked`).
-pub fn sync_parts_in_rounds(folder: &File, queue: &Receiver<(Arriving, Vec<Bytes>, Caller)>) {
+pub fn sync_parts_in_rounds(folder: &Path, parts: &File, queue: &Receiver<WholePart>) {
     // Old Linux kernels do not report errors of `syncfs`, so it is not used on them.
     let release = fs::read_to_string("/proc/sys/kernel/osrelease");
     let may_sync_whole_disk = release.is_ok_and(|it| reports_sync_errors(&it));
@@ -269,11 +273,11 @@ pub fn sync_parts_in_rounds(folder: &File, queue: &Receiver<(Arriving, Vec<Bytes
         // For many files, one sync of the whole file system is faster. A failed sync ends the process, because a retry could report
         // success for lost data.
         if written.len() + linked.len() > MAX_SEPARATE_SYNCS && may_sync_whole_disk {
-            exit_unless_synced(syncfs(folder).map_err(Into::into));
+            exit_unless_synced(folder, syncfs(parts).map_err(Into::into));
         } else {
             written.iter_mut().for_each(|(part, _)| part.sync_or_exit());
             if !linked.is_empty() {
-                exit_unless_synced(folder.sync_all());
+                exit_unless_synced(folder, parts.sync_all());
             }
         }
         for (part, caller, result) in linked.drain(..) {
