@@ -363,6 +363,18 @@ impl Keeper {
         self.walk_ended.saturating_sub(self.short_since)
     }
 
+    /// The size of this disk, and how much of it counts as free.
+    ///
+    /// A repair that runs out of room stops just below [`FULL_FOR_REPAIR`], at the first part that does not fit. While it is stuck, the
+    /// disk counts as filled up to that limit, so that `defish status` warns. Uploads still go to it.
+    fn disk_to_report(&self) -> (u64, u64) {
+        let (bytes, free) = self.around.disk;
+        match self.stuck_for() >= self.pace.gone && !self.has_room(self.room_wanted()) {
+            true => (bytes, free.min(bytes / 100 * (100 - FULL_FOR_REPAIR))),
+            false => (bytes, free),
+        }
+    }
+
     fn note_missing_stores(&mut self, now: Duration) {
         let ids = self.around.stores.iter().map(|store| store.id);
         let since = |id: u64| (id, *self.missing.get(&id).unwrap_or(&now));
@@ -440,19 +452,19 @@ impl Keeper {
         // For status displays: the time until the copies of the first unreachable store are replaced.
         let repairs = self.missing.values().map(|it| self.repair_begins(*it));
         let repair_in = repairs.min().unwrap_or(now).saturating_sub(now);
+        let disk = self.disk_to_report();
         let report = &mut self.report;
         let takes_uploads = |(bytes, free)| has_room(bytes, free, FULL_FOR_UPLOADS);
         let has_news = !report.takes.is_empty()
             || !report.lacks.is_empty()
             || report.missing != missing
-            || takes_uploads((report.bytes, report.free)) != takes_uploads(self.around.disk);
+            || takes_uploads((report.bytes, report.free)) != takes_uploads(disk);
         if !self.is_report_in_doubt && !has_news && now < self.next_report {
             return self.ask_for_page(now);
         }
         report.missing = missing;
         report.repair_in = repair_in.as_millis().try_into().unwrap_or(u64::MAX);
-        // The size of this disk, and its free space.
-        (report.bytes, report.free) = self.around.disk;
+        (report.bytes, report.free) = disk;
         report.turn += 1;
         // Always true in production: the report is in doubt until it is answered. One test takes this rule out.
         self.is_report_in_doubt = !test_removes_rule!(ReportsInOrder);
@@ -866,6 +878,25 @@ mod tests {
             let job = keeper.job_for_unrecorded(7, deleted.clone());
             assert_eq!(job.is_some(), gives_way);
         }
+    }
+
+    #[test]
+    fn a_disk_counts_as_full_while_a_repair_is_stuck_on_a_part_that_does_not_fit() {
+        // What the store reports after a walk in each of these minutes. The part has 50 bytes.
+        let reported = |free: u64, minutes: &[u64]| {
+            let mut keeper = keeper_among(3, [500, 500, free, free]);
+            for now in minutes.iter().map(|it| Duration::from_secs(60 * it)) {
+                keeper.plan_copy(1, part_with_a_lost_copy());
+                (keeper.page_from, keeper.page_to) = (Some(0), u64::MAX);
+                keeper.advance_walk(now);
+                keeper.report_if_due(now);
+            }
+            keeper.report.free
+        };
+        assert_eq!(reported(220, &[1, 10]), 220, "another store may take it");
+        assert_eq!(reported(220, &[1, 11]), 200, "it still takes uploads");
+        assert_eq!(reported(150, &[1, 11]), 150);
+        assert_eq!(reported(500, &[1, 11]), 500, "room is not the cause");
     }
 
     #[test]

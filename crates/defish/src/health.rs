@@ -258,7 +258,7 @@ impl StoreHealth {
     }
 
     /// Whether it takes parts at all, and its disk is less than so many percent full.
-    fn has_room(&self, percent: u64) -> bool {
+    pub fn has_room(&self, percent: u64) -> bool {
         !self.is_away && !self.is_leaving && self.disk_percent < percent
     }
 
@@ -287,7 +287,8 @@ impl StoreHealth {
             format!(
                 "the disk of {node} is nearly full: from {FULL_FOR_REPAIR} % on it takes no copies of other nodes, and from \
                  {FULL_FOR_UPLOADS} % on no new files. Delete files, or add a node. If `df` shows room, the disk lacks inodes (`df -i`), \
-                 or the node cannot write to DATADIR/files/parts and incoming: check permissions and quotas, and read its log"
+                 or the node cannot write to DATADIR/files/parts and incoming: check permissions and quotas, and read its log. Or a file \
+                 lacks a copy, and is too large for that room"
             )
         };
         let is_unwell = self.is_away || self.disk_percent >= FULL_FOR_REPAIR;

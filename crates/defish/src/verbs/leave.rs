@@ -4,7 +4,7 @@ use std::io::{Write as _, stdout};
 use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
-use defish_core::limits::COPIES;
+use defish_core::limits::{COPIES, FULL_FOR_REPAIR};
 use defish_core::model::{Going, Order, StoreGoes};
 
 use super::{status::copies, transfer::show_progress};
@@ -40,11 +40,19 @@ pub async fn run(index: &IndexClient, node: &str, undo: bool) -> Result<()> {
     if look.iter().any(|it| it == UNREADABLE) {
         output::complain(format_args!("this may wait for ever: {UNREADABLE}"));
     }
+    let mut has_warned = false;
     let is_away = loop {
         let stores = Health::query(index).await?.stores;
+        let takers = stores.iter().filter(|it| it.has_room(FULL_FOR_REPAIR));
         match stores.iter().find(|it| it.store == store) {
             Some(it) if !it.is_leaving => bail!("{node} stays: its leave was undone"),
             Some(it) if it.copies > 0 => {
+                if takers.count() < COPIES && !std::mem::replace(&mut has_warned, true) {
+                    show_progress("");
+                    output::complain(format_args!(
+                        "this may wait for ever: fewer than {COPIES} other nodes answer and have room. `defish status` says what to do"
+                    ));
+                }
                 show_progress(&format!("{node} still holds {}", copies(it.copies)))
             }
             // The store has no copies left, or is no longer listed, which counts as unreachable.
