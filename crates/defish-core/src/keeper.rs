@@ -189,6 +189,8 @@ struct Shortage {
     last_counted: Option<u64>,
     /// The size of the largest that did not fit on this disk. The keeper deletes the bytes of deleted files early, to make that room.
     room_wanted: u64,
+    /// One of them fits neither on this store, nor on any other that could take it.
+    fits_nowhere: bool,
 }
 
 /// The decisions of one store, from one start to the next.
@@ -365,11 +367,12 @@ impl Keeper {
 
     /// The size of this disk, and how much of it counts as free.
     ///
-    /// A repair that runs out of room stops just below [`FULL_FOR_REPAIR`], at the first part that does not fit. While it is stuck, the
-    /// disk counts as filled up to that limit, so that `defish status` warns. Uploads still go to it.
+    /// A repair that runs out of room stops just below [`FULL_FOR_REPAIR`], where the next part does not fit. If that part fits on no
+    /// other store either, this disk counts as filled up to the limit, so that `defish status` warns. Uploads still go to it.
     fn disk_to_report(&self) -> (u64, u64) {
         let (bytes, free) = self.around.disk;
-        match self.stuck_for() >= self.pace.gone && !self.has_room(self.room_wanted()) {
+        let fits_nowhere = self.shortage.fits_nowhere || self.last_shortage.fits_nowhere;
+        match fits_nowhere && !self.has_room(self.room_wanted()) {
             true => (bytes, free.min(bytes / 100 * (100 - FULL_FOR_REPAIR))),
             false => (bytes, free),
         }
@@ -442,7 +445,7 @@ impl Keeper {
     /// Returns the task to append the status report of this *store* (a node's folder of file copies) to the Raft log, or, if no report
     /// is due, to go on with the scan of the parts. A report is due periodically, and when there is news: copies that this store has
     /// gained (`takes`) or lost (`lacks`), a change in the stores that it cannot reach (`missing`), or a disk that has become too full
-    /// for uploads or has room again. Gateways choose stores by the last report.
+    /// for copies or uploads, or has room again. Gateways and other keepers choose stores by the last report.
     ///
     /// A report is also due if the last one got no answer (`is_report_in_doubt`). That old report could still be committed later, and
     /// claim a copy that this store has deleted meanwhile. A committed report with a higher sequence number (`turn`) makes the log
@@ -454,11 +457,12 @@ impl Keeper {
         let repair_in = repairs.min().unwrap_or(now).saturating_sub(now);
         let disk = self.disk_to_report();
         let report = &mut self.report;
-        let takes_uploads = |(bytes, free)| has_room(bytes, free, FULL_FOR_UPLOADS);
+        let room =
+            |(bytes, free)| [FULL_FOR_REPAIR, FULL_FOR_UPLOADS].map(|it| has_room(bytes, free, it));
         let has_news = !report.takes.is_empty()
             || !report.lacks.is_empty()
             || report.missing != missing
-            || takes_uploads((report.bytes, report.free)) != takes_uploads(disk);
+            || room((report.bytes, report.free)) != room(disk);
         if !self.is_report_in_doubt && !has_news && now < self.next_report {
             return self.ask_for_page(now);
         }
@@ -539,6 +543,11 @@ impl Keeper {
             }
             if !self.has_room(part.size) {
                 self.shortage.room_wanted = self.shortage.room_wanted.max(part.size);
+                let could_take = |it: &&Store| !it.leaving && !part.is_on(it.id);
+                let takers = Vec::from_iter(self.around.stores.iter().filter(could_take));
+                let fits = |it: &&Store| self.can_reach(it.id) && self.fits(it, &part, part.size);
+                self.shortage.fits_nowhere |=
+                    takers.iter().any(|it| it.id == self.store) && !takers.iter().any(fits);
             }
         }
         if !from.is_empty()
@@ -550,18 +559,19 @@ impl Keeper {
         }
     }
 
+    /// Whether a store has room for a copy of a part: this one for `needed` bytes, and another one for all, by its last report.
+    fn fits(&self, store: &Store, part: &Part, needed: u64) -> bool {
+        let left = store.free.saturating_sub(part.size);
+        match store.id == self.store {
+            true => self.has_room(needed),
+            false => has_room(store.bytes, left, FULL_FOR_REPAIR),
+        }
+    }
+
     /// Whether this store should hold a part, and whose place it takes. `needed` is the room that the part needs on this disk: 0 if
     /// a copy is here already.
     fn request_if_placed_here(&self, id: u64, part: &Part, needed: u64) -> Option<Take> {
         let holds = |store: &Store| part.holders.contains(&store.id);
-        let fits = |store: &Store| match store.id == self.store {
-            true => self.has_room(needed),
-            false => has_room(
-                store.bytes,
-                store.free.saturating_sub(part.size),
-                FULL_FOR_REPAIR,
-            ),
-        };
         // A preferred store may answer, and yet fail to copy. So while a repair is stuck, one store after another joins in.
         let extra_stores = match self.needs_holder(part) {
             true => (self.stuck_for().as_millis() / self.pace.gone.as_millis().max(1)) as usize,
@@ -570,7 +580,7 @@ impl Keeper {
         let due = preferred_stores(id, &self.around.stores)
             .into_iter()
             .filter(|store| !self.given_up.contains(&store.id))
-            .filter(|store| holds(store) || fits(store));
+            .filter(|store| holds(store) || self.fits(store, part, needed));
         let due: Vec<u64> = due
             .map(|store| store.id)
             .take(COPIES + extra_stores)
@@ -781,8 +791,8 @@ mod tests {
             keeper.next(Duration::ZERO, Done::Answer(Reply::Done(())));
             matches!(task, Task::Send(report) if report.free == free)
         };
-        let reported = [500, 400, 50, 40, 300].map(is_reported);
-        assert_eq!(reported, [true, false, true, false, true]);
+        let reported = [500, 400, 200, 150, 50, 40, 300].map(is_reported);
+        assert_eq!(reported, [true, false, true, false, true, false, true]);
     }
 
     #[test]
@@ -881,22 +891,35 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_counts_as_full_while_a_repair_is_stuck_on_a_part_that_does_not_fit() {
-        // What the store reports after a walk in each of these minutes. The part has 50 bytes.
-        let reported = |free: u64, minutes: &[u64]| {
-            let mut keeper = keeper_among(3, [500, 500, free, free]);
-            for now in minutes.iter().map(|it| Duration::from_secs(60 * it)) {
-                keeper.plan_copy(1, part_with_a_lost_copy());
-                (keeper.page_from, keeper.page_to) = (Some(0), u64::MAX);
-                keeper.advance_walk(now);
-                keeper.report_if_due(now);
-            }
-            keeper.report.free
+    fn a_disk_counts_as_full_while_a_lost_copy_fits_on_no_store() {
+        // What store 3 reports when it has come to a part of 50 bytes, which only it and store 4 could take.
+        let reported = |free: [u64; 2], change: fn(&mut Around)| {
+            let mut keeper = keeper_among(3, [500, 500, free[0], free[1]]);
+            change(&mut keeper.around);
+            keeper.plan_copy(1, part_with_a_lost_copy());
+            keeper.disk_to_report().1
         };
-        assert_eq!(reported(220, &[1, 10]), 220, "another store may take it");
-        assert_eq!(reported(220, &[1, 11]), 200, "it still takes uploads");
-        assert_eq!(reported(150, &[1, 11]), 150);
-        assert_eq!(reported(500, &[1, 11]), 500, "room is not the cause");
+        assert_eq!(reported([220, 220], |_| {}), 200, "it still takes uploads");
+        assert_eq!(reported([150, 220], |_| {}), 150);
+        assert_eq!(reported([220, 500], |_| {}), 220);
+        assert_eq!(reported([500, 220], |_| {}), 500);
+        assert_eq!(reported([220, 500], |it| it.stores[3].leaving = true), 200);
+        assert_eq!(reported([220, 500], |it| it.reachable = [1].into()), 200);
+        assert_eq!(reported([220, 220], |it| it.stores[2].leaving = true), 220);
+    }
+
+    #[test]
+    fn a_disk_counts_as_full_until_it_has_room_or_a_walk_finds_no_such_copy() {
+        let mut keeper = keeper_among(3, [500, 500, 220, 220]);
+        keeper.plan_copy(1, part_with_a_lost_copy());
+        keeper.around.disk.1 = 300;
+        assert_eq!(keeper.disk_to_report().1, 300);
+        keeper.around.disk.1 = 220;
+        for free in [200, 220] {
+            (keeper.page_from, keeper.page_to) = (Some(0), u64::MAX);
+            keeper.advance_walk(Duration::ZERO);
+            assert_eq!(keeper.disk_to_report().1, free);
+        }
     }
 
     #[test]

@@ -117,7 +117,12 @@ impl Disk {
         let parts_folder = File::open(folder.join("parts")).with_context(name)?;
         let store = folder.to_owned();
         std::thread::spawn(move || sync_parts_in_rounds(&store, &parts_folder, &arriving));
-        let disk = Disk {
+        if has_sync_failed {
+            tracing::error!(
+                "check this disk: a sync has failed before this start. The disk counts as full for {FULL_AFTER_FAILED_WRITE:?}"
+            );
+        }
+        Ok(Disk {
             folder: folder.to_owned(),
             id,
             cluster: hex_simd::decode_to_vec(cluster).unwrap_or_default(),
@@ -127,13 +132,9 @@ impl Disk {
             probe: Probe::start(folder.join("mark")),
             to_store,
             arriving: Arc::new(Semaphore::new(ARRIVING_MAX)),
-            write_failed: Mutex::default(),
+            write_failed: Mutex::new(has_sync_failed.then(Instant::now)),
             lock,
-        };
-        if has_sync_failed {
-            disk.note_failed_write(io::Error::other("a sync has failed before this start"));
-        }
-        Ok(disk)
+        })
     }
 
     /// Writes the mark before this store takes any part of `cluster`. A new store belongs to that cluster at once. A store of another
@@ -390,11 +391,13 @@ impl Disk {
 
     /// Whether this process can make files here. It cannot if the disk is read-only, or the folders belong to another user. Other
     /// causes, such as a quota or a file system without hard links, show only when a write fails.
-    pub fn is_writable(&self, now: Instant) -> bool {
+    fn is_writable(&self, now: Instant) -> bool {
         let allows = |name| access(self.folder.join(name), Access::WRITE_OK).is_ok();
-        let failed = *locked(&self.write_failed);
-        let has_failed = failed.is_some_and(|at| now < at + FULL_AFTER_FAILED_WRITE);
-        !has_failed && allows("incoming") && allows("parts")
+        !self.has_failed_lately(now) && allows("incoming") && allows("parts")
+    }
+
+    fn has_failed_lately(&self, now: Instant) -> bool {
+        locked(&self.write_failed).is_some_and(|at| now < at + FULL_AFTER_FAILED_WRITE)
     }
 
     /// Remembers the error of a write for [`Disk::is_writable`], unless that knows the cause already, and returns the error. Too many
@@ -413,8 +416,17 @@ impl Disk {
     ///
     /// # Errors
     /// When the system does not say.
-    pub fn room(&self) -> io::Result<(u64, u64)> {
+    fn room(&self) -> io::Result<(u64, u64)> {
         Ok(room_of(&statvfs(&self.folder)?))
+    }
+
+    /// As [`Disk::room`], for the log. A disk that takes no files counts as full: then uploads avoid it, and `defish status` warns.
+    ///
+    /// # Errors
+    /// When the system does not say.
+    pub fn room_to_report(&self) -> io::Result<(u64, u64)> {
+        let ((bytes, free), is_writable) = (self.room()?, self.is_writable(Instant::now()));
+        Ok((bytes, if is_writable { free } else { 0 }))
     }
 }
 
@@ -664,6 +676,9 @@ mod tests {
             let refused = store(&disk, 1, b"meow").await;
             assert!(matches!(refused, Err(NotStored::Disk(_))), "{refused:?}");
             assert!(!disk.is_writable(Instant::now()), "{broken}");
+            assert_eq!(disk.room_to_report().unwrap().1, 0);
+            let next = store(&disk, 2, b"meow").await;
+            assert!(matches!(next, Err(NotStored::FailedLately)), "{next:?}");
             assert!(disk.is_writable(Instant::now() + FULL_AFTER_FAILED_WRITE));
         }
     }

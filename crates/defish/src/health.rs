@@ -286,9 +286,9 @@ impl StoreHealth {
         } else {
             format!(
                 "the disk of {node} is nearly full: from {FULL_FOR_REPAIR} % on it takes no copies of other nodes, and from \
-                 {FULL_FOR_UPLOADS} % on no new files. Delete files, or add a node. If `df` shows room, the disk lacks inodes (`df -i`), \
-                 or the node cannot write to DATADIR/files/parts and incoming: check permissions and quotas, and read its log. Or a file \
-                 lacks a copy, and is too large for that room"
+                 {FULL_FOR_UPLOADS} % on no new files. Delete files, or add a node. If `df` shows room, a missing copy is too \
+                 large for the disk, or the disk lacks inodes (`df -i`), or the node cannot write to DATADIR/files/parts and incoming: \
+                 check permissions and quotas, and read its log"
             )
         };
         let is_unwell = self.is_away || self.disk_percent >= FULL_FOR_REPAIR;

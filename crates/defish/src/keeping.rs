@@ -79,14 +79,10 @@ impl Node {
         *reachable = join_all(answers).await.into_iter().flatten().collect();
         // The keeper rests while this disk hangs, or it would take back the copies that the others replace.
         anyhow::ensure!(!self.own.disk.probe.hangs(), "the disk hangs");
-        let ask = |disk: &Disk| Ok((disk.room()?, disk.is_writable(Instant::now())));
-        let ((bytes, free), is_writable) = self.own.disk.run(ask).await?;
-        // A disk that takes no files counts as full: then uploads avoid it, and `defish status` warns.
-        let free = if is_writable { free } else { 0 };
         Ok(Around {
             reachable: reachable.iter().map(|store| store.id).collect(),
             stores,
-            disk: (bytes, free),
+            disk: self.own.disk.run(Disk::room_to_report).await?,
             arrived: self.own.disk.take_arrived(),
         })
     }

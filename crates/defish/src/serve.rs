@@ -285,7 +285,7 @@ fn connect_to_index(raft: SocketAddr, security: &Security, state: Reader) -> Res
 
 /// What the log is to know about the store of this node.
 fn describe_store(disk: &Disk, node: &NodeReference, ip: IpAddr) -> io::Result<Store> {
-    let (bytes, free) = disk.room()?;
+    let (bytes, free) = disk.room_to_report()?;
     Ok(Store {
         id: disk.id,
         process: rand::random(),

@@ -12,6 +12,10 @@ mod cluster_more {
     pub mod namespace;
 }
 
+#[allow(dead_code)]
+#[path = "../nemesis/disk.rs"]
+mod disk;
+mod disks;
 mod files;
 mod large;
 mod repair;

@@ -165,38 +165,6 @@ fn the_copies_on_a_disk_that_hangs_are_made_anew() {
 }
 
 #[test]
-fn a_failed_sync_ends_the_store_and_then_its_disk_counts_as_full() {
-    let mut files = Files::new(3);
-    let [here, library, failing] = ["here", "failing_sync.so", "failing"].map(|it| files.file(it));
-    let source = concat!(env!("CARGO_MANIFEST_DIR"), "/defish/failing_sync.c");
-    let mut compile = Command::new("cc");
-    compile.args(["-shared", "-fPIC", "-o", &library, source]);
-    assert!(compile.status().unwrap().success());
-    files.cluster.set_for(3, "LD_PRELOAD", &library);
-    files.cluster.set_for(3, "SYNCS_FAIL_WHILE", &failing);
-    files.start();
-    std::fs::write(&failing, "").unwrap();
-    std::fs::write(&here, [7; 5000]).unwrap();
-    files.cluster.eventually("a file is stored", SOON, |_| {
-        let put = files.run(1, &["put", &here, "photos/cat.jpg"]);
-        put.status.success().then_some(())
-    });
-    let ended = files.cluster.exited(3, Process::StateMachine, SOON);
-    assert_eq!(ended.code(), Some(1));
-    let parts = files.cluster.data(3).join("files/parts");
-    assert_eq!(parts.read_dir().unwrap().count(), 0);
-
-    // In a real node, the process that watches the others does this.
-    files.cluster.start_process(3, Process::StateMachine);
-    files.cluster.eventually("status warns", SOON, |_| {
-        let status = String::from_utf8(files.run(1, &["status"]).stdout).unwrap();
-        status.contains("LOOK: the disk of n3").then_some(())
-    });
-    let log = files.cluster.log(3, Process::StateMachine);
-    assert!(log.contains("a sync has failed"), "{log}");
-}
-
-#[test]
 fn each_zone_gets_a_copy() {
     let mut files = Files::new(4);
     files.cluster.set_for(4, "DEFISH_ZONE", "garage");

@@ -4,7 +4,7 @@ use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write as _};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, mpsc::Receiver};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use defish_core::limits::{FULL_FOR_UPLOADS, has_room};
@@ -54,6 +54,9 @@ pub enum NotStored {
     /// The disk hangs, or is much slower than those of other nodes.
     #[error("{ARRIVING_MAX} parts are waiting for the disk: check it")]
     Busy,
+    /// Gateways hear of a failure a moment late. One more attempt could end the process again.
+    #[error("the disk has failed lately, and takes no parts for some minutes: check it")]
+    FailedLately,
     /// The disk could not write it.
     #[error("the disk could not write the part: {0}")]
     Disk(#[from] io::Error),
@@ -110,6 +113,9 @@ impl Disk {
 
     /// Each attempt has a temporary file of its own.
     fn receive(self: &Arc<Disk>, id: u64, size: u64) -> Result<Arriving, NotStored> {
+        if self.has_failed_lately(Instant::now()) {
+            return Err(NotStored::FailedLately);
+        }
         let name = format!("incoming/{}", rand::random::<u128>());
         let permit = self.arriving.clone().try_acquire_owned();
         Ok(Arriving {
