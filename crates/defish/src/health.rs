@@ -104,7 +104,8 @@ impl Health {
         warnings.extend(store_rows.iter().filter_map(|it| it.advice(&store_rows)));
         let last_report = stores.iter().map(|it| it.heard).max().unwrap_or(0);
         for (store, row) in stores.iter().zip(&store_rows) {
-            if !row.is_away && last_report - store.heard > SILENCE_MAX_MS {
+            // The first entries of a new cluster have no date.
+            if !row.is_away && store.heard > 0 && last_report - store.heard > SILENCE_MAX_MS {
                 let advice = "has not reported for an hour, and repairs nothing: read its log";
                 warnings.push(format!("{} {advice}", store.node));
             }
@@ -283,12 +284,16 @@ impl StoreHealth {
             format!(
                 "{node} does not answer: start it, or read its log if it runs. If it is gone for good: {first}defish leave {word}"
             )
+        } else if self.disk_percent == 100 {
+            format!(
+                "the disk of {node} is full, or fails. If `df` and `df -i` show room, the node cannot write or sync in DATADIR/files: \
+                 read its log, and check permissions, quotas and the disk. Otherwise delete files, or add a node"
+            )
         } else {
             format!(
-                "the disk of {node} is nearly full: from {FULL_FOR_REPAIR} % on it takes no copies of other nodes, and from \
-                 {FULL_FOR_UPLOADS} % on no new files. Delete files, or add a node. If `df` shows room, a missing copy is too \
-                 large for the disk, or the disk lacks inodes (`df -i`), or the node cannot write to DATADIR/files/parts and incoming: \
-                 check permissions and quotas, and read its log"
+                "the disk of {node} is nearly full, or too small for a copy that is missing: copies of other nodes may fill \
+                 {FULL_FOR_REPAIR} % of it, and new files {FULL_FOR_UPLOADS} %. Delete files, enlarge the disk, or add a node. Inodes \
+                 count, too: see `df -i`"
             )
         };
         let is_unwell = self.is_away || self.disk_percent >= FULL_FOR_REPAIR;
@@ -480,5 +485,24 @@ mod tests {
             look.len() == 1 && look[0].contains("has not reported"),
             "{look:?}"
         );
+    }
+
+    #[test]
+    fn a_report_from_before_the_log_had_dates_is_not_old() {
+        let (index, mut stores) = five(&[]);
+        for store in &mut stores {
+            store.heard += 2 * SILENCE_MAX_MS;
+        }
+        stores[0].heard = 0;
+        assert_eq!(Health::at(0, &index, &stores).look, [""; 0]);
+    }
+
+    #[test]
+    fn a_disk_that_takes_nothing_gets_other_advice_than_one_that_lacks_room() {
+        let (index, mut stores) = five(&[]);
+        (stores[0].free, stores[1].free) = (0, 20);
+        let look = Health::at(0, &index, &stores).look;
+        assert!(look[0].contains("n1 is full, or fails"), "{look:?}");
+        assert!(look[1].contains("n2 is nearly full"), "{look:?}");
     }
 }
