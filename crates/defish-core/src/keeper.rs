@@ -179,7 +179,7 @@ impl Job {
 }
 
 /// The parts that need another holder and could be copied to this store, as a walk has seen them.
-#[derive(Debug, Default, PartialEq)]
+#[derive(Debug, Default)]
 struct Shortage {
     /// The lowest id.
     first: Option<u64>,
@@ -751,7 +751,9 @@ impl Keeper {
         self.report.compared = true;
         if self.max_reachable_holders >= COPIES {
             (self.page_from, self.walk_ended) = (None, now);
-            if self.shortage.first.is_none() || self.shortage != self.last_shortage {
+            let parts = |it: &Shortage| (it.first, it.to_replace, it.last_counted, it.room_wanted);
+            if self.shortage.first.is_none() || parts(&self.shortage) != parts(&self.last_shortage)
+            {
                 self.short_since = now;
             }
             self.last_shortage = mem::take(&mut self.shortage);
@@ -920,6 +922,18 @@ mod tests {
             keeper.advance_walk(Duration::ZERO);
             assert_eq!(keeper.disk_to_report().1, free);
         }
+    }
+
+    #[test]
+    fn room_that_comes_and_goes_on_another_store_does_not_look_like_progress() {
+        let mut keeper = keeper_among(3, [500, 500, 220, 220]);
+        for (second, free) in (0..).zip([220, 500, 220]) {
+            keeper.around.stores[3].free = free;
+            keeper.plan_copy(1, part_with_a_lost_copy());
+            (keeper.page_from, keeper.page_to) = (Some(0), u64::MAX);
+            keeper.advance_walk(Duration::from_secs(second));
+        }
+        assert_eq!(keeper.stuck_for(), Duration::from_secs(2));
     }
 
     #[test]

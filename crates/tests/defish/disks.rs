@@ -57,7 +57,8 @@ fn status_and_leave_warn_of_a_copy_that_fits_on_no_disk() {
     let small = files.cluster.add();
     std::os::unix::fs::symlink(disk.path(), files.cluster.data(small).join("files")).unwrap();
     files.cluster.start(small);
-    files.await_stores(1, 4);
+    files.await_stores(small, 4);
+    files.await_no_store_missed();
     assert!(!is_called_full(&files, "n4"), "no copy is missing");
 
     let mut leave = files.command(1, &["leave", "n3"]);

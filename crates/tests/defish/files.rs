@@ -70,7 +70,11 @@ impl Files {
         for node in self.cluster.numbers() {
             self.await_stores(node, nodes);
         }
-        // A store may have called another one in the moment before that one has opened its port.
+        self.await_no_store_missed();
+    }
+
+    /// A store may have called another one in the moment before that one has opened its port. This waits until that is over.
+    pub fn await_no_store_missed(&self) {
         self.cluster.eventually("no store is missed", SOON, |it| {
             let misses_none = |it: &model::Store| it.turn > 0 && it.missing.is_empty();
             stores(it)?.iter().all(misses_none).then_some(())
