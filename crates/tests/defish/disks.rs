@@ -38,8 +38,10 @@ fn a_failed_sync_ends_the_store_and_then_its_disk_counts_as_full() {
         is_called_full(&files, "n3").then_some(())
     });
     assert!(files.cluster.runs(3, Process::StateMachine));
-    let log = files.cluster.log(3, Process::StateMachine);
-    assert!(log.contains("a sync has failed"), "{log}");
+    files.cluster.eventually("its log says why", SOON, |it| {
+        let log = it.log(3, Process::StateMachine);
+        log.contains("a sync has failed").then_some(())
+    });
 }
 
 #[test]

@@ -234,11 +234,12 @@ impl Cluster {
         let node = self.node(number);
         let introducer = self.node(1).ip.to_string();
         let log = || {
-            File::options()
-                .create(true)
-                .append(true)
-                .open(node.log(process))
-                .unwrap()
+            let mut options = File::options();
+            let file = options.create(true).append(true).open(node.log(process));
+            let file = file.unwrap();
+            // See `await_end_of_log`.
+            file.lock_shared().unwrap();
+            file
         };
         let program = program(process.binary());
         let mut command = match (node.machine, self.files) {
@@ -328,6 +329,7 @@ impl Cluster {
         let deadline = Instant::now() + within;
         loop {
             if let Some(status) = child.try_wait().unwrap() {
+                self.await_end_of_log(number, process);
                 return status;
             }
             if Instant::now() > deadline {
@@ -335,6 +337,17 @@ impl Cluster {
                 let _ = child.wait();
                 panic!("{process:?} of node {number} did not end within {within:?}");
             }
+            std::thread::sleep(LOOK);
+        }
+    }
+
+    /// The lines of a user's program go through a process that ends after it. That one has the lock on the log, too.
+    fn await_end_of_log(&self, number: usize, process: Process) {
+        let Ok(log) = File::open(self.node(number).log(process)) else {
+            return;
+        };
+        let deadline = Instant::now() + LOG_PATIENCE;
+        while log.try_lock().is_err() && Instant::now() < deadline {
             std::thread::sleep(LOOK);
         }
     }
