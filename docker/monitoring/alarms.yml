@@ -93,12 +93,13 @@ groups:
           summary: More than 1 % of the writes to the cluster {{ $labels.cluster }} take over a second.
           description: Find the slow stage on the dashboard. `sync` is the disk, `majority` the other nodes, `execute` your program.
 
+      # Less than five minutes: after that time a disk that has failed is tried again, and its warning ends until it fails again.
       - alert: LeekyFileStoreHasAdvice
         expr: max by (cluster) (defish_look) > 0
-        for: 5m
+        for: 4m
         labels: {severity: warning}
         annotations:
-          summary: The file store {{ $labels.cluster }} misses a node, or a disk is nearly full.
+          summary: The file store {{ $labels.cluster }} misses a node, or a disk fails or is nearly full.
           description: Run `defish status`, which says what to do.
 
       # The repair begins ten minutes after a node has gone.

@@ -1,5 +1,6 @@
 """docker/monitoring and docker/MONITORING.md, against clusters of `scripts/cluster` that are well or in trouble."""
 
+import copy
 import json
 import os
 import re
@@ -301,3 +302,7 @@ def test_a_file_that_lacks_a_copy(cluster):
     short = cluster.when_settled("a copy short", lambda it: two_have_an_alarm(it) and all(it.all("defish_look")))
     names = "LeekyCopiesShort", "LeekyFileStoreHasAdvice", "LeekyDaemonDown", "LeekyStatusHasAlarm"
     expect_alarms([well, Phase(LONG, short)], *names)
+    # A disk that has failed is named for five minutes, and then tried again.
+    advice = copy.copy(well.scrape)
+    advice.update({series: value for series, value in short.items() if series[0] == "defish_look"})
+    expect_alarms([well, Phase(5 * MINUTE - STEP_SECONDS, advice)], "LeekyFileStoreHasAdvice")
