@@ -26,7 +26,9 @@ use std::mem;
 use std::time::Duration;
 
 use crate::limits::{COPIES, FULL_FOR_REPAIR, FULL_FOR_UPLOADS, RECORDS, has_room};
-use crate::model::{Disposal, MayDelete, Part, Question, Reply, Report, Started, Store, Take};
+use crate::model::{
+    Disposal, Index, MayDelete, Part, Question, Reply, Report, Started, Store, Take,
+};
 use crate::placing::preferred_stores;
 
 /// One task ends when so many bytes were copied or checked, so that reports and deletions need not wait for long.
@@ -80,6 +82,13 @@ impl Pace {
             rest: Duration::from_secs(2),
         }
     }
+
+    /// Between two walks while a part has too few holders: one second for each page of the index. A store that clients write to nearly
+    /// always has such a part for a moment, and must not spend its time on walks.
+    pub fn walk_if_holders_lack(&self, index: &Index) -> Duration {
+        let pages = index.parts() / RECORDS as u64;
+        Duration::from_secs(pages).max(self.report).min(self.walk)
+    }
 }
 
 impl Default for Pace {
@@ -131,6 +140,8 @@ pub enum Done {
 /// How things are.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Around {
+    /// The counts of parts and their holders.
+    pub index: Index,
     /// All stores of the log, this one included.
     pub stores: Vec<Store>,
     /// Those that can be reached, by their ids.
@@ -409,11 +420,16 @@ impl Keeper {
         let is_draining = stores.iter().any(|it| it.leaving && self.can_reach(it.id));
         let is_disk_full = !self.has_room(0) || self.room_wanted() > 0;
         let brief = self.pace.report.min(self.pace.walk);
+        // A copy that fails again and again is tried less and less often.
+        let backoff = (self.stuck_for() / 4).clamp(brief, self.pace.walk);
+        let index = &self.around.index;
         let pause = if is_draining || is_disk_full || self.are_checks_left {
             brief
         } else if self.last_shortage.to_replace > 0 {
-            // A copy that fails again and again is tried less and less often.
-            (self.stuck_for() / 4).clamp(brief, self.pace.walk)
+            backoff
+        } else if index.lacking_holders() > 0 && self.around.reachable.len() >= COPIES {
+            // A store has missed an upload, or has found its copy damaged.
+            backoff.max(self.pace.walk_if_holders_lack(index))
         } else {
             self.pace.walk
         };
@@ -1014,6 +1030,28 @@ mod tests {
         (keeper.jobs, keeper.page_to) = (vec![job(7), job(8)], 99);
         keeper.next(Duration::ZERO, Done::Worked(vec![true]));
         assert_eq!((keeper.page_from, keeper.arrived), (Some(100), [8].into()));
+    }
+
+    #[test]
+    fn walks_for_lacking_holders_are_rare_where_they_cost_much_or_cannot_help() {
+        let minutes_until_walk = |change: fn(&mut Keeper)| {
+            let mut keeper = keeper_among(3, [1000; 4]);
+            keeper.begin_walk_if_due(Duration::ZERO);
+            (keeper.page_from, keeper.around.index.on_two) = (None, 1);
+            change(&mut keeper);
+            (0..=60).find(|minute| {
+                keeper.begin_walk_if_due(keeper.walk_ended + Duration::from_mins(*minute));
+                keeper.page_from.is_some()
+            })
+        };
+        assert_eq!(minutes_until_walk(|_| {}), Some(1));
+        let all_whole = minutes_until_walk(|it| it.around.index.on_two = 0);
+        let two_stores = minutes_until_walk(|it| it.around.reachable = [1, 3].into());
+        assert_eq!((all_whole, two_stores), (Some(60), Some(60)));
+        let million = minutes_until_walk(|it| it.around.index.held = [(1, 3_000_000)].into());
+        assert_eq!(million, Some(17));
+        let stuck = minutes_until_walk(|it| it.walk_ended = Duration::from_hours(2));
+        assert_eq!(stuck, Some(30));
     }
 
     #[test]

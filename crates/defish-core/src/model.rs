@@ -12,6 +12,8 @@ use bytes::Bytes;
 use prost::{Enumeration, Message, Oneof};
 use state_machine_sdk::StorageError;
 
+use crate::limits::COPIES;
+
 /// Headers of HTTP, by their names in lower case.
 pub type Headers = BTreeMap<String, Vec<u8>>;
 
@@ -780,6 +782,18 @@ impl Path {
             key,
             signer: String::new(),
         }
+    }
+}
+
+impl Index {
+    /// How many holders all parts together lack. A holder that is away does not count as lacking.
+    pub fn lacking_holders(&self) -> u64 {
+        2 * self.on_one + self.on_two
+    }
+
+    /// How many parts there are.
+    pub fn parts(&self) -> u64 {
+        (self.held.values().sum::<u64>() + self.lacking_holders()) / COPIES as u64
     }
 }
 

@@ -123,8 +123,7 @@ impl Health {
             warnings.push(UNWRITABLE.to_owned());
         }
         if !is_single_node {
-            // Of its three copies, a part on one store lacks two, and a part on two stores lacks one.
-            copies_short += 2 * index.on_one + index.on_two;
+            copies_short += index.lacking_holders();
             let staying = store_rows.iter().filter(|it| !it.is_leaving).count();
             if staying < COPIES {
                 warnings.push(format!(
@@ -202,15 +201,12 @@ fn fewest_copies(index: &model::Index) -> usize {
 
 /// About how long so many stores need to make `short` copies of parts of the average size, if they go slowly beside clients.
 fn repair_seconds(index: &model::Index, short: u64, takers: usize) -> u64 {
-    let unrecorded = 2 * index.on_one + index.on_two;
-    let parts = (index.held.values().sum::<u64>() + unrecorded) / COPIES as u64;
-    let one_copy = pause_beside_clients(index.bytes / parts.max(1));
+    let one_copy = pause_beside_clients(index.bytes / index.parts().max(1));
     let copying = one_copy.as_secs_f64() * short.div_ceil(takers as u64) as f64;
     // The loss of a store wakes the others. But a part with too few holders may wait for their next walk through the index.
-    let waiting = if unrecorded > 0 {
-        Pace::default().walk.as_secs()
-    } else {
-        0
+    let waiting = match index.lacking_holders() {
+        0 => 0,
+        _ => Pace::default().walk_if_holders_lack(index).as_secs(),
     };
     waiting + copying.ceil() as u64
 }
@@ -369,7 +365,7 @@ mod tests {
         (stores[1].free, stores[2].free) = (20, 20);
         assert_eq!(whole_in(&index, &stores), None, "two have room");
         index.on_two = 1;
-        assert_eq!(whole_in(&index, &five(&[]).1), Some(3600 + 26));
+        assert_eq!(whole_in(&index, &five(&[]).1), Some(60 + 26));
     }
 
     #[test]

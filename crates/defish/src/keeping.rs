@@ -42,7 +42,14 @@ impl Node {
                     around.map_or(Done::Failed, Done::Around)
                 }
                 Task::Ask(ask) => to_keeper_result(self.index.query(ask).await),
-                Task::Send(it) => to_keeper_result(self.index.append(Order::Report(it)).await),
+                Task::Send(report) => {
+                    if let (count, Some(id)) = (report.lacks.len(), report.lacks.first()) {
+                        tracing::error!(
+                            "check this disk: copies are missing or damaged: {count}, such as part {id}"
+                        );
+                    }
+                    to_keeper_result(self.index.append(Order::Report(report)).await)
+                }
                 // Lists up to `most` parts on the disk, in this range of ids.
                 Task::List(first, last, most) => {
                     Done::Disk(disk.run(move |it| Ok(it.list(first..=last, most))).await?)
@@ -80,6 +87,7 @@ impl Node {
         // The keeper rests while this disk hangs, or it would take back the copies that the others replace.
         anyhow::ensure!(!self.own.disk.probe.hangs(), "the disk hangs");
         Ok(Around {
+            index: self.index.query_stale(Question::Status(())).await?,
             reachable: reachable.iter().map(|store| store.id).collect(),
             stores,
             disk: self.own.disk.run(Disk::room_to_report).await?,

@@ -839,3 +839,18 @@ fn a_part_of_another_cluster_is_not_taken_for_one_with_its_id() {
     assert_eq!(world.nodes[2].disk.aside.len(), 5);
     assert_eq!((world.good(named), world.verdict()), (3, Ok(())));
 }
+
+#[test]
+fn a_store_that_has_missed_an_upload_copies_it_within_minutes() {
+    for stores in [3, 5] {
+        let mut world = World::new(stores, 34);
+        world.pass(MINUTE, 2);
+        // The third store was cut off for a moment, or has started again while the bytes came.
+        let id = world.ticket();
+        let holders = (0..2).filter_map(|at| world.write(at, id, 7)).collect();
+        world.order(id, put_file(world.path("cat"), "", 7, holders));
+        assert_eq!(world.good(id), 2);
+        world.pass(MINUTE, 2);
+        assert_eq!((world.good(id), world.verdict()), (3, Ok(())));
+    }
+}

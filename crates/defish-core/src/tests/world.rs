@@ -423,12 +423,14 @@ impl World {
                 let Reply::Stores(Stores { stores }) = self.ask(Question::Stores(())) else {
                     panic!("no stores");
                 };
+                let index = self.ask(Question::Status(())).try_into().unwrap();
                 let mut up: BTreeSet<u64> = self.up().map(|node| node.disk.mark).collect();
                 let node = &mut self.nodes[at];
                 if is_cut {
                     up = BTreeSet::from([node.disk.mark]);
                 }
                 Done::Around(Around {
+                    index,
                     stores,
                     reachable: up,
                     disk: (DISK, node.free()),
