@@ -72,11 +72,17 @@ impl Health {
         Ok(Self::at(wire::unix_ms() / 1000, &counts, &stores))
     }
 
-    /// Asks the state of this node, which may be a moment old.
+    /// Asks the state of this node, which answers also without a majority. Then no store can report, and the state may say for ever
+    /// that all is well. So there is a warning unless the log confirms the state.
     pub async fn query_stale(index: &IndexClient) -> IndexResult<Health> {
+        let is_confirmed = index.confirmed_state().await.is_some();
         let counts = index.query_stale(Question::Status(())).await?;
         let Stores { stores } = index.query_stale(Question::Stores(())).await?;
-        Ok(Self::at(wire::unix_ms() / 1000, &counts, &stores))
+        let mut health = Self::at(wire::unix_ms() / 1000, &counts, &stores);
+        if !is_confirmed {
+            health.look.push("the log does not answer".to_owned());
+        }
+        Ok(health)
     }
 
     /// Computes the health summary of the file store for `defish status` and the metrics. `now` is in seconds since 1970. `index` has

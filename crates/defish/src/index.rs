@@ -52,6 +52,9 @@ const CONFIRMATION_DEADLINE: Duration = Duration::from_secs(1);
 /// How many wait for that at the same time. Others wait until there is room.
 const CONFIRMED_AT_ONCE: usize = 1024;
 
+/// How `raft` ends its text about an unknown outcome.
+const ASK_AGAIN: &str = ". Within a session, ask again with the same sequence";
+
 /// Why there is no answer of the index.
 #[derive(Debug, thiserror::Error)]
 pub enum IndexError {
@@ -59,8 +62,8 @@ pub enum IndexError {
     #[error("{}", .0.sentence)]
     Refused(Refusal),
     /// No answer, and nothing was changed.
-    #[error("{}", without_flag(.0))]
-    NoAnswer(#[from] ClientError),
+    #[error("{0}")]
+    NoAnswer(String),
     /// Nobody knows whether it was done.
     #[error("whether it was done is not known: {0}. Look before you repeat it")]
     Unknown(String),
@@ -73,13 +76,16 @@ impl IndexError {
     }
 }
 
-/// The text of an error. Some advise a longer `--timeout`, which neither `defish` nor a client of S3 can choose.
-fn without_flag(error: &ClientError) -> String {
-    match error {
-        ClientError::TimedOut(why) | ClientError::Overloaded(why) => format!(
-            "No answer in time: {why}. Nothing was changed: try again. raft-client status shows the nodes"
-        ),
-        other => other.to_string(),
+impl From<ClientError> for IndexError {
+    /// Leaves out advice about `--timeout` and sessions: neither users of `defish` nor clients of S3 have those.
+    fn from(error: ClientError) -> IndexError {
+        match error {
+            ClientError::TimedOut(why) | ClientError::Overloaded(why) => Self::NoAnswer(format!(
+                "No answer in time: {why}. Nothing was changed: try again. raft-client status shows the nodes"
+            )),
+            ClientError::OutcomeUnknown(why) => Self::Unknown(why.replace(ASK_AGAIN, "")),
+            other => Self::NoAnswer(other.to_string()),
+        }
     }
 }
 
@@ -107,12 +113,6 @@ impl LocalState {
             Ok(_) => Err(refused("this node does not know its own question")),
             Err(error) => Err(IndexError::Unknown(error.to_string())),
         }
-    }
-
-    /// Returns whether the state has everything now that was acknowledged before.
-    async fn is_confirmed(&self) -> bool {
-        let (caller, confirmed) = oneshot::channel();
-        self.waiting.send(caller).await.is_ok() && confirmed.await.is_ok()
     }
 }
 
@@ -200,11 +200,18 @@ impl IndexClient {
         }
     }
 
+    /// The state of this node, if `raft` confirms that it has everything now that was acknowledged before.
+    pub async fn confirmed_state(&self) -> Option<&LocalState> {
+        let (local, (caller, confirmed)) = (self.local.as_ref()?, oneshot::channel());
+        local.waiting.send(caller).await.ok()?;
+        confirmed.await.is_ok().then_some(local)
+    }
+
     /// A linearizable query: it sees everything that was acknowledged before.
     pub async fn query<T: TryFrom<Reply>>(&self, ask: Question) -> IndexResult<T> {
-        expect_kind(match &self.local {
-            Some(local) if local.is_confirmed().await => local.query(ask)?,
-            _ => self.query_raft(ask, false).await?,
+        expect_kind(match self.confirmed_state().await {
+            Some(local) => local.query(ask)?,
+            None => self.query_raft(ask, false).await?,
         })
     }
 
@@ -234,13 +241,13 @@ impl IndexClient {
 
     async fn put_entry(&self, ticket: u64, order: Order) -> IndexResult {
         let mut client = locked(&self.client).clone();
-        match client.put_entry(Command::entry(ticket, order).into()).await {
-            Ok(reply) if reply.kind() == ResultKind::AlreadyApplied => {
+        let entry = Command::entry(ticket, order);
+        let reply = client.put_entry(entry.into()).await?;
+        match reply.kind() {
+            ResultKind::AlreadyApplied => {
                 Err(IndexError::Unknown("its answer is no longer kept".into()))
             }
-            Ok(reply) => decode(reply.kind(), &reply.data),
-            Err(ClientError::OutcomeUnknown(reason)) => Err(IndexError::Unknown(reason)),
-            Err(error) => Err(error.into()),
+            kind => decode(kind, &reply.data),
         }
     }
 
@@ -253,7 +260,7 @@ impl IndexClient {
         };
         // Without this deadline, each caller would wait for the attempts of all callers before it while the log does not answer.
         let kept = timeout(CALL_DEADLINE, self.tickets.lock()).await;
-        let mut kept = kept.map_err(|_| no_ticket("it has not answered in time"))?;
+        let mut kept = kept.map_err(|_| no_ticket())?;
         if let Some((tickets, opened)) = &mut *kept
             && let Some(id) = tickets.next().filter(|_| opened.elapsed() < TICKET_KEPT)
         {
@@ -262,7 +269,7 @@ impl IndexClient {
         let opened = Instant::now();
         let first: u64 = match self.append(Order::OpenTickets(self.owner)).await {
             // Only the request for tickets is in doubt. The caller's own command was never sent.
-            Err(IndexError::Unknown(why)) => return Err(no_ticket(&why)),
+            Err(IndexError::Unknown(_)) => return Err(no_ticket()),
             answer => expect_kind(answer?)?,
         };
         *kept = Some((first + 1..first + TICKETS, opened));
@@ -400,8 +407,8 @@ pub fn expect_kind<T: TryFrom<Reply>>(reply: Reply) -> IndexResult<T> {
 }
 
 /// The error for a change that could not begin. Clients of S3 try again after it.
-fn no_ticket(why: &str) -> IndexError {
-    let sentence = format!("the log takes no changes now: {why}. Nothing was changed: try again");
+fn no_ticket() -> IndexError {
+    let sentence = "the log takes no changes now. Nothing was changed: try again. raft-client status shows the nodes";
     IndexError::Refused(Refusal::new(Why::TicketEnded, sentence))
 }
 
@@ -429,13 +436,15 @@ mod tests {
 
     fn unwritten() -> Result<Reply, IndexError> {
         let why = "an election".to_owned();
-        Err(IndexError::NoAnswer(ClientError::NoLeader(why)))
+        Err(ClientError::NoLeader(why).into())
     }
 
     #[test]
     fn no_error_advises_a_flag_of_another_program() {
         for error in [ClientError::TimedOut, ClientError::Overloaded] {
-            let text = IndexError::from(error("it is busy".to_owned())).to_string();
+            let error = IndexError::from(error("it is busy".to_owned()));
+            // As the command line prints it, with all its causes.
+            let text = format!("{:#}", anyhow::Error::from(error));
             assert!(text.contains("busy") && !text.contains("--"), "{text}");
         }
     }

@@ -299,7 +299,11 @@ def test_a_file_that_lacks_a_copy(cluster):
     well = cluster.up("--serve", "defish")
     cluster.store_file()
     cluster.run("kill", 3)
-    short = cluster.when_settled("a copy short", lambda it: two_have_an_alarm(it) and all(it.all("defish_look")))
+
+    def is_short(it):
+        return two_have_an_alarm(it) and all(it.all("defish_look") + it.all("defish_stores_away"))
+
+    short = cluster.when_settled("a copy short", is_short)
     names = "LeekyCopiesShort", "LeekyFileStoreHasAdvice", "LeekyDaemonDown", "LeekyStatusHasAlarm"
     expect_alarms([well, Phase(LONG, short)], *names)
     # A disk that has failed is named for five minutes, and then tried again.

@@ -3,13 +3,13 @@
 use std::io::{Write as _, stdout};
 use std::time::Duration;
 
-use anyhow::{Result, bail, ensure};
+use anyhow::{Result, anyhow, bail, ensure};
 use defish_core::limits::{COPIES, FULL_FOR_REPAIR};
 use defish_core::model::{Going, Order, StoreGoes};
 
 use super::{status::copies, transfer::show_progress};
 use crate::health::{Health, StoreHealth, UNREADABLE};
-use crate::index::IndexClient;
+use crate::index::{IndexClient, IndexError};
 
 /// How often the log is asked how much is left.
 const PAUSE: Duration = Duration::from_secs(1);
@@ -40,9 +40,16 @@ pub async fn run(index: &IndexClient, node: &str, undo: bool) -> Result<()> {
     if look.iter().any(|it| it == UNREADABLE) {
         output::complain(format_args!("this may wait for ever: {UNREADABLE}"));
     }
+    // From here on, no error may say that nothing was changed.
+    let still_leaving = |error| match error {
+        IndexError::NoAnswer(_) => anyhow!(
+            "the log does not answer, and {node} is still leaving. When `raft-client status` shows a leader, run `defish leave {node}` again"
+        ),
+        other => other.into(),
+    };
     let mut has_warned = false;
     let is_away = loop {
-        let stores = Health::query(index).await?.stores;
+        let stores = Health::query(index).await.map_err(still_leaving)?.stores;
         let takers = stores.iter().filter(|it| it.has_room(FULL_FOR_REPAIR));
         match stores.iter().find(|it| it.store == store) {
             Some(it) if !it.is_leaving => bail!("{node} stays: its leave was undone"),
@@ -65,7 +72,8 @@ pub async fn run(index: &IndexClient, node: &str, undo: bool) -> Result<()> {
     // An unreachable store is taken as gone for ever. One that still runs stays listed, because the entry holds the mark that
     // keeps new copies away from it.
     if is_away {
-        index.append(set_status(Going::Forgotten)).await?;
+        let forgotten = index.append(set_status(Going::Forgotten)).await;
+        forgotten.map_err(still_leaving)?;
         return Ok(writeln!(stdout(), "{node} is off the list of stores")?);
     }
     // "The log" is the Raft cluster: the node is still a member of that.
