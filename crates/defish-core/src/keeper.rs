@@ -83,8 +83,8 @@ impl Pace {
         }
     }
 
-    /// Between two walks while a part has too few holders: one second for each page of the index. A store that clients write to nearly
-    /// always has such a part for a moment, and must not spend its time on walks.
+    /// Between two walks while a part has too few holders: one second for each page of the index. While clients write, there is nearly
+    /// always such a part, because the third copy is recorded late. The stores must not spend their time on walks then.
     pub fn walk_if_holders_lack(&self, index: &Index) -> Duration {
         let pages = index.parts() / RECORDS as u64;
         Duration::from_secs(pages).max(self.report).min(self.walk)
@@ -237,6 +237,10 @@ pub struct Keeper {
     walk_ended: Duration,
     /// The bytes of old copies that this walk has checked. Failed checks do not count, or they could keep the later ones waiting for ever.
     checked_bytes: u64,
+    /// Since the last full walk, a job has failed, or a copy was not on the disk.
+    has_failed: bool,
+    /// For how many full walks in a row that was so.
+    failed_walks: u32,
     /// This walk has left some checks to the next one.
     are_checks_left: bool,
     /// This walk copies only parts that at most so many reachable stores hold. With [`COPIES`] it is a full walk, which does everything.
@@ -420,16 +424,17 @@ impl Keeper {
         let is_draining = stores.iter().any(|it| it.leaving && self.can_reach(it.id));
         let is_disk_full = !self.has_room(0) || self.room_wanted() > 0;
         let brief = self.pace.report.min(self.pace.walk);
-        // A copy that fails again and again is tried less and less often.
-        let backoff = (self.stuck_for() / 4).clamp(brief, self.pace.walk);
         let index = &self.around.index;
+        let holds_all = index.held.get(&self.store) == Some(&index.parts());
         let pause = if is_draining || is_disk_full || self.are_checks_left {
             brief
         } else if self.last_shortage.to_replace > 0 {
-            backoff
-        } else if index.lacking_holders() > 0 && self.around.reachable.len() >= COPIES {
-            // A store has missed an upload, or has found its copy damaged.
-            backoff.max(self.pace.walk_if_holders_lack(index))
+            // A copy that fails again and again is tried less and less often.
+            (self.stuck_for() / 4).clamp(brief, self.pace.walk)
+        } else if index.lacking_holders() > 0 && !holds_all {
+            // This store may have missed an upload. Or a part is damaged for good: so the pause doubles after each failure.
+            let factor = 2u32.saturating_pow(self.failed_walks);
+            (self.pace.walk_if_holders_lack(index) * factor).min(self.pace.walk)
         } else {
             self.pace.walk
         };
@@ -528,7 +533,10 @@ impl Keeper {
             }
             match time_since_check.get(&id) {
                 // The part should be on this disk, and is lost.
-                None if is_holder => self.report.lacks.push(id),
+                None if is_holder => {
+                    self.report.lacks.push(id);
+                    self.has_failed = true;
+                }
                 // Other stores hold the part. Copy it if this store should hold it too.
                 None => self.plan_copy(id, part),
                 // The copy was not verified for too long: read it, and compare its checksums.
@@ -710,6 +718,7 @@ impl Keeper {
         for (has_succeeded, (job, take)) in results.iter().zip(jobs.by_ref()) {
             if !has_succeeded {
                 self.failed.insert(job.id());
+                self.has_failed = true;
             }
             match (job, take) {
                 // This store has a good copy, and asks to become a holder.
@@ -767,6 +776,8 @@ impl Keeper {
         self.report.compared = true;
         if self.max_reachable_holders >= COPIES {
             (self.page_from, self.walk_ended) = (None, now);
+            let has_failed = mem::take(&mut self.has_failed);
+            self.failed_walks = if has_failed { self.failed_walks + 1 } else { 0 };
             let parts = |it: &Shortage| (it.first, it.to_replace, it.last_counted, it.room_wanted);
             if self.shortage.first.is_none() || parts(&self.shortage) != parts(&self.last_shortage)
             {
@@ -1033,25 +1044,47 @@ mod tests {
     }
 
     #[test]
-    fn walks_for_lacking_holders_are_rare_where_they_cost_much_or_cannot_help() {
-        let minutes_until_walk = |change: fn(&mut Keeper)| {
-            let mut keeper = keeper_among(3, [1000; 4]);
-            keeper.begin_walk_if_due(Duration::ZERO);
-            (keeper.page_from, keeper.around.index.on_two) = (None, 1);
-            change(&mut keeper);
-            (0..=60).find(|minute| {
-                keeper.begin_walk_if_due(keeper.walk_ended + Duration::from_mins(*minute));
-                keeper.page_from.is_some()
-            })
+    fn a_store_looks_soon_for_a_missed_copy_unless_it_has_all_or_the_index_is_large() {
+        let minutes = |change: fn(&mut Around)| {
+            let mut keeper = keeper_that_has_missed_a_part();
+            change(&mut keeper.around);
+            minutes_until_walk(&mut keeper)
         };
-        assert_eq!(minutes_until_walk(|_| {}), Some(1));
-        let all_whole = minutes_until_walk(|it| it.around.index.on_two = 0);
-        let two_stores = minutes_until_walk(|it| it.around.reachable = [1, 3].into());
-        assert_eq!((all_whole, two_stores), (Some(60), Some(60)));
-        let million = minutes_until_walk(|it| it.around.index.held = [(1, 3_000_000)].into());
-        assert_eq!(million, Some(17));
-        let stuck = minutes_until_walk(|it| it.walk_ended = Duration::from_hours(2));
-        assert_eq!(stuck, Some(30));
+        assert_eq!(minutes(|_| {}), 1);
+        assert_eq!(minutes(|it| it.reachable = [1, 3].into()), 1);
+        assert_eq!(minutes(|it| it.index.on_two = 0), 60);
+        assert_eq!(minutes(|it| it.index.held = [(1, 1), (3, 1)].into()), 60);
+        assert_eq!(minutes(|it| it.index.held = [(1, 3_000_000)].into()), 17);
+    }
+
+    #[test]
+    fn damage_that_cannot_be_repaired_is_read_less_and_less_often() {
+        let mut keeper = keeper_that_has_missed_a_part();
+        let walk = |has_succeeded| {
+            (keeper.page_from, keeper.page_to) = (Some(0), u64::MAX);
+            keeper.jobs = vec![(Job::Check(7, Part::default()), Some(Take::default()))];
+            keeper.finish_jobs(Duration::ZERO, &[has_succeeded]);
+            minutes_until_walk(&mut keeper)
+        };
+        let pauses = [false, false, false, false, false, false, true].map(walk);
+        assert_eq!(pauses, [2, 4, 8, 16, 32, 60, 1]);
+    }
+
+    /// Store 3, whose walk has just ended. Only stores 1 and 2 hold the one part that there is.
+    fn keeper_that_has_missed_a_part() -> Keeper {
+        let mut keeper = keeper_among(3, [1000; 4]);
+        keeper.begin_walk_if_due(Duration::ZERO);
+        (keeper.page_from, keeper.around.index.on_two) = (None, 1);
+        keeper.around.index.held = [(1, 1), (2, 1)].into();
+        keeper
+    }
+
+    fn minutes_until_walk(keeper: &mut Keeper) -> usize {
+        let rests = |minute: &u64| {
+            keeper.begin_walk_if_due(Duration::from_mins(*minute));
+            keeper.page_from.is_none()
+        };
+        (0..100).take_while(rests).count()
     }
 
     #[test]

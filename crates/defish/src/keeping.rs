@@ -10,7 +10,7 @@ use defish_core::keeper::{Around, Done, Job, Keeper, Pace, Task, pause_beside_cl
 use defish_core::model::{Order, Part, Question, Reply, Started, Store, Stores};
 use futures_util::{StreamExt as _, future::join_all, stream};
 
-use crate::disk::{Disk, Piece};
+use crate::disk::{Disk, NotStored, Piece};
 use crate::index::{IndexError, IndexResult};
 use crate::label::{Label, RENAMED};
 use crate::node::Node;
@@ -122,11 +122,16 @@ impl Node {
         match job {
             // `holders` are the reachable nodes to copy from.
             Job::Copy(id, part, holders) => {
-                let copied = self.copy_part(id, &Part { holders, ..part }, is_slow).await;
-                if let Err(why) = &copied {
-                    tracing::warn!("part {id} was not copied, and is tried again later: {why:#}");
+                let part = Part { holders, ..part };
+                let Err(why) = self.copy_part(id, &part, is_slow).await else {
+                    return true;
+                };
+                // The third copy of an upload was still on its way, and has arrived meanwhile.
+                if let Some(NotStored::Exists) = why.downcast_ref() {
+                    return self.check(id, part, reachable, false).await;
                 }
-                copied.is_ok()
+                tracing::warn!("part {id} was not copied, and is tried again later: {why:#}");
+                false
             }
             Job::Check(id, part) => self.check(id, part, reachable, is_slow).await,
             Job::CheckArrived(id, part) => self.check(id, part, reachable, false).await,
