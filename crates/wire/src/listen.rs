@@ -6,7 +6,7 @@
 //! - **Slots.** The limit of open files decides how many connections a port accepts ([`descriptors`]). An idle
 //!   connection may stay while there is room. When there is none, a new connection takes the place of an old one: the
 //!   port finds the address with the most connections, and closes the one of them that was idle for longest. So every
-//!   client gets in, even if all share one address.
+//!   client gets in, even if all share one address. A slow transfer is spared: see [`IDLE_BETWEEN_REQUESTS`].
 //! - **Kept connections.** Connections that the node needs, such as those of its peers, are never closed to make room
 //!   ([`Connection::keep`]).
 //! - **Secure ports.** If the port has an identity ([`Port::secured`]), callers speak TLS or plain text, and the port
@@ -372,7 +372,9 @@ impl AsyncWrite for CallerSocket {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.io).poll_flush(cx)
+        ready!(Pin::new(&mut self.io).poll_flush(cx))?;
+        self.connection.note_flush();
+        Poll::Ready(Ok(()))
     }
 
     /// Ends this direction. If the caller may still be sending a body, drops its bytes until it closes, too: see [`LINGERING`].

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 
 use super::descriptors;
-use super::settings::{GIVING_WAY, LOG_REPEAT_INTERVAL, Limits, Protocol};
+use super::settings::{GIVING_WAY, IDLE_BETWEEN_REQUESTS, LOG_REPEAT_INTERVAL, Limits, Protocol};
 use crate::tls::{Identity, Speaker};
 
 /// See [`Port::set_buffer_bytes`].
@@ -116,7 +116,7 @@ pub struct Connection {
     pub(super) ends: Ends,
     origin: IpAddr,
     speaker: OnceLock<Speaker>,
-    /// When the last request was complete, or the last answer read: milliseconds since the port was made.
+    /// When the last request was complete, or the last answer read, by [`Port::now`]. See also [`IDLE_BETWEEN_REQUESTS`].
     last_used: AtomicU64,
     /// How many bytes of memory it uses.
     used_bytes: AtomicUsize,
@@ -132,6 +132,8 @@ pub struct Connection {
     is_closing: AtomicBool,
     /// The body of its last request, which is no gRPC, was not read to its end.
     pub(super) has_unread_body: AtomicBool,
+    /// Its last call has ended, but the end of the answer may still be in a buffer.
+    has_call_ended: AtomicBool,
     close_signal: Notify,
 }
 
@@ -259,9 +261,11 @@ impl Port {
         meant.map(|it| it.ends.from.ip().to_canonical()).collect()
     }
 
+    /// The clock of this port, in milliseconds.
     fn now(&self) -> u64 {
-        // 0 means "never", so begin at 1.
-        u64::try_from(self.began.elapsed().as_millis()).map_or(u64::MAX, |now| now + 1)
+        // It does not begin at 0: that means "never", and `note_flush` subtracts `IDLE_BETWEEN_REQUESTS`.
+        let now = self.began.elapsed() + IDLE_BETWEEN_REQUESTS;
+        u64::try_from(now.as_millis()).unwrap_or(u64::MAX)
     }
 
     /// Adds a newly accepted connection to the port's table; `ends` are its two addresses. Dropping the returned `Slot` removes it
@@ -290,6 +294,7 @@ impl Port {
             is_caller: AtomicBool::new(false),
             is_closing: AtomicBool::new(false),
             has_unread_body: AtomicBool::new(false),
+            has_call_ended: AtomicBool::new(false),
             // Wakes the connection's task when the port closes the connection.
             close_signal: Notify::new(),
         });
@@ -539,6 +544,14 @@ impl Connection {
         self.last_used.store(self.port.now(), Relaxed);
     }
 
+    /// The system has taken all bytes that were written. If they end an answer over HTTP/1, the connection waits for its next request.
+    pub(super) fn note_flush(&self) {
+        if self.port.protocol == Protocol::Web && self.has_call_ended.swap(false, Relaxed) {
+            let earlier = self.port.now() - IDLE_BETWEEN_REQUESTS.as_millis() as u64;
+            self.last_used.store(earlier, Relaxed);
+        }
+    }
+
     /// This connection uses so many bytes more.
     pub(super) fn hold(&self, bytes: usize) {
         let held = self.used_bytes.fetch_add(bytes, Relaxed) + bytes;
@@ -571,6 +584,7 @@ impl Connection {
 impl Call {
     pub(super) fn begin(connection: Arc<Connection>) -> Arc<Call> {
         connection.note_use();
+        connection.has_call_ended.store(false, Relaxed);
         connection.hold(CALL_BYTES);
         Arc::new(Call {
             connection,
@@ -631,6 +645,7 @@ impl Drop for Held {
 impl Drop for Call {
     fn drop(&mut self) {
         self.connection.release(CALL_BYTES);
+        self.connection.has_call_ended.store(true, Relaxed);
     }
 }
 

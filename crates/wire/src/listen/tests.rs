@@ -14,6 +14,7 @@ const SOON: Duration = Duration::from_secs(20);
 
 /// More than the system takes for a reader that pauses.
 const LARGE: usize = 8 << 20;
+const MEDIUM: usize = 768 << 10;
 
 /// A web port on its own address.
 async fn web(limits: Limits) -> (Arc<Port>, SocketAddr) {
@@ -23,6 +24,7 @@ async fn web(limits: Limits) -> (Arc<Port>, SocketAddr) {
     let router = Router::new()
         .route("/", get(async || "here"))
         .route("/", post(async |body: String| body))
+        .route("/medium", get(async || "x".repeat(MEDIUM)))
         .route("/large", get(async || "x".repeat(LARGE)));
     tokio::spawn(port.clone().serve(listener, router, std::future::pending()));
     (port, address)
@@ -100,6 +102,27 @@ async fn a_newcomer_takes_the_place_of_the_idlest_of_the_address_that_has_most()
     let counted = exposition("x", &[&port]);
     let line = "x_refused_total{port=\"HTTPPort\",reason=\"places\"} 2\n";
     assert!(counted.contains(line), "{counted}");
+}
+
+#[tokio::test]
+async fn a_slow_download_outlives_connections_that_wait_for_their_next_request() {
+    // The second answer fits into the port's buffer: its call ends before its bytes are sent.
+    for (path, length) in [("large", LARGE), ("medium", MEDIUM)] {
+        let (port, address) = web(few(3)).await;
+        port.set_buffer_bytes(2 * MEDIUM);
+        let mut download = dial(2, address).await;
+        let request = format!("GET /{path} HTTP/1.0\r\n\r\n");
+        download.write_all(request.as_bytes()).await.unwrap();
+        let mut answer = vec![download.read_u8().await.unwrap()];
+        let mut leaked = Vec::new();
+        for _ in 0..20 {
+            let mut stream = dial(2, address).await;
+            ask(&mut stream).await.unwrap();
+            leaked.push(stream);
+        }
+        let read = tokio::time::timeout(SOON, download.read_to_end(&mut answer));
+        assert!(read.await.unwrap().unwrap() > length, "{path}");
+    }
 }
 
 #[tokio::test]
