@@ -104,6 +104,7 @@ def files():
     assert one.get_object(Bucket="one", Key="spaced", PartNumber=1).get("ContentRange") == "bytes 0-6/7"
     one.put_object(Bucket="one", Key="empty", Body=b"")
     assert refused("InvalidRange", one.get_object, Bucket="one", Key="empty", Range="bytes=0-99")["ActualObjectSize"] == "0"
+    assert send("GET", "/one/empty", {"Range": "bytes=-8"}) == 200
     one.put_object(Bucket="one", Key="digits", Body=b"123456789")
     assert refused("InvalidRange", one.get_object, Bucket="one", Key="digits", Range="bytes=9-")["ActualObjectSize"] == "9"
     copied = one.copy_object(Bucket="one", Key="summed", CopySource="one/digits", ChecksumAlgorithm="CRC32")
@@ -240,6 +241,7 @@ def uploads():
     wrong = [parts[0], {"PartNumber": 2, "ETag": '"0123"'}]
     refused("InvalidPart", one.complete_multipart_upload, **upload, MultipartUpload={"Parts": wrong})
     one.complete_multipart_upload(**upload, MultipartUpload={"Parts": parts})
+    refused("NoSuchUpload", other.complete_multipart_upload, **upload, MultipartUpload={"Parts": parts[:1]})
     assert body(other.get_object(Bucket="one", Key="half")) == large[3:6000003] + b"small"
     upload["UploadId"] = one.create_multipart_upload(Bucket="one", Key="half", ChecksumAlgorithm="SHA256")["UploadId"]
     only = one.upload_part(**upload, PartNumber=1, Body=b"small", ChecksumAlgorithm="SHA256")
@@ -250,8 +252,10 @@ def uploads():
     assert one.complete_multipart_upload(**whole, MpuObjectSize=5, ChecksumSHA256=sum_of_sums)["ChecksumSHA256"] == f"{sum_of_sums}-1"
     upload["UploadId"] = one.create_multipart_upload(Bucket="one", Key="half")["UploadId"]
     only = one.upload_part(**upload, PartNumber=1, Body=b"small", ChecksumAlgorithm="CRC32")
-    done = one.complete_multipart_upload(**upload, MultipartUpload={"Parts": [{"PartNumber": 1, "ETag": only["ETag"]}]})
-    assert (done["ChecksumType"], done["ChecksumCRC32"]) == ("FULL_OBJECT", crc32(b"small"))
+    # A client that has lost the answer asks again.
+    for node in (one, other):
+        done = node.complete_multipart_upload(**upload, MultipartUpload={"Parts": [{"PartNumber": 1, "ETag": only["ETag"]}]})
+        assert (done["ChecksumType"], done["ChecksumCRC32"]) == ("FULL_OBJECT", crc32(b"small"))
     # Without a type, a checksum of the checksums is verified, too.
     whole["UploadId"] = upload["UploadId"] = one.create_multipart_upload(Bucket="one", Key="half")["UploadId"]
     one.upload_part(**upload, PartNumber=1, Body=b"small", ChecksumAlgorithm="SHA256")
@@ -295,6 +299,11 @@ def refusals():
     refused("InvalidArgument", one.copy_object, Bucket="one", Key="c", CopySource="one/copy", CopySourceIfMatch="")
     assert send("DELETE", "/bare?uploadId=5") == 501
     assert send("POST", "/one?delete=", data=b"<Delete><Object><Key>c<![CDATA[opy]]></Key></Object></Delete>") == 501
+    # The list of names was damaged on its way.
+    meant = b"<Delete><Object><Key>b</Key></Object></Delete>"
+    for checksum in ({"Content-MD5": base64.b64encode(hashlib.md5(meant).digest()).decode()}, {"x-amz-checksum-crc32": crc32(meant)}):
+        assert send("POST", "/one?delete=", checksum, meant.replace(b">b<", b">c<")) == 400, checksum
+        assert send("POST", "/one?delete=", checksum, meant) == 200, checksum
     # As from a client that has the bucket in the name of the host.
     assert send("GET", "/?list-type=2") == 400
     assert send("GET", "/?max-keys=1") == 200

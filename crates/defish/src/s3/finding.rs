@@ -95,7 +95,8 @@ impl Node {
             }
         } else if let Ok(range) = dto::Range::parse(&range.unwrap_or_default()) {
             let outside = |_| outside_of_file(size);
-            (reading.range, is_partial) = (range.check(size).map_err(outside)?, true);
+            // The last bytes of an empty file are the whole file: `Content-Range` cannot name an empty range.
+            (reading.range, is_partial) = (range.check(size).map_err(outside)?, size > 0);
             // No checksum is stored for an arbitrary range.
             checksum_headers.clear();
         }
@@ -127,7 +128,8 @@ pub async fn download(reading: Reading) -> S3Result<Body> {
         Err(Ok(of_index)) => Err(of_index.into()),
         Err(Err(error)) => {
             tracing::error!("a download was refused: {error}");
-            let comfort = "The file is not lost while one of these stores may come back";
+            let comfort =
+                "A store that does not answer may still have a good copy: see `defish status`";
             Err(s3_error!(InternalError, "{error}. {comfort}"))
         }
     }

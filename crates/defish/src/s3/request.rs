@@ -75,7 +75,7 @@ impl Request {
         parse(name, &self.header(name).unwrap_or_default())
     }
 
-    /// The whole body, for all requests but those that bring a file.
+    /// The whole body, for all requests but those that bring a file. It can be read more than once.
     pub async fn body(&mut self) -> S3Result<Bytes> {
         let body = self.http.input.store_all_limited(XML_BYTES_MAX).await;
         body.map_err(|error| s3_error!(MaxMessageLengthExceeded, "{error}"))

@@ -70,54 +70,65 @@ impl Node {
         for part in &parts {
             md5.update(hex_simd::decode_to_vec(&part.etag).unwrap_or_default());
         }
+        let etag = format!("{}-{}", hex(md5.finalize()), parts.len());
         let mut complete = Complete {
             of,
             condition: Condition::default(),
-            etag: format!("{}-{}", hex(md5.finalize()), parts.len()),
+            etag: etag.clone(),
             parts,
             headers: Headers::new(),
         };
         let (of, after, most) = (complete.of.clone(), 0, PARTS);
         let all_parts = Question::UploadParts(ListParts { of, after, most });
-        match self.index.query(all_parts).await {
+        // All that the answer needs is read before the command. If a later query failed, its error would say that nothing was changed.
+        let mut file = match self.index.query(all_parts).await {
             // This may be a retry for an upload that is complete. Then the command gets the earlier answer, and else a refusal.
-            Err(error) if error.is(Why::NoSuchUpload) => complete.parts.clear(),
+            Err(error) if error.is(Why::NoSuchUpload) => {
+                complete.parts.clear();
+                let file = self.index.find(&request.bucket, &request.key).await?.file;
+                // If the file was replaced or deleted meanwhile, the answer has no checksum.
+                let file = file.filter(|file| file.id == complete.of.upload);
+                file.unwrap_or_default()
+            }
             uploaded => {
-                let uploaded: UploadParts = uploaded?;
-                let kept = uploaded.file.inline.clone().unwrap_or_default();
-                let checksum = whole_checksum(request, uploaded, &complete.parts)?;
+                let UploadParts { file, parts, .. } = uploaded?;
+                let kept = file.inline.clone().unwrap_or_default();
+                let checksum = whole_checksum(request, &file, parts, &complete.parts)?;
                 complete.headers.extend(as_header(&checksum));
                 complete.condition = match has_write_conditions(request) {
                     true => self.write_condition(request).await?,
                     false => Condition::decode(kept).map_err(S3Error::internal_error)?,
                 };
+                file
             }
-        }
-        // `named` has the id and the ETag of the new file.
+        };
+        file.headers.extend(complete.headers.clone());
         let named: Named = expect_kind(self.index.append_once(Order::Complete(complete)).await?)?;
-        // Read the checksum from the stored file: if this request is a retry, there were no parts to compute it from.
-        let file = self.index.find(&request.bucket, &request.key).await?.file;
-        // If the file was replaced or deleted meanwhile, the response has no checksum.
-        let file = file.filter(|file| file.id == named.id).unwrap_or_default();
+        // The log repeats its first answer to each later request, whatever parts that lists.
+        if named.etag != etag {
+            let sentence = "the upload is complete, with other parts. Nothing was changed";
+            return Err(s3_error!(NoSuchUpload, "{sentence}"));
+        }
         Xml::response("CompleteMultipartUploadResult", |xml| {
             xml.add("Location", format!("/{}/{}", request.bucket, request.key));
             xml.add_path(request);
-            xml.add("ETag", format_args!("\"{}\"", named.etag));
+            xml.add("ETag", format_args!("\"{etag}\""));
             xml.add_checksums(checksums(&file));
         })
     }
 }
 
-/// The S3 checksum of the file that the `chosen` parts of an upload make, like `crc32=AAAAAA==`. It is empty if a part has no checksum.
+/// The S3 checksum that `file` gets from the `chosen` ones of its uploaded `parts`, like `crc32=AAAAAA==`. It is empty if a part has
+/// no checksum.
 ///
 /// # Errors
 /// The request names another checksum or size.
 fn whole_checksum(
     request: &Request,
-    uploaded: UploadParts,
+    file: &File,
+    mut parts: Vec<UploadPart>,
     chosen: &[UploadPart],
 ) -> S3Result<String> {
-    let mut parts = uploaded.parts;
     let position = |number: &u32| chosen.binary_search_by_key(number, |it| it.number);
     parts.retain(|part| position(&part.number).is_ok());
     let size: u64 = parts.iter().map(|part| part.size).sum();
@@ -128,7 +139,7 @@ fn whole_checksum(
     }
     // The client may have chosen the type when the upload began. `FULL_OBJECT`, the default, is a checksum of all bytes; the other
     // type is a checksum of the parts' checksums. A client that has chosen none may name either.
-    let kind = uploaded.file.headers.get(CHECKSUM_TYPE);
+    let kind = file.headers.get(CHECKSUM_TYPE);
     let computed = combined(&parts, kind.is_none_or(|it| it == b"FULL_OBJECT"));
     let of_sums = combined(&parts, false).filter(|_| kind.is_none());
     // A checksum of checksums ends with a hyphen and the number of parts. Clients may leave that out.

@@ -227,6 +227,11 @@ impl Node {
     /// Answers S3's DeleteObjects: removes the files that the request's body lists. The response says for each file that it is
     /// deleted, or that its condition (ETag, date or size) has failed. With `quiet`, the response has only the failures.
     pub async fn delete_many(&self, request: &mut Request, bucket: Path) -> Response {
+        // A name that was damaged on its way may be that of another file.
+        let http = &request.http;
+        let mut checks = Checks::new(http.headers.clone(), http.trailing_headers.clone());
+        checks.add(&request.body().await?);
+        checks.finish()?;
         let wanted: dto::Delete = request.xml().await?;
         if wanted.objects.len() > RECORDS {
             let sentence = format!("one request deletes at most {RECORDS} files");
