@@ -7,12 +7,12 @@ use anyhow::{Context as _, Result, bail};
 use defish_core::limits::RECORDS;
 use defish_core::model::{Buckets, List, Listed, Listing, Question};
 
-use super::printable;
+use super::{printable, remote::bare_name};
 use crate::index::{IndexClient, part_ids};
 
 /// `defish ls`: prints the buckets, the names in a bucket or a folder, or the holders of a file.
 pub async fn ls(index: &IndexClient, remote: &str) -> Result<()> {
-    let remote = remote.trim_start_matches('/');
+    let remote = bare_name(remote);
     let (bucket, key) = remote.split_once('/').unwrap_or((remote, ""));
     if bucket.is_empty() {
         let Buckets { buckets } = index.query(Question::Buckets(())).await?;

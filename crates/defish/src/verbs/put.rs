@@ -14,7 +14,7 @@ use tokio::{fs::File, time::timeout};
 use tokio_util::io::ReaderStream;
 use wire::task::spawn_blocking;
 
-use super::remote::{self, Remote, element, expect, read_xml, split_name};
+use super::remote::{self, Remote, bare_name, element, expect, read_xml, split_name};
 use super::transfer::{Progress, ending_signals, standard_stream};
 use crate::locked;
 
@@ -48,7 +48,7 @@ impl Put {
     /// Uploads the file. If `remote` ends with a slash, the name of the local file is appended.
     pub async fn run(self) -> Result<()> {
         let s3 = &self.s3.clone().open()?;
-        let mut path = self.remote.trim_start_matches('/').to_owned();
+        let mut path = bare_name(&self.remote).to_owned();
         if path.ends_with('/') {
             ensure!(self.local != Path::new("-"), "write a name after {path}");
             path += &self.local.file_name().unwrap_or_default().to_string_lossy();

@@ -176,9 +176,14 @@ fn date(now: SystemTime) -> String {
     iso_date(now)[..seconds].replace(['-', ':'], "") + "Z"
 }
 
+/// `BUCKET/NAME` without the `/` or `s3://` that people write before it.
+pub fn bare_name(remote: &str) -> &str {
+    remote.trim_start_matches("s3://").trim_start_matches('/')
+}
+
 /// The bucket and the name in `BUCKET/NAME`.
 pub fn split_name(remote: &str) -> Result<(&str, &str)> {
-    let split = remote.trim_start_matches('/').split_once('/');
+    let split = bare_name(remote).split_once('/');
     let split = split.filter(|(bucket, key)| !bucket.is_empty() && !key.is_empty());
     let advice = "write BUCKET/NAME, for example photos/cat.jpg";
     split.with_context(|| format!("{remote:?} is no file: {advice}"))
