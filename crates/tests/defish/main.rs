@@ -18,6 +18,7 @@ mod disk;
 mod disks;
 mod files;
 mod large;
+mod no_majority;
 mod repair;
 mod secure;
 
@@ -121,6 +122,21 @@ fn an_emptied_disk_is_filled_again() {
 }
 
 #[test]
+fn a_single_node_logs_that_it_has_lost_a_file() {
+    let mut files = Files::started(1);
+    let here = files.file("here");
+    std::fs::write(&here, [7; 5000]).unwrap();
+    files.says(1, &["put", &here, "photos/cat.jpg"]);
+    files.cluster.kill(1);
+    std::fs::remove_dir_all(files.cluster.data(1).join("files/parts")).unwrap();
+    files.cluster.start(1);
+    files.cluster.eventually("its log says so", SOON, |it| {
+        let log = it.log(1, Process::StateMachine);
+        log.contains("check this disk").then_some(())
+    });
+}
+
+#[test]
 fn a_node_leaves_when_others_have_its_files() {
     let mut files = Files::started(4);
     let (here, back) = (files.file("here"), files.file("back"));
@@ -194,6 +210,13 @@ fn folders_are_listed_and_stand_for_the_name_of_a_file() {
     let link = files.file("stdout");
     std::os::unix::fs::symlink("/proc/self/fd/1", &link).unwrap();
     assert_eq!(files.says(1, &["get", "photos/it's a cat", &link]), "meow");
+
+    // As `aws` writes names.
+    files.says(1, &["put", &here, "s3://photos/aws/"]);
+    let name = "s3://photos/aws/it's a cat";
+    assert_eq!(files.says(1, &["get", name, "-"]), "meow");
+    files.says(1, &["delete", name]);
+    assert_eq!(files.says(1, &["ls", "s3://photos"]), top);
 
     let refused = files.run(1, &["put", &here, "My_Photos/"]);
     let said = String::from_utf8_lossy(&refused.stderr);
