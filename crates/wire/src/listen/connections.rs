@@ -263,7 +263,7 @@ impl Port {
 
     /// The clock of this port, in milliseconds.
     fn now(&self) -> u64 {
-        // It does not begin at 0: that means "never", and `note_flush` subtracts `IDLE_BETWEEN_REQUESTS`.
+        // It does not begin at 0: that means "never", and `note_waiting` subtracts `IDLE_BETWEEN_REQUESTS`.
         let now = self.began.elapsed() + IDLE_BETWEEN_REQUESTS;
         u64::try_from(now.as_millis()).unwrap_or(u64::MAX)
     }
@@ -323,6 +323,8 @@ impl Port {
             let permit = tokio::time::timeout(GIVING_WAY, self.slots.clone().acquire_owned());
             slot.permit = Some(permit.await.ok()?.ok()?);
         }
+        // Only now, or the new connection would have been chosen to be closed.
+        slot.connection.note_waiting();
         Some(slot)
     }
 
@@ -544,9 +546,16 @@ impl Connection {
         self.last_used.store(self.port.now(), Relaxed);
     }
 
-    /// The system has taken all bytes that were written. If they end an answer over HTTP/1, the connection waits for its next request.
+    /// The system has taken all bytes that were written. They may have been the end of an answer.
     pub(super) fn note_flush(&self) {
-        if self.port.protocol == Protocol::Web && self.has_call_ended.swap(false, Relaxed) {
+        if self.has_call_ended.swap(false, Relaxed) {
+            self.note_waiting();
+        }
+    }
+
+    /// The connection waits for a request: see [`IDLE_BETWEEN_REQUESTS`].
+    fn note_waiting(&self) {
+        if self.port.protocol == Protocol::Web {
             let earlier = self.port.now() - IDLE_BETWEEN_REQUESTS.as_millis() as u64;
             self.last_used.store(earlier, Relaxed);
         }

@@ -39,7 +39,7 @@ pub const UNSENT_BYTES: u32 = 128 << 10;
 /// system would reset it, and a caller that is still sending would see a broken pipe in the place of the refusal.
 pub const LINGERING: Duration = Duration::from_secs(2);
 
-/// On a port for HTTP/1, a connection that waits for its next request counts as idle for so much longer than it is. Its client just
+/// On a port for HTTP/1, a connection that waits for a request counts as idle for so much longer than it is. Its client just
 /// connects again, while a slow transfer that is closed must begin anew. A transfer that stands still for longer is closed first.
 pub const IDLE_BETWEEN_REQUESTS: Duration = Duration::from_secs(10);
 

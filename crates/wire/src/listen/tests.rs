@@ -126,6 +126,16 @@ async fn a_slow_download_outlives_connections_that_wait_for_their_next_request()
 }
 
 #[tokio::test]
+async fn a_connection_that_never_asked_does_not_outlive_one_that_asks() {
+    let (_port, address) = web(few(2)).await;
+    let _silent = dial(2, address).await;
+    let mut asking = dial(2, address).await;
+    ask(&mut asking).await.unwrap();
+    ask(&mut dial(2, address).await).await.unwrap();
+    ask(&mut asking).await.unwrap();
+}
+
+#[tokio::test]
 async fn what_is_kept_stays_and_is_no_more_than_half() {
     let port = Port::new("RPCPort", Protocol::Grpc, few(4));
     let ends = Ends {
