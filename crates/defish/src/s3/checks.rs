@@ -127,7 +127,7 @@ impl Checks {
         if let Some(expected) = self.headers.get("content-md5") {
             let expected = BASE64_STANDARD.decode(expected).unwrap_or_default();
             if expected.len() != md5.len() {
-                let sentence = "Content-MD5 must be 16 bytes in base64. Nothing was stored";
+                let sentence = "Content-MD5 must be 16 bytes in base64. Nothing was changed";
                 return Err(s3_error!(InvalidDigest, "{sentence}"));
             }
             if expected != md5[..] {
@@ -156,7 +156,7 @@ impl Checks {
 
 /// The answer when a checksum differs.
 pub fn checksum_mismatch() -> s3s::S3Error {
-    let sentence = "the checksum is of other bytes. Nothing was stored";
+    let sentence = "the checksum is of other bytes. Nothing was changed";
     s3_error!(BadDigest, "{sentence}")
 }
 
