@@ -18,7 +18,7 @@ use config::Config;
 use wire::listen::Port;
 use wire::raft::NodeReference;
 use wire::tls::newcomers::Secrets;
-use wire::tls::{ClientConfig, Identity, TlsError, believing, heard_plain_text};
+use wire::tls::{ClientConfig, Identity, SECURED_FILE, TlsError, believing, heard_plain_text};
 
 /// How often the files are read.
 const PAUSE: Duration = Duration::from_secs(2);
@@ -115,8 +115,10 @@ impl Security {
                 Some(identity) => port.secure(identity.clone()),
                 None => loaded?,
             }
+            // `raft` writes this file a moment after the first certificate, and again when plain text ends.
+            let is_noted = config.data_dir.join(SECURED_FILE).exists();
             anyhow::ensure!(
-                self.is_tls_only || !self.has_plain_text_ended(config),
+                self.is_tls_only || !is_noted || !self.has_plain_text_ended(config),
                 "the cluster is secure from now on: the file store begins again, and hears only clients that call https://"
             );
         }

@@ -1,6 +1,6 @@
 //! The file store of a secure cluster.
 
-use wire::tls::{AUTHORITY_FILE, Authority};
+use wire::tls::{AUTHORITY_FILE, Authority, SECURED_FILE};
 
 use crate::clients::{installed, use_by};
 use crate::cluster::Process;
@@ -26,6 +26,26 @@ fn a_stranger_reaches_no_byte() {
     let back = files.file("back");
     files.says(2, &["get", "one/large", &back]);
     assert_eq!(std::fs::metadata(back).unwrap().len(), 3 << 20);
+}
+
+/// `raft` writes its first certificate, syncs it, and only then notes that plain text still counts. This test writes both in its place.
+#[test]
+fn a_first_certificate_alone_does_not_end_plain_text() {
+    let mut files = Files::started(1);
+    let (here, data) = (files.file("here"), files.cluster.data(1));
+    std::fs::write(&here, [7; 5000]).unwrap();
+    let (folder, name) = AUTHORITY_FILE.split_once('/').unwrap();
+    let new = data.join("new");
+    std::fs::create_dir(&new).unwrap();
+    std::fs::write(new.join(name), Authority::make().unwrap()).unwrap();
+    std::fs::rename(new, data.join(folder)).unwrap();
+    files.cluster.eventually("clients may use TLS", SOON, |_| {
+        data.join(AUTHORITY).exists().then_some(())?;
+        let put = files.run(1, &["put", &here, "photos/cat.jpg"]);
+        put.status.success().then_some(())
+    });
+    std::fs::write(data.join(SECURED_FILE), "").unwrap();
+    files.cluster.exited(1, Process::StateMachine, SOON);
 }
 
 #[test]

@@ -18,7 +18,12 @@ use crate::shared::DaemonState;
 /// Writes down whether plain text is heard. If the disk is full, the agreement in the log still says it.
 pub fn note_plain_text(data: &Path, is_heard: bool) {
     let text = if is_heard { UNTIL_CLOSED } else { "" };
-    let _ = std::fs::write(data.join(SECURED_FILE), text);
+    // The file store reads this file at any time, and takes an empty one for the end of plain text. So it must appear with its text.
+    let file = data.join(SECURED_FILE);
+    let new = file.with_extension("new");
+    let replaced = std::fs::write(&new, text).and_then(|()| std::fs::rename(&new, &file));
+    // On a full disk, the old file can still be emptied.
+    let _ = replaced.or_else(|_| std::fs::write(file, text));
 }
 
 /// Why a node without a certificate cannot go on in a cluster that is secure for good.
