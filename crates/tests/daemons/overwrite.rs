@@ -132,19 +132,25 @@ fn disk_use(folder: &Path) -> u64 {
     entries.flatten().map(|entry| of(&entry.path())).sum()
 }
 
+/// Each round through all keys has a deadline of its own. One deadline for all would test the speed of the disk.
+fn await_written(cluster: &Cluster, writers: &Overwriters, bytes: u64) {
+    while writers.bytes() < bytes {
+        let next = bytes.min(writers.bytes() + STATE_BYTES);
+        cluster.eventually("the writes go on", PATIENCE, |_| {
+            (writers.bytes() >= next).then_some(())
+        });
+    }
+}
+
 fn overwrite(cluster: &mut Cluster, leader: usize) {
     let writers = Overwriters::start(PLAN, cluster.address(leader));
-    cluster.eventually("half of it is written", PATIENCE, |_| {
-        (writers.bytes() >= TOTAL_BYTES / 2).then_some(())
-    });
+    await_written(cluster, &writers, TOTAL_BYTES / 2);
     // Writes go on meanwhile: newer snapshots are taken, and the one that was begun is gone on with.
     // Not the introducer, which would first look for somebody who tells it that there is a cluster.
     let mut others = cluster.numbers().rev();
     let victim = others.find(|node| *node != leader).unwrap();
     loses_its_disk_and_comes_back(cluster, victim, leader);
-    cluster.eventually("all of it is written", PATIENCE, |_| {
-        (writers.bytes() >= TOTAL_BYTES).then_some(())
-    });
+    await_written(cluster, &writers, TOTAL_BYTES);
     let all: Vec<usize> = cluster.numbers().collect();
     let index = cluster.status(leader).unwrap().commit_index;
     cluster.wait_for_applied(&all, index, PATIENCE);
