@@ -2,6 +2,9 @@
 # For scripts/test and .ci/run: runs the parts of a check, some side by side, and says how long each took. A part that fails
 # does not end the others. When the script ends, all parts that still run are ended.
 
+# So much of the output of a failed part is printed again at the end: a service for CI may keep only the end.
+readonly REPEATED_LINES=40 REPEATED_COLUMNS=300
+
 logs=$(mktemp -d)
 failed=0
 
@@ -31,7 +34,7 @@ start() {
 await() {
   local result=passed
   wait "$(cat "$logs/$1.pid")" || result=FAILED
-  if [ $result = FAILED ]; then failed=1; fi
+  if [ $result = FAILED ]; then failed=1 && echo "$1" >>"$logs/failed"; fi
   rm "$logs/$1.pid"
   printf '%-28s %4d s  %s\n' "$1" "$(cat "$logs/$1.seconds")" $result >>"$logs/summary"
 }
@@ -39,7 +42,7 @@ await() {
 # part NAME COMMAND...: runs a part to its end.
 part() {
   printf '\n==== %s\n' "$1"
-  start "$@"
+  start "$@" > >(tee -i "$logs/$1.log") 2>&1
   await "$1"
 }
 
@@ -51,8 +54,16 @@ join() {
   cat "$logs/$1.log"
 }
 
-# Prints the time of each part, and ends the script: with 1 if a part has failed.
+# show_failure NAME: the output of a part from its first failure on, or else its end.
+show_failure() {
+  printf '\n==== why "%s" has failed\n' "$1"
+  local log=$logs/$1.log
+  { grep -aE -m 1 -A $REPEATED_LINES 'panicked at|^BROKEN|^error|^E  ' "$log" || tail -n $REPEATED_LINES "$log"; } | cut -c "-$REPEATED_COLUMNS"
+}
+
+# Prints why parts have failed, and the time of each part. Ends the script: with 1 if a part has failed.
 finish() {
+  if [ $failed != 0 ]; then while read -r name; do show_failure "$name"; done <"$logs/failed"; fi
   printf '\n==== time; some parts ran side by side\n%s\n%-28s %4d s\n' "$(cat "$logs/summary")" all $SECONDS
   exit $failed
 }
