@@ -52,9 +52,6 @@ const CONFIRMATION_DEADLINE: Duration = Duration::from_secs(1);
 /// How many wait for that at the same time. Others wait until there is room.
 const CONFIRMED_AT_ONCE: usize = 1024;
 
-/// How `raft` ends its text about an unknown outcome.
-const ASK_AGAIN: &str = ". Within a session, ask again with the same sequence";
-
 /// Why there is no answer of the index.
 #[derive(Debug, thiserror::Error)]
 pub enum IndexError {
@@ -83,7 +80,9 @@ impl From<ClientError> for IndexError {
             ClientError::TimedOut(why) | ClientError::Overloaded(why) => Self::NoAnswer(format!(
                 "No answer in time: {why}. Nothing was changed: try again. raft-client status shows the nodes"
             )),
-            ClientError::OutcomeUnknown(why) => Self::Unknown(why.replace(ASK_AGAIN, "")),
+            ClientError::OutcomeUnknown(why) => {
+                Self::Unknown(why.replace(wire::status::ASK_AGAIN, ""))
+            }
             other => Self::NoAnswer(other.to_string()),
         }
     }

@@ -189,3 +189,31 @@ fn leadership_leaves_a_node_whose_state_machine_is_gone() {
     let log = cluster.log(leader, Process::Raft);
     assert!(log.contains("the heir was told"), "nobody was told");
 }
+
+/// A leader knows for up to one heartbeat that it has lost its majority, and only then steps down. `raft-client` must have the same exit
+/// code before and after.
+#[test]
+fn without_a_majority_no_session_is_opened_and_no_entry_is_in_doubt() {
+    let mut cluster = Cluster::new(3);
+    cluster.start_all();
+    let leader = cluster.wait_for_voters(3, SOON);
+    for follower in cluster.numbers().filter(|node| *node != leader) {
+        cluster.kill(follower);
+    }
+    let mut client = cluster.client(leader);
+    cluster.eventually("the leader has stepped down", SOON, |cluster| {
+        let request = pb::RegisterSessionRequest {
+            timeout_ms: 50,
+            ..Default::default()
+        };
+        let answer = cluster.block_on(client.register_session(request));
+        let status = answer.unwrap_err();
+        let (kind, said) = (wire::status::detail_of(&status)?.kind(), status.message());
+        let has_stepped_down = said.contains("no leader is known");
+        if has_stepped_down || said.contains("there is no majority") {
+            assert_eq!(kind, ErrorKind::NoLeader, "{said}");
+        }
+        assert!(!said.contains("entry"), "{said}");
+        has_stepped_down.then_some(())
+    });
+}

@@ -63,6 +63,9 @@ pub fn is_surely_unwritten(kind: ErrorKind) -> bool {
     meaning_of(kind).1
 }
 
+/// How a node ends its sentence about an entry whose outcome is unknown.
+pub const ASK_AGAIN: &str = ". Within a session, ask again with the same sequence";
+
 /// The name of a kind, such as `NO_LEADER`.
 pub fn name_of(kind: ErrorKind) -> &'static str {
     let name = kind.as_str_name();

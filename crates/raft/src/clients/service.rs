@@ -14,7 +14,7 @@ use wire::listen::Call;
 use wire::raft::raft_server::Raft;
 use wire::raft::{self as pb, ErrorKind, RecoverStep, Role};
 use wire::state_machine::OutcomeKind as Kind;
-use wire::status::detail_of;
+use wire::status::{ASK_AGAIN, detail_of};
 
 use crate::clients::access::{self, with_audit_log};
 use crate::clients::call_stream::{self, ManyReplies};
@@ -248,11 +248,30 @@ impl ClientService {
                 say!(info, "PUTENTRY-X", "timed out: {reason}");
                 let sentence = format!(
                     "no answer came in time: {reason}. An entry may have been appended all the same, and may \
-                     yet be applied. Within a session, ask again with the same sequence"
+                     yet be applied{ASK_AGAIN}"
                 );
                 self.refuse(ErrorKind::OutcomeUnknown, &sentence)
             }
         }
+    }
+
+    /// On the leader: opens a session, and returns its id. If that fails, the client has sent no entry yet, and nobody will use the
+    /// session. So no error says that an entry may have been appended.
+    async fn open_session(&self, deadline: Instant) -> Result<Index, Status> {
+        let is_unknown = |detail: pb::ErrorDetail| detail.kind() == ErrorKind::OutcomeUnknown;
+        match self.append(Payload::RegisterSession, deadline).await {
+            Err(status) if detail_of(&status).is_some_and(is_unknown) => {}
+            opened => return Ok(opened?.0.index),
+        }
+        let facts = Facts::gather(&self.shared, self.shared.inspect_core().await.as_ref());
+        // A leader without a majority steps down at its next heartbeat. The client gets the same kind of error before and after that.
+        let kind = match facts.voters {
+            Some((_, _, true)) => ErrorKind::OutcomeUnknown,
+            _ => ErrorKind::NoLeader,
+        };
+        let reason = facts.why_not();
+        let reason = reason.as_deref().unwrap_or("no majority has confirmed it");
+        self.refuse(kind, &format!("no session was opened in time: {reason}"))
     }
 
     /// Appends a `Skip` entry, with which an operator makes all nodes skip the entry at `index`. Replies with the index of the `Skip`
@@ -365,8 +384,10 @@ impl ClientService {
             ),
             Answer::Unknown => self.refuse(
                 ErrorKind::OutcomeUnknown,
-                "this node leads no more, or is stopping: the entry may have been appended, and whether it will \
-                 be applied is not known. Within a session, ask again with the same sequence",
+                &format!(
+                    "this node leads no more, or is stopping: the entry may have been appended, and whether it will \
+                     be applied is not known{ASK_AGAIN}"
+                ),
             ),
             Answer::Refused(refusal) => Err(self.refused(&refusal)),
         }
@@ -863,9 +884,8 @@ impl Raft for ClientService {
         let forward =
             |mut raft: Calls, request| async move { raft.register_session(request).await };
         self.at_leader(&admitted, &request, IfBroken::Harmless, forward, || async {
-            let opened = self.append(Payload::RegisterSession, admitted.deadline);
             Ok(Response::new(pb::RegisterSessionReply {
-                session: opened.await?.0.index,
+                session: self.open_session(admitted.deadline).await?,
                 cluster_id: wire::id_bytes(admitted.cluster.0),
                 leader: self.shared.leader_reference(),
             }))
