@@ -150,6 +150,8 @@ pub struct Around {
     pub disk: (u64, u64),
     /// Parts that have arrived since the last time.
     pub arrived: Vec<u64>,
+    /// Since the last time, a reader has found a copy on this disk damaged or gone.
+    pub has_new_damage: bool,
 }
 
 /// A part on the disk.
@@ -241,6 +243,8 @@ pub struct Keeper {
     has_failed: bool,
     /// For how many full walks in a row that was so.
     failed_walks: u32,
+    /// A reader has found damage since the last walk began.
+    has_damage: bool,
     /// This walk has left some checks to the next one.
     are_checks_left: bool,
     /// This walk copies only parts that at most so many reachable stores hold. With [`COPIES`] it is a full walk, which does everything.
@@ -292,6 +296,7 @@ impl Keeper {
             Done::Nothing => Task::LookAround,
             // Step 2: if a report is due, tell the index which copies this store has gained (`takes`) and lost (`lacks`).
             Done::Around(around) => {
+                self.has_damage |= around.has_new_damage;
                 self.around = around;
                 self.arrived.extend(mem::take(&mut self.around.arrived));
                 self.undecided.retain(|id| !self.arrived.contains(id));
@@ -431,8 +436,9 @@ impl Keeper {
         } else if self.last_shortage.to_replace > 0 {
             // A copy that fails again and again is tried less and less often.
             (self.stuck_for() / 4).clamp(brief, self.pace.walk)
-        } else if index.lacking_holders() > 0 && !holds_all {
-            // This store may have missed an upload. Or a part is damaged for good: so the pause doubles after each failure.
+        } else if self.has_damage || (index.lacking_holders() > 0 && !holds_all) {
+            // This store has a copy to repair, or may have missed an upload. Damage may be for good, so the pause doubles after each
+            // failure.
             let factor = 2u32.saturating_pow(self.failed_walks);
             (self.pace.walk_if_holders_lack(index) * factor).min(self.pace.walk)
         } else {
@@ -459,7 +465,7 @@ impl Keeper {
 
     fn begin_walk(&mut self, max_reachable_holders: usize) {
         self.failed.clear();
-        (self.checked_bytes, self.are_checks_left) = (0, false);
+        (self.checked_bytes, self.are_checks_left, self.has_damage) = (0, false, false);
         (self.page_from, self.max_reachable_holders) = (Some(0), max_reachable_holders);
     }
 
@@ -1055,6 +1061,25 @@ mod tests {
         assert_eq!(minutes(|it| it.index.on_two = 0), 60);
         assert_eq!(minutes(|it| it.index.held = [(1, 1), (3, 1)].into()), 60);
         assert_eq!(minutes(|it| it.index.held = [(1, 3_000_000)].into()), 17);
+    }
+
+    #[test]
+    fn damage_that_a_reader_finds_brings_one_early_walk() {
+        let mut keeper = keeper_that_has_missed_a_part();
+        keeper.around.index.on_two = 0;
+        // The disk tells it once.
+        for has_new_damage in [true, false] {
+            let around = Around {
+                has_new_damage,
+                ..keeper.around.clone()
+            };
+            keeper.next(Duration::ZERO, Done::Around(around));
+        }
+        // Otherwise the loss of store 5 would begin a walk.
+        keeper.missing.clear();
+        assert_eq!(minutes_until_walk(&mut keeper), 1);
+        keeper.page_from = None;
+        assert_eq!(minutes_until_walk(&mut keeper), 60);
     }
 
     #[test]

@@ -19,6 +19,7 @@ use std::io::{self, ErrorKind, IoSliceMut, Write as _};
 use std::ops::RangeInclusive;
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::mpsc::{self, Sender};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime};
@@ -83,6 +84,8 @@ pub struct Disk {
     ids: Mutex<BTreeSet<u64>>,
     /// Those that have come since somebody asked.
     arrived: Mutex<Vec<u64>>,
+    /// See [`Disk::take_new_damage`].
+    has_new_damage: AtomicBool,
     /// When the disk has last refused a part.
     write_failed: Mutex<Option<Instant>>,
     /// Locked while this process has the folder.
@@ -129,6 +132,7 @@ impl Disk {
             ids: Mutex::new(ids_in(&folder.join("parts")).with_context(name)?),
             // The ids of new parts, for the repair task.
             arrived: Mutex::default(),
+            has_new_damage: AtomicBool::default(),
             probe: Probe::start(folder.join("mark")),
             to_store,
             arriving: Arc::new(Semaphore::new(ARRIVING_MAX)),
@@ -213,10 +217,10 @@ impl Disk {
     /// Reads some bytes of a part. The caller checks them: it has the checksums from the log.
     ///
     /// # Errors
-    /// [`ErrorKind::NotFound`] when there is no such part, [`ErrorKind::UnexpectedEof`] when it is too short. A part that is there and
+    /// [`ErrorKind::NotFound`] when there is no such part, [`ErrorKind::UnexpectedEof`] when it is too short. A part of this store that
     /// cannot be read is checked soon.
     pub fn read(&self, id: u64, from: u64, length: usize) -> io::Result<Bytes> {
-        let file = File::open(self.path(id))?;
+        let file = File::open(self.path(id)).inspect_err(|_| drop(self.note_suspect(id)))?;
         let mut bytes = Vec::with_capacity(length);
         while bytes.len() < length {
             // To clear the memory first would take as long as to read.
@@ -277,6 +281,11 @@ impl Disk {
         std::mem::take(&mut locked(&self.arrived))
     }
 
+    /// Whether [`Disk::note_suspect`] has named a part of this store since the last call.
+    pub fn take_new_damage(&self) -> bool {
+        self.has_new_damage.swap(false, Relaxed)
+    }
+
     /// Remembers that a part was read whole and is good.
     ///
     /// # Errors
@@ -290,7 +299,12 @@ impl Disk {
     /// # Errors
     /// When the disk fails.
     pub fn note_suspect(&self, id: u64) -> io::Result<()> {
-        File::open(self.path(id))?.set_modified(SystemTime::UNIX_EPOCH)
+        let noted =
+            File::open(self.path(id)).and_then(|it| it.set_modified(SystemTime::UNIX_EPOCH));
+        // Also if its file is gone: a walk notices that without a date.
+        let is_here = locked(&self.ids).contains(&id);
+        self.has_new_damage.fetch_or(is_here, Relaxed);
+        noted
     }
 
     /// Writes good bytes over damaged ones, and syncs them. The part counts as never checked afterwards, since more may be damaged.
@@ -575,6 +589,23 @@ mod tests {
         disk.delete(7).unwrap();
         assert_eq!(disk.read(7, 0, 1).unwrap_err().kind(), ErrorKind::NotFound);
         assert_eq!(arriving(&disk.folder), 0);
+    }
+
+    #[tokio::test]
+    async fn the_keeper_hears_once_of_a_part_that_is_short_or_gone() {
+        let folder = tempfile::tempdir().unwrap();
+        let disk = Arc::new(Disk::open(folder.path()).unwrap());
+        for id in 1..=3 {
+            store(&disk, id, b"meow").await.unwrap();
+        }
+        fs::write(disk.path(1), "me").unwrap();
+        fs::remove_file(disk.path(2)).unwrap();
+        // The third is good, and the fourth never was here.
+        let heard = [1, 2, 3, 4].map(|id| {
+            let _ = disk.read(id, 0, 4);
+            disk.take_new_damage()
+        });
+        assert_eq!(heard, [true, true, false, false]);
     }
 
     #[tokio::test]

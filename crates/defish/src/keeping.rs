@@ -92,6 +92,7 @@ impl Node {
             stores,
             disk: self.own.disk.run(Disk::room_to_report).await?,
             arrived: self.own.disk.take_arrived(),
+            has_new_damage: self.own.disk.take_new_damage(),
         })
     }
 

@@ -435,6 +435,7 @@ impl World {
                     reachable: up,
                     disk: (DISK, node.free()),
                     arrived: std::mem::take(&mut node.arrived),
+                    has_new_damage: false,
                 })
             }
             Task::Ask(_) | Task::Send(_) if is_cut => Done::Failed,
