@@ -10,6 +10,7 @@
 //! - [`secure`] says who speaks TLS.
 //! - [`verbs`] is the command line.
 
+mod checksum;
 mod disk;
 mod health;
 mod index;

@@ -252,6 +252,8 @@ def uploads():
     assert one.complete_multipart_upload(**whole, MpuObjectSize=5, ChecksumSHA256=sum_of_sums)["ChecksumSHA256"] == f"{sum_of_sums}-1"
     upload["UploadId"] = one.create_multipart_upload(Bucket="one", Key="half")["UploadId"]
     only = one.upload_part(**upload, PartNumber=1, Body=b"small", ChecksumAlgorithm="CRC32")
+    wrong = [{"PartNumber": 1, "ETag": only["ETag"], "ChecksumCRC32": crc32(b"other")}]
+    refused("InvalidPart", one.complete_multipart_upload, **upload, MultipartUpload={"Parts": wrong})
     # A client that has lost the answer asks again.
     for node in (one, other):
         done = node.complete_multipart_upload(**upload, MultipartUpload={"Parts": [{"PartNumber": 1, "ETag": only["ETag"]}]})
@@ -308,6 +310,7 @@ def refusals():
     assert send("GET", "/?list-type=2") == 400
     assert send("GET", "/?max-keys=1") == 200
     assert send("PUT", "/bare", data=b"a file without a name") == 400
+    assert send("PUT", "/one/c", {"x-amz-checksum-crc32": crc32(b"3"), "x-amz-checksum-crc32c": "AAAAAA=="}, b"3") == 400
     assert send("PUT", "/one/c", {"x-amz-checksum-sha512": "AAAA"}) == 501
     refused("NotImplemented", one.create_bucket, Bucket="locked", ObjectLockEnabledForBucket=True)
     assert post_form("c", **{"x-amz-server-side-encryption": "AES256"}) == 501

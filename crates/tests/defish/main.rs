@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used)]
 
+mod checksums;
 mod clients;
 #[path = "../daemons/cluster/mod.rs"]
 mod cluster;

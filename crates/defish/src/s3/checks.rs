@@ -3,72 +3,22 @@
 use axum::http::HeaderMap;
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
-use crc_fast::{CrcAlgorithm, checksum_combine};
+use crc_fast::checksum_combine;
 use defish_core::model::UploadPart;
 use md5::{Digest as _, Md5};
-use ring::digest::{Context, SHA1_FOR_LEGACY_USE_ONLY, SHA256};
 use s3s::{S3Result, TrailingHeaders, s3_error};
 
+pub use crate::checksum::{CHECKSUM_NAMES, CHECKSUM_PREFIX};
+use crate::checksum::{Sum, crc_algorithm, crc_text};
 use crate::hex;
-
-/// The header of a checksum is called so, followed by the name of its kind. A client that computes one while it sends has it in a trailer, which
-/// `x-amz-trailer` announces.
-pub const CHECKSUM_PREFIX: &str = "x-amz-checksum-";
 
 /// The header that says of what the checksum is: of all bytes of a file, or of the checksums of its parts.
 pub const CHECKSUM_TYPE: &str = "x-amz-checksum-type";
-
-/// The names of all kinds.
-pub const CHECKSUM_NAMES: [&str; 5] = ["crc32", "crc32c", "crc64nvme", "sha1", "sha256"];
 
 /// The header of a checksum in base64 that has its name in front: `crc32=AAAAAA==`.
 pub fn as_header(checksum: &str) -> Option<(String, Vec<u8>)> {
     let (name, sum) = checksum.split_once('=')?;
     Some((format!("{CHECKSUM_PREFIX}{name}"), sum.into()))
-}
-
-/// A checksum while the bytes come.
-enum Sum {
-    Crc(crc_fast::Digest),
-    Sha(Context),
-}
-
-fn algorithm(name: &str) -> Option<CrcAlgorithm> {
-    match name {
-        "crc32" => Some(CrcAlgorithm::Crc32IsoHdlc),
-        "crc32c" => Some(CrcAlgorithm::Crc32Iscsi),
-        "crc64nvme" => Some(CrcAlgorithm::Crc64Nvme),
-        _ => None,
-    }
-}
-
-fn crc_text(name: &str, crc: u64) -> String {
-    let unused = if name == "crc64nvme" { 0 } else { 4 };
-    BASE64_STANDARD.encode(&crc.to_be_bytes()[unused..])
-}
-
-impl Sum {
-    fn new(name: &str) -> Sum {
-        match (algorithm(name), name) {
-            (Some(algorithm), _) => Sum::Crc(crc_fast::Digest::new(algorithm)),
-            (None, "sha1") => Sum::Sha(Context::new(&SHA1_FOR_LEGACY_USE_ONLY)),
-            (None, _) => Sum::Sha(Context::new(&SHA256)),
-        }
-    }
-
-    fn add(&mut self, bytes: &[u8]) {
-        match self {
-            Sum::Crc(digest) => digest.update(bytes),
-            Sum::Sha(context) => context.update(bytes),
-        }
-    }
-
-    fn text(self, name: &str) -> String {
-        match self {
-            Sum::Crc(digest) => crc_text(name, digest.finalize()),
-            Sum::Sha(context) => BASE64_STANDARD.encode(context.finish()),
-        }
-    }
 }
 
 /// What a client promises about its bytes, compared when they are there.
@@ -77,11 +27,12 @@ pub struct Checks {
     headers: HeaderMap,
     trailers: Option<TrailingHeaders>,
     md5: Md5,
-    sum: Option<(&'static str, Sum)>,
+    /// Each with the name of its kind. All are verified, and the first is stored.
+    sums: Vec<(&'static str, Sum)>,
 }
 
 impl Checks {
-    /// Prepares to check the body of a request. Its client may promise one checksum: in a header, or in a trailer after the body, which
+    /// Prepares to check the body of a request. Its client may promise checksums: in headers, or in a trailer after the body, which
     /// the header `x-amz-trailer` announces. MD5 is always computed, for the ETag.
     pub fn new(headers: HeaderMap, trailers: Option<TrailingHeaders>) -> Checks {
         let announced = headers
@@ -91,19 +42,20 @@ impl Checks {
             let header = format!("{CHECKSUM_PREFIX}{name}");
             headers.contains_key(&header) || announced.eq_ignore_ascii_case(header.as_bytes())
         };
-        let mut checks =
-            Checks::computing(CHECKSUM_NAMES.into_iter().find(is_promised).unwrap_or(""));
+        let mut checks = Checks::of_kinds(is_promised);
         (checks.headers, checks.trailers) = (headers, trailers);
         checks
     }
 
     /// Computes a checksum of this kind that nobody has promised. For an unknown kind, it computes none.
     pub fn computing(name: &str) -> Checks {
-        let name = CHECKSUM_NAMES
-            .into_iter()
-            .find(|it| name.eq_ignore_ascii_case(it));
+        Checks::of_kinds(|it| name.eq_ignore_ascii_case(it))
+    }
+
+    fn of_kinds(is_wanted: impl Fn(&&str) -> bool) -> Checks {
+        let names = CHECKSUM_NAMES.into_iter().filter(is_wanted);
         Checks {
-            sum: name.map(|name| (name, Sum::new(name))),
+            sums: names.map(|name| (name, Sum::new(name))).collect(),
             ..Checks::default()
         }
     }
@@ -111,13 +63,13 @@ impl Checks {
     /// Takes the next bytes.
     pub fn add(&mut self, bytes: &[u8]) {
         self.md5.update(bytes);
-        if let Some((_, sum)) = &mut self.sum {
+        for (_, sum) in &mut self.sums {
             sum.add(bytes);
         }
     }
 
-    /// At the end of an upload, verifies the received bytes against the checksums that the client has sent: `Content-MD5`, and an S3
-    /// checksum in a header or an HTTP trailer. Returns the ETag, and the S3 checksum to store, like `crc32=AAAAAA==`; that is empty
+    /// At the end of an upload, verifies the received bytes against the checksums that the client has sent: `Content-MD5`, and S3
+    /// checksums in headers or an HTTP trailer. Returns the ETag, and the S3 checksum to store, like `crc32=AAAAAA==`; that is empty
     /// if none was computed.
     ///
     /// # Errors
@@ -134,23 +86,18 @@ impl Checks {
                 return Err(checksum_mismatch());
             }
         }
-        // `name` is the algorithm of the S3 checksum, and `sum` is its running state.
-        let Some((name, sum)) = self.sum else {
-            return Ok((hex(md5), String::new()));
-        };
-        let (computed, trailers) = (sum.text(name), self.trailers.as_ref());
-        let find = |headers: &HeaderMap| headers.get(format!("{CHECKSUM_PREFIX}{name}")).cloned();
-        // The client's value is in a header, or else in a trailer.
-        let expected = find(&self.headers).or_else(|| trailers?.read(find)?);
-        let is_valid = match expected {
-            Some(expected) => expected == computed,
+        let (mut stored, trailers) = (None, self.trailers.as_ref());
+        for (name, sum) in self.sums {
+            let find = |it: &HeaderMap| it.get(format!("{CHECKSUM_PREFIX}{name}")).cloned();
+            // The client's value is in a header, or else in a trailer.
+            let expected = find(&self.headers).or_else(|| trailers?.read(find)?);
             // A server-side copy has no value to compare, and no trailers. If there are trailers, they must have the value.
-            None => trailers.is_none(),
-        };
-        match is_valid {
-            true => Ok((hex(md5), format!("{name}={computed}"))),
-            false => Err(checksum_mismatch()),
+            if expected.map_or(trailers.is_some(), |it| it != sum.text()) {
+                return Err(checksum_mismatch());
+            }
+            stored.get_or_insert(format!("{name}={}", sum.text()));
         }
+        Ok((hex(md5), stored.unwrap_or_default()))
     }
 }
 
@@ -176,13 +123,13 @@ pub fn combined(parts: &[UploadPart], is_full_object: bool) -> Option<String> {
             let crc_of_part = part_checksum
                 .iter()
                 .fold(0, |all, it| all << 8 | u64::from(*it));
-            crc = checksum_combine(algorithm(name)?, crc, crc_of_part, part.size);
+            crc = checksum_combine(crc_algorithm(name)?, crc, crc_of_part, part.size);
         }
         sum_of_sums.add(&part_checksum);
     }
     Some(match is_full_object {
-        true => format!("{name}={}", crc_text(name, crc)),
-        false => format!("{name}={}-{}", sum_of_sums.text(name), parts.len()),
+        true => format!("{name}={}", crc_text(crc_algorithm(name)?, crc)),
+        false => format!("{name}={}-{}", sum_of_sums.text(), parts.len()),
     })
 }
 

@@ -7,7 +7,7 @@ use defish_core::model::{
 };
 use md5::{Digest as _, Md5};
 use prost::Message as _;
-use s3s::dto::{CompletedMultipartUpload, ETag};
+use s3s::dto::{CompletedMultipartUpload, CompletedPart, ETag};
 use s3s::{S3Error, S3Result, s3_error};
 
 use super::checks::{
@@ -64,7 +64,13 @@ impl Node {
     /// file index checks that list against the uploaded parts when it applies the command.
     pub async fn complete(&self, request: &mut Request, path: Path) -> Response {
         let of = upload_of(request, path)?;
-        let parts = listed_parts(request.xml().await?);
+        let list: CompletedMultipartUpload = request.xml().await?;
+        let mut listed = list.parts.unwrap_or_default();
+        // Who has sent a part twice may name both: the later one counts.
+        listed.reverse();
+        listed.dedup_by_key(|it| it.part_number);
+        listed.reverse();
+        let parts = Vec::from_iter(listed.iter().map(number_and_etag));
         // As in S3, the ETag is the MD5 of the MD5s of the parts, followed by their number.
         let mut md5 = Md5::new();
         for part in &parts {
@@ -93,7 +99,9 @@ impl Node {
             uploaded => {
                 let UploadParts { file, parts, .. } = uploaded?;
                 let kept = file.inline.clone().unwrap_or_default();
-                let checksum = whole_checksum(request, &file, parts, &complete.parts)?;
+                let chosen = listed.iter().map(|it| uploaded_part(it, &parts));
+                let chosen = chosen.collect::<S3Result<Vec<_>>>()?;
+                let checksum = whole_checksum(request, &file, &chosen)?;
                 complete.headers.extend(as_header(&checksum));
                 complete.condition = match has_write_conditions(request) {
                     true => self.write_condition(request).await?,
@@ -118,19 +126,11 @@ impl Node {
     }
 }
 
-/// The S3 checksum that `file` gets from the `chosen` ones of its uploaded `parts`, like `crc32=AAAAAA==`. It is empty if a part has
-/// no checksum.
+/// The S3 checksum that `file` gets from its `parts`, like `crc32=AAAAAA==`. It is empty if a part has no checksum.
 ///
 /// # Errors
 /// The request names another checksum or size.
-fn whole_checksum(
-    request: &Request,
-    file: &File,
-    mut parts: Vec<UploadPart>,
-    chosen: &[UploadPart],
-) -> S3Result<String> {
-    let position = |number: &u32| chosen.binary_search_by_key(number, |it| it.number);
-    parts.retain(|part| position(&part.number).is_ok());
+fn whole_checksum(request: &Request, file: &File, parts: &[UploadPart]) -> S3Result<String> {
     let size: u64 = parts.iter().map(|part| part.size).sum();
     let announced = request.parse_header("x-amz-mp-object-size")?;
     if announced.is_some_and(|it: u64| it != size) {
@@ -140,8 +140,8 @@ fn whole_checksum(
     // The client may have chosen the type when the upload began. `FULL_OBJECT`, the default, is a checksum of all bytes; the other
     // type is a checksum of the parts' checksums. A client that has chosen none may name either.
     let kind = file.headers.get(CHECKSUM_TYPE);
-    let computed = combined(&parts, kind.is_none_or(|it| it == b"FULL_OBJECT"));
-    let of_sums = combined(&parts, false).filter(|_| kind.is_none());
+    let computed = combined(parts, kind.is_none_or(|it| it == b"FULL_OBJECT"));
+    let of_sums = combined(parts, false).filter(|_| kind.is_none());
     // A checksum of checksums ends with a hyphen and the number of parts. Clients may leave that out.
     let all = computed.iter().chain(&of_sums);
     let accepted =
@@ -160,18 +160,35 @@ pub fn upload_of(request: &Request, path: Path) -> S3Result<UploadOf> {
     upload_id(request.param("uploadId")).map(|upload| UploadOf { path, upload })
 }
 
-/// The numbers and ETags of the parts that a client lists.
-fn listed_parts(list: CompletedMultipartUpload) -> Vec<UploadPart> {
-    let mut parts: Vec<UploadPart> = Vec::new();
-    for part in list.parts.unwrap_or_default() {
-        let number = u32::try_from(part.part_number.unwrap_or(0)).unwrap_or(0);
-        // Who has sent a part twice may name both: the later one counts.
-        parts.pop_if(|it| it.number == number);
-        parts.push(UploadPart {
-            number,
-            etag: part.e_tag.map(ETag::into_value).unwrap_or_default(),
-            ..UploadPart::default()
-        });
+/// What the log needs to know of a part that a client lists.
+fn number_and_etag(listed: &CompletedPart) -> UploadPart {
+    UploadPart {
+        number: u32::try_from(listed.part_number.unwrap_or(0)).unwrap_or(0),
+        etag: listed.e_tag.as_ref().map_or("", ETag::value).to_owned(),
+        ..UploadPart::default()
     }
-    parts
+}
+
+/// Finds a part that a client lists among those that it has `uploaded`.
+///
+/// The log compares the ETags again. But the right part could arrive in between, and the file would then get the checksum of a wrong one.
+fn uploaded_part(listed: &CompletedPart, uploaded: &[UploadPart]) -> S3Result<UploadPart> {
+    let UploadPart { number, etag, .. } = number_and_etag(listed);
+    let is_same = |part: &UploadPart| {
+        let (name, sum) = part.checksum.split_once('=').unwrap_or_default();
+        let listed_sum = match name {
+            "crc32" => &listed.checksum_crc32,
+            "crc32c" => &listed.checksum_crc32c,
+            "crc64nvme" => &listed.checksum_crc64nvme,
+            "sha1" => &listed.checksum_sha1,
+            "sha256" => &listed.checksum_sha256,
+            _ => &None,
+        };
+        part.etag == etag && listed_sum.iter().all(|it| it.is_empty() || it == sum)
+    };
+    let sentence = "has not come, or has another ETag or checksum. Nothing was changed";
+    match uploaded.binary_search_by_key(&number, |it| it.number) {
+        Ok(position) if is_same(&uploaded[position]) => Ok(uploaded[position].clone()),
+        _ => Err(s3_error!(InvalidPart, "part {number} {sentence}")),
+    }
 }

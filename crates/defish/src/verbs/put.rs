@@ -61,7 +61,7 @@ impl Put {
         make_missing_bucket(s3, bucket).await?;
         if source.has_ended {
             let request = self.with_condition(s3.request(Method::PUT, &path, ""));
-            let answer = s3.send(request, first.0, first.1).await?;
+            let answer = s3.upload(request, first.0, first.1).await?;
             return expect(StatusCode::OK, answer).await.map(drop);
         }
         let mut signals = ending_signals()?;
@@ -101,7 +101,7 @@ impl Put {
                 "a file has at most {PARTS} parts: raise --part-size"
             );
             let request = s3.request(Method::PUT, path, &format!("partNumber={number}&{upload}"));
-            let answer = expect(StatusCode::OK, s3.send(request, part.0, part.1).await?).await?;
+            let answer = expect(StatusCode::OK, s3.upload(request, part.0, part.1).await?).await?;
             let etag = answer.headers().get("etag").context("a part got no ETag")?;
             let etag = etag.to_str()?;
             list += &format!("<Part><PartNumber>{number}</PartNumber><ETag>{etag}</ETag></Part>");

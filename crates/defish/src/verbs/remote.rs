@@ -1,13 +1,14 @@
 //! Requests of S3, signed with a key: AWS Signature Version 4, with the body left out of the signature.
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use axum::body::Body;
 use axum::http::{Method, Request, Response, StatusCode, request::Builder};
+use bytes::Bytes;
 use clap::Args;
-use futures_util::StreamExt as _;
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
 use hyper_util::client::legacy::Client;
 use hyper_util::client::legacy::connect::HttpConnector;
@@ -18,8 +19,8 @@ use ring::hmac;
 use tokio::{sync::Notify, time::timeout};
 use wire::tls::believing;
 
-use crate::hex;
 use crate::s3::{REGION, UNRESERVED, iso_date};
+use crate::{checksum::Sum, hex, locked};
 
 /// The longest answer in XML that is read.
 const XML_BYTES_MAX: usize = 16 << 10;
@@ -92,25 +93,42 @@ impl Remote {
         endpoint.split_once("://").unwrap_or_default().1
     }
 
-    /// Begins a signed request. `path` is a bucket, or a bucket and a name. `query` is empty, or written as the signature has it:
+    /// Begins a request. `path` is a bucket, or a bucket and a name. `query` is empty, or written as the signature has it:
     /// `one=1&two=`, in the order of the names.
     pub fn request(&self, method: Method, path: &str, query: &str) -> Builder {
         let path = format!("/{}", utf8_percent_encode(path, UNRESERVED));
-        let date = date(SystemTime::now());
-        let authorization = self.authorization(&method, &path, query, &date);
         let address = format!("{}{path}?{query}", self.options.endpoint);
         Request::builder()
             .uri(address.trim_end_matches('?'))
             .header("host", self.host())
-            .header("x-amz-date", &date)
-            .header("x-amz-content-sha256", UNSIGNED)
-            .header("authorization", authorization)
             .method(method)
     }
 
-    /// Sends a request whose body has so many bytes.
+    /// Sends so many bytes of a file, and then their checksum, so that the node stores nothing that was damaged on its way.
+    ///
+    /// The body has S3's encoding `aws-chunked`: one chunk with all bytes, an empty chunk, and a trailer with the checksum.
+    pub async fn upload(&self, request: Builder, size: u64, bytes: Body) -> Result<Response<Body>> {
+        let head = Bytes::from(format!("{size:x}\r\n"));
+        // The chunk of an empty file is the last one.
+        let last_chunk = if size > 0 { "\r\n0\r\n" } else { "" };
+        let tail = move |sum: &Sum| format!("{last_chunk}{TRAILER}:{}\r\n\r\n", sum.text());
+        let sum = Arc::new(Mutex::new(Sum::new("crc32")));
+        let length = size + (head.len() + tail(&locked(&sum)).len()) as u64;
+        let (bytes, adding) = (bytes.into_data_stream(), sum.clone());
+        let body = stream::iter([Ok(head)])
+            .chain(bytes.inspect_ok(move |piece| locked(&adding).add(piece)))
+            .chain(stream::once(async move { Ok(tail(&locked(&sum)).into()) }));
+        let request = request
+            .header("content-encoding", "aws-chunked")
+            .header(PAYLOAD, "STREAMING-UNSIGNED-PAYLOAD-TRAILER")
+            .header("x-amz-decoded-content-length", size)
+            .header("x-amz-trailer", TRAILER);
+        self.send(request, length, Body::from_stream(body)).await
+    }
+
+    /// Signs and sends a request whose body has so many bytes.
     pub async fn send(&self, request: Builder, length: u64, body: Body) -> Result<Response<Body>> {
-        let request = request.header("content-length", length).body(body)?;
+        let request = self.signed(request.header("content-length", length).body(body)?)?;
         let doubt = match request.method().is_safe() {
             true => "",
             false => ", so it is not known whether anything was changed",
@@ -143,14 +161,23 @@ impl Remote {
         self.send(request, 0, Body::empty()).await
     }
 
-    /// The header `Authorization` of a request, as AWS Signature Version 4 defines it. `date` is like
-    /// 20130524T010203Z. The body is not signed.
-    fn authorization(&self, method: &Method, path: &str, query: &str, date: &str) -> String {
-        const SIGNED: &str = "host;x-amz-content-sha256;x-amz-date";
-        let (host, Options { key, secret, .. }) = (self.host(), &self.options);
-        let canonical_request = format!(
-            "{method}\n{path}\n{query}\nhost:{host}\nx-amz-content-sha256:{UNSIGNED}\nx-amz-date:{date}\n\n{SIGNED}\n{UNSIGNED}"
-        );
+    /// Adds the date and the header `Authorization`, as AWS Signature Version 4 defines them. The body is not signed.
+    fn signed(&self, mut request: Request<Body>) -> Result<Request<Body>> {
+        let (date, Options { key, secret, .. }) = (date(SystemTime::now()), &self.options);
+        let (method, uri) = (request.method().clone(), request.uri().clone());
+        let headers = request.headers_mut();
+        headers.insert("x-amz-date", date.parse()?);
+        headers.entry(PAYLOAD).or_insert(UNSIGNED.parse()?);
+        let mut names = Vec::from_iter(headers.keys().map(|name| name.as_str()));
+        names.retain(|name| *name == "host" || name.starts_with("x-amz-"));
+        names.sort_unstable();
+        let (path, query) = (uri.path(), uri.query().unwrap_or_default());
+        let mut canonical_request = format!("{method}\n{path}\n{query}\n");
+        for name in &names {
+            canonical_request += &format!("{name}:{}\n", headers[*name].to_str()?);
+        }
+        let names = names.join(";");
+        canonical_request += &format!("\n{names}\n{}", headers[PAYLOAD].to_str()?);
         let day = &date[.."20130524".len()];
         let scope = format!("{day}/{REGION}/s3/aws4_request");
         let hash = hex(digest(&SHA256, canonical_request.as_bytes()));
@@ -162,13 +189,20 @@ impl Remote {
             mac = hmac::sign(&key, text.as_bytes()).as_ref().to_vec();
         }
         let mac = hex(mac);
-        format!(
-            "AWS4-HMAC-SHA256 Credential={key}/{scope}, SignedHeaders={SIGNED}, Signature={mac}"
-        )
+        let authorization = format!(
+            "AWS4-HMAC-SHA256 Credential={key}/{scope}, SignedHeaders={names}, Signature={mac}"
+        );
+        headers.insert("authorization", authorization.parse()?);
+        Ok(request)
     }
 }
 
+/// The header that says how the body is signed, and its usual value.
+const PAYLOAD: &str = "x-amz-content-sha256";
 const UNSIGNED: &str = "UNSIGNED-PAYLOAD";
+
+/// The checksum of uploads. Other clients can verify this kind without further libraries.
+const TRAILER: &str = "x-amz-checksum-crc32";
 
 /// A date as signatures have it: 20130524T000000Z.
 fn date(now: SystemTime) -> String {

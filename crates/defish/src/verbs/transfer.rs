@@ -7,9 +7,9 @@ use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, fchown};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 use axum::body::Body;
-use axum::http::{Method, Response, StatusCode};
+use axum::http::{HeaderMap, Method, Response, StatusCode};
 use futures_util::StreamExt as _;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use signal_hook::{iterator::Signals, low_level::emulate_default_handler};
@@ -17,6 +17,7 @@ use tokio::fs::{self, File};
 use tokio::{io::AsyncWriteExt as _, time::timeout};
 
 use super::remote::{Remote, SILENCE, expect, split_name};
+use crate::checksum::{CHECKSUM_NAMES, CHECKSUM_PREFIX, Sum};
 
 /// Takes the place of what a terminal was shown before; empty: clears it. Other readers need no progress.
 pub fn show_progress(line: &str) {
@@ -98,8 +99,9 @@ pub async fn get(s3: &Remote, remote: &str, local: &Path) -> Result<()> {
         Some(name) if local.is_dir() => &local.join(name),
         _ => local,
     };
-    let answer = s3.ask(Method::GET, &format!("{bucket}/{key}"), "").await?;
-    let answer = expect(StatusCode::OK, answer).await?;
+    let request = s3.request(Method::GET, &format!("{bucket}/{key}"), "");
+    let request = request.header("x-amz-checksum-mode", "ENABLED");
+    let answer = expect(StatusCode::OK, s3.send(request, 0, Body::empty()).await?).await?;
     let not_written = || format!("{} was not written", local.display());
     let is_special = local.starts_with("/dev/fd") || local.metadata().is_ok_and(|it| !it.is_file());
     if direct.is_none() && is_special {
@@ -174,18 +176,36 @@ async fn replace(answer: Response<Body>, unfinished: &Path, local: &Path) -> Res
     Ok(std::fs::rename(unfinished, local)?)
 }
 
-/// Writes the body of an answer to a file.
+/// What to compute from the bytes of a download, and what must come out. `None`: the file has come in parts, and has no checksum of
+/// all its bytes.
+fn promised_checksum(headers: &HeaderMap) -> Option<(Sum, String)> {
+    let sums = CHECKSUM_NAMES.map(|name| (format!("{CHECKSUM_PREFIX}{name}"), Sum::new(name)));
+    let etag = ("etag".to_owned(), Sum::ETag(Default::default()));
+    sums.into_iter().chain([etag]).find_map(|(header, sum)| {
+        let promised = headers.get(header)?.to_str().ok()?;
+        // A longer one ends with the number of parts, and is a checksum of their checksums.
+        (promised.len() == sum.text().len()).then(|| (sum, promised.to_owned()))
+    })
+}
+
+/// Writes the body of an answer to a file, and verifies its checksum.
 async fn write(answer: Response<Body>, file: &mut File) -> Result<()> {
     let size = answer.headers().get("content-length");
     let size = size.and_then(|it| it.to_str().ok()?.parse().ok());
     let mut progress = Progress::of(size.unwrap_or(0));
+    let mut checksum = promised_checksum(answer.headers());
     let mut body = answer.into_body().into_data_stream();
     let broke_off = "the download broke off";
     while let Some(piece) = timeout(SILENCE, body.next()).await.context(broke_off)? {
         let piece = piece.context(broke_off)?;
         progress.add(&piece);
+        checksum.iter_mut().for_each(|(sum, _)| sum.add(&piece));
         file.write_all(&piece).await?;
     }
+    ensure!(
+        checksum.is_none_or(|(sum, promised)| sum.text() == promised),
+        "the bytes were damaged on their way, and have another checksum: try again, or try another node"
+    );
     // Only this reports a failure of the last write.
     Ok(file.flush().await?)
 }
@@ -201,6 +221,25 @@ pub async fn delete(s3: &Remote, remote: &str) -> Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_checksum_of_all_bytes_is_verified() -> Result<()> {
+        for (header, value, is_right) in [
+            ("etag", "\"25f9e794323b453885f5181f1b624d0b\"", Some(true)),
+            ("etag", "\"00000000000000000000000000000000\"", Some(false)),
+            ("etag", "\"25f9e794323b453885f5181f1b624d0b-2\"", None),
+            ("x-amz-checksum-crc64nvme", "rosUhgp5mIg=", Some(true)),
+            ("x-amz-checksum-crc32", "y/Q5Jg==-2", None),
+        ] {
+            let headers = HeaderMap::from_iter([(header.parse()?, value.parse()?)]);
+            let found = promised_checksum(&headers).map(|(mut sum, promised)| {
+                sum.add(b"123456789");
+                sum.text() == promised
+            });
+            assert_eq!(found, is_right, "{value}");
+        }
+        Ok(())
+    }
 
     #[test]
     fn a_long_transfer_says_when_it_ends() {
