@@ -216,6 +216,18 @@ impl ClientService {
         payload: Payload,
         deadline: Instant,
     ) -> Result<(Position, Outcome), Status> {
+        if let Some(answer) = self.submit(payload, deadline).await? {
+            return self.outcome_of(answer);
+        }
+        let (reason, _) = Box::pin(self.why_no_answer()).await;
+        let sentence = format!(
+            "no answer came in time: {reason}. An entry may have been appended all the same, and may yet be applied{ASK_AGAIN}"
+        );
+        self.refuse(ErrorKind::OutcomeUnknown, &sentence)
+    }
+
+    /// Gives an entry to the Raft core, and waits for what becomes of it. `None`: the deadline has passed.
+    async fn submit(&self, payload: Payload, deadline: Instant) -> Result<Option<Answer>, Status> {
         let arrived = Instant::now();
         let Some(_slot) = self.waiting.take(payload.encoded_len()) else {
             self.shared.metrics.entries_refused.inc();
@@ -239,18 +251,12 @@ impl ClientService {
         }
         match answer {
             // `None`: the driver has dropped the request without an answer.
-            Ok(answer) => self.outcome_of(answer.map_or(Answer::Unknown, |(answer, _)| answer)),
+            Ok(answer) => Ok(Some(answer.map_or(Answer::Unknown, |(answer, _)| answer))),
             Err(_) => {
                 // The abandoned request stays in the list of waiters. This counts it, so that the list is cleaned when many are
                 // abandoned.
                 self.shared.waiters.gave_up();
-                let reason = Box::pin(self.why_no_answer()).await;
-                say!(info, "PUTENTRY-X", "timed out: {reason}");
-                let sentence = format!(
-                    "no answer came in time: {reason}. An entry may have been appended all the same, and may \
-                     yet be applied{ASK_AGAIN}"
-                );
-                self.refuse(ErrorKind::OutcomeUnknown, &sentence)
+                Ok(None)
             }
         }
     }
@@ -258,19 +264,16 @@ impl ClientService {
     /// On the leader: opens a session, and returns its id. If that fails, the client has sent no entry yet, and nobody will use the
     /// session. So no error says that an entry may have been appended.
     async fn open_session(&self, deadline: Instant) -> Result<Index, Status> {
-        let is_unknown = |detail: pb::ErrorDetail| detail.kind() == ErrorKind::OutcomeUnknown;
-        match self.append(Payload::RegisterSession, deadline).await {
-            Err(status) if detail_of(&status).is_some_and(is_unknown) => {}
-            opened => return Ok(opened?.0.index),
-        }
-        let facts = Facts::gather(&self.shared, self.shared.inspect_core().await.as_ref());
-        // A leader without a majority steps down at its next heartbeat. The client gets the same kind of error before and after that.
-        let kind = match facts.voters {
-            Some((_, _, true)) => ErrorKind::OutcomeUnknown,
-            _ => ErrorKind::NoLeader,
+        let (reason, can_lead) = match self.submit(Payload::RegisterSession, deadline).await? {
+            None => Box::pin(self.why_no_answer()).await,
+            Some(Answer::Unknown) => ("this node leads no more, or is stopping".to_owned(), false),
+            Some(answer) => return Ok(self.outcome_of(answer)?.0.index),
         };
-        let reason = facts.why_not();
-        let reason = reason.as_deref().unwrap_or("no majority has confirmed it");
+        // A leader without a majority steps down at its next heartbeat. The client gets the same kind of error before and after that.
+        let kind = match can_lead {
+            true => ErrorKind::OutcomeUnknown,
+            false => ErrorKind::NoLeader,
+        };
         self.refuse(kind, &format!("no session was opened in time: {reason}"))
     }
 
@@ -316,13 +319,16 @@ impl ClientService {
         }))
     }
 
-    /// Says why a request was not answered in time.
-    async fn why_no_answer(&self) -> String {
+    /// Logs and says why an entry was not answered in time. Also says whether there may still be a leader with a majority.
+    async fn why_no_answer(&self) -> (String, bool) {
         let inspection = self.shared.inspect_core().await;
         let facts = Facts::gather(&self.shared, inspection.as_ref());
-        facts.why_not().unwrap_or_else(|| {
+        let reason = facts.why_not().unwrap_or_else(|| {
             "the cluster serves, and this took longer than was allowed".to_owned()
-        })
+        });
+        say!(info, "PUTENTRY-X", "timed out: {reason}");
+        let lacks_majority = matches!(facts.voters, Some((_, _, false)));
+        (reason, facts.has_leader && !lacks_majority)
     }
 
     /// The check behind `/readyz`: says why this node serves no requests, or `None` if it does. It looks at this node's own state, has a
