@@ -99,7 +99,8 @@ impl Security {
     ///
     /// # Errors
     /// The first certificate cannot be made. Or the cluster has stopped allowing plain text since this process started (`is_tls_only`
-    /// is the value from the start): the process must restart, to call other nodes by TLS.
+    /// is the value from the start): the process must restart, to call other nodes by TLS. Or it has started just before `raft` noted
+    /// that plain text is still allowed.
     pub async fn watch(
         &self,
         config: &Config,
@@ -120,6 +121,10 @@ impl Security {
             anyhow::ensure!(
                 self.is_tls_only || !is_noted || !self.has_plain_text_ended(config),
                 "the cluster is secure from now on: the file store begins again, and hears only clients that call https://"
+            );
+            anyhow::ensure!(
+                !self.is_tls_only || self.has_plain_text_ended(config),
+                "plain text is still allowed: the file store begins again, and hears clients that call http://, too"
             );
         }
     }

@@ -55,8 +55,8 @@ fn files_stay_when_a_cluster_becomes_secure() {
     std::fs::write(&here, [7; 5000]).unwrap();
     files.says(1, &["put", &here, "photos/before"]);
     let data = files.cluster.node(1).data.display().to_string();
-    let raft = |words: &[&str]| files.cluster.raft_client(words).status.success();
-    assert!(raft(&["secure", "init", "--data", &data]));
+    let init = ["secure", "init", "--data", &data];
+    assert!(files.cluster.raft_client(&init).status.success());
     files
         .cluster
         .eventually("clients may use TLS", SOON, |cluster| {
@@ -66,8 +66,23 @@ fn files_stay_when_a_cluster_becomes_secure() {
             all.all(|it| it.exists()).then_some(())
         });
     files.says(2, &["put", &here, "photos/between"]);
-    files.cluster.eventually("plain text ends", SOON, |_| {
-        raft(&["secure", "close", "--yes", "--credentials", &data]).then_some(())
+
+    // A file store that starts before `raft` has written this file hears only TLS. It starts again when the file appears.
+    let secured = files.cluster.data(3).join(SECURED_FILE);
+    let hidden = files.file("hidden");
+    files.cluster.kill_process(3, Process::StateMachine);
+    let hide = |_: &_| std::fs::rename(&secured, &hidden).ok();
+    files.cluster.eventually("the file is there", SOON, hide);
+    files.cluster.start_process(3, Process::StateMachine);
+    files.await_stores(3, 3);
+    std::fs::rename(hidden, secured).unwrap();
+    files.cluster.exited(3, Process::StateMachine, SOON);
+    files.cluster.start_process(3, Process::StateMachine);
+    files.await_stores(3, 3);
+
+    files.cluster.eventually("plain text ends", SOON, |it| {
+        let closed = it.raft_client(&["secure", "close", "--yes", "--credentials", &data]);
+        closed.status.success().then_some(())
     });
     for node in files.cluster.numbers() {
         let ended = files.cluster.exited(node, Process::StateMachine, SOON);

@@ -23,7 +23,9 @@ pub fn note_plain_text(data: &Path, is_heard: bool) {
     let new = file.with_extension("new");
     let replaced = std::fs::write(&new, text).and_then(|()| std::fs::rename(&new, &file));
     // On a full disk, the old file can still be emptied.
-    let _ = replaced.or_else(|_| std::fs::write(file, text));
+    if replaced.is_err() && !is_heard {
+        let _ = std::fs::write(file, "");
+    }
 }
 
 /// Why a node without a certificate cannot go on in a cluster that is secure for good.
