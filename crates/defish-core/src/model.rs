@@ -113,7 +113,8 @@ messages! {
 
     /// An upload in parts, which is not a file yet, or has lately become one.
     Upload {
-        /// What the file will be. Its id is the upload's, and its date that of the beginning.
+        /// What the file will be. Its id is the upload's, and its date that of the beginning. Until then the gateway keeps the
+        /// upload's condition in `inline`, and its kind of checksum in `etag`.
         file: File = [message, required, tag = "1"],
         /// The upload has become a file, and this was the answer.
         done: Option<Named> = [message, optional, tag = "2"],

@@ -258,6 +258,10 @@ def uploads():
     for node in (one, other):
         done = node.complete_multipart_upload(**upload, MultipartUpload={"Parts": [{"PartNumber": 1, "ETag": only["ETag"]}]})
         assert (done["ChecksumType"], done["ChecksumCRC32"]) == ("FULL_OBJECT", crc32(b"small"))
+    # A copied part gets the kind of checksum that its upload has, and not that of its source.
+    whole["UploadId"] = upload["UploadId"] = one.create_multipart_upload(Bucket="one", Key="half", ChecksumAlgorithm="SHA256")["UploadId"]
+    other.upload_part_copy(**upload, PartNumber=1, CopySource="one/half")
+    one.complete_multipart_upload(**whole, ChecksumSHA256=sum_of_sums)
     # Without a type, a checksum of the checksums is verified, too.
     whole["UploadId"] = upload["UploadId"] = one.create_multipart_upload(Bucket="one", Key="half")["UploadId"]
     one.upload_part(**upload, PartNumber=1, Body=b"small", ChecksumAlgorithm="SHA256")

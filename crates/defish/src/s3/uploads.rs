@@ -41,6 +41,9 @@ impl Node {
             return Err(s3_error!(InvalidArgument, "{sentence}"));
         }
         file.inline = Some(condition.into());
+        // An open upload has no ETag. In its place it has the kind of checksum that parts get which are copied from other files.
+        let is_chosen = |name: &&str| algorithm.iter().any(|it| it.eq_ignore_ascii_case(name));
+        file.etag = CHECKSUM_NAMES.into_iter().filter(is_chosen).collect();
         file.headers = headers_to_keep(&request.http.headers);
         let type_header = checksum_type.map(|it| (CHECKSUM_TYPE.to_owned(), it.into_bytes()));
         file.headers.extend(type_header.clone());
@@ -58,6 +61,14 @@ impl Node {
             set(&mut response.headers, &name, value);
         }
         Ok(response)
+    }
+
+    /// The kind of checksum that the client has chosen at the beginning of an upload.
+    pub async fn checksum_of_upload(&self, of: UploadOf) -> S3Result<Option<String>> {
+        let (after, most) = (0, 0);
+        let no_parts = Question::UploadParts(ListParts { of, after, most });
+        let UploadParts { file, .. } = self.index.query(no_parts).await?;
+        Ok(Some(file.etag).filter(|name| !name.is_empty()))
     }
 
     /// Answers S3's CompleteMultipartUpload: commits a Raft command that makes a file of the parts that the request's body lists. The

@@ -22,6 +22,7 @@ use super::headers::{checksums, headers_to_keep, set, whole_seconds, with_header
 use super::request::{Request, Response, split_path, upload_id};
 use super::storing::Put;
 use super::unsupported::check_headers;
+use super::uploads::upload_of;
 use super::xml::Xml;
 use crate::{index::expect_kind, node::Node};
 
@@ -186,7 +187,11 @@ impl Node {
         put.file.size = source.range.end - source.range.start;
         // The checksum algorithm is the client's choice, or else the source's, which is the end of the name of its checksum header.
         let source_header = source_checksums.into_keys().find(|it| it != CHECKSUM_TYPE);
-        let algorithm = request.header("x-amz-checksum-algorithm");
+        let mut algorithm = request.header("x-amz-checksum-algorithm");
+        if is_part && algorithm.is_none() {
+            let upload = upload_of(request, put.path.clone())?;
+            algorithm = self.checksum_of_upload(upload).await?;
+        }
         let algorithm = algorithm.or(source_header.map(|it| it.replace(CHECKSUM_PREFIX, "")));
         let checks = Checks::computing(&algorithm.unwrap_or_default());
         let stored = self.store(put, download(source).await?, checks).await;
