@@ -431,19 +431,20 @@ impl Keeper {
         let brief = self.pace.report.min(self.pace.walk);
         let index = &self.around.index;
         let holds_all = index.held.get(&self.store) == Some(&index.parts());
-        let pause = if is_draining || is_disk_full || self.are_checks_left {
+        let mut pause = if is_draining || is_disk_full || self.are_checks_left {
             brief
         } else if self.last_shortage.to_replace > 0 {
             // A copy that fails again and again is tried less and less often.
             (self.stuck_for() / 4).clamp(brief, self.pace.walk)
-        } else if self.has_damage || (index.lacking_holders() > 0 && !holds_all) {
-            // This store has a copy to repair, or may have missed an upload. Damage may be for good, so the pause doubles after each
-            // failure.
-            let factor = 2u32.saturating_pow(self.failed_walks);
-            (self.pace.walk_if_holders_lack(index) * factor).min(self.pace.walk)
         } else {
             self.pace.walk
         };
+        // This store has a copy to repair, or may have missed an upload. One walk fails when it finds a copy gone, and the next makes
+        // it anew. If that fails too, the damage may be for good, and the pause doubles each time.
+        if self.has_damage || (index.lacking_holders() > 0 && !holds_all) {
+            let factor = 2u32.saturating_pow(self.failed_walks.saturating_sub(1));
+            pause = pause.min(self.pace.walk_if_holders_lack(index) * factor);
+        }
         let is_walking = self.page_from.is_some();
         let has_lost_a_store = !given_up.is_subset(&self.given_up);
         // A store that was given up and is back may have the only copy of a part.
@@ -1091,8 +1092,8 @@ mod tests {
             keeper.finish_jobs(Duration::ZERO, &[has_succeeded]);
             minutes_until_walk(&mut keeper)
         };
-        let pauses = [false, false, false, false, false, false, true].map(walk);
-        assert_eq!(pauses, [2, 4, 8, 16, 32, 60, 1]);
+        let pauses = [false, false, false, false, false, false, false, true].map(walk);
+        assert_eq!(pauses, [1, 2, 4, 8, 16, 32, 60, 1]);
     }
 
     /// Store 3, whose walk has just ended. Only stores 1 and 2 hold the one part that there is.

@@ -220,7 +220,12 @@ impl Disk {
     /// [`ErrorKind::NotFound`] when there is no such part, [`ErrorKind::UnexpectedEof`] when it is too short. A part of this store that
     /// cannot be read is checked soon.
     pub fn read(&self, id: u64, from: u64, length: usize) -> io::Result<Bytes> {
-        let file = File::open(self.path(id)).inspect_err(|_| drop(self.note_suspect(id)))?;
+        let file = File::open(self.path(id)).inspect_err(|error| {
+            // Other errors, such as a lack of file descriptors, say nothing about the copy.
+            if error.kind() == ErrorKind::NotFound {
+                let _ = self.note_suspect(id);
+            }
+        })?;
         let mut bytes = Vec::with_capacity(length);
         while bytes.len() < length {
             // To clear the memory first would take as long as to read.
