@@ -21,6 +21,8 @@ const BLOCKS_AT_ONCE: usize = 2;
 /// A file that somebody wants to read.
 pub struct Reading {
     node: Node,
+    /// For errors: the operator must know what to restore.
+    name: String,
     /// The file.
     pub file: File,
     /// Which of its bytes are wanted.
@@ -32,7 +34,7 @@ pub struct Reading {
 impl Reading {
     /// Prepares the download of a whole file: computes for each of its parts the id and the range of the file's bytes that it has.
     /// `found` is the result of its lookup in the index. Returns `None` if there is no file.
-    pub fn new(node: &Node, found: Found) -> Option<Reading> {
+    pub fn new(node: &Node, name: String, found: Found) -> Option<Reading> {
         let file = found.file?;
         let (mut parts, mut begin) = (Vec::with_capacity(file.parts as usize), 0);
         match found.manifest {
@@ -48,6 +50,7 @@ impl Reading {
         }
         Some(Reading {
             node: node.clone(),
+            name,
             range: 0..file.size,
             file,
             parts,
@@ -81,7 +84,7 @@ impl Reading {
         // Each later block has a task of its own. Otherwise it would stand still while a slow client reads, and its store would seem late.
         let tasks = stream::iter(reads).map(wire::task::spawn);
         let pieces = tasks.buffered(BLOCKS_AT_ONCE).map(|ended| ended?);
-        let later = pieces.inspect_err(|error| tracing::error!("a download breaks off: {error}"));
+        let later = pieces.inspect_err(|error| tracing::error!("a download breaks off: {error:#}"));
         Ok(Body::from_stream(stream::iter(first.map(Ok)).chain(later)))
     }
 
@@ -98,7 +101,10 @@ impl Reading {
         };
         match read(node.index.query_stale(asked.clone()).await?).await {
             Ok(block) => Ok(block),
-            Err(_) => read(node.index.query(asked).await?).await,
+            Err(_) => {
+                let block = read(node.index.query(asked).await?).await;
+                block.with_context(|| format!("file {:?}", self.name))
+            }
         }
     }
 }
@@ -138,7 +144,8 @@ impl Node {
             match read {
                 Ok(block) if is_good(&block) => return Ok(block),
                 Ok(_) => {
-                    let reason = format!("store {holder:x} has a damaged copy");
+                    let node = store.map_or("this node", |it| &it.node);
+                    let reason = format!("store {holder:x} of {node} has a damaged copy");
                     tracing::error!("{reason} of part {id}: another one is read");
                     failures.push(reason);
                     // Also if it is this node's own store: that is rare enough.

@@ -138,6 +138,32 @@ fn a_single_node_logs_that_it_has_lost_a_file() {
 }
 
 #[test]
+fn the_log_names_a_file_that_cannot_be_read() {
+    let files = Files::started(1);
+    let here = files.file("here");
+    std::fs::write(&here, [7; 5000]).unwrap();
+    files.says(1, &["put", &here, "photos/cat.jpg"]);
+    for part in std::fs::read_dir(files.cluster.data(1).join("files/parts")).unwrap() {
+        std::fs::remove_file(part.unwrap().path()).unwrap();
+    }
+    files.run(1, &["get", "photos/cat.jpg", &here]);
+    files.cluster.eventually("its log says so", SOON, |it| {
+        let log = it.log(1, Process::StateMachine);
+        log.contains("photos/cat.jpg").then_some(())
+    });
+}
+
+#[test]
+fn the_node_is_not_blamed_for_a_local_file_that_ends_early() {
+    let files = Files::started(1);
+    // Its size is that of a page, and it has one short line.
+    let refused = files.run(1, &["put", "/sys/devices/system/cpu/online", "photos/"]);
+    let said = String::from_utf8_lossy(&refused.stderr);
+    assert!(said.contains("the local file cannot be read"), "{said}");
+    assert_eq!(files.says(1, &["ls", "photos"]), "");
+}
+
+#[test]
 fn a_node_leaves_when_others_have_its_files() {
     let mut files = Files::started(4);
     let (here, back) = (files.file("here"), files.file("back"));

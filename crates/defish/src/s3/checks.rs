@@ -103,7 +103,7 @@ impl Checks {
 
 /// The answer when a checksum differs.
 pub fn checksum_mismatch() -> s3s::S3Error {
-    let sentence = "the checksum is of other bytes. Nothing was changed";
+    let sentence = "the bytes do not have the checksum that came with them: they may have been damaged on their way. Nothing was changed";
     s3_error!(BadDigest, "{sentence}")
 }
 

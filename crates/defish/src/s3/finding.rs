@@ -29,7 +29,7 @@ impl Node {
     ) -> S3Result<Reading> {
         let (key, bucket) = (&path.key, &path.bucket);
         let missing = || s3_error!(NoSuchKey, "there is no file {key:?} in {bucket:?}");
-        let reading = Reading::new(self, found).ok_or_else(missing)?;
+        let reading = Reading::new(self, format!("{bucket}/{key}"), found).ok_or_else(missing)?;
         check_read_conditions(request, prefix, &reading.file)?;
         Ok(reading)
     }
@@ -127,10 +127,10 @@ pub async fn download(reading: Reading) -> S3Result<Body> {
         Ok(body) => Ok(Body::http_body_unsync(body)),
         Err(Ok(of_index)) => Err(of_index.into()),
         Err(Err(error)) => {
-            tracing::error!("a download was refused: {error}");
+            tracing::error!("a download was refused: {error:#}");
             let comfort =
                 "A store that does not answer may still have a good copy: see `defish status`";
-            Err(s3_error!(InternalError, "{error}. {comfort}"))
+            Err(s3_error!(InternalError, "{error:#}. {comfort}"))
         }
     }
 }

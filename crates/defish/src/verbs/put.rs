@@ -8,10 +8,9 @@ use anyhow::{Context as _, Result, anyhow, ensure};
 use axum::body::Body;
 use axum::http::{Method, StatusCode, request::Builder};
 use defish_core::limits::{FILE_BYTES, LEAST_PART_BYTES, PART_BYTES, PARTS};
-use futures_util::TryStreamExt as _;
-use tokio::io::{AsyncReadExt as _, AsyncSeekExt as _};
+use futures_util::{TryStreamExt as _, stream};
+use tokio::io::{AsyncReadExt as _, AsyncSeekExt as _, Take};
 use tokio::{fs::File, time::timeout};
-use tokio_util::io::ReaderStream;
 use wire::task::spawn_blocking;
 
 use super::remote::{self, Remote, bare_name, element, expect, read_xml, split_name};
@@ -138,6 +137,15 @@ async fn make_missing_bucket(s3: &Remote, bucket: &str) -> Result<()> {
     Ok(())
 }
 
+/// The next piece of a part, and what is left of it. `None` at its end.
+async fn read_piece(mut left: Take<File>) -> Result<Option<(Vec<u8>, Take<File>)>> {
+    let mut piece = Vec::with_capacity(PIECE_BYTES);
+    let has_more = left.read_buf(&mut piece).await? > 0;
+    let is_short = !has_more && left.limit() > 0;
+    ensure!(!is_short, "it is shorter than its size said");
+    Ok(has_more.then_some((piece, left)))
+}
+
 /// The length of a part, and its bytes.
 type Part = (u64, Body);
 
@@ -191,7 +199,7 @@ impl Source {
         };
         let length = left.min(self.part_bytes);
         (self.left, self.has_ended) = (Some(left - length), length == left);
-        let pieces = ReaderStream::with_capacity(file.take(length), PIECE_BYTES);
+        let pieces = stream::try_unfold(file.take(length), read_piece);
         let pieces = pieces.inspect_ok(move |piece| locked(&progress).add(piece));
         Ok((length, Body::from_stream(pieces)))
     }

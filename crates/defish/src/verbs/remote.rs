@@ -123,7 +123,12 @@ impl Remote {
             .header(PAYLOAD, "STREAMING-UNSIGNED-PAYLOAD-TRAILER")
             .header("x-amz-decoded-content-length", size)
             .header("x-amz-trailer", TRAILER);
-        self.send(request, length, Body::from_stream(body)).await
+        let answer = self.send(request, length, Body::from_stream(body)).await;
+        // If the body has failed, the node is not to blame, and has got no end of it.
+        answer.map_err(|it| match it.chain().find(|it| it.is::<axum::Error>()) {
+            Some(why) => anyhow!("the local file cannot be read: {why}. Nothing was changed"),
+            None => it,
+        })
     }
 
     /// Signs and sends a request whose body has so many bytes.
@@ -233,6 +238,9 @@ pub async fn expect(expected: StatusCode, answer: Response<Body>) -> Result<Resp
     let xml = read_xml(answer).await;
     Err(match (element(&xml, "Code"), element(&xml, "Message")) {
         (Some(code), Some(message)) => anyhow!("{message} ({code})"),
+        (Some(code), None) if code == "SignatureDoesNotMatch" => {
+            anyhow!("refused: {code}. Check AWS_SECRET_ACCESS_KEY")
+        }
         (Some(code), None) => anyhow!("refused: {code}"),
         _ if status == StatusCode::NOT_FOUND => anyhow!("there is no such file"),
         _ => anyhow!("refused with {status}"),

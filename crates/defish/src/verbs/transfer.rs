@@ -195,9 +195,11 @@ async fn write(answer: Response<Body>, file: &mut File) -> Result<()> {
     let mut progress = Progress::of(size.unwrap_or(0));
     let mut checksum = promised_checksum(answer.headers());
     let mut body = answer.into_body().into_data_stream();
-    let broke_off = "the download broke off";
+    let broke_off = "the download broke off, and the node's log may say why";
     while let Some(piece) = timeout(SILENCE, body.next()).await.context(broke_off)? {
-        let piece = piece.context(broke_off)?;
+        let piece = piece
+            .map_err(|it| anyhow::Error::from_boxed(it.into_inner()))
+            .context(broke_off)?;
         progress.add(&piece);
         checksum.iter_mut().for_each(|(sum, _)| sum.add(&piece));
         file.write_all(&piece).await?;
