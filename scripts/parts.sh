@@ -4,6 +4,8 @@
 
 # So much of the output of a failed part is printed again at the end: a service for CI may keep only the end.
 readonly REPEATED_LINES=40 REPEATED_COLUMNS=300
+# How long the rest of a part's output is awaited. It never ends if the part has left a process behind.
+readonly OUTPUT_DEADLINE_S=10
 
 logs=$(mktemp -d)
 failed=0
@@ -42,8 +44,10 @@ await() {
 # part NAME COMMAND...: runs a part to its end.
 part() {
   printf '\n==== %s\n' "$1"
-  start "$@" > >(tee -i "$logs/$1.log") 2>&1
+  start "$@" > >(tee -i "$logs/$1.log"; touch "$logs/$1.copied" 2>/dev/null) 2>&1
   await "$1"
+  local deadline=$((SECONDS + OUTPUT_DEADLINE_S))
+  until [ -f "$logs/$1.copied" ] || [ $SECONDS -ge $deadline ]; do sleep 0.05; done
 }
 
 # beside NAME COMMAND...: begins a part that runs beside the next ones. `join NAME` waits for it, and prints its output.
