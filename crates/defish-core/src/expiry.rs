@@ -64,7 +64,7 @@ impl Transaction<'_> {
     /// Lets a part expire after this time. From now on its copies are not counted, and nobody repairs them.
     pub fn retire_part(&mut self, id: u64, after: Duration) -> Result<(), StorageError> {
         if let Some(part) = self.live_part(id)? {
-            self.count_copies(&part.holders, -1);
+            self.count_copies(&part, -1);
             self.expire_in(&numbered(records::PART, id), after);
         }
         Ok(())

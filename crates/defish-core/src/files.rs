@@ -287,7 +287,7 @@ impl Transaction<'_> {
             );
         }
         part.holders = self.valid_holders(claimed)?;
-        self.count_copies(&part.holders, 1);
+        self.count_copies(&part, 1);
         Ok(self.put(&numbered(records::PART, id), &part)?)
     }
 

@@ -546,6 +546,10 @@ impl Keeper {
                 }
                 // Other stores hold the part. Copy it if this store should hold it too.
                 None => self.plan_copy(id, part),
+                // A person may have put a good copy back, or the disk may work again.
+                Some(_) if is_holder && is_full_walk && part.damaged => {
+                    self.jobs.push((Job::Check(id, part), None));
+                }
                 // The copy was not verified for too long: read it, and compare its checksums.
                 Some(time) if is_holder && is_full_walk && *time >= self.pace.read => {
                     if self.checked_bytes < CHECKED_BYTES_OF_A_WALK || *time >= UNREAD_IF_SUSPECT {
@@ -736,6 +740,10 @@ impl Keeper {
                     self.report.takes.push(take);
                 }
                 (Job::Check(id, _), None) if !has_succeeded => self.report.lacks.push(id),
+                // The index hears that the last copy is good again.
+                (Job::Check(id, part), None) if part.damaged => {
+                    self.report.takes.push(request_to_hold(id, &part, None));
+                }
                 (Job::Check(_, part), None) => {
                     self.checked_bytes += part.size.max(LEAST_COUNTED_BYTES);
                 }

@@ -60,6 +60,8 @@ messages! {
         on_two: u64 = [uint64, tag = "9"],
         /// How many parts each store holds, by its id. A store that leaves and is not here can be switched off.
         held: BTreeMap<u64, u64> = [btree_map = "uint64, uint64", tag = "10"],
+        /// How many parts are [`Part::damaged`].
+        damaged: u64 = [uint64, tag = "11"],
     }
 
     /// A bucket.
@@ -109,6 +111,8 @@ messages! {
         upload: u64 = [uint64, tag = "4"],
         /// As [`UploadPart::checksum`].
         checksum: String = [string, tag = "5"],
+        /// Its last holder has reported that it has no good copy. This informs people: nothing is deleted or refused because of it.
+        damaged: bool = [bool, tag = "6"],
     }
 
     /// An upload in parts, which is not a file yet, or has lately become one.

@@ -9,6 +9,10 @@ use crate::model::{
 };
 use crate::records::{self, STORE, Transaction, numbered};
 
+/// From this version on, the index records that a part is [`Part::damaged`].
+const DAMAGE_RECORDED: u32 = 1002;
+const _: () = assert!(DAMAGE_RECORDED <= crate::VERSION);
+
 impl Transaction<'_> {
     /// Registers a *store* (a node's folder of file bytes) in the index when its process starts. Each start gets a new incarnation
     /// number (`start`). Write acknowledgements with an older number are ignored from then on, because the store may have come back
@@ -139,25 +143,26 @@ impl Transaction<'_> {
         store.repair = self.date.saturating_add(report.repair_in);
         self.put(&numbered(STORE, store.id), &store)?;
         for take in &report.takes {
-            self.change_holders(take.part, |holders| add_holder(holders, store.id, take))?;
+            self.change_holders(take.part, |part| add_holder(part, store.id, take))?;
         }
-        for part in report.lacks {
-            self.change_holders(part, |holders| remove_holder(holders, store.id))?;
+        let version = self.version;
+        for id in report.lacks {
+            self.change_holders(id, |part| remove_holder(part, store.id, version))?;
         }
         Ok(DONE)
     }
 
     /// Lets `change` edit the list of the stores that hold a part, and keeps the counts of copies in step. Nothing happens if the part
     /// is unknown, or if its file was deleted.
-    fn change_holders(&mut self, id: u64, change: impl FnOnce(&mut Vec<u64>)) -> IndexResult<()> {
+    fn change_holders(&mut self, id: u64, change: impl FnOnce(&mut Part)) -> IndexResult<()> {
         let Some(mut part) = self.live_part(id)? else {
             return Ok(());
         };
-        let before = part.holders.clone();
-        change(&mut part.holders);
-        if part.holders != before {
+        let before = part.clone();
+        change(&mut part);
+        if part != before {
             self.count_copies(&before, -1);
-            self.count_copies(&part.holders, 1);
+            self.count_copies(&part, 1);
             self.put(&numbered(records::PART, id), &part)?;
         }
         Ok(())
@@ -169,14 +174,17 @@ impl Transaction<'_> {
         Ok(records::get(self.state, &key)?.filter(|_| self.state.timer(&key).is_none()))
     }
 
-    /// Adds a part with these holders to the counts of the index (`by` is 1), or takes it out of them (-1).
-    pub fn count_copies(&mut self, holders: &[u64], by: i64) {
-        for holder in holders {
+    /// Adds a part to the counts of the index (`by` is 1), or takes it out of them (-1).
+    pub fn count_copies(&mut self, part: &Part, by: i64) {
+        if part.damaged {
+            self.index.damaged = self.index.damaged.saturating_add_signed(by);
+        }
+        for holder in &part.holders {
             let held = self.index.held.entry(*holder).or_default();
             *held = held.saturating_add_signed(by);
         }
         self.index.held.retain(|_, held| *held > 0);
-        match holders.len() {
+        match part.holders.len() {
             1 => self.index.on_one = self.index.on_one.saturating_add_signed(by),
             2 => self.index.on_two = self.index.on_two.saturating_add_signed(by),
             _ => {}
@@ -199,8 +207,13 @@ impl Transaction<'_> {
 }
 
 /// The store has a good copy. It takes the place of another one only if there are enough, so copies never become fewer.
-fn add_holder(holders: &mut Vec<u64>, store: u64, take: &Take) {
-    if holders.contains(&store) || *holders != take.holders {
+fn add_holder(part: &mut Part, store: u64, take: &Take) {
+    let holders = &mut part.holders;
+    if *holders != take.holders {
+        return;
+    }
+    part.damaged = false;
+    if holders.contains(&store) {
         return;
     }
     if holders.len() < COPIES {
@@ -211,8 +224,10 @@ fn add_holder(holders: &mut Vec<u64>, store: u64, take: &Take) {
 }
 
 /// The store has no good copy. The last holder stays in the record, which says that there was a file.
-fn remove_holder(holders: &mut Vec<u64>, store: u64) {
-    if holders.len() > 1 || test_removes_rule!(LastHolderStays) {
-        holders.retain(|holder| *holder != store);
+fn remove_holder(part: &mut Part, store: u64, version: u32) {
+    if part.holders.len() > 1 || test_removes_rule!(LastHolderStays) {
+        part.holders.retain(|holder| *holder != store);
+    } else if part.is_on(store) && version >= DAMAGE_RECORDED {
+        part.damaged = true;
     }
 }

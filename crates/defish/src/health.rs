@@ -10,13 +10,19 @@ use crate::index::{IndexClient, IndexResult};
 /// The warning when the stores that are away may be all holders of a part.
 pub const UNREADABLE: &str = "some files may have no copy on a node that answers, and then nobody can read or repair them: keep the \
     disks of the nodes that are away, and start them. After `raft-client leave`, remove DATADIR/taken-out first. If no node is away, \
-    some have started without their folder `files`: stop them, mount their disks, and start them";
+    some have started without their folder `files`: stop them, mount their disks, and start them. If those disks are lost, \
+    `defish ls --damaged` names the files";
+
+/// The warning when the last holder of a part has reported a bad copy. A store that is away may still have a good one.
+pub const DAMAGED: &str = "some files may have no good copy left, and `defish ls --damaged` names them. If you have them elsewhere, \
+    write them again. If not, start all nodes, look for `check this disk` in their logs, and repair those disks. Delete a file only if \
+    `defish get` still fails an hour later, and `defish rescue` has saved what is left";
 
 /// The warning when too few stores take uploads.
 const UNWRITABLE: &str =
     "new files of more than 1 KiB are refused: too few nodes answer and have room";
 
-/// The warning when a part is left with one holder. That one stays in the log even if its copy is damaged, so no count shows a loss.
+/// The warning when a part is left with one holder. That one may not know yet that its copy is damaged.
 const ONE_HOLDER: &str = "some files have only one holder. If the number of copies that are short does not fall for two hours, that \
     copy may be damaged, too: look for `check this disk` in the logs of the nodes, and write again what cannot be read";
 
@@ -105,7 +111,7 @@ impl Health {
         // `index.held` is the number of copies on each store. Copies on stores that are away or removed count as missing.
         let mut absent = index.held.clone();
         absent.retain(|id, _| store_rows.iter().all(|it| it.store != *id || it.is_away));
-        let mut copies_short = absent.values().sum();
+        let mut copies_short = absent.values().sum::<u64>() + index.damaged;
         let mut warnings = firewall_warnings(&trusted_reports, &store_rows);
         warnings.extend(store_rows.iter().filter_map(|it| it.advice(&store_rows)));
         let last_report = stores.iter().map(|it| it.heard).max().unwrap_or(0);
@@ -121,6 +127,9 @@ impl Health {
         if may_be_unreadable {
             warnings.push(UNREADABLE.to_owned());
         }
+        if index.damaged > 0 {
+            warnings.push(DAMAGED.to_owned());
+        }
         // In a cluster that is meant to have a single node, one copy is all there should be.
         let is_single_node = index.alone && stores.len() == 1;
         let needed = if is_single_node { 1 } else { LEAST_COPIES };
@@ -135,7 +144,7 @@ impl Health {
                 warnings.push(format!(
                     "each file needs {COPIES} stores, and there are {staying}: add a node"
                 ));
-            } else if index.on_one > 0 && !may_be_unreadable {
+            } else if index.on_one > index.damaged && !may_be_unreadable {
                 warnings.push(ONE_HOLDER.to_owned());
             }
         }
@@ -150,7 +159,7 @@ impl Health {
         let takers = with_room(FULL_FOR_REPAIR);
         let whole_in_s = match copies_short {
             0 => Some(0),
-            _ if may_be_unreadable || takers < COPIES => None,
+            _ if may_be_unreadable || index.damaged > 0 || takers < COPIES => None,
             short => Some(repair_begins_s + repair_seconds(index, short, takers)),
         };
         Health {
@@ -474,6 +483,15 @@ mod tests {
         index.on_one = 1;
         let look = Health::at(0, &index, &stores).look;
         assert!(look.concat().contains("only one holder"), "{look:?}");
+    }
+
+    #[test]
+    fn no_time_is_promised_for_a_part_without_a_good_copy() {
+        let (mut index, stores) = five(&[]);
+        (index.on_one, index.damaged) = (1, 1);
+        let health = Health::at(0, &index, &stores);
+        assert_eq!((health.copies_short, health.whole_in_s), (3, None));
+        assert_eq!(health.look, [DAMAGED]);
     }
 
     #[test]

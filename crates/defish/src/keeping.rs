@@ -239,6 +239,10 @@ impl Node {
             }
             self.repair(id, Piece::Label, part.size, good).await;
         }
+        if unrepaired > 0 {
+            // Its date may be recent, if a person has put it here.
+            self.on_disk(Disk::note_suspect, id).await;
+        }
         unrepaired == 0 && self.on_disk(Disk::note_good, id).await
     }
 

@@ -58,6 +58,9 @@ pub enum Verb {
         /// BUCKET/NAME, BUCKET/FOLDER/, BUCKET, or nothing
         #[arg(default_value = "", hide_default_value = true)]
         remote: String,
+        /// List the files of all buckets whose last copy has failed its check, or was on a disk that is gone
+        #[arg(long, conflicts_with = "remote")]
+        damaged: bool,
         #[command(flatten)]
         raft: Raft,
     },
@@ -153,7 +156,10 @@ async fn perform(verb: Verb) -> Result<()> {
         Verb::Put(put) => put.run().await,
         Verb::Get { remote, local, s3 } => transfer::get(&s3.open()?, &remote, &local).await,
         Verb::Delete { remote, s3 } => transfer::delete(&s3.open()?, &remote).await,
-        Verb::Ls { remote, raft } => held::ls(&raft.index().await?, &remote).await,
+        Verb::Ls { damaged, raft, .. } if damaged => {
+            held::print_damaged(&raft.index().await?).await
+        }
+        Verb::Ls { remote, raft, .. } => held::ls(&raft.index().await?, &remote).await,
         Verb::Store { node, raft } => held::print_files(&raft.index().await?, &node).await,
         Verb::Leave { node, undo, raft } => leave::run(&raft.index().await?, &node, undo).await,
         Verb::Status { options, raft } => status::run(&raft.index().await?, options).await,

@@ -123,7 +123,7 @@ fn an_emptied_disk_is_filled_again() {
 }
 
 #[test]
-fn a_single_node_logs_that_it_has_lost_a_file() {
+fn a_single_node_says_which_file_it_has_lost() {
     let mut files = Files::started(1);
     let here = files.file("here");
     std::fs::write(&here, [7; 5000]).unwrap();
@@ -134,6 +134,24 @@ fn a_single_node_logs_that_it_has_lost_a_file() {
     files.cluster.eventually("its log says so", SOON, |it| {
         let log = it.log(1, Process::StateMachine);
         log.contains("check this disk").then_some(())
+    });
+    files.cluster.eventually("its status says so", SOON, |_| {
+        let status = files.says(1, &["status"]);
+        status.contains("no good copy").then_some(())
+    });
+    files.says(1, &["put", &here, "photos/dog.jpg"]);
+    assert_eq!(files.says(1, &["ls", "--damaged"]), "photos/cat.jpg\n");
+    files.says(1, &["put", &here, "photos/cat.jpg"]);
+    assert_eq!(files.says(1, &["ls", "--damaged"]), "");
+    assert!(!files.says(1, &["status"]).contains("no good copy"));
+
+    // No store reports what was on a disk that has been replaced.
+    files.cluster.kill(1);
+    std::fs::remove_dir_all(files.cluster.data(1).join("files")).unwrap();
+    files.cluster.start(1);
+    files.cluster.eventually("all files are named", SOON, |_| {
+        let named = files.run(1, &["ls", "--damaged"]).stdout;
+        (named == b"photos/cat.jpg\nphotos/dog.jpg\n").then_some(())
     });
 }
 

@@ -23,6 +23,8 @@ const TICKET: u64 = 256;
 struct History {
     state: InMemory,
     seconds: u64,
+    /// `None`: the first version of the store, whose log must give the same state for ever.
+    version: Option<u32>,
     /// The value and the timer of each key, as the lines have told them until now.
     told: BTreeMap<String, String>,
     lines: Vec<String>,
@@ -46,8 +48,7 @@ impl History {
             term: 1,
             log_time: Duration::from_secs(self.seconds),
             date: UNIX_EPOCH + Duration::from_secs(1_700_000_000 + self.seconds),
-            // The first version of the store: its log must give the same state for ever.
-            version: 1000,
+            version: self.version.unwrap_or(1000),
         };
         Defish.wake(&mut self.state, &entry).unwrap();
         self.tell_changes();
@@ -182,7 +183,37 @@ fn history() -> Vec<String> {
     log.pass(3600);
     log.pass(24 * 3600);
     log.order(0, start(1, "restored"));
+    damage(&mut log);
     log.lines
+}
+
+/// Both holders of a part lose it. That of the last one is recorded from version 1002 on, until it has a good copy again.
+fn damage(log: &mut History) {
+    let part = crate::index_of(&log.state).next;
+    log.order(0, Order::OpenTickets(holder(1)));
+    let put = PutFile {
+        path: path("damaged"),
+        condition: condition(""),
+        file: file(5000, None),
+        checksums: vec![0xc0ffee],
+        holders: vec![holder(1), holder(3)],
+    };
+    log.order(part, Order::PutFile(put));
+    let mut report = Report::default();
+    for (turn, store, version) in [(6, 3, 1001), (7, 1, 1001), (8, 3, 1002), (9, 1, 1002)] {
+        assert_eq!(crate::index_of(&log.state).damaged, 0);
+        log.version = Some(version);
+        (report.by, report.turn, report.lacks) = (holder(store), turn, vec![part]);
+        log.order(0, Order::Report(report.clone()));
+    }
+    assert_eq!(crate::index_of(&log.state).damaged, 1);
+    let take = Take {
+        part,
+        holders: vec![1],
+        instead_of: 0,
+    };
+    (report.turn, report.lacks, report.takes) = (10, Vec::new(), vec![take]);
+    log.order(0, Order::Report(report));
 }
 
 fn files(log: &mut History) {

@@ -257,7 +257,8 @@ fn judge_disks(world: &World) -> Result<(), String> {
     let index: Index = records::get(&world.state, records::INDEX).unwrap().unwrap();
     let files = records::all::<File>(&world.state, records::FILE).unwrap();
     let bytes: u64 = files.iter().map(|(_, file)| file.size).sum();
-    let counted = (index.files, index.bytes, index.on_one, index.on_two);
+    let short = index.lacking_holders();
+    let counted = (index.files, index.bytes, short, index.damaged);
     if counted != (files.len() as u64, bytes, 0, 0) {
         return Err(format!("the counts are wrong: {index:?}"));
     }

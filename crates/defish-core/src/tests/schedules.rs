@@ -76,6 +76,55 @@ fn the_last_holder_stays() {
     });
 }
 
+fn damaged_parts(world: &World) -> u64 {
+    crate::index_of(&world.state).damaged
+}
+
+/// Three stores have found all copies of "cat" damaged, or gone. Also returns the id of its part.
+fn world_without_a_good_copy(are_gone: bool) -> (World, u64) {
+    let mut world = World::new(3, 3);
+    world.put("cat", 7);
+    world.put("dog", 9);
+    let id = world.find("cat").file.unwrap().id;
+    for node in &mut world.nodes {
+        node.disk.parts.get_mut(&id).unwrap().tag = 8;
+        node.disk.parts.retain(|it, _| *it != id || !are_gone);
+    }
+    world.pass(31 * DAY, 1);
+    world.pass(HOUR, 5);
+    assert_eq!(damaged_parts(&world), 1);
+    (world, id)
+}
+
+#[test]
+fn a_part_counts_as_damaged_until_any_store_has_a_good_copy() {
+    for (at, are_gone) in (0..3).flat_map(|at| [(at, false), (at, true)]) {
+        let (mut world, id) = world_without_a_good_copy(are_gone);
+        let (tag, synced, read) = (7, true, world.now);
+        let good = Copy { tag, synced, read };
+        world.nodes[at].disk.parts.insert(id, good);
+        // Only this store works, so no other one can tell the log.
+        world.start(at);
+        world.work(at);
+        assert_eq!(damaged_parts(&world), 0, "node {at}");
+        world.pass(HOUR, 5);
+        assert_eq!((damaged_parts(&world), world.good(id)), (0, 3));
+        all_read(&world, "cat", 7).unwrap();
+    }
+}
+
+#[test]
+fn a_part_counts_as_damaged_until_its_file_is_replaced_or_deleted() {
+    let changes: [fn(&mut World) -> Reply; 2] = [|it| it.put("cat", 5), |it| it.delete("cat")];
+    for change in changes {
+        let (mut world, _) = world_without_a_good_copy(false);
+        change(&mut world);
+        assert_eq!(damaged_parts(&world), 0);
+        world.pass(HOUR, 5);
+        assert_eq!(damaged_parts(&world), 0);
+    }
+}
+
 #[test]
 fn open_tickets_keep_their_bytes() {
     prove(Rule::OpenTicketsKeep, || {

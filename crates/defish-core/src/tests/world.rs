@@ -178,7 +178,7 @@ impl World {
             term: 1,
             log_time: self.now,
             date: UNIX_EPOCH + self.now,
-            version: 1,
+            version: crate::VERSION,
         }
     }
 

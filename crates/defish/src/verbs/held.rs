@@ -5,7 +5,7 @@ use std::io::{Write as _, stdout};
 
 use anyhow::{Context as _, Result, bail};
 use defish_core::limits::RECORDS;
-use defish_core::model::{Buckets, List, Listed, Listing, Question};
+use defish_core::model::{Buckets, List, Listed, Listing, Part, Question};
 
 use super::{printable, remote::bare_name};
 use crate::index::{IndexClient, part_ids};
@@ -81,8 +81,8 @@ async fn print_holders(index: &IndexClient, bucket: &str, key: &str) -> Result<(
     Ok(())
 }
 
-/// `defish store`: prints the files of which the node with this name has at least one part on its disk. It lists all files of all
-/// buckets from the index, page by page. A *store* is a node's folder of parts, and the index knows it by an id.
+/// `defish store`: prints the files of which the node with this name has at least one part on its disk. A *store* is a node's
+/// folder of parts, and the index knows it by an id.
 pub async fn print_files(index: &IndexClient, node: &str) -> Result<()> {
     let stores = index.stores().await?;
     let store_ids = Vec::from_iter(stores.iter().filter(|it| it.node == node).map(|it| it.id));
@@ -90,21 +90,32 @@ pub async fn print_files(index: &IndexClient, node: &str) -> Result<()> {
         let known = Vec::from_iter(stores.iter().map(|it| &*it.node)).join(", ");
         bail!("no node {node:?} has a store. There are: {known}");
     }
+    print_files_with(index, |part| store_ids.iter().any(|it| part.is_on(*it))).await
+}
+
+/// `defish ls --damaged`: prints the files with a part that is damaged, or whose holders are all off the list of stores.
+pub async fn print_damaged(index: &IndexClient) -> Result<()> {
+    let stores = index.stores().await?;
+    let has_holder = |part: &Part| stores.iter().any(|it| part.is_on(it.id));
+    print_files_with(index, |part| part.damaged || !has_holder(part)).await
+}
+
+/// Prints `BUCKET/NAME` for each file that has a `wanted` part. It lists all files of all buckets from the index, page by page.
+async fn print_files_with(index: &IndexClient, wanted: impl Fn(&Part) -> bool) -> Result<()> {
     let Buckets { buckets } = index.query(Question::Buckets(())).await?;
     for bucket in buckets.into_keys() {
-        let print = async |page: Listing| print_held(index, &bucket, page.files, &store_ids).await;
+        let print = async |page: Listing| print_page(index, &bucket, page.files, &wanted).await;
         for_each_page(index, &bucket, "", "", print).await?;
     }
     Ok(())
 }
 
-/// Prints `BUCKET/NAME` for each of `files` that has at least one part on one of `stores`. A *store* is a node's folder of file parts,
-/// given here by its id. The index lists for each part the stores that have it (`holders`).
-async fn print_held(
+/// Prints those of `files` that have a `wanted` part.
+async fn print_page(
     index: &IndexClient,
     bucket: &str,
     files: Vec<Listed>,
-    stores: &[u64],
+    wanted: impl Fn(&Part) -> bool,
 ) -> Result<()> {
     let mut ids_by_name = Vec::new();
     for Listed { key, file } in files {
@@ -116,10 +127,9 @@ async fn print_held(
         ids_by_name.push((key, ids));
     }
     let all_ids = Vec::from_iter(ids_by_name.iter().flat_map(|(_, ids)| ids).copied());
-    let mut held = index.parts(all_ids).await?;
-    held.retain(|_, part| part.holders.iter().any(|it| stores.contains(it)));
+    let parts = index.parts(all_ids).await?;
     for (key, ids) in ids_by_name {
-        if ids.iter().any(|id| held.contains_key(id)) {
+        if ids.iter().filter_map(|id| parts.get(id)).any(&wanted) {
             print_name(bucket, &key)?;
         }
     }

@@ -1,5 +1,6 @@
 //! `defish leave`: takes a node out of the file store.
 
+use std::collections::BTreeSet;
 use std::io::{Write as _, stdout};
 use std::time::Duration;
 
@@ -8,7 +9,7 @@ use defish_core::limits::{COPIES, FULL_FOR_REPAIR};
 use defish_core::model::{Going, Order, StoreGoes};
 
 use super::{status::copies, transfer::show_progress};
-use crate::health::{Health, StoreHealth, UNREADABLE};
+use crate::health::{DAMAGED, Health, StoreHealth, UNREADABLE};
 use crate::index::{IndexClient, IndexError};
 
 /// How often the log is asked how much is left.
@@ -18,7 +19,7 @@ const PAUSE: Duration = Duration::from_secs(1);
 /// other stores have taken over all its copies. If the node is unreachable (`is_away`), the store is then removed from the index;
 /// otherwise the operator is told to stop the node. With `undo`, it only clears the mark.
 pub async fn run(index: &IndexClient, node: &str, undo: bool) -> Result<()> {
-    let Health { stores, look, .. } = Health::query(index).await?;
+    let stores = Health::query(index).await?.stores;
     let (store, held_copies) = find_store(&stores, node).map(|it| (it.store, it.copies))?;
     // Builds the Raft command that sets the status of the store.
     let set_status = |going: Going| {
@@ -37,9 +38,6 @@ pub async fn run(index: &IndexClient, node: &str, undo: bool) -> Result<()> {
         copies(held_copies)
     );
     index.append(set_status(Going::Leaves)).await?;
-    if look.iter().any(|it| it == UNREADABLE) {
-        output::complain(format_args!("this may wait for ever: {UNREADABLE}"));
-    }
     // From here on, no error may say that nothing was changed.
     let still_leaving = |error| match error {
         IndexError::NoAnswer(_) => anyhow!(
@@ -47,18 +45,15 @@ pub async fn run(index: &IndexClient, node: &str, undo: bool) -> Result<()> {
         ),
         other => other.into(),
     };
-    let mut has_warned = false;
+    let mut told = BTreeSet::new();
     let is_away = loop {
-        let stores = Health::query(index).await.map_err(still_leaving)?.stores;
-        let takers = stores.iter().filter(|it| it.has_room(FULL_FOR_REPAIR));
-        match stores.iter().find(|it| it.store == store) {
+        let health = Health::query(index).await.map_err(still_leaving)?;
+        match health.stores.iter().find(|it| it.store == store) {
             Some(it) if !it.is_leaving => bail!("{node} stays: its leave was undone"),
             Some(it) if it.copies > 0 => {
-                if takers.count() < COPIES && !std::mem::replace(&mut has_warned, true) {
+                for obstacle in obstacles(&health).filter(|it| told.insert(it.clone())) {
                     show_progress("");
-                    output::complain(format_args!(
-                        "this may wait for ever: fewer than {COPIES} other nodes answer and have room. `defish status` says what to do"
-                    ));
+                    output::complain(format_args!("this may wait for ever: {obstacle}"));
                 }
                 show_progress(&format!("{node} still holds {}", copies(it.copies)))
             }
@@ -83,6 +78,18 @@ pub async fn run(index: &IndexClient, node: &str, undo: bool) -> Result<()> {
          again when `defish status` tells you to"
     )?;
     Ok(())
+}
+
+/// Why other stores may be unable to take over the copies of one that leaves.
+fn obstacles(health: &Health) -> impl Iterator<Item = String> {
+    let has_room = |it: &&StoreHealth| it.has_room(FULL_FOR_REPAIR);
+    let no_room = (health.stores.iter().filter(has_room).count() < COPIES).then(|| {
+        format!(
+            "fewer than {COPIES} other nodes answer and have room. `defish status` says what to do"
+        )
+    });
+    let no_source = |it: &&String| [UNREADABLE, DAMAGED].contains(&it.as_str());
+    health.look.iter().filter(no_source).cloned().chain(no_room)
 }
 
 /// The one store that is called so: by the name of its node, or by its id.
