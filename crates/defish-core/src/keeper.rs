@@ -297,6 +297,11 @@ impl Keeper {
             // Step 2: if a report is due, tell the index which copies this store has gained (`takes`) and lost (`lacks`).
             Done::Around(around) => {
                 self.has_damage |= around.has_new_damage;
+                // With a new source, a repair that has failed many times may succeed.
+                let is_store_back = self.missing.keys().any(|it| around.reachable.contains(it));
+                if is_store_back || around.index.damaged < self.around.index.damaged {
+                    self.failed_walks = 0;
+                }
                 self.around = around;
                 self.arrived.extend(mem::take(&mut self.around.arrived));
                 self.undecided.retain(|id| !self.arrived.contains(id));
@@ -1102,6 +1107,23 @@ mod tests {
         };
         let pauses = [false, false, false, false, false, false, false, true].map(walk);
         assert_eq!(pauses, [1, 2, 4, 8, 16, 32, 60, 1]);
+    }
+
+    #[test]
+    fn a_repair_that_has_often_failed_is_tried_soon_when_there_is_a_new_source() {
+        let minutes = |change: fn(&mut Around)| {
+            let mut keeper = keeper_that_has_missed_a_part();
+            (keeper.failed_walks, keeper.around.index.damaged) = (4, 2);
+            keeper.note_missing_stores(Duration::ZERO);
+            let mut around = keeper.around.clone();
+            change(&mut around);
+            keeper.next(Duration::ZERO, Done::Around(around));
+            minutes_until_walk(&mut keeper)
+        };
+        assert_eq!(minutes(|_| {}), 8);
+        assert_eq!(minutes(|it| it.index.damaged = 3), 8);
+        assert_eq!(minutes(|it| it.index.damaged = 1), 1);
+        assert_eq!(minutes(|it| it.reachable.extend([5])), 1);
     }
 
     /// Store 3, whose walk has just ended. Only stores 1 and 2 hold the one part that there is.
