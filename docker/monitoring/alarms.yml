@@ -99,7 +99,7 @@ groups:
         for: 4m
         labels: {severity: warning}
         annotations:
-          summary: The file store {{ $labels.cluster }} misses a node, or a disk fails or is nearly full.
+          summary: The file store {{ $labels.cluster }} misses a node, has damaged files, or has a disk that fails or is nearly full.
           description: Run `defish status`, which says what to do.
 
       # The repair begins ten minutes after a node has gone.

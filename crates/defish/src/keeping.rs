@@ -220,7 +220,10 @@ impl Node {
                 }
                 _ => {}
             }
-            let good = self.read_block(id, &part, number).await;
+            let good = match part.holders.is_empty() {
+                true => Err(anyhow::anyhow!("no other node answers")),
+                false => self.read_block(id, &part, number).await,
+            };
             if !self.repair(id, Piece::Block, begin, good).await {
                 unrepaired += 1;
                 if unrepaired == UNREPAIRED_BLOCKS_MAX {

@@ -123,6 +123,9 @@ pub fn label_of(path: &Path) -> io::Result<Label> {
     file.read_exact_at(&mut end, from)?;
     match Label::at_end_of(&end) {
         Some((label, begin)) if from + begin as u64 == label.size => Ok(label),
-        _ => Err(ErrorKind::InvalidData.into()),
+        _ => Err(io::Error::new(
+            ErrorKind::InvalidData,
+            "the end of the copy is damaged or cut off",
+        )),
     }
 }

@@ -97,6 +97,9 @@ pub enum Verb {
         disks: Vec<PathBuf>,
         /// Where the files go
         out: PathBuf,
+        /// Only save the copies of the files whose BUCKET/NAME starts with PREFIX, unchanged, so that OUT can serve as a DISK later
+        #[arg(long, value_name = "PREFIX")]
+        copies_of: Vec<String>,
     },
     /// Make, list and revoke the keys with which clients sign their requests
     Keys {
@@ -164,7 +167,14 @@ async fn perform(verb: Verb) -> Result<()> {
         Verb::Leave { node, undo, raft } => leave::run(&raft.index().await?, &node, undo).await,
         Verb::Status { options, raft } => status::run(&raft.index().await?, options).await,
         // Recovers files from the disks of nodes, without any cluster.
-        Verb::Rescue { disks, out } => rescue::run(&disks, &out),
+        Verb::Rescue {
+            disks,
+            out,
+            copies_of,
+        } => match copies_of.is_empty() {
+            true => rescue::run(&disks, &out),
+            false => rescue::save_copies(&disks, &out, &copies_of),
+        },
         Verb::Keys { verb, raft } => keys::run(raft.index().await?, verb).await,
     }
 }

@@ -117,7 +117,9 @@ fn an_emptied_disk_is_filled_again() {
     files.cluster.kill(2);
     let rescued = files.file("rescued");
     let data = files.cluster.node(3).data.to_str().unwrap();
-    files.says(3, &["rescue", data, &rescued]);
+    let saved = files.file("saved");
+    files.says(3, &["rescue", "--copies-of", "photos/", data, &saved]);
+    files.says(3, &["rescue", &saved, &rescued]);
     std::fs::copy(format!("{rescued}/photos/cat.jpg"), &back).unwrap();
     assert!(std::fs::read(&back).unwrap() == bytes);
 }
@@ -141,6 +143,10 @@ fn a_single_node_says_which_file_it_has_lost() {
     });
     files.says(1, &["put", &here, "photos/dog.jpg"]);
     assert_eq!(files.says(1, &["ls", "--damaged"]), "photos/cat.jpg\n");
+    let warns = |name| {
+        String::from_utf8_lossy(&files.run(1, &["ls", name]).stderr).contains("no good copy")
+    };
+    assert!(warns("photos/cat.jpg") && !warns("photos/dog.jpg"));
     files.says(1, &["put", &here, "photos/cat.jpg"]);
     assert_eq!(files.says(1, &["ls", "--damaged"]), "");
     assert!(!files.says(1, &["status"]).contains("no good copy"));

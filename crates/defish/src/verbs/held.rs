@@ -61,6 +61,9 @@ async fn print_holders(index: &IndexClient, bucket: &str, key: &str) -> Result<(
     let ids = part_ids(index.find(bucket, key).await?);
     let ids = ids.with_context(|| format!("there is no file {key:?} in the bucket {bucket:?}. The name of a folder ends with a slash"))?;
     let (stores, parts) = (index.stores().await?, index.parts(ids).await?);
+    if parts.values().any(|it| it.damaged) {
+        output::complain("this file may have no good copy left: `defish status` says what to do");
+    }
     let (count, holders) = (parts.len(), parts.into_values().map(|it| it.holders));
     let groups: BTreeSet<BTreeSet<u64>> = holders.map(BTreeSet::from_iter).collect();
     let mut out = stdout();

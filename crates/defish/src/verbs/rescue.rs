@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, Write as _, stdout};
+use std::ops::Range;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
@@ -10,12 +11,17 @@ use anyhow::{Context as _, Result};
 use bytes::Bytes;
 use defish_core::limits::BLOCK_BYTES;
 
-use super::{printable, status::files_counted, transfer::unfinished};
+use super::{
+    printable, remote::bare_name, status::copies, status::files_counted, transfer::unfinished,
+};
 use crate::disk::id_aside;
 use crate::label::{Label, RENAMED, label_of};
 
 /// So many files with the same id can be in the folder `_renamed`. Each cluster that has used a disk may have given that id.
 const SAME_IDS_MAX: usize = 100;
+
+/// A disk that fails loses so many bytes together.
+const SECTOR_BYTES: usize = 4096;
 
 /// The parts of one file, by their numbers: the copies of each, and their label.
 type Parts = BTreeMap<u32, (Vec<PathBuf>, Label)>;
@@ -62,6 +68,47 @@ pub fn run(disks: &[PathBuf], out: &Path) -> Result<()> {
     say(format!("rescued to {}: {written}. {note}", out.display()));
     let failed_files = files_counted(failed);
     anyhow::ensure!(failed == 0, "{failed_files} could not be rescued whole");
+    Ok(())
+}
+
+/// `defish rescue --copies-of`: saves the copies of the files whose names start with one of `prefixes`, unchanged. [`run`] reads the new
+/// folder `out` like a disk. Copies that have lost their names are saved too, because they may be the wanted ones.
+pub fn save_copies(disks: &[PathBuf], out: &Path, prefixes: &[String]) -> Result<()> {
+    let refusal = "name one disk, and a folder that does not exist yet. Nothing was written";
+    anyhow::ensure!(disks.len() == 1 && !out.exists(), refusal);
+    let (store, (found, mut failed)) = (store_in(&disks[0])?, find_copies(disks)?);
+    for folder in ["parts", "aside"].map(|it| out.join(it)) {
+        let made = fs::create_dir_all(&folder);
+        made.with_context(|| {
+            format!("{} cannot be made, and nothing was saved", folder.display())
+        })?;
+    }
+    let is_wanted = |name: String| prefixes.iter().any(|it| name.starts_with(bare_name(it)));
+    let (mut named, mut unnamed) = (0, 0);
+    for (_, path) in found {
+        let count = match label_of(&path) {
+            Ok(it) if is_wanted(format!("{}/{}", it.bucket, it.key)) => &mut named,
+            Ok(it) if it.bucket != RENAMED => continue,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
+            _ => &mut unnamed,
+        };
+        let saved = out.join(path.strip_prefix(&store)?);
+        match fs::copy(&path, &saved).and_then(|_| File::open(&saved)?.sync_all()) {
+            Ok(()) => *count += 1,
+            Err(error) => {
+                failed += 1;
+                say(format!("{} was not saved whole: {error}", path.display()));
+            }
+        }
+    }
+    rustix::fs::syncfs(File::open(out)?).context("the saved copies may not be on the disk")?;
+    let (named, out) = (copies(named), out.display());
+    say(format!(
+        "saved to {out}: {named} with such a name, and {unnamed} without a name"
+    ));
+    let advice =
+        "not all copies were saved: do not delete the files. `ddrescue` can copy past bad sectors";
+    anyhow::ensure!(failed == 0, advice);
     Ok(())
 }
 
@@ -114,6 +161,8 @@ fn find_files(disks: &[PathBuf]) -> Result<(Files, u64)> {
     for (id, path) in copies {
         let mut label = match label_of(&path) {
             Ok(label) => label,
+            // The node runs, and has deleted it meanwhile.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
             Err(error) => {
                 unlabelled.push((id, [path], error));
                 continue;
@@ -126,24 +175,36 @@ fn find_files(disks: &[PathBuf]) -> Result<(Files, u64)> {
         label.date = label.date.max(date);
         paths.push(path);
     }
+    let mut files = Files::new();
     // A copy without a label may have good blocks that the others lack. Its id alone does not tell whose copy it is, because each
     // cluster that has used a disk may have given that id. So one of its blocks must fit the label of another copy.
     for (id, copy, error) in unlabelled {
         let same_id = found.range_mut((id, Bytes::new())..);
         let mut parts = same_id.map_while(|(key, part)| (key.0 == id).then_some(part));
+        let readable = File::open(&copy[0]).and_then(|it| it.metadata()).ok();
+        let size = readable.filter(|it| it.is_file()).map_or(0, |it| it.len());
+        let path = copy[0].display();
         match parts.find(|(_, label)| blocks(&copy, 0, label).any(|it| it.is_some())) {
             Some((paths, _)) => paths.extend(copy),
-            None => {
+            None if size == 0 => {
                 damaged += 1;
-                let path = copy[0].display();
-                say(format!("{path} is damaged, and left out: {error}"));
+                say(format!("{path} cannot be read, and is left out: {error}"));
+            }
+            None => {
+                say(format!("the name of {path} cannot be read: {error}"));
+                // Without checksums, all its bytes count as damaged.
+                let label = Label {
+                    size,
+                    ..Label::default()
+                };
+                let versions = files.entry((RENAMED.into(), id.to_string())).or_default();
+                versions.push((id, Parts::from([(0, (copy.into(), label))])));
             }
         }
     }
     // The oldest first. Among equal dates and ids, those in `aside` are older.
     let mut found = Vec::from_iter(found);
     found.sort_by_cached_key(|((id, _), (paths, label))| (label.date, *id, paths[0].clone()));
-    let mut files = Files::new();
     for ((id, _), (paths, label)) in found {
         let name = (label.bucket.clone(), label.key.clone());
         let versions = files.entry(name).or_default();
@@ -187,8 +248,15 @@ fn rescue(parts: &Parts, places: impl Iterator<Item = PathBuf>) -> Result<PathBu
         };
         match created {
             Ok(file) => {
-                let rest = || format!("{} has what could be rescued", unfinished.display());
-                write(file, parts).with_context(rest)?;
+                let path = unfinished.display();
+                let advice = || {
+                    format!("{path} was not written to its end: keep the disks, and rescue again")
+                };
+                let faults = write(file, parts).with_context(advice)?;
+                anyhow::ensure!(
+                    faults.is_empty(),
+                    "{path} has what could be rescued: {faults}"
+                );
                 return Ok(fs::rename(unfinished, &place).map(|()| place)?);
             }
             Err(error) => refusal = error,
@@ -209,37 +277,81 @@ fn has_bytes_of(place: &Path, parts: &Parts) -> bool {
     is_same && place[0].metadata().is_ok_and(|it| it.len() == size)
 }
 
-/// Joins the `parts` of a file. After an error, `file` has what comes before the first damaged block, or all parts that the disks have.
-fn write(mut file: File, parts: &Parts) -> Result<()> {
+/// Joins the `parts` of a file. It goes on after damage and missing parts, and returns a text that names them: empty if the file is whole.
+fn write(mut file: File, parts: &Parts) -> io::Result<String> {
+    let (mut size, mut damaged) = (0, Vec::<Range<u64>>::new());
     for (copies, label) in parts.values() {
-        for block in blocks(copies, 0, label) {
-            let damage = || format!("it ends at damage to {}", copies[0].display());
-            file.write_all(&block.with_context(damage)?)?;
+        for (range, block) in block_ranges(label).zip(blocks(copies, 0, label)) {
+            let block = block.unwrap_or_else(|| merge_damaged(copies, &range));
+            let sum = label.sums.get((range.start / BLOCK_BYTES) as usize);
+            match damaged.last_mut() {
+                _ if sum == Some(&crc32c::crc32c(&block)) => {}
+                Some(last) if last.end == size + range.start => last.end = size + range.end,
+                _ => damaged.push(size + range.start..size + range.end),
+            }
+            file.write_all(&block)?;
         }
+        size += label.size;
     }
     file.sync_all()?;
-    let missing = missing_numbers(parts).join(", ");
-    anyhow::ensure!(
-        missing.is_empty(),
-        "these parts are on none of these disks, or were never written: {missing}"
-    );
-    Ok(())
+    let in_words = |it: &Range<u64>| format!("{} to {}", it.start, it.end - 1);
+    let damaged = Vec::from_iter(damaged.iter().map(in_words));
+    let missing =
+        "these parts are on none of these disks, have lost their names, or were never written";
+    let faults = [
+        ("these bytes may be wrong", damaged),
+        (missing, missing_numbers(parts)),
+    ];
+    let faults = faults.iter().filter(|(_, list)| !list.is_empty());
+    let faults = Vec::from_iter(faults.map(|(what, list)| format!("{what}: {}", list.join(", "))));
+    Ok(faults.join("; "))
+}
+
+/// Which bytes of a part each of its blocks has.
+fn block_ranges(label: &Label) -> impl Iterator<Item = Range<u64>> {
+    let begins = (0..label.size).step_by(BLOCK_BYTES as usize);
+    begins.map(|begin| begin..label.size.min(begin + BLOCK_BYTES))
 }
 
 /// Reads the blocks of a part that begins at the byte `start`, each from the first of its `copies` that has the checksum of the label.
 /// `None` stands for a block that no copy has.
 fn blocks(copies: &[PathBuf], start: u64, label: &Label) -> impl Iterator<Item = Option<Vec<u8>>> {
-    let begins = (0..label.size).step_by(BLOCK_BYTES as usize);
-    begins.zip(&label.sums).map(move |(begin, sum)| {
+    block_ranges(label).enumerate().map(move |(number, range)| {
+        let sum = *label.sums.get(number)?;
         copies.iter().find_map(|path| {
-            let mut block = vec![0; BLOCK_BYTES.min(label.size - begin) as usize];
-            File::open(path)
-                .ok()?
-                .read_exact_at(&mut block, start + begin)
-                .ok()?;
-            (crc32c::crc32c(&block) == *sum).then_some(block)
+            let mut block = vec![0; (range.end - range.start) as usize];
+            let file = File::open(path).ok()?;
+            file.read_exact_at(&mut block, start + range.start).ok()?;
+            (crc32c::crc32c(&block) == sum).then_some(block)
         })
     })
+}
+
+/// Guesses a block that is damaged in all `copies`: each byte is the one that most of them have. Zeros count less, because they are
+/// what a disk, or a tool that copies it, gives for lost bytes. A sector that no copy gives becomes zeros here, too.
+fn merge_damaged(copies: &[PathBuf], range: &Range<u64>) -> Vec<u8> {
+    let (files, mut block) = (
+        Vec::from_iter(copies.iter().flat_map(File::open)),
+        Vec::new(),
+    );
+    for begin in range.clone().step_by(SECTOR_BYTES) {
+        let read = |file: &File| {
+            let mut sector = vec![0; SECTOR_BYTES];
+            let length = file.read_at(&mut sector, begin).ok()?;
+            sector.truncate(length);
+            sector.iter().any(|it| *it != 0).then_some(sector)
+        };
+        let sectors = Vec::from_iter(files.iter().filter_map(read));
+        block.extend(
+            (0..SECTOR_BYTES.min((range.end - begin) as usize)).map(|at| {
+                let bytes = || sectors.iter().filter_map(|it| it.get(at).copied());
+                let votes = |byte: &u8| (bytes().filter(|it| it == byte).count(), *byte != 0);
+                // In reverse, so that the first copy wins a tie.
+                bytes().rev().max_by_key(votes).unwrap_or(0)
+            }),
+        );
+    }
+    block
 }
 
 /// The gaps in the numbers of the parts, like `1` and `3 to 5`. Those of an upload begin at 1; the only part of a PUT has 0.
@@ -336,6 +448,80 @@ mod tests {
     }
 
     #[test]
+    fn a_damaged_file_is_written_to_its_end_and_its_damage_is_named() {
+        let ([one, other], text) = ([Folder::new(), Folder::new()], "x".repeat(4 << 20));
+        let damage = |disk: &Folder, at, bytes: &[u8]| {
+            let file = File::options().write(true).open(disk.path("parts/2"));
+            file.unwrap().write_all_at(bytes, at).unwrap();
+        };
+        one.store("parts/1", "cat", "one", dated(0, 9, 1));
+        one.store("parts/4", "cat", "four", dated(0, 9, 4));
+        let mut expected = format!("one{text}four").into_bytes();
+        for disk in [&one, &other] {
+            disk.store("parts/2", "cat", &text, dated(0, 9, 2));
+            for at in [0, 1 << 20, 3 << 20] {
+                damage(disk, at, b"?");
+                expected[3 + at as usize] = b'?';
+            }
+        }
+        damage(&one, 4096, &[0; 4096]);
+        damage(&other, 8192, &[0; 4096]);
+        let (files, _) = find_files(&[one.path(""), other.path("")]).unwrap();
+        let (_, parts) = &files.values().next().unwrap()[0];
+        let faults = write(File::create(one.path("cat")).unwrap(), parts).unwrap();
+        assert!(fs::read(one.path("cat")).unwrap() == expected);
+        assert_eq!(
+            faults,
+            "these bytes may be wrong: 3 to 2097154, 3145731 to 4194306; these parts are on none of these disks, have lost their names, or were never written: 3"
+        );
+    }
+
+    #[test]
+    fn copies_with_different_damage_in_one_block_give_the_whole_file() {
+        for damaged in [&["?ark", "b?rk", "ba?k"][..], &["\0ark", "b\0rk"]] {
+            let disks = Vec::from_iter(damaged.iter().map(|text| {
+                let disk = Folder::new();
+                disk.store("parts/1", "dog", "bark", Label::default());
+                let file = File::options().write(true).open(disk.path("parts/1"));
+                file.unwrap().write_all(text.as_bytes()).unwrap();
+                disk
+            }));
+            let paths = Vec::from_iter(disks.iter().map(|it| it.path("")));
+            run(&paths, &disks[0].path("out")).unwrap();
+            assert_eq!(disks[0].read("b/dog"), "bark");
+        }
+    }
+
+    #[test]
+    fn the_saved_copies_of_a_file_are_rescued_like_their_disks() {
+        let [one, other] = [Folder::new(), Folder::new()];
+        one.store("parts/1", "cat", "one ", dated(0, 9, 1));
+        other.store("aside/2", "cat", "two", dated(0, 9, 2));
+        other.store("parts/3", "dog", "bark", Label::default());
+        fs::write(other.path("parts/4"), "its end is cut of").unwrap();
+        // As if a node that runs had deleted it just now.
+        std::os::unix::fs::symlink("gone", one.path("parts/5")).unwrap();
+        run(&[one.path("")], &one.path("beside")).unwrap();
+        let save = |disk: &Folder, out| {
+            save_copies(&[disk.path("")], &disk.path(out), &["s3://b/c".into()])
+        };
+        save(&one, "saved").unwrap();
+        save(&other, "saved").unwrap();
+        let error = run(&[one.path("saved"), other.path("saved")], &one.path("out")).unwrap_err();
+        assert_eq!(error.to_string(), "1 file could not be rescued whole");
+        assert_eq!(one.names_in("b"), ["cat"]);
+        assert_eq!(one.read("b/cat"), "one two");
+        let name = one.names_in("_renamed").concat();
+        assert!(name.starts_with("4.") && name.ends_with(".unfinished"));
+        assert_eq!(one.read(&format!("_renamed/{name}")), "its end is cut of");
+
+        assert!(save(&one, "out").is_err(), "the folder is not new");
+        fs::create_dir(one.path("parts/6")).unwrap();
+        assert!(save(&one, "again").is_err(), "one copy cannot be read");
+        assert!(one.path("again/parts/1").exists());
+    }
+
+    #[test]
     fn every_file_is_rescued_and_keeps_its_name_if_the_disk_allows_it() {
         let (folder, long) = (Folder::new(), "x".repeat(300));
         let names = ["Grüße/猫 50%.jpg", "a", "a/b", &long, "%2E", "."];
@@ -353,7 +539,7 @@ mod tests {
         ];
         assert_eq!(places.map(|it| folder.read(it)), names);
 
-        fs::write(folder.path("parts/9"), "no label").unwrap();
+        fs::write(folder.path("parts/9"), "").unwrap();
         fs::write(folder.path("out/_renamed/2"), "c/d").unwrap();
         let error = folder.rescue().unwrap_err();
         assert_eq!(error.to_string(), "1 file could not be rescued whole");
@@ -436,7 +622,7 @@ mod tests {
         let places = ["_renamed/5+", "_renamed/5", "b/cat.5", "b/cat"];
         assert_eq!(places.map(|it| folder.read(it)), parts);
 
-        // This is no copy of another part with its id, so it is lost.
+        // This is no copy of another part with its id, so nothing can verify it.
         fs::write(folder.path("aside/5++"), "it has lost its label").unwrap();
         assert!(folder.rescue().is_err());
     }
