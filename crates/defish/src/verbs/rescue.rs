@@ -83,6 +83,8 @@ pub fn save_copies(disks: &[PathBuf], out: &Path, prefixes: &[String]) -> Result
             format!("{} cannot be made, and nothing was saved", folder.display())
         })?;
     }
+    // With a mark, `run` refuses to write into this folder.
+    File::create(out.join("mark")).context("nothing was saved")?;
     let is_wanted = |name: String| prefixes.iter().any(|it| name.starts_with(bare_name(it)));
     let (mut named, mut unnamed) = (0, 0);
     for (_, path) in found {
@@ -102,12 +104,14 @@ pub fn save_copies(disks: &[PathBuf], out: &Path, prefixes: &[String]) -> Result
         }
     }
     rustix::fs::syncfs(File::open(out)?).context("the saved copies may not be on the disk")?;
+    if named == 0 {
+        say("no copy with such a name was saved. If all nodes say so, check the spelling".into());
+    }
     let (named, out) = (copies(named), out.display());
     say(format!(
         "saved to {out}: {named} with such a name, and {unnamed} without a name"
     ));
-    let advice =
-        "not all copies were saved: do not delete the files. `ddrescue` can copy past bad sectors";
+    let advice = "not all copies were saved: do not delete the files. Remove the cause, and save them to a new folder. If it is a bad sector, copy that file with `ddrescue`";
     anyhow::ensure!(failed == 0, advice);
     Ok(())
 }
@@ -121,7 +125,7 @@ fn say(line: String) {
 fn store_in(disk: &Path) -> Result<PathBuf> {
     let mut folders = [disk.join("files"), disk.to_owned()].into_iter();
     let folder = folders.find(|it| it.join("parts").is_dir());
-    let wrong = "is no data directory of a node, and no folder of a store";
+    let wrong = "is no data directory of a node, and no folder of a store, or you may not read it";
     folder.with_context(|| format!("{} {wrong}", disk.display()))
 }
 
@@ -515,6 +519,7 @@ mod tests {
         assert!(name.starts_with("4.") && name.ends_with(".unfinished"));
         assert_eq!(one.read(&format!("_renamed/{name}")), "its end is cut of");
 
+        assert!(run(&[one.path("saved")], &other.path("saved")).is_err());
         assert!(save(&one, "out").is_err(), "the folder is not new");
         fs::create_dir(one.path("parts/6")).unwrap();
         assert!(save(&one, "again").is_err(), "one copy cannot be read");
