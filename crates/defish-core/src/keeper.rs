@@ -297,7 +297,7 @@ impl Keeper {
             // Step 2: if a report is due, tell the index which copies this store has gained (`takes`) and lost (`lacks`).
             Done::Around(around) => {
                 self.has_damage |= around.has_new_damage;
-                // With a new source, a repair that has failed many times may succeed.
+                // If a store is back, or a damaged part is good again, failed repairs may succeed now: so end their long pause.
                 let is_store_back = self.missing.keys().any(|it| around.reachable.contains(it));
                 if is_store_back || around.index.damaged < self.around.index.damaged {
                     self.failed_walks = 0;

@@ -20,7 +20,7 @@ use crate::label::{Label, RENAMED, label_of};
 /// So many files with the same id can be in the folder `_renamed`. Each cluster that has used a disk may have given that id.
 const SAME_IDS_MAX: usize = 100;
 
-/// A disk that fails loses so many bytes together.
+/// Damaged blocks are read in pieces of this size, so that one bad sector does not fail the read of the whole block.
 const SECTOR_BYTES: usize = 4096;
 
 /// The parts of one file, by their numbers: the copies of each, and their label.
@@ -83,7 +83,7 @@ pub fn save_copies(disks: &[PathBuf], out: &Path, prefixes: &[String]) -> Result
             format!("{} cannot be made, and nothing was saved", folder.display())
         })?;
     }
-    // With a mark, `run` refuses to write into this folder.
+    // If the user later forgets the last argument of `defish rescue saved/*`, this file keeps `run` from writing here.
     File::create(out.join("mark")).context("nothing was saved")?;
     let is_wanted = |name: String| prefixes.iter().any(|it| name.starts_with(bare_name(it)));
     let (mut named, mut unnamed) = (0, 0);
@@ -103,6 +103,7 @@ pub fn save_copies(disks: &[PathBuf], out: &Path, prefixes: &[String]) -> Result
             }
         }
     }
+    // The bytes are synced. This syncs the names of the new files and folders.
     rustix::fs::syncfs(File::open(out)?).context("the saved copies may not be on the disk")?;
     if named == 0 {
         say("no copy with such a name was saved. If all nodes say so, check the spelling".into());
@@ -334,10 +335,8 @@ fn blocks(copies: &[PathBuf], start: u64, label: &Label) -> impl Iterator<Item =
 /// Guesses a block that is damaged in all `copies`: each byte is the one that most of them have. Zeros count less, because they are
 /// what a disk, or a tool that copies it, gives for lost bytes. A sector that no copy gives becomes zeros here, too.
 fn merge_damaged(copies: &[PathBuf], range: &Range<u64>) -> Vec<u8> {
-    let (files, mut block) = (
-        Vec::from_iter(copies.iter().flat_map(File::open)),
-        Vec::new(),
-    );
+    let files = Vec::from_iter(copies.iter().flat_map(File::open));
+    let mut block = Vec::new();
     for begin in range.clone().step_by(SECTOR_BYTES) {
         let read = |file: &File| {
             let mut sector = vec![0; SECTOR_BYTES];
@@ -400,6 +399,11 @@ mod tests {
             fs::write(self.path(part), [text.as_bytes(), &label.ending()].concat()).unwrap();
         }
 
+        fn damage(&self, part: &str, at: u64, bytes: &[u8]) {
+            let file = File::options().write(true).open(self.path(part));
+            file.unwrap().write_all_at(bytes, at).unwrap();
+        }
+
         fn rescue(&self) -> Result<()> {
             run(&[self.path("")], &self.path("out"))
         }
@@ -432,9 +436,7 @@ mod tests {
         folder.store("parts/2", "cat", "two ", dated(0, 9, 2));
         folder.store("parts/6", "cat", "six", dated(0, 9, 6));
         folder.store("parts/7", "dog", "bark", Label::default());
-        let mut damaged = fs::read(folder.path("parts/7")).unwrap();
-        damaged[0] = b'p';
-        fs::write(folder.path("parts/7"), damaged).unwrap();
+        folder.damage("parts/7", 0, b"p");
         let error = folder.rescue().unwrap_err().to_string();
         assert_eq!(error, "2 files could not be rescued whole");
         let names = folder.names_in("b");
@@ -454,22 +456,18 @@ mod tests {
     #[test]
     fn a_damaged_file_is_written_to_its_end_and_its_damage_is_named() {
         let ([one, other], text) = ([Folder::new(), Folder::new()], "x".repeat(4 << 20));
-        let damage = |disk: &Folder, at, bytes: &[u8]| {
-            let file = File::options().write(true).open(disk.path("parts/2"));
-            file.unwrap().write_all_at(bytes, at).unwrap();
-        };
         one.store("parts/1", "cat", "one", dated(0, 9, 1));
         one.store("parts/4", "cat", "four", dated(0, 9, 4));
         let mut expected = format!("one{text}four").into_bytes();
         for disk in [&one, &other] {
             disk.store("parts/2", "cat", &text, dated(0, 9, 2));
             for at in [0, 1 << 20, 3 << 20] {
-                damage(disk, at, b"?");
+                disk.damage("parts/2", at, b"?");
                 expected[3 + at as usize] = b'?';
             }
         }
-        damage(&one, 4096, &[0; 4096]);
-        damage(&other, 8192, &[0; 4096]);
+        one.damage("parts/2", 4096, &[0; 4096]);
+        other.damage("parts/2", 8192, &[0; 4096]);
         let (files, _) = find_files(&[one.path(""), other.path("")]).unwrap();
         let (_, parts) = &files.values().next().unwrap()[0];
         let faults = write(File::create(one.path("cat")).unwrap(), parts).unwrap();
@@ -486,8 +484,7 @@ mod tests {
             let disks = Vec::from_iter(damaged.iter().map(|text| {
                 let disk = Folder::new();
                 disk.store("parts/1", "dog", "bark", Label::default());
-                let file = File::options().write(true).open(disk.path("parts/1"));
-                file.unwrap().write_all(text.as_bytes()).unwrap();
+                disk.damage("parts/1", 0, text.as_bytes());
                 disk
             }));
             let paths = Vec::from_iter(disks.iter().map(|it| it.path("")));
@@ -591,8 +588,7 @@ mod tests {
         for (disk, damaged) in [(&one, "parts/3"), (&other, "parts/4")] {
             disk.store("parts/3", "cat", "three", dated(3, 9, 3));
             disk.store("parts/4", "dog", "bark", dated(4, 0, 0));
-            let file = File::options().write(true).open(disk.path(damaged));
-            file.unwrap().write_all(b"?").unwrap();
+            disk.damage(damaged, 0, b"?");
         }
         // One copy has lost its label, and one its date.
         let copy = File::options().write(true).open(one.path("parts/4"));
