@@ -111,7 +111,8 @@ impl Health {
         // `index.held` is the number of copies on each store. Copies on stores that are away or removed count as missing.
         let mut absent = index.held.clone();
         absent.retain(|id, _| store_rows.iter().all(|it| it.store != *id || it.is_away));
-        let mut copies_short = absent.values().sum::<u64>() + index.damaged;
+        // The counts do not say whether the damaged copies are among the absent ones. A sum could count them twice.
+        let mut copies_short = absent.values().sum::<u64>().max(index.damaged);
         let mut warnings = firewall_warnings(&trusted_reports, &store_rows);
         warnings.extend(store_rows.iter().filter_map(|it| it.advice(&store_rows)));
         let last_report = stores.iter().map(|it| it.heard).max().unwrap_or(0);
@@ -492,6 +493,13 @@ mod tests {
         let health = Health::at(0, &index, &stores);
         assert_eq!((health.copies_short, health.whole_in_s), (3, None));
         assert_eq!(health.look, [DAMAGED]);
+    }
+
+    #[test]
+    fn a_damaged_copy_on_a_store_that_is_away_is_short_only_once() {
+        let mut index = index(&[(1, 1)]);
+        (index.on_one, index.damaged) = (1, 1);
+        assert_eq!(Health::at(0, &index, &five(&[1]).1).copies_short, 3);
     }
 
     #[test]
