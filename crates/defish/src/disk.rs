@@ -11,6 +11,7 @@
 //! ```
 
 mod arriving;
+mod syncing;
 
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
@@ -37,8 +38,10 @@ use rustix::io::{ReadWriteFlags, pread, preadv2};
 use tokio::{sync::Semaphore, time::timeout};
 use wire::{listen::descriptors, task::spawn_blocking};
 
-use self::arriving::{ARRIVING_MAX, WholePart, sync_parts_in_rounds};
+use self::arriving::{ARRIVING_MAX, WholePart};
 pub use self::arriving::{NotStored, WRITE_DEADLINE};
+use self::syncing::sync_parts_in_rounds;
+pub use self::syncing::sync_whole_disk;
 use crate::label::{Label, label_of};
 use crate::probe::Probe;
 use crate::{hex, locked};

@@ -2,14 +2,13 @@
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write as _};
-use std::path::{Path, PathBuf};
-use std::sync::{Arc, mpsc::Receiver};
+use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use defish_core::limits::{FULL_FOR_UPLOADS, has_room};
 use futures_util::{Stream, StreamExt as _};
-use rustix::fs::syncfs;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use tokio::{runtime::Handle, time::timeout};
 use wire::task::spawn_blocking;
@@ -34,10 +33,6 @@ const WRITE_BYTES: usize = 1 << 20;
 
 /// After so many bytes a part is synced while it comes, so that its last sync is short.
 const UNSYNCED_BYTES: usize = 64 << 20;
-
-/// Files that are synced one by one. If more are waiting, the whole disk is synced: that takes as long as two or three files, unless
-/// other programs have written much.
-const MAX_SEPARATE_SYNCS: usize = 3;
 
 /// Why a part was not stored.
 #[derive(Debug, thiserror::Error)]
@@ -145,7 +140,7 @@ pub struct Arriving {
     /// The size and the checksums of what has come.
     computed: Label,
     /// How many bytes were written since the last sync.
-    unsynced: usize,
+    pub unsynced: usize,
     /// What came after the part's own bytes.
     label_bytes: Vec<u8>,
 }
@@ -154,7 +149,7 @@ impl Arriving {
     /// Appends the next `pieces` of an upload to its temporary file, which is created for the first piece. An upload is `self.size`
     /// bytes of data, followed by a *label*: a trailer with the sender's checksums. Both go to the file. The checksums of the data are
     /// computed on the way, and the label is collected, so that `check` can compare them at the end.
-    fn write(&mut self, pieces: &[Bytes]) -> Result<(), NotStored> {
+    pub fn write(&mut self, pieces: &[Bytes]) -> Result<(), NotStored> {
         // Refuse before the disk is completely full: the Raft log needs the remaining space, or files could not even be deleted. Other
         // uploads may have taken room since the last time.
         let ((bytes, free), to_come) = (self.disk.room()?, self.size - self.computed.size);
@@ -186,14 +181,14 @@ impl Arriving {
     }
 
     /// Syncs the temporary file. A failure ends the process.
-    fn sync_or_exit(&mut self) {
+    pub fn sync_or_exit(&mut self) {
         self.unsynced = 0;
         let synced = self.file.as_ref().map_or(Ok(()), File::sync_all);
         exit_unless_synced(&self.disk.folder, synced);
     }
 
     /// Checks that all bytes have come, and that the label has their checksums.
-    fn check(&self) -> Result<(), NotStored> {
+    pub fn check(&self) -> Result<(), NotStored> {
         let (size, computed) = (self.size, &self.computed);
         match Label::read(&self.label_bytes) {
             Some(label) if computed.size == size && label.is_of(size, &computed.sums) => Ok(()),
@@ -202,7 +197,7 @@ impl Arriving {
     }
 
     /// Gives the file its name in `parts`, which must not exist.
-    fn link(&self) -> Result<(), NotStored> {
+    pub fn link(&self) -> Result<(), NotStored> {
         match fs::hard_link(&self.path, self.disk.path(self.id)) {
             Err(error) if error.kind() == ErrorKind::AlreadyExists => {
                 // The keeper will hear of that file, and a person who has put it here may not have synced it.
@@ -216,7 +211,7 @@ impl Arriving {
 
     /// Tells the caller what has become of the part, and the keeper if a file with its id is new here. A person may have put that
     /// one back, after the store had found that it was gone. Unless the keeper hears of it, it stands in the way of every copy.
-    fn tell_result(self, caller: Caller, result: Result<(), NotStored>) {
+    pub fn tell_result(self, caller: Caller, result: Result<(), NotStored>) {
         let is_there = matches!(result, Ok(()) | Err(NotStored::Exists));
         if is_there && (locked(&self.disk.ids).insert(self.id) || result.is_ok()) {
             let mut arrived = locked(&self.disk.arrived);
@@ -248,61 +243,10 @@ impl Drop for Arriving {
 }
 
 /// Who waits until a part is stored.
-type Caller = oneshot::Sender<Result<(), NotStored>>;
+pub type Caller = oneshot::Sender<Result<(), NotStored>>;
 
 /// A part that has come whole, with its last pieces, which are not written yet.
 pub type WholePart = (Arriving, Vec<Bytes>, Caller);
-
-/// The thread that makes uploaded *parts* (pieces of files) durable, until `queue` is closed. `folder` is that of the whole store.
-///
-/// A part needs two syncs: its file is synced, then hard-linked into `parts`, and then that folder is synced. To share syncs among
-/// parts, each round syncs the files of the new parts (`written`) together with the links of the previous round (`linked`).
-pub fn sync_parts_in_rounds(folder: &Path, parts: &File, queue: &Receiver<WholePart>) {
-    // Old Linux kernels do not report errors of `syncfs`, so it is not used on them.
-    let release = fs::read_to_string("/proc/sys/kernel/osrelease");
-    let may_sync_whole_disk = release.is_ok_and(|it| reports_sync_errors(&it));
-    let mut linked: Vec<(Arriving, Caller, Result<(), NotStored>)> = Vec::new();
-    loop {
-        // Block for a new part only if no link is waiting for its sync.
-        let first_part = linked.is_empty().then(|| queue.recv());
-        // An error means that the queue is closed.
-        let Ok(first_part) = first_part.transpose() else {
-            return;
-        };
-        let mut written = Vec::new();
-        for (mut part, last_pieces, caller) in first_part.into_iter().chain(queue.try_iter()) {
-            match part.write(&last_pieces).and_then(|()| part.check()) {
-                Ok(()) => written.push((part, caller)),
-                failed => part.tell_result(caller, failed),
-            }
-        }
-        // For many files, one sync of the whole file system is faster. A failed sync ends the process, because a retry could report
-        // success for lost data.
-        if written.len() + linked.len() > MAX_SEPARATE_SYNCS && may_sync_whole_disk {
-            exit_unless_synced(folder, syncfs(parts).map_err(Into::into));
-        } else {
-            written.iter_mut().for_each(|(part, _)| part.sync_or_exit());
-            if !linked.is_empty() {
-                exit_unless_synced(folder, parts.sync_all());
-            }
-        }
-        for (part, caller, result) in linked.drain(..) {
-            part.tell_result(caller, result);
-        }
-        // A name that exists already may not be synced either, so a failure waits for the next round, too.
-        for (part, caller) in written {
-            let result = part.link();
-            linked.push((part, caller, result));
-        }
-    }
-}
-
-/// Whether this release of Linux reports it when a sync of the whole disk has failed.
-fn reports_sync_errors(release: &str) -> bool {
-    // Linux does since 5.8.
-    let mut numbers = release.split('.').map(|it| it.parse().unwrap_or(0));
-    (numbers.next(), numbers.next()) >= (Some(5), Some(8))
-}
 
 #[cfg(test)]
 mod tests {
@@ -359,20 +303,6 @@ mod tests {
             part.await.unwrap().unwrap();
         }
         assert_eq!(disk.list(0..=u64::MAX, 99).len(), 8);
-    }
-
-    #[test]
-    fn old_systems_do_not_tell() {
-        let told = [
-            "4.19.0-27-amd64",
-            "5.7.1",
-            "5.8.0",
-            "5.10.0-1",
-            "6.1.0",
-            "?",
-        ]
-        .map(reports_sync_errors);
-        assert_eq!(told, [false, false, true, true, true, false]);
     }
 
     #[tokio::test]

@@ -14,7 +14,7 @@ use defish_core::limits::BLOCK_BYTES;
 use super::{
     printable, remote::bare_name, status::copies, status::files_counted, transfer::unfinished,
 };
-use crate::disk::id_aside;
+use crate::disk::{id_aside, sync_whole_disk};
 use crate::label::{Label, RENAMED, label_of};
 
 /// So many files with the same id can be in the folder `_renamed`. Each cluster that has used a disk may have given that id.
@@ -104,7 +104,7 @@ pub fn save_copies(disks: &[PathBuf], out: &Path, prefixes: &[String]) -> Result
         }
     }
     // The bytes are synced. This syncs the names of the new files and folders.
-    rustix::fs::syncfs(File::open(out)?).context("the saved copies may not be on the disk")?;
+    sync_whole_disk(&File::open(out)?).context("the saved copies may not be on the disk")?;
     if named == 0 {
         say("no copy with such a name was saved. If all nodes say so, check the spelling".into());
     }
