@@ -140,7 +140,7 @@ pub struct Arriving {
     /// The size and the checksums of what has come.
     computed: Label,
     /// How many bytes were written since the last sync.
-    pub unsynced: usize,
+    unsynced: usize,
     /// What came after the part's own bytes.
     label_bytes: Vec<u8>,
 }
@@ -178,6 +178,11 @@ impl Arriving {
             }
         }
         Ok(())
+    }
+
+    /// Whether all that was written is synced.
+    pub fn is_synced(&self) -> bool {
+        self.unsynced == 0
     }
 
     /// Syncs the temporary file. A failure ends the process.

@@ -11,7 +11,7 @@ use super::exit_unless_synced;
 
 /// Files that are synced one by one. If more are waiting, the whole disk is synced: that takes as long as two or three files, unless
 /// other programs have written much.
-const MAX_SEPARATE_SYNCS: usize = 2;
+const MAX_SEPARATE_SYNCS: usize = 3;
 
 /// The longest time that a part waits for others, so that they share their syncs.
 const GROUP_WAIT_MAX: Duration = Duration::from_millis(10);
@@ -42,10 +42,11 @@ pub fn sync_parts_in_rounds(folder: &Path, parts: &File, queue: &Receiver<WholeP
         } else {
             queue.try_iter().for_each(write);
         }
-        // Large parts are synced already. A failed sync ends the process, because a retry could report success for lost data.
+        // Large parts are synced already.
         let unsynced = written.iter_mut().map(|(part, _)| part);
-        let unsynced = Vec::from_iter(unsynced.filter(|it| it.unsynced > 0));
+        let unsynced = Vec::from_iter(unsynced.filter(|it| !it.is_synced()));
         let begun = Instant::now();
+        // A failed sync ends the process, because a retry could report success for lost data.
         if unsynced.len() > MAX_SEPARATE_SYNCS && may_sync_whole_disk {
             exit_unless_synced(folder, sync_whole_disk(parts));
         } else {
@@ -66,20 +67,24 @@ pub fn sync_parts_in_rounds(folder: &Path, parts: &File, queue: &Receiver<WholeP
     }
 }
 
-/// How busy the thread has been since it was last idle. This decides how long it waits for more parts before its next sync.
+/// What the thread had to do in its last busy period. This decides how long the first part after that waits for others.
 ///
 /// Clients that get their answers together send their next parts at about the same time. If the first of these were synced at once, the
-/// group would fall apart, and cost more syncs, here and in the log. A single client does not wait, and a fast disk hardly does.
+/// group would fall apart, and cost more syncs, here and in the Raft log.
 #[derive(Default)]
 struct Load {
     /// The most parts in one round.
     parts: usize,
-    /// As long as two syncs took, which is what one more group would cost.
+    /// Twice the longest time that a round has synced, because one more group would cost two rounds. So it is short on a fast disk.
     wait: Duration,
 }
 
 impl Load {
     fn note_round(&mut self, parts: usize, sync_time: Duration) {
+        // Files that are synced one by one gain too little from waiting.
+        if parts <= MAX_SEPARATE_SYNCS {
+            return;
+        }
         self.parts = self.parts.max(parts);
         self.wait = self.wait.max(2 * sync_time).min(GROUP_WAIT_MAX);
     }
@@ -120,10 +125,11 @@ mod tests {
     #[test]
     fn a_group_waits_for_missing_parts_until_its_deadline_and_only_once() {
         let ((sender, queue), mut load) = (mpsc::channel(), Load::default());
-        load.note_round(3, Duration::from_micros(50));
+        load.note_round(MAX_SEPARATE_SYNCS, Duration::from_secs(60));
+        load.note_round(9, Duration::from_micros(50));
         assert_eq!(load.wait, Duration::from_micros(100));
-        load.note_round(1, Duration::from_secs(60));
-        assert_eq!((load.parts, load.wait), (3, GROUP_WAIT_MAX));
+        load.note_round(8, Duration::from_secs(60));
+        assert_eq!((load.parts, load.wait), (9, GROUP_WAIT_MAX));
         sender.send(2).unwrap();
         let begun = Instant::now();
         assert_eq!(Vec::from_iter(load.take_group(1, &queue)), [1, 2]);
@@ -140,6 +146,18 @@ mod tests {
             assert!(load.take_group(0, &queue).eq(0..arrived));
             assert!(begun.elapsed() < wait);
         }
+    }
+
+    #[test]
+    fn the_wait_ends_when_the_missing_part_comes() {
+        // Without a buffer, `try_send` succeeds only while the receiver waits.
+        let ((sender, queue), wait) = (mpsc::sync_channel(0), Duration::from_secs(60));
+        std::thread::spawn(move || {
+            while sender.try_send(2) == Err(mpsc::TrySendError::Full(2)) {
+                std::thread::yield_now();
+            }
+        });
+        assert!(Load { parts: 2, wait }.take_group(1, &queue).eq([1, 2]));
     }
 
     #[test]
