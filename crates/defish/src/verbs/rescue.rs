@@ -1,33 +1,24 @@
 //! `defish rescue`: files from the disks that are left of a cluster.
 
-use std::collections::BTreeMap;
+mod finding;
+mod joining;
+
 use std::fs::{self, File};
 use std::io::{self, Write as _, stdout};
-use std::ops::Range;
-use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result};
-use bytes::Bytes;
-use defish_core::limits::BLOCK_BYTES;
 
+use self::finding::{find_copies, find_files, store_in};
+use self::joining::{Parts, has_bytes_of, write};
 use super::{
     printable, remote::bare_name, status::copies, status::files_counted, transfer::unfinished,
 };
-use crate::disk::{id_aside, sync_whole_disk};
-use crate::label::{Label, RENAMED, label_of};
+use crate::disk::sync_whole_disk;
+use crate::label::{RENAMED, label_of};
 
 /// So many files with the same id can be in the folder `_renamed`. Each cluster that has used a disk may have given that id.
 const SAME_IDS_MAX: usize = 100;
-
-/// Damaged blocks are read in pieces of this size, so that one bad sector does not fail the read of the whole block.
-const SECTOR_BYTES: usize = 4096;
-
-/// The parts of one file, by their numbers: the copies of each, and their label.
-type Parts = BTreeMap<u32, (Vec<PathBuf>, Label)>;
-
-/// Files by bucket and name. One name can have several versions, each with its id. The newest is the last.
-type Files = BTreeMap<(String, String), Vec<(u64, Parts)>>;
 
 /// `defish rescue`: recovers the files from the disks of nodes, without a cluster, and writes them to `out/BUCKET/NAME`. A file that
 /// is damaged or lacks parts is reported, and makes the command fail at its end.
@@ -104,7 +95,11 @@ pub fn save_copies(disks: &[PathBuf], out: &Path, prefixes: &[String]) -> Result
         }
     }
     // The bytes are synced. This syncs the names of the new files and folders.
-    sync_whole_disk(&File::open(out)?).context("the saved copies may not be on the disk")?;
+    match sync_whole_disk(&File::open(out)?) {
+        // Some network file systems have no `fsync` for folders.
+        Err(error) if error.kind() == io::ErrorKind::InvalidInput => {}
+        synced => synced.context("the saved copies may not be on the disk")?,
+    }
     if named == 0 {
         say("no copy with such a name was saved. If all nodes say so, check the spelling".into());
     }
@@ -120,109 +115,6 @@ pub fn save_copies(disks: &[PathBuf], out: &Path, prefixes: &[String]) -> Result
 /// Prints a line. The rescue goes on if nobody reads it.
 fn say(line: String) {
     let _ = writeln!(stdout(), "{}", printable(&line));
-}
-
-/// The folder of the store. `disk` may be the node's data directory, or the folder `files` in it.
-fn store_in(disk: &Path) -> Result<PathBuf> {
-    let mut folders = [disk.join("files"), disk.to_owned()].into_iter();
-    let folder = folders.find(|it| it.join("parts").is_dir());
-    let wrong = "is no data directory of a node, and no folder of a store, or you may not read it";
-    folder.with_context(|| format!("{} {wrong}", disk.display()))
-}
-
-/// The copies of parts on the `disks`, each with its id. Also returns how many folders cannot be read to their end.
-fn find_copies(disks: &[PathBuf]) -> Result<(Vec<(u64, PathBuf)>, u64)> {
-    let (mut copies, mut failed) = (Vec::new(), 0);
-    for disk in disks {
-        // `aside` has the parts that were moved away, for example after the index was restored from a backup. It may be missing.
-        let store = store_in(disk)?;
-        for folder in ["parts", "aside"].map(|it| store.join(it)) {
-            let listed = fs::read_dir(&folder).and_then(|entries| {
-                for entry in entries {
-                    let (name, path) = entry.map(|it| (it.file_name(), it.path()))?;
-                    copies.push((id_aside(&name).unwrap_or(0), path));
-                }
-                Ok(())
-            });
-            if let Some(error) = listed
-                .err()
-                .filter(|it| it.kind() != io::ErrorKind::NotFound)
-            {
-                failed += 1;
-                let advice = "If you can mend that, rescue again into an empty folder: older versions may get the names now";
-                let folder = folder.display();
-                say(format!("{folder} cannot be read: {error}. {advice}"));
-            }
-        }
-    }
-    Ok((copies, failed))
-}
-
-/// For recovery without a cluster: reads the *label* (trailer) of each *part* (piece of a file) on the `disks`, and groups the parts by
-/// bucket and name, then by version, then by part number. Also returns how many parts and folders are left out.
-fn find_files(disks: &[PathBuf]) -> Result<(Files, u64)> {
-    let (copies, mut damaged) = find_copies(disks)?;
-    let (mut found, mut unlabelled) = (BTreeMap::new(), Vec::new());
-    for (id, path) in copies {
-        let mut label = match label_of(&path) {
-            Ok(label) => label,
-            // The node runs, and has deleted it meanwhile.
-            Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
-            Err(error) => {
-                unlabelled.push((id, [path], error));
-                continue;
-            }
-        };
-        // Copies that an older node has made have no date.
-        let date = std::mem::take(&mut label.date);
-        let part = found.entry((id, label.ending()));
-        let (paths, label) = part.or_insert((Vec::new(), label));
-        label.date = label.date.max(date);
-        paths.push(path);
-    }
-    let mut files = Files::new();
-    // A copy without a label may have good blocks that the others lack. Its id alone does not tell whose copy it is, because each
-    // cluster that has used a disk may have given that id. So one of its blocks must fit the label of another copy.
-    for (id, copy, error) in unlabelled {
-        let same_id = found.range_mut((id, Bytes::new())..);
-        let mut parts = same_id.map_while(|(key, part)| (key.0 == id).then_some(part));
-        let readable = File::open(&copy[0]).and_then(|it| it.metadata()).ok();
-        let size = readable.filter(|it| it.is_file()).map_or(0, |it| it.len());
-        let path = copy[0].display();
-        match parts.find(|(_, label)| blocks(&copy, 0, label).any(|it| it.is_some())) {
-            Some((paths, _)) => paths.extend(copy),
-            None if size == 0 => {
-                damaged += 1;
-                say(format!("{path} cannot be read, and is left out: {error}"));
-            }
-            None => {
-                say(format!("the name of {path} cannot be read: {error}"));
-                // Without checksums, all its bytes count as damaged.
-                let label = Label {
-                    size,
-                    ..Label::default()
-                };
-                let versions = files.entry((RENAMED.into(), id.to_string())).or_default();
-                versions.push((id, Parts::from([(0, (copy.into(), label))])));
-            }
-        }
-    }
-    // The oldest first. Among equal dates and ids, those in `aside` are older.
-    let mut found = Vec::from_iter(found);
-    found.sort_by_cached_key(|((id, _), (paths, label))| (label.date, *id, paths[0].clone()));
-    for ((id, _), (paths, label)) in found {
-        let name = (label.bucket.clone(), label.key.clone());
-        let versions = files.entry(name).or_default();
-        // A file has the id of its multipart upload. Without one (0), it has the id of its only part, whose number is 0.
-        let id = if label.upload == 0 { id } else { label.upload };
-        let is_its_upload = |it: &(u64, Parts)| it.0 == label.upload && !it.1.contains_key(&0);
-        let begun = versions.iter().position(is_its_upload);
-        let mut parts = begun.map_or_else(Parts::new, |at| versions.remove(at).1);
-        // A part that was uploaded again replaces the earlier one.
-        parts.insert(label.number, (paths, label));
-        versions.push((id, parts));
-    }
-    Ok((files, damaged))
 }
 
 /// Where a file goes. A name that would lead out of the folder is written in another way.
@@ -270,111 +162,13 @@ fn rescue(parts: &Parts, places: impl Iterator<Item = PathBuf>) -> Result<PathBu
     Err(refusal).context("it cannot be written")
 }
 
-/// Whether the file at `place` has the bytes of all parts of a file. Where all copies of a block are damaged, only its checksum is compared.
-fn has_bytes_of(place: &Path, parts: &Parts) -> bool {
-    let (mut is_same, mut size) = (missing_numbers(parts).is_empty(), 0);
-    let place = [place.to_owned()];
-    for (copies, label) in parts.values() {
-        let mut pairs = blocks(&place, size, label).zip(blocks(copies, 0, label));
-        is_same = is_same && pairs.all(|(old, new)| old.is_some() && (new.is_none() || old == new));
-        size += label.size;
-    }
-    is_same && place[0].metadata().is_ok_and(|it| it.len() == size)
-}
-
-/// Joins the `parts` of a file. It goes on after damage and missing parts, and returns a text that names them: empty if the file is whole.
-fn write(mut file: File, parts: &Parts) -> io::Result<String> {
-    let (mut size, mut damaged) = (0, Vec::<Range<u64>>::new());
-    for (copies, label) in parts.values() {
-        for (range, block) in block_ranges(label).zip(blocks(copies, 0, label)) {
-            let block = block.unwrap_or_else(|| merge_damaged(copies, &range));
-            let sum = label.sums.get((range.start / BLOCK_BYTES) as usize);
-            match damaged.last_mut() {
-                _ if sum == Some(&crc32c::crc32c(&block)) => {}
-                Some(last) if last.end == size + range.start => last.end = size + range.end,
-                _ => damaged.push(size + range.start..size + range.end),
-            }
-            file.write_all(&block)?;
-        }
-        size += label.size;
-    }
-    file.sync_all()?;
-    let in_words = |it: &Range<u64>| format!("{} to {}", it.start, it.end - 1);
-    let damaged = Vec::from_iter(damaged.iter().map(in_words));
-    let missing =
-        "these parts are on none of these disks, have lost their names, or were never written";
-    let faults = [
-        ("these bytes may be wrong", damaged),
-        (missing, missing_numbers(parts)),
-    ];
-    let faults = faults.iter().filter(|(_, list)| !list.is_empty());
-    let faults = Vec::from_iter(faults.map(|(what, list)| format!("{what}: {}", list.join(", "))));
-    Ok(faults.join("; "))
-}
-
-/// Which bytes of a part each of its blocks has.
-fn block_ranges(label: &Label) -> impl Iterator<Item = Range<u64>> {
-    let begins = (0..label.size).step_by(BLOCK_BYTES as usize);
-    begins.map(|begin| begin..label.size.min(begin + BLOCK_BYTES))
-}
-
-/// Reads the blocks of a part that begins at the byte `start`, each from the first of its `copies` that has the checksum of the label.
-/// `None` stands for a block that no copy has.
-fn blocks(copies: &[PathBuf], start: u64, label: &Label) -> impl Iterator<Item = Option<Vec<u8>>> {
-    block_ranges(label).enumerate().map(move |(number, range)| {
-        let sum = *label.sums.get(number)?;
-        copies.iter().find_map(|path| {
-            let mut block = vec![0; (range.end - range.start) as usize];
-            let file = File::open(path).ok()?;
-            file.read_exact_at(&mut block, start + range.start).ok()?;
-            (crc32c::crc32c(&block) == sum).then_some(block)
-        })
-    })
-}
-
-/// Guesses a block that is damaged in all `copies`: each byte is the one that most of them have. Zeros count less, because they are
-/// what a disk, or a tool that copies it, gives for lost bytes. A sector that no copy gives becomes zeros here, too.
-fn merge_damaged(copies: &[PathBuf], range: &Range<u64>) -> Vec<u8> {
-    let files = Vec::from_iter(copies.iter().flat_map(File::open));
-    let mut block = Vec::new();
-    for begin in range.clone().step_by(SECTOR_BYTES) {
-        let read = |file: &File| {
-            let mut sector = vec![0; SECTOR_BYTES];
-            let length = file.read_at(&mut sector, begin).ok()?;
-            sector.truncate(length);
-            sector.iter().any(|it| *it != 0).then_some(sector)
-        };
-        let sectors = Vec::from_iter(files.iter().filter_map(read));
-        block.extend(
-            (0..SECTOR_BYTES.min((range.end - begin) as usize)).map(|at| {
-                let bytes = || sectors.iter().filter_map(|it| it.get(at).copied());
-                let votes = |byte: &u8| (bytes().filter(|it| it == byte).count(), *byte != 0);
-                // In reverse, so that the first copy wins a tie.
-                bytes().rev().max_by_key(votes).unwrap_or(0)
-            }),
-        );
-    }
-    block
-}
-
-/// The gaps in the numbers of the parts, like `1` and `3 to 5`. Those of an upload begin at 1; the only part of a PUT has 0.
-fn missing_numbers(parts: &Parts) -> Vec<String> {
-    let (mut gaps, mut previous) = (Vec::new(), 0);
-    for &number in parts.keys() {
-        match number - previous {
-            0 | 1 => {}
-            2 => gaps.push((previous + 1).to_string()),
-            _ => gaps.push(format!("{} to {}", previous + 1, number - 1)),
-        }
-        previous = number;
-    }
-    gaps
-}
-
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
-    use super::*;
+    use std::os::unix::fs::FileExt as _;
+
+    use super::{joining::missing_numbers, *};
+    use crate::label::Label;
 
     /// A folder for tests, with the disk of a store and the folder `out` in it.
     struct Folder(tempfile::TempDir);

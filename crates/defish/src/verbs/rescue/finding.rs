@@ -1,0 +1,120 @@
+//! Finds the copies on the disks, and sorts them into files by their labels.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, Result};
+use bytes::Bytes;
+
+use super::joining::{Parts, blocks};
+use super::say;
+use crate::disk::id_aside;
+use crate::label::{Label, RENAMED, label_of};
+
+/// Files by bucket and name. One name can have several versions, each with its id. The newest is the last.
+type Files = BTreeMap<(String, String), Vec<(u64, Parts)>>;
+
+/// The folder of the store. `disk` may be the node's data directory, or the folder `files` in it.
+pub fn store_in(disk: &Path) -> Result<PathBuf> {
+    let mut folders = [disk.join("files"), disk.to_owned()].into_iter();
+    let folder = folders.find(|it| it.join("parts").is_dir());
+    let wrong = "is no data directory of a node, and no folder of a store, or you may not read it";
+    folder.with_context(|| format!("{} {wrong}", disk.display()))
+}
+
+/// The copies of parts on the `disks`, each with its id. Also returns how many folders cannot be read to their end.
+pub fn find_copies(disks: &[PathBuf]) -> Result<(Vec<(u64, PathBuf)>, u64)> {
+    let (mut copies, mut failed) = (Vec::new(), 0);
+    for disk in disks {
+        // `aside` has the parts that were moved away, for example after the index was restored from a backup. It may be missing.
+        let store = store_in(disk)?;
+        for folder in ["parts", "aside"].map(|it| store.join(it)) {
+            let listed = fs::read_dir(&folder).and_then(|entries| {
+                for entry in entries {
+                    let (name, path) = entry.map(|it| (it.file_name(), it.path()))?;
+                    copies.push((id_aside(&name).unwrap_or(0), path));
+                }
+                Ok(())
+            });
+            if let Some(error) = listed
+                .err()
+                .filter(|it| it.kind() != io::ErrorKind::NotFound)
+            {
+                failed += 1;
+                let advice = "If you can mend that, rescue again into an empty folder: older versions may get the names now";
+                let folder = folder.display();
+                say(format!("{folder} cannot be read: {error}. {advice}"));
+            }
+        }
+    }
+    Ok((copies, failed))
+}
+
+/// For recovery without a cluster: reads the *label* (trailer) of each *part* (piece of a file) on the `disks`, and groups the parts by
+/// bucket and name, then by version, then by part number. Also returns how many parts and folders are left out.
+pub fn find_files(disks: &[PathBuf]) -> Result<(Files, u64)> {
+    let (copies, mut damaged) = find_copies(disks)?;
+    let (mut found, mut unlabelled) = (BTreeMap::new(), Vec::new());
+    for (id, path) in copies {
+        let mut label = match label_of(&path) {
+            Ok(label) => label,
+            // The node runs, and has deleted it meanwhile.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
+            Err(error) => {
+                unlabelled.push((id, [path], error));
+                continue;
+            }
+        };
+        // Copies that an older node has made have no date.
+        let date = std::mem::take(&mut label.date);
+        let part = found.entry((id, label.ending()));
+        let (paths, label) = part.or_insert((Vec::new(), label));
+        label.date = label.date.max(date);
+        paths.push(path);
+    }
+    let mut files = Files::new();
+    // A copy without a label may have good blocks that the others lack. Its id alone does not tell whose copy it is, because each
+    // cluster that has used a disk may have given that id. So one of its blocks must fit the label of another copy.
+    for (id, copy, error) in unlabelled {
+        let same_id = found.range_mut((id, Bytes::new())..);
+        let mut parts = same_id.map_while(|(key, part)| (key.0 == id).then_some(part));
+        let readable = File::open(&copy[0]).and_then(|it| it.metadata()).ok();
+        let size = readable.filter(|it| it.is_file()).map_or(0, |it| it.len());
+        let path = copy[0].display();
+        match parts.find(|(_, label)| blocks(&copy, 0, label).any(|it| it.is_some())) {
+            Some((paths, _)) => paths.extend(copy),
+            None if size == 0 => {
+                damaged += 1;
+                say(format!("{path} cannot be read, and is left out: {error}"));
+            }
+            None => {
+                say(format!("the name of {path} cannot be read: {error}"));
+                // Without checksums, all its bytes count as damaged.
+                let label = Label {
+                    size,
+                    ..Label::default()
+                };
+                let versions = files.entry((RENAMED.into(), id.to_string())).or_default();
+                versions.push((id, Parts::from([(0, (copy.into(), label))])));
+            }
+        }
+    }
+    // The oldest first. Among equal dates and ids, those in `aside` are older.
+    let mut found = Vec::from_iter(found);
+    found.sort_by_cached_key(|((id, _), (paths, label))| (label.date, *id, paths[0].clone()));
+    for ((id, _), (paths, label)) in found {
+        let name = (label.bucket.clone(), label.key.clone());
+        let versions = files.entry(name).or_default();
+        // A file has the id of its multipart upload. Without one (0), it has the id of its only part, whose number is 0.
+        let id = if label.upload == 0 { id } else { label.upload };
+        let is_its_upload = |it: &(u64, Parts)| it.0 == label.upload && !it.1.contains_key(&0);
+        let begun = versions.iter().position(is_its_upload);
+        let mut parts = begun.map_or_else(Parts::new, |at| versions.remove(at).1);
+        // A part that was uploaded again replaces the earlier one.
+        parts.insert(label.number, (paths, label));
+        versions.push((id, parts));
+    }
+    Ok((files, damaged))
+}
