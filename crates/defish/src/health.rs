@@ -41,7 +41,9 @@ pub struct Health {
     pub bytes: u64,
     /// Copies that are missing, or that nobody can reach.
     pub copies_short: u64,
-    /// The seconds until they begin to be made anew.
+    /// Parts whose last copy has failed its check, or is lost.
+    pub damaged_parts: u64,
+    /// The seconds until the copies that are short begin to be made anew.
     pub repair_begins_s: u64,
     /// An estimate of the seconds until no copy is short. `None`: a person must help, and `look` says how.
     pub whole_in_s: Option<u64>,
@@ -167,6 +169,7 @@ impl Health {
             files: index.files,
             bytes: index.bytes,
             copies_short,
+            damaged_parts: index.damaged,
             repair_begins_s,
             whole_in_s,
             stores: store_rows,
@@ -188,6 +191,7 @@ impl Health {
             ("bytes", "All files together", self.bytes),
             ("copies_short", "Copies missing or away", short),
             ("repair_begins_seconds", "Until they are replaced", begins),
+            ("damaged_parts", "Without a good copy", self.damaged_parts),
             ("stores", "Nodes with files", self.stores.len() as u64),
             ("stores_away", "Those that are away", away.count() as u64),
             ("disk_percent", "The fullest disk", fullest.unwrap_or(0)),
@@ -493,6 +497,7 @@ mod tests {
         let health = Health::at(0, &index, &stores);
         assert_eq!((health.copies_short, health.whole_in_s), (3, None));
         assert_eq!(health.look, [DAMAGED]);
+        assert!(health.metrics().contains("\ndefish_damaged_parts 1\n"));
     }
 
     #[test]
