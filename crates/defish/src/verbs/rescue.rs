@@ -65,7 +65,7 @@ pub fn run(disks: &[PathBuf], out: &Path) -> Result<()> {
 /// `defish rescue --copies-of`: saves the copies of the files whose names start with one of `prefixes`, unchanged. [`run`] reads the new
 /// folder `out` like a disk. Copies that have lost their names are saved too, because they may be the wanted ones.
 pub fn save_copies(disks: &[PathBuf], out: &Path, prefixes: &[String]) -> Result<()> {
-    let refusal = "name one disk, and a folder that does not exist yet. Nothing was written";
+    let refusal = "name one disk, and a folder that does not exist yet. Nothing was written. Keep the folders that you have saved before";
     anyhow::ensure!(disks.len() == 1 && !out.exists(), refusal);
     let (store, (found, mut failed)) = (store_in(&disks[0])?, find_copies(disks)?);
     for folder in ["parts", "aside"].map(|it| out.join(it)) {
