@@ -35,6 +35,13 @@ pub(super) const PIECE_BYTES: usize = 1 << 20;
 /// When the store is opened, a file is read in pieces of this size, because a disk that turns is slow to find each of them.
 const READ_BYTES: usize = 32 << 20;
 
+/// So many values of a file stay in memory after they were read. Programs read a few small records, such as their settings, in each
+/// command, and each read from the file is a call to the system.
+const CACHED_VALUES: usize = 61;
+
+/// Larger values are always read from the file.
+const CACHED_VALUE_BYTES: usize = 256;
+
 /// A file, with the frames that are not written yet.
 pub(super) struct Part {
     disk: Arc<dyn Disk>,
@@ -50,6 +57,8 @@ struct Frames {
     waiting: BTreeMap<u32, Bytes>,
     /// Where the next one goes.
     end: u32,
+    /// Small values that were read lately, with their offsets. The offset decides the slot. A value at an offset never changes.
+    cached: [(u32, Bytes); CACHED_VALUES],
 }
 
 /// Where a value is: the number of its part, and its offset there.
@@ -80,6 +89,7 @@ impl Part {
         let frames = Frames {
             waiting: BTreeMap::new(),
             end: FIRST_FRAME,
+            cached: [const { (0, Bytes::new()) }; CACHED_VALUES],
         };
         Self {
             disk,
@@ -202,16 +212,26 @@ impl Part {
     /// When the file cannot be read, or is damaged there.
     pub fn read(&self, location: &Location) -> Result<Bytes, StorageError> {
         let length = location.length as usize;
-        if let Some((offset, frame)) = self.frames().waiting.range(..=location.offset).next_back() {
+        let (frames, slot) = (self.frames(), location.offset as usize % CACHED_VALUES);
+        if let Some((offset, frame)) = frames.waiting.range(..=location.offset).next_back() {
             let begin = (location.offset - offset) as usize;
             return Ok(frame.slice(begin..begin + length));
         }
+        let (offset, cached) = &frames.cached[slot];
+        if (*offset, cached.len()) == (location.offset, length) {
+            return Ok(cached.clone());
+        }
+        drop(frames);
         let mut value = vec![0; length];
         let read = self.read_at(location.offset, &mut value)?;
         if read < length || crc32c(&value) != location.checksum {
             return Err(self.damaged(location.offset));
         }
-        Ok(value.into())
+        let value = Bytes::from(value);
+        if length <= CACHED_VALUE_BYTES {
+            self.frames().cached[slot] = (location.offset, value.clone());
+        }
+        Ok(value)
     }
 
     /// Reads intact frames from the file, from this offset on: about so many bytes, but at least one frame. Returns nothing if the

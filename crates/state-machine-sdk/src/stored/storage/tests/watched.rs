@@ -131,6 +131,28 @@ fn neither_batches_nor_reads_wait_for_the_disk() {
     assert_eq!(whole(&store), expected);
 }
 
+#[test]
+fn only_small_values_stay_in_memory_after_a_read() {
+    for (bytes, reads_of_each) in [(256, 1), (257, 3)] {
+        let disk = Watched::new();
+        let store = disk.store(1_000_000);
+        // More values than the cache has slots, and all of the same length.
+        let value = |index: u64| format!("{index:0bytes$}");
+        for index in 1..=200 {
+            commit(&store, index, &format!("PUT {index} {}", value(index)));
+        }
+        store.sync().unwrap();
+        let before = disk.seen.operations.load(Ordering::Relaxed);
+        for index in (1..=200u64).flat_map(|it| [it; 3]) {
+            let key = index.to_string();
+            let read = store.reader().read(|state| state.get(key.as_bytes()));
+            assert_eq!(read.unwrap().unwrap(), value(index));
+        }
+        let reads = disk.seen.operations.load(Ordering::Relaxed) - before;
+        assert_eq!(reads, 200 * reads_of_each);
+    }
+}
+
 /// A disk that turns needs 10 ms to find each value, if they are in any order.
 #[test]
 fn a_snapshot_reads_values_in_the_order_that_they_have_in_the_files() {
