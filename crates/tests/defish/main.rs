@@ -38,6 +38,8 @@ fn a_file_is_read_from_every_node_and_outlives_one() {
     let large: Vec<u8> = (0..5_000_003u32).map(|n| (n * 7 / 3) as u8).collect();
     for (name, bytes) in [
         ("small", &large[..100]),
+        ("largest collected", &large[..32 << 10]),
+        ("smallest streamed", &large[..=32 << 10]),
         ("large", &large[..]),
         ("empty", &[]),
     ] {

@@ -3,7 +3,7 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use defish_core::limits::{
     COPIES, FULL_FOR_UPLOADS, INLINE_BYTES, LEAST_COPIES, PART_BYTES, has_room,
 };
@@ -23,6 +23,10 @@ use crate::{index::expect_kind, label::Label, node::Node};
 
 /// The largest piece of a body that is read from the network at once. Each piece costs calls to the system, and wakes other tasks.
 pub const PIECE_BYTES: usize = 256 << 10;
+
+/// A body up to this size is read to its end before any store is called. Then each store gets it in one piece, with its label.
+const COLLECTED_BYTES_MAX: u64 = 32 << 10;
+const _: () = assert!(COLLECTED_BYTES_MAX >= INLINE_BYTES as u64);
 
 /// How many pieces may wait for one store.
 const PIECES_WAITING: usize = 8;
@@ -140,12 +144,11 @@ impl Node {
             let sentence = "one request brings at most 5 GiB: send the file in parts";
             return Err(s3_error!(EntityTooLarge, "{sentence}"));
         }
-        let is_inline = size <= INLINE_BYTES as u64 && is_whole_file;
-        let mut replication = match is_inline {
+        let mut replication = match size <= COLLECTED_BYTES_MAX {
             true => None,
-            false => Some(Replication::begin(self, id, put).await?),
+            false => Some(Replication::begin(self, id, put, Vec::new()).await?),
         };
-        let (mut inline, mut received) = (BytesMut::new(), 0);
+        let (mut collected, mut received) = (Vec::new(), 0);
         while let Some(piece) = body.try_next().await.map_err(body_broke_off)? {
             received += piece.len() as u64;
             if received > size {
@@ -154,7 +157,7 @@ impl Node {
             checks.add(&piece);
             match &mut replication {
                 Some(replication) => replication.add(piece).await?,
-                None => inline.extend_from_slice(&piece),
+                None => collected.extend_from_slice(&piece),
             }
         }
         if received != size {
@@ -163,7 +166,11 @@ impl Node {
         // Verify before `replication.finish()`: after a mismatch the nodes never get the end of the part, and discard it.
         let (etag, checksum) = checks.finish()?;
         put.file.etag = etag;
-        put.file.inline = is_inline.then(|| inline.into());
+        if size <= INLINE_BYTES as u64 && is_whole_file {
+            put.file.inline = Some(collected.into());
+        } else if replication.is_none() {
+            replication = Some(Replication::begin(self, id, put, collected).await?);
+        }
         Ok((checksum, replication))
     }
 
@@ -203,6 +210,8 @@ struct Replication {
     node: Node,
     /// Of the bytes until now.
     label: Label,
+    /// All bytes of a small part, which are sent together with the label. Empty if they come by [`Replication::add`].
+    collected: Vec<u8>,
     /// It is stored when so many stores have it.
     needed: usize,
     /// The stores that still take pieces, by their ids.
@@ -214,7 +223,7 @@ impl Replication {
     /// Begins to replicate the uploaded *part* (piece of a file) `id`: chooses up to `COPIES` *stores* (one folder of parts on each
     /// node), and starts a task for each that streams the bytes to it. The order of preference comes from consistent hashing. Full
     /// stores are left out, and stores that have failed lately come last.
-    async fn begin(node: &Node, id: u64, put: &Put) -> S3Result<Replication> {
+    async fn begin(node: &Node, id: u64, put: &Put, collected: Vec<u8>) -> S3Result<Replication> {
         let stores = node.index.stores().await?;
         // How many copies must succeed. With a single store, try one copy: the index decides later whether this cluster allows that.
         let needed = stores.len().clamp(1, LEAST_COPIES);
@@ -249,6 +258,7 @@ impl Replication {
         Ok(Replication {
             node: node.clone(),
             label,
+            collected,
             needed,
             senders,
             answers,
@@ -293,7 +303,9 @@ impl Replication {
     /// some stores may have it: no file has that part, and they delete it.
     async fn finish(mut self) -> S3Result<(Vec<u32>, Vec<Holder>)> {
         self.label.date = wire::unix_ms();
-        self.send(self.label.ending()).await?;
+        self.label.add(&self.collected);
+        let last = [&self.collected[..], &self.label.ending()].concat();
+        self.send(last.into()).await?;
         let holders = self.await_holders(SYNC_DEADLINE).await?;
         // The others need not hurry: their keeper tells the log that they have the part, too.
         if !self.answers.is_empty()
