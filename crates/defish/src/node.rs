@@ -5,7 +5,7 @@ use std::convert::Infallible;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 
-use axum::{Router, extract::Request, http::StatusCode, middleware::map_request, routing::get};
+use axum::extract::Request;
 use defish_core::model::{Question, Store, Stores};
 use futures_util::future::join_all;
 use wire::listen::Call;
@@ -98,39 +98,29 @@ impl Node {
 
 /// The requests of clients to this node.
 #[derive(Default)]
-struct Clients {
+pub struct Clients {
     last: Option<Instant>,
     /// Each lives until the last byte of its answer is sent. So the port's limit of connections is also one for this list.
     calls: Vec<Weak<Call>>,
 }
 
-/// Watches the requests that `s3` gets, and answers [`Node::serves_clients`].
-pub fn watching_clients(s3: Router) -> Router {
-    let noted = Arc::new(Mutex::new(Clients::default()));
-    let asked = noted.clone();
-    let note = move |request: Request| {
+impl Clients {
+    /// Remembers a request, if it is that of a client.
+    pub fn note(&mut self, request: &Request) {
         // The probe of a load balancer is no client, nor is a page that is left open. Clients sign, in a header or in the query string.
         let (uri, headers) = (request.uri(), request.headers());
         let is_signed = headers.contains_key("authorization") || uri.query().is_some();
-        if !is_signed || uri.path().starts_with("/_page/") {
-            return std::future::ready(request);
+        if is_signed && !uri.path().starts_with("/_page/") {
+            let call = request.extensions().get().map(Arc::downgrade);
+            self.last = Some(Instant::now());
+            self.calls.retain(|call| call.strong_count() > 0);
+            self.calls.extend(call);
         }
-        let mut clients = locked(&noted);
-        clients.last = Some(Instant::now());
-        clients.calls.retain(|call| call.strong_count() > 0);
-        clients
-            .calls
-            .extend(request.extensions().get().map(Arc::downgrade));
-        std::future::ready(request)
-    };
-    let answer = move || async move {
-        let Clients { last, calls } = &*locked(&asked);
-        let is_recent = last.is_some_and(|at| at.elapsed() < CLIENTS_REMEMBERED);
-        match is_recent || calls.iter().any(|call| call.strong_count() > 0) {
-            true => StatusCode::OK,
-            false => StatusCode::NOT_FOUND,
-        }
-    };
-    let s3 = s3.layer(map_request(note));
-    s3.route("/_defish/part/0/0/0", get(answer))
+    }
+
+    /// The answer to [`Node::serves_clients`].
+    pub fn are_served(&self) -> bool {
+        let is_recent = |at: Instant| at.elapsed() < CLIENTS_REMEMBERED;
+        self.last.is_some_and(is_recent) || self.calls.iter().any(|call| call.strong_count() > 0)
+    }
 }

@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 
 use axum::http::{Extensions, HeaderMap, Method, Uri};
-use axum::{extract::Request, middleware::Next, response::Response};
+use axum::{extract::Request, response::Response};
 use defish_core::model::Role;
 use s3s::{Body, S3Request, S3Response, S3Result, s3_error};
 use s3s::{route::S3Route, validation::NameValidation};
@@ -13,22 +13,22 @@ use wire::web_pages::{STYLE, page_file};
 
 use crate::{health::Health, index::part_ids, node::Node, s3};
 
-/// Middleware that answers with the files of the page, and passes all other requests on. For a client of S3, `/` stays the list of
-/// buckets: it signs in a header or in the query string, or it does not ask for HTML.
-pub async fn serve(request: Request, next: Next) -> Response {
+/// The file of the page that `request` asks for, if any. For a client of S3, `/` stays the list of buckets: it signs in a header or in
+/// the query string, or it does not ask for HTML.
+pub fn file_for(request: &Request) -> Option<Response> {
     let (headers, uri) = (request.headers(), request.uri());
     let accepted = headers.get("accept").and_then(|it| it.to_str().ok());
     let is_unsigned = !headers.contains_key("authorization") && uri.query().is_none();
     let is_visit = is_unsigned && accepted.is_some_and(|it| it.contains("text/html"));
-    match (request.method().as_str(), uri.path()) {
+    Some(match (request.method().as_str(), uri.path()) {
         ("GET", "/") if is_visit => page_file("html", include_str!("page/index.html")),
         ("GET", "/_page/shared.css") => page_file("css", STYLE),
         ("GET", "/_page/files.css") => page_file("css", include_str!("page/files.css")),
         ("GET", "/_page/files.js") => page_file("javascript", include_str!("page/files.js")),
         ("GET", "/_page/s3.js") => page_file("javascript", include_str!("page/s3.js")),
         ("GET", "/_page/sha256.js") => page_file("javascript", include_str!("page/sha256.js")),
-        _ => next.run(request).await,
-    }
+        _ => return None,
+    })
 }
 
 /// Answers `/_page/about`: tells the page about the visitor's key, the health of the store, and the holders of a file.

@@ -8,12 +8,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use axum::Router;
 use axum::body::Body;
-use axum::extract::{Path, Request, State};
+use axum::extract::Request;
 use axum::http::{Method, StatusCode};
 use axum::response::{IntoResponse as _, Response};
-use axum::routing::any;
 use bytes::Bytes;
 use defish_core::limits::BLOCK_BYTES;
 use hyper_rustls::{FixedServerNameResolver, HttpsConnector, HttpsConnectorBuilder};
@@ -52,7 +50,7 @@ const ERROR_MESSAGE_BYTES_MAX: usize = 4 << 10;
 const PROOF: &str = "x-defish-proof";
 
 /// How the paths of these requests begin. No bucket can have this name.
-const PREFIX: &str = "/_defish";
+const PREFIX: &str = "/_defish/";
 
 /// Shows that the caller knows the secret of the cluster, without showing it to whom it calls.
 #[derive(Clone)]
@@ -130,7 +128,7 @@ impl Peers {
     /// # Errors
     /// The part may have been stored all the same: its id is not used again.
     pub async fn store(&self, to: &str, id: u64, size: u64, body: Body) -> Result<u64> {
-        let path = format!("{PREFIX}/part/{id}/{size}/0");
+        let path = format!("{PREFIX}part/{id}/{size}/0");
         number(&self.call(to, Method::PUT, &path, body).await?)
     }
 
@@ -165,7 +163,7 @@ impl Peers {
     }
 
     async fn get(&self, from: &str, path: &str) -> Result<Bytes> {
-        let path = format!("{PREFIX}/{path}");
+        let path = format!("{PREFIX}{path}");
         let answer = self.call(from, Method::GET, &path, Body::empty());
         let answer = timeout(ANSWER_DEADLINE, answer).await;
         answer.with_context(|| format!("{from} did not answer within {ANSWER_DEADLINE:?}"))?
@@ -211,10 +209,12 @@ pub struct OwnStore {
     pub secret: Secret,
 }
 
-/// Answers other stores.
-pub fn router(store: OwnStore) -> Router {
-    let path = format!("{PREFIX}/{{what}}/{{id}}/{{number}}/{{length}}");
-    Router::new().route(&path, any(answer)).with_state(store)
+/// The four words in the path of another store's request: see [`answer`]. `None`: it is no such path.
+pub fn parse_path(path: &str) -> Option<(&str, u64, u64, u64)> {
+    let mut words = path.strip_prefix(PREFIX)?.splitn(4, '/');
+    let what = words.next()?;
+    let mut number = || words.next()?.parse().ok();
+    Some((what, number()?, number()?, number()?))
 }
 
 /// The HTTP handler with which nodes exchange *parts* (pieces of files). A *store* is a node's folder of parts. The request must have
@@ -225,11 +225,7 @@ pub fn router(store: OwnStore) -> Router {
 /// - `GET label/ID/0/0` reads the trailer of a part, which has its checksums and the name of its file.
 /// - `GET suspect/ID/0/0` has this store check its copy of a part soon.
 /// - `GET store/0/0/0` answers with the id of this store. While its disk hangs it fails, so the store counts as away.
-async fn answer(
-    State(store): State<OwnStore>,
-    Path((what, id, size_or_offset, length)): Path<(String, u64, u64, usize)>,
-    request: Request,
-) -> Response {
+pub async fn answer(store: &OwnStore, request: Request) -> Response {
     let call = request.extensions().get::<Arc<Call>>();
     let speaker = call.and_then(|call| call.connection().speaker());
     // Even with the secret, a caller is refused if it uses TLS with a client's certificate, or with none (`Newcomer`).
@@ -242,8 +238,9 @@ async fn answer(
         // At its connection limit the server closes connections to admit new ones. Exempt this one.
         call.connection().keep();
     }
+    let (what, id, size_or_offset, length) = parse_path(request.uri().path()).unwrap_or_default();
     let disk = &store.disk;
-    let read = match (request.method(), &*what) {
+    let read = match (request.method(), what) {
         (&Method::PUT, "part") => {
             let pieces = request.into_body().into_data_stream();
             return match disk.store(id, size_or_offset, pieces, WRITE_DEADLINE).await {
@@ -251,8 +248,8 @@ async fn answer(
                 Err(error) => (StatusCode::CONFLICT, error.to_string()).into_response(),
             };
         }
-        (&Method::GET, "part") if length as u64 <= BLOCK_BYTES => {
-            disk.read_soon(id, size_or_offset, length).await
+        (&Method::GET, "part") if length <= BLOCK_BYTES => {
+            disk.read_soon(id, size_or_offset, length as usize).await
         }
         // `ending` encodes the label as it is stored on disk.
         (&Method::GET, "label") => disk.run(move |disk| Ok(disk.label(id)?.ending())).await,
@@ -314,7 +311,9 @@ mod tests {
         };
         let listener = TcpListener::bind((here, 0)).await.unwrap();
         let address = listener.local_addr().unwrap();
-        wire::task::spawn(port.serve(listener, router(served), std::future::pending()));
+        let answer = |request| async move { answer(&served, request).await };
+        let router = axum::Router::new().fallback(answer);
+        wire::task::spawn(port.serve(listener, router, std::future::pending()));
 
         let ask = async |tls: ClientConfig| {
             let peers = Peers::new(secret.clone(), here, security.scheme(), tls);

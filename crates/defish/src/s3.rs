@@ -23,7 +23,7 @@ use defish_core::model::{Order, Role, Why};
 use s3s::route::S3Route;
 use s3s::{Body, S3Error, S3ErrorCode as Code, S3Request, S3Response, S3Result, s3_error};
 
-pub use self::{lists::UNRESERVED, request::Request, service::service};
+pub use self::{lists::UNRESERVED, request::Request, service::Service};
 pub use self::{storing::PIECE_BYTES, xml::iso_date};
 use crate::{index::IndexError, node::Node};
 use headers::with_header;

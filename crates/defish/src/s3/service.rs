@@ -4,20 +4,17 @@ use std::fmt::Display;
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::Router;
 use axum::body::{Body, HttpBody as _, to_bytes};
-use axum::error_handling::HandleError;
 use axum::extract::Request;
 use axum::http::header::{
     CONNECTION, CONTENT_LENGTH, CONTENT_RANGE, CONTENT_TYPE, EXPECT, HeaderValue,
 };
 use axum::http::{HeaderMap, Method, StatusCode};
-use axum::middleware::{Next, from_fn};
 use axum::response::{IntoResponse as _, Response};
-use axum::routing::get_service;
 use defish_core::limits::BUCKET_NAMES;
 use s3s::config::{S3Config, StaticConfigProvider};
-use s3s::{HttpError, S3Result, s3_error, service::S3ServiceBuilder};
+use s3s::service::{S3Service, S3ServiceBuilder};
+use s3s::{S3Result, s3_error};
 use tokio::{sync::Semaphore, time::timeout};
 
 use super::{REGION, conditions::only_condition};
@@ -39,30 +36,100 @@ static FORMS: Semaphore = Semaphore::const_new(16);
 /// How long a form waits for its turn. Meanwhile it has one of the port's connections.
 const FORM_WAIT: Duration = Duration::from_secs(10);
 
-/// Answers all requests of S3, and those of the page for browsers.
-pub fn service(node: Node) -> Router {
-    let mut about = S3ServiceBuilder::new(node.clone());
-    about.set_validation(page::About(node.clone()));
-    about.set_route(page::About(node.clone()));
-    about.set_auth(node.clone());
-    let mut s3 = S3ServiceBuilder::new(node.clone());
-    s3.set_route(node.clone());
-    s3.set_auth(node);
-    let mut limits = S3Config::default();
-    limits.post_object_max_file_size = FORM_BYTES_MAX;
-    s3.set_config(Arc::new(StaticConfigProvider::new(Arc::new(limits))));
-    let unanswered = |error: HttpError| async move {
-        tracing::warn!("a request of S3 was not answered: {error:?}");
-        StatusCode::INTERNAL_SERVER_ERROR
-    };
-    // Only GET: for a route of ours, the library takes the signature of a form without looking at what the form allows.
-    let about = get_service(HandleError::new(about.build(), unanswered));
-    Router::new()
-        .route("/_page/about", about)
-        .fallback_service(HandleError::new(s3.build(), unanswered))
-        .layer(from_fn(adapt))
-        // Outside of `adapt`, because the page is the only answer that may run scripts.
-        .layer(from_fn(page::serve))
+/// Answers the requests that a client's key signs.
+pub struct Service {
+    s3: S3Service,
+    /// See [`page::About`].
+    about: S3Service,
+}
+
+impl Service {
+    pub fn new(node: &Node) -> Service {
+        let mut about = S3ServiceBuilder::new(node.clone());
+        about.set_validation(page::About(node.clone()));
+        about.set_route(page::About(node.clone()));
+        about.set_auth(node.clone());
+        let mut s3 = S3ServiceBuilder::new(node.clone());
+        s3.set_route(node.clone());
+        s3.set_auth(node.clone());
+        let mut limits = S3Config::default();
+        limits.post_object_max_file_size = FORM_BYTES_MAX;
+        s3.set_config(Arc::new(StaticConfigProvider::new(Arc::new(limits))));
+        let (s3, about) = (s3.build(), about.build());
+        Service { s3, about }
+    }
+
+    /// Answers with the S3 library. It adds a request id to error responses, keeps browsers from running stored files, and works
+    /// around a bug of boto3, the S3 client for Python.
+    pub async fn answer(&self, request: Request) -> Response {
+        let headers = request.headers();
+        // With `Expect`, boto3 waits for "100 Continue". The server sends that when it begins to read a body, so never for an empty file.
+        // boto3 then misreads the next response on the same connection. Closing the connection prevents that.
+        let is_empty = headers.get(CONTENT_LENGTH).is_some_and(|it| it == "0");
+        let must_close = is_empty && headers.contains_key(EXPECT);
+        let condition = only_condition(headers);
+        let mut response = self.pass_on(request).await.unwrap_or_else(|error| {
+            let response = error.to_http_response().map(|it| it.map(Body::new));
+            response.unwrap_or_else(|_| StatusCode::INTERNAL_SERVER_ERROR.into_response())
+        });
+        if response.status().is_client_error() || response.status().is_server_error() {
+            response = rewrite_error(response, condition).await;
+        }
+        // Stored files have the same origin as the page, which holds a visitor's key. In a sandbox, a file of HTML or SVG is shown
+        // without its scripts, and as if it came from another origin. Chromium plays films and sound only if they keep their origin.
+        // Scripts stay forbidden for them too, so a file gains nothing by a false type.
+        let kind = response.headers().get(CONTENT_TYPE);
+        let policy = match kind.and_then(|it| it.as_bytes().get(..6)) {
+            Some(b"video/" | b"audio/") => "sandbox allow-same-origin",
+            _ => "sandbox",
+        };
+        set(response.headers_mut(), "content-security-policy", policy);
+        set(response.headers_mut(), "x-content-type-options", "nosniff");
+        if must_close {
+            let close = HeaderValue::from_static("close");
+            response.headers_mut().insert(CONNECTION, close);
+        }
+        response
+    }
+
+    /// Passes a request on to the S3 library, with its body in pieces that the library can handle. Refuses an old signature of version 2.
+    async fn pass_on(&self, request: Request) -> S3Result<Response> {
+        check_age(request.headers())?;
+        if !is_form(request.method(), request.headers()) {
+            let is_chunked = begins_with(request.headers(), "x-amz-content-sha256", "STREAMING-");
+            let request = request.map(|body| if is_chunked { cut_chunks(body) } else { body });
+            return Ok(self.call_library(request).await);
+        }
+        let ((head, form), most) = (request.into_parts(), FORM_BYTES_MAX + FORM_FIELDS_BYTES_MAX);
+        if form.size_hint().lower() > most {
+            let sentence = "the file of a form has at most 8 MiB. Nothing was stored";
+            return Err(s3_error!(EntityTooLarge, "{sentence}"));
+        }
+        // The library gets a form in one piece: it fails if a piece ends with a carriage return, and the next one is large.
+        let busy = "other forms are being read. Nothing was stored: try again";
+        let permit = timeout(FORM_WAIT, FORMS.acquire()).await;
+        let _permit = permit.map_err(|_| s3_error!(SlowDown, "{busy}"))?;
+        let form = to_bytes(form, most as usize).await;
+        let form = form.map_err(body_broke_off)?;
+        let request = Request::from_parts(head, form.into());
+        Ok(self.call_library(request).await)
+    }
+
+    /// Lets the S3 library verify the signature, and call the operation.
+    async fn call_library(&self, request: Request) -> Response {
+        let service = match (request.uri().path(), request.method().as_str()) {
+            ("/_page/about", "GET" | "HEAD") => &self.about,
+            // For a route of ours, the library would take the signature of a form without looking at what the form allows.
+            ("/_page/about", _) => return StatusCode::METHOD_NOT_ALLOWED.into_response(),
+            _ => &self.s3,
+        };
+        let answer = Box::pin(service.call(request.map(s3s::Body::http_body_unsync))).await;
+        let unanswered = |error| {
+            tracing::warn!("a request of S3 was not answered: {error:?}");
+            StatusCode::INTERNAL_SERVER_ERROR
+        };
+        answer.map_err(unanswered).into_response()
+    }
 }
 
 /// Whether a browser sends a form, with the file in one of its fields.
@@ -77,61 +144,6 @@ fn begins_with(headers: &HeaderMap, name: &str, text: &str) -> bool {
         .get(name)
         .and_then(|it| it.as_bytes().get(..text.len()));
     beginning.is_some_and(|it| it.eq_ignore_ascii_case(text.as_bytes()))
-}
-
-/// Passes a request on to the S3 library, with its body in pieces that the library can handle. Refuses an old signature of version 2.
-async fn pass_on(request: Request, next: Next) -> S3Result<Response> {
-    check_age(request.headers())?;
-    if !is_form(request.method(), request.headers()) {
-        let is_chunked = begins_with(request.headers(), "x-amz-content-sha256", "STREAMING-");
-        let request = request.map(|body| if is_chunked { cut_chunks(body) } else { body });
-        return Ok(next.run(request).await);
-    }
-    let ((head, form), most) = (request.into_parts(), FORM_BYTES_MAX + FORM_FIELDS_BYTES_MAX);
-    if form.size_hint().lower() > most {
-        let sentence = "the file of a form has at most 8 MiB. Nothing was stored";
-        return Err(s3_error!(EntityTooLarge, "{sentence}"));
-    }
-    // The library gets a form in one piece: it fails if a piece ends with a carriage return, and the next one is large.
-    let busy = "other forms are being read. Nothing was stored: try again";
-    let permit = timeout(FORM_WAIT, FORMS.acquire()).await;
-    let _permit = permit.map_err(|_| s3_error!(SlowDown, "{busy}"))?;
-    let form = to_bytes(form, most as usize).await;
-    let form = form.map_err(body_broke_off)?;
-    Ok(next.run(Request::from_parts(head, form.into())).await)
-}
-
-/// HTTP middleware around the S3 library. It adds a request id to error responses, keeps browsers from running stored files, and works
-/// around a bug of boto3, the S3 client for Python.
-async fn adapt(request: Request, next: Next) -> Response {
-    let headers = request.headers();
-    // With `Expect`, boto3 waits for "100 Continue". The server sends that when it begins to read a body, so never for an empty file.
-    // boto3 then misreads the next response on the same connection. Closing the connection prevents that.
-    let is_empty = headers.get(CONTENT_LENGTH).is_some_and(|it| it == "0");
-    let must_close = is_empty && headers.contains_key(EXPECT);
-    let condition = only_condition(headers);
-    let mut response = pass_on(request, next).await.unwrap_or_else(|error| {
-        let response = error.to_http_response().map(|it| it.map(Body::new));
-        response.unwrap_or_else(|_| StatusCode::INTERNAL_SERVER_ERROR.into_response())
-    });
-    if response.status().is_client_error() || response.status().is_server_error() {
-        response = rewrite_error(response, condition).await;
-    }
-    // Stored files have the same origin as the page, which holds a visitor's key. In a sandbox, a file of HTML or SVG is shown
-    // without its scripts, and as if it came from another origin. Chromium plays films and sound only if they keep their origin.
-    // Scripts stay forbidden for them too, so a file gains nothing by a false type.
-    let kind = response.headers().get(CONTENT_TYPE);
-    let policy = match kind.and_then(|it| it.as_bytes().get(..6)) {
-        Some(b"video/" | b"audio/") => "sandbox allow-same-origin",
-        _ => "sandbox",
-    };
-    set(response.headers_mut(), "content-security-policy", policy);
-    set(response.headers_mut(), "x-content-type-options", "nosniff");
-    if must_close {
-        let close = HeaderValue::from_static("close");
-        response.headers_mut().insert(CONNECTION, close);
-    }
-    response
 }
 
 /// Rewrites an S3 error response: adds a random request id, which clients display, and corrects some errors that the S3 library
