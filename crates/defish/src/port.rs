@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use axum::http::{StatusCode, header::AUTHORIZATION};
 use axum::response::{IntoResponse as _, Response};
-use axum::{Router, extract::Request};
+use axum::{Router, extract::Request, handler::HandlerWithoutStateExt as _};
 use wire::listen::{self, Call, Port, Protocol, exposition};
 use wire::tls::Speaker;
 
@@ -40,7 +40,9 @@ pub fn open_port(node: &Node, security: &Security) -> (Arc<Port>, Router) {
         port: port.clone(),
         is_tls_only: security.is_tls_only,
     });
-    (port, Router::new().fallback(|it| route(server, it)))
+    // With `fallback`, axum would give an answer 304 the `Content-Length` of a body that is never sent.
+    let service = (|request| route(server, request)).into_service();
+    (port, Router::new().fallback_service(service))
 }
 
 /// What [`route`] needs.

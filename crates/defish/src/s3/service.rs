@@ -120,7 +120,9 @@ impl Service {
         let service = match (request.uri().path(), request.method().as_str()) {
             ("/_page/about", "GET" | "HEAD") => &self.about,
             // For a route of ours, the library would take the signature of a form without looking at what the form allows.
-            ("/_page/about", _) => return StatusCode::METHOD_NOT_ALLOWED.into_response(),
+            ("/_page/about", _) => {
+                return (StatusCode::METHOD_NOT_ALLOWED, [("allow", "GET,HEAD")]).into_response();
+            }
             _ => &self.s3,
         };
         let answer = Box::pin(service.call(request.map(s3s::Body::http_body_unsync))).await;
