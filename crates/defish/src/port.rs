@@ -73,6 +73,7 @@ async fn route(server: Arc<Server>, request: Request) -> Response {
     if request.uri() == "/metrics" && !request.headers().contains_key(AUTHORIZATION) {
         return Box::pin(metrics(&server)).await;
     }
+    // The page does not go through `Service`, which forbids scripts in all its answers.
     if let Some(file) = page::file_for(&request) {
         return file;
     }

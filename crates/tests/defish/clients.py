@@ -41,7 +41,7 @@ def refused(code, call, **arguments):
     except ClientError as error:
         found = error.response["Error"]["Code"], error.response["ResponseMetadata"]["HTTPStatusCode"]
         assert code in found, f"{code} was expected, and {found} came"
-        # A cache would take it for the length of the file.
+        # A cache would take the Content-Length of a 304 for the length of the file.
         assert code != 304 or "content-length" not in error.response["ResponseMetadata"]["HTTPHeaders"]
         return error.response["Error"]
     raise AssertionError(f"{code} was expected, and it was done")

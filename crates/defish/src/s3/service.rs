@@ -36,7 +36,7 @@ static FORMS: Semaphore = Semaphore::const_new(16);
 /// How long a form waits for its turn. Meanwhile it has one of the port's connections.
 const FORM_WAIT: Duration = Duration::from_secs(10);
 
-/// Answers the requests that a client's key signs.
+/// Answers all requests of S3, and `/_page/about`.
 pub struct Service {
     s3: S3Service,
     /// See [`page::About`].
