@@ -15,8 +15,9 @@ pub const UNREADABLE: &str = "some files may have no copy on a node that answers
 
 /// The warning when the last holder of a part has reported a bad copy. A store that is away may still have a good one.
 pub const DAMAGED: &str = "some files may have no good copy left, and `defish ls --damaged` names them. If you have them elsewhere, \
-    write them again. If not, start all nodes, look for `check this disk` in their logs, and repair those disks. Delete a file only if \
-    `defish get` still fails an hour later, and `defish rescue --copies-of BUCKET/NAME DATADIR FOLDER` has succeeded on every node";
+    write them again. If not, start all nodes, look for `check this disk` in their logs, and repair those disks. If `defish get` \
+    still fails an hour later, do not delete the file yet: run `defish rescue --copies-of BUCKET/NAME DATADIR FOLDER` on every node. \
+    Then `defish rescue FOLDER... OUT` may make it whole: see \"Damaged files\" in the guide of DeFiSh";
 
 /// The warning when too few stores take uploads.
 const UNWRITABLE: &str =

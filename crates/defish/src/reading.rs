@@ -146,7 +146,7 @@ impl Node {
                 Ok(_) => {
                     let node = store.map_or("this node", |it| &it.node);
                     let reason = format!("store {holder:x} of {node} has a damaged copy");
-                    tracing::error!("{reason} of part {id}: another one is read");
+                    tracing::error!("{reason} of part {id}: another one is read, if there is one");
                     failures.push(reason);
                     // Also if it is this node's own store: that is rare enough.
                     if let Some(store) = store {

@@ -120,7 +120,10 @@ fn an_emptied_disk_is_filled_again() {
     let rescued = files.file("rescued");
     let data = files.cluster.node(3).data.to_str().unwrap();
     let saved = files.file("saved");
-    files.says(3, &["rescue", "--copies-of", "photos/", data, &saved]);
+    let (right, misspelt) = ("--copies-of=photos/", "--copies-of=fotos/");
+    let said = files.says(3, &["rescue", right, misspelt, data, &saved]);
+    assert!(said.starts_with("fotos/: no copy"), "{said}");
+    assert!(!said.contains("photos/: no copy"), "{said}");
     files.says(3, &["rescue", &saved, &rescued]);
     std::fs::copy(format!("{rescued}/photos/cat.jpg"), &back).unwrap();
     assert!(std::fs::read(&back).unwrap() == bytes);

@@ -42,15 +42,16 @@ pub fn run(disks: &[PathBuf], out: &Path) -> Result<()> {
             let result = rescue(parts, places.chain((0..SAME_IDS_MAX).map(renamed)));
             written += u64::from(result.is_ok());
             failed += u64::from(result.is_err());
-            match result {
-                Ok(place) if place == named => {}
+            match &result {
+                Ok(place) if *place == named => {}
                 Ok(place) => say(format!("a version of {name} is {}", place.display())),
                 Err(error) => say(format!("{name}: {error:#}")),
             }
             // Only the parts of a multipart upload have numbers. Nothing on the disks says how many there were.
             if let Some(last @ 1..) = parts.keys().next_back() {
                 let doubt = "The disks do not tell whether it was completed, or had more parts";
-                say(format!("{name} came in parts, up to part {last}. {doubt}"));
+                let file = result.map_or(name.clone(), |place| place.display().to_string());
+                say(format!("{file} came in parts, up to part {last}. {doubt}"));
             }
         }
     }
@@ -76,11 +77,15 @@ pub fn save_copies(disks: &[PathBuf], out: &Path, prefixes: &[String]) -> Result
     }
     // If the user later forgets the last argument of `defish rescue saved/*`, this file keeps `run` from writing here.
     File::create(out.join("mark")).context("nothing was saved")?;
-    let is_wanted = |name: String| prefixes.iter().any(|it| name.starts_with(bare_name(it)));
+    let mut not_found = prefixes.to_vec();
+    let mut note_if_wanted = |name: String| {
+        not_found.retain(|it| !name.starts_with(bare_name(it)));
+        prefixes.iter().any(|it| name.starts_with(bare_name(it)))
+    };
     let (mut named, mut unnamed) = (0, 0);
     for (_, path) in found {
         let count = match label_of(&path) {
-            Ok(it) if is_wanted(format!("{}/{}", it.bucket, it.key)) => &mut named,
+            Ok(it) if note_if_wanted(format!("{}/{}", it.bucket, it.key)) => &mut named,
             Ok(it) if it.bucket != RENAMED => continue,
             Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
             _ => &mut unnamed,
@@ -100,8 +105,10 @@ pub fn save_copies(disks: &[PathBuf], out: &Path, prefixes: &[String]) -> Result
         Err(error) if error.kind() == io::ErrorKind::InvalidInput => {}
         synced => synced.context("the saved copies may not be on the disk")?,
     }
-    if named == 0 {
-        say("no copy with such a name was saved. If all nodes say so, check the spelling".into());
+    // This is no error: in a cluster of more than three nodes, some have no copy of a file.
+    for prefix in not_found {
+        let hint = "no copy with such a name was saved. If all nodes say so, check the spelling";
+        say(format!("{prefix}: {hint}"));
     }
     let (named, out) = (copies(named), out.display());
     say(format!(

@@ -195,7 +195,8 @@ async fn write(answer: Response<Body>, file: &mut File) -> Result<()> {
     let mut progress = Progress::of(size.unwrap_or(0));
     let mut checksum = promised_checksum(answer.headers());
     let mut body = answer.into_body().into_data_stream();
-    let broke_off = "the download broke off, and the node's log may say why";
+    let broke_off = "the download broke off, and the node's log may say why. If it happens again, the file may be damaged \
+        (see \"Damaged files\" in the guide of DeFiSh)";
     while let Some(piece) = timeout(SILENCE, body.next()).await.context(broke_off)? {
         let piece = piece
             .map_err(|it| anyhow::Error::from_boxed(it.into_inner()))
