@@ -159,9 +159,9 @@ impl From<SaveError> for ClientError {
     fn from(error: SaveError) -> Self {
         match error {
             SaveError::Snapshot(error) => error.into(),
-            SaveError::Exists { path } => {
-                Self::InTheWay(format!("{path} is there already. --force replaces it"))
-            }
+            SaveError::Exists { path } => Self::InTheWay(format!(
+                "{path} is there already. --force replaces it, if it is a file"
+            )),
             other @ SaveError::Busy { .. } => Self::InTheWay(other.to_string()),
         }
     }

@@ -58,6 +58,7 @@ pub mod check;
 /// For the programs of this project: nobody else may rely on it.
 #[doc(hidden)]
 pub mod shell_files;
+mod special_files;
 pub mod verbs;
 
 /// For the file store of this project: nobody else may rely on it.
@@ -68,3 +69,6 @@ pub use client_library::{
     Options, RAFT_PORT, Reply, Request, SavedParts, Survey, Survivors, Watch, bench, exit_codes,
     parse_endpoints, verdict,
 };
+/// For the file store of this project: nobody else may rely on it.
+#[doc(hidden)]
+pub use special_files::is_special_file;

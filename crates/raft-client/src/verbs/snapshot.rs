@@ -13,8 +13,7 @@ use rustix::fs::Mode;
 use serde::Serialize;
 
 use super::output::Output;
-use crate::Client;
-use crate::ClientError;
+use crate::{Client, ClientError, is_special_file};
 
 /// Saves the replicated state to a file, checks such a file, or begins a new cluster with it
 #[derive(Debug, Args)]
@@ -55,7 +54,7 @@ struct Save {
     /// The new file; it must not exist yet
     file: PathBuf,
 
-    /// Replace FILE, once the new one is complete
+    /// Replace FILE, once the new one is complete. A link is replaced, not followed; a device or a pipe is refused
     #[arg(long)]
     force: bool,
 
@@ -140,6 +139,11 @@ impl Save {
 
 /// Begins a file that only its owner may read: it will have everything that the cluster knows.
 fn begin_private(file: &Path, force: bool) -> Result<Saving, ClientError> {
+    // The snapshot would take the name of a device or a pipe, whose reader would get nothing.
+    if force && is_special_file(file) {
+        let why = "is not a regular file. Nothing was written: name a file";
+        return Err(ClientError::Io(format!("{} {why}", file.display())));
+    }
     // This process makes no other files.
     rustix::process::umask(Mode::RWXG | Mode::RWXO);
     let saving = Saving::begin(file, force)?;
@@ -302,5 +306,26 @@ mod tests {
             );
             drop(saving);
         }
+    }
+
+    #[test]
+    fn a_saved_snapshot_replaces_nothing_but_a_file() {
+        use std::os::fd::AsRawFd as _;
+        use std::os::unix::{fs::symlink, net::UnixListener};
+
+        let folder = tempfile::tempdir().unwrap();
+        let path = |name| folder.path().join(name);
+        let open = std::fs::File::create(path("file")).unwrap();
+        UnixListener::bind(path("socket")).unwrap();
+        symlink(".", path("link to a folder")).unwrap();
+        // As /dev/stdout, when the shell has redirected it to a file.
+        symlink(format!("/dev/fd/{}", open.as_raw_fd()), path("stdout")).unwrap();
+        symlink("stdout", path("link to stdout")).unwrap();
+        for name in ["socket", "link to a folder", "stdout", "link to stdout"] {
+            let refused = begin_private(&path(name), true).unwrap_err().to_string();
+            assert!(refused.contains("not a regular file"), "{refused}");
+        }
+        symlink("file", path("latest")).unwrap();
+        begin_private(&path("latest"), true).unwrap();
     }
 }
