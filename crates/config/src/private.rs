@@ -15,7 +15,8 @@ use rustix::fs::Mode;
 /// system, is no error here: the process finds that out when it writes, and says so once.
 pub fn keep_private(data_dir: &Path) -> io::Result<()> {
     rustix::process::umask(Mode::RWXG | Mode::RWXO);
-    make_private(data_dir).or_else(|error| match error.kind() {
+    // With a slash at its end, a link to a folder is followed, and a file or a device such as `/dev/null` is not found.
+    make_private(&data_dir.join("")).or_else(|error| match error.kind() {
         io::ErrorKind::PermissionDenied => Err(error),
         _ => Ok(()),
     })
@@ -69,5 +70,19 @@ mod tests {
             [0o700, 0o700, 0o600]
         );
         make_private(&data.join("missing")).unwrap();
+    }
+
+    #[test]
+    fn the_data_directory_may_be_a_link_but_not_a_file() {
+        let directory = tempfile::tempdir().unwrap();
+        let (file, link) = (directory.path().join("file"), directory.path().join("link"));
+        fs::write(&file, b"secret").unwrap();
+        fs::set_permissions(&file, Permissions::from_mode(0o644)).unwrap();
+        std::os::unix::fs::symlink(".", &link).unwrap();
+        let modes = [&file, &link].map(|data_dir| {
+            keep_private(data_dir).unwrap();
+            fs::metadata(&file).unwrap().permissions().mode() & 0o777
+        });
+        assert_eq!(modes, [0o644, 0o600]);
     }
 }
