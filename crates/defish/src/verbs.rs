@@ -47,6 +47,8 @@ pub enum Verb {
         s3: remote::Options,
     },
     /// Remove a file
+    ///
+    /// As in S3, this succeeds if there is no such file. It takes no folder or pattern: for those, use `aws s3 rm --recursive`.
     Delete {
         /// Its bucket and its name
         remote: String,

@@ -320,7 +320,9 @@ fn standard_input_and_output_go_on_where_the_shell_has_left_them() {
         assert!(get.current_dir(files.file("")).status().unwrap().success());
         output.write_all(b", ").unwrap();
     }
-    assert_eq!(std::fs::read_to_string(all).unwrap(), "body, body, body, ");
+    let mut get = files.command(1, &["get", "photos/body", "/proc/self/fd/2"]);
+    assert!(get.stderr(output).status().unwrap().success());
+    assert_eq!(std::fs::read(all).unwrap(), b"body, body, body, body");
 }
 
 #[test]
@@ -337,6 +339,27 @@ fn a_download_replaces_only_its_file_and_keeps_it_private() {
     let mode = std::fs::metadata(&here).unwrap().permissions().mode();
     assert_eq!(mode & 0o7777, 0o600);
     assert_eq!(std::fs::read(beside).unwrap(), b"of another download");
+}
+
+#[test]
+fn a_download_keeps_a_link_that_leads_nowhere() {
+    let files = Files::started(1);
+    let (here, link) = (files.file("here"), files.file("link"));
+    std::fs::write(&here, "meow").unwrap();
+    files.says(1, &["put", &here, "photos/cat"]);
+    std::os::unix::fs::symlink("not mounted/cat", &link).unwrap();
+    let refused = files.run(1, &["get", "photos/cat", &link]);
+    assert_eq!(refused.status.code(), Some(1), "{refused:?}");
+    assert!(std::fs::read_link(link).is_ok());
+}
+
+#[test]
+fn a_wrong_port_is_not_taken_for_a_missing_file() {
+    let files = Files::started(1);
+    let raft = format!("http://{}", files.cluster.address(1));
+    let refused = files.run(1, &["get", "--endpoint", &raft, "photos/cat", "-"]);
+    let said = String::from_utf8_lossy(&refused.stderr);
+    assert!(said.contains("check AWS_ENDPOINT_URL"), "{said}");
 }
 
 #[test]

@@ -128,8 +128,8 @@ pub async fn download(reading: Reading) -> S3Result<Body> {
         Err(Ok(of_index)) => Err(of_index.into()),
         Err(Err(error)) => {
             tracing::error!("a download was refused: {error:#}");
-            let comfort =
-                "A store that does not answer may still have a good copy: see `defish status`";
+            let comfort = "A store that does not answer may still have a good copy: see `defish status`. \
+                If all answer, see \"Damaged files\" in the guide of DeFiSh";
             Err(s3_error!(InternalError, "{error:#}. {comfort}"))
         }
     }

@@ -91,7 +91,7 @@ pub async fn run(index: IndexClient, verb: Verb) -> anyhow::Result<()> {
             // For an empty id, the answer has all keys.
             anyhow::ensure!(
                 !id.is_empty() && !found.keys.is_empty(),
-                "there is no key {id:?}, and nothing was changed. `defish keys list` shows them all"
+                "there is no key {id:?}, and nothing was changed. `defish keys list` shows them all: give the ID from its first column"
             );
             index.append(Order::RevokeKey(id)).await?;
         }

@@ -242,8 +242,8 @@ pub async fn expect(expected: StatusCode, answer: Response<Body>) -> Result<Resp
             anyhow!("refused: {code}. Check AWS_SECRET_ACCESS_KEY")
         }
         (Some(code), None) => anyhow!("refused: {code}"),
-        _ if status == StatusCode::NOT_FOUND => anyhow!("there is no such file"),
-        _ => anyhow!("refused with {status}"),
+        _ if status.is_server_error() => anyhow!("refused with {status}"),
+        _ => anyhow!("refused with {status}, but not by S3: check AWS_ENDPOINT_URL (port 6006)"),
     })
 }
 

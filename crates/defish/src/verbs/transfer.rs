@@ -11,6 +11,7 @@ use anyhow::{Context as _, Result, ensure};
 use axum::body::Body;
 use axum::http::{HeaderMap, Method, Response, StatusCode};
 use futures_util::StreamExt as _;
+use raft_client::is_special_file;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use signal_hook::{iterator::Signals, low_level::emulate_default_handler};
 use tokio::fs::{self, File};
@@ -103,8 +104,7 @@ pub async fn get(s3: &Remote, remote: &str, local: &Path) -> Result<()> {
     let request = request.header("x-amz-checksum-mode", "ENABLED");
     let answer = expect(StatusCode::OK, s3.send(request, 0, Body::empty()).await?).await?;
     let not_written = || format!("{} was not written", local.display());
-    let is_special = local.starts_with("/dev/fd") || local.metadata().is_ok_and(|it| !it.is_file());
-    if direct.is_none() && is_special {
+    if direct.is_none() && is_special_file(local) {
         let opened = File::options().append(true).open(local).await;
         direct = Some(opened.with_context(not_written)?);
     }
@@ -114,6 +114,8 @@ pub async fn get(s3: &Remote, remote: &str, local: &Path) -> Result<()> {
     }
     // A link stays, and the file behind it is replaced.
     let local = &local.canonicalize().unwrap_or_else(|_| local.to_owned());
+    let why = "it is a link that leads nowhere. Mount its disk, or remove the link";
+    ensure!(!local.is_symlink(), "{}: {why}", not_written());
     let unfinished = unfinished(local);
     remove_at_signal(unfinished.clone())?;
     let written = replace(answer, &unfinished, local).await;
