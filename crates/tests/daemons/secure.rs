@@ -313,6 +313,30 @@ fn an_open_cluster_becomes_secure_and_no_call_fails() {
 }
 
 #[test]
+fn closing_tells_a_running_node_from_a_dead_one_also_after_an_election() {
+    let mut cluster = Cluster::started(3, 3);
+    succeeds(&cluster, &["transfer", "n1"]);
+    // This file is in the place of the folder for its certificate.
+    std::fs::write(cluster.data(3).join("secure"), "").unwrap();
+    let data = cluster.data(1).display().to_string();
+    succeeds(&cluster, &["secure", "init", "--data", &data]);
+    cluster.eventually("all others speak TLS", SOON, |cluster| {
+        let mut alarms = cluster.status(1)?.alarms.into_iter();
+        alarms.find(|alarm| alarm.ends_with("present version: n3"))
+    });
+    let close = ["secure", "close", "--yes", "--credentials", &data];
+    let without_absent = [&close[..], &["--without-absent"]].concat();
+    let said = String::from_utf8(run(&cluster, &without_absent).stderr).unwrap();
+    assert!(said.contains("these nodes run"), "{said}");
+
+    cluster.kill(3);
+    let said = String::from_utf8(run(&cluster, &close).stderr).unwrap();
+    assert!(said.contains("these nodes are away"), "{said}");
+    succeeds(&cluster, &["transfer", "n2"]);
+    succeeds(&cluster, &without_absent);
+}
+
+#[test]
 fn clients_of_a_secure_cluster_need_credentials() {
     let cluster = secure(3);
     cluster.put(1, "PUT before plain").unwrap();

@@ -14,7 +14,7 @@ use tokio::time::{Instant, timeout};
 use wire::raft::{self as pb, ErrorKind};
 use wire::tls::gossip::{is_newer, new_number, numbers};
 
-use crate::clients::securing::running_nodes;
+use crate::clients::securing::absent_nodes;
 use crate::limits::{CERTIFY_DEADLINE, GOSSIP_KEY_PATIENCE, GOSSIP_KEY_PAUSE, MAX_GOSSIP_KEYS};
 use crate::node::agreement;
 use crate::shared::{CallError, DaemonState};
@@ -45,8 +45,10 @@ pub async fn run(shared: Arc<DaemonState>) {
         }
         // A running node that has not stored the list (`uninformed`) could not decrypt gossip after the step. Wait for such nodes, but
         // no longer than `GOSSIP_KEY_PATIENCE`.
-        let running = running_nodes(&shared).await;
-        let all_know = running.is_disjoint(&shared.core().uninformed);
+        let Some(inspection) = shared.inspect_core().await else {
+            continue;
+        };
+        let all_know = absent_nodes(&shared, &inspection).is_superset(&shared.core().uninformed);
         if !all_know && last_change.elapsed() < GOSSIP_KEY_PATIENCE {
             continue;
         }

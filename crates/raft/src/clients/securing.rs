@@ -14,16 +14,17 @@
 use std::collections::BTreeSet;
 
 use raft_core::{NodeId, PeerView};
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use wire::raft::{self as pb, DiscoverRequest, ErrorKind};
 use wire::tls::newcomers::{fingerprint_of, hash};
 
 use crate::convert;
-use crate::limits::HELLO_DEADLINE;
+use crate::limits::{AGREE_RETRY, HELLO_DEADLINE};
 use crate::locked;
 use crate::net;
 use crate::node::agreement;
 use crate::node::links::connect;
+use crate::shared::inbox::Inspection;
 use crate::shared::{CallError, DaemonState, invalid};
 
 /// Carries out a request that a person or a node has made. This node leads.
@@ -105,7 +106,7 @@ async fn close(
         }
     }
     let without_tls = shared.members_without_tls();
-    let running_without_tls = &without_tls & &running_nodes(shared).await;
+    let running_without_tls = running_among(shared, &without_tls, deadline).await?;
     let refuse = |why: String| {
         let sentence = format!("{why}. Nothing was changed");
         Err((ErrorKind::Unsupported, sentence))
@@ -134,16 +135,47 @@ async fn close(
     .await
 }
 
-/// The nodes that run, as far as this leader knows. Those that it has not heard yet may run.
-pub async fn running_nodes(shared: &DaemonState) -> BTreeSet<NodeId> {
-    let mut nodes = BTreeSet::from([shared.id]);
-    if let Some(inspection) = shared.inspect_core().await {
-        let patience = shared.config.elect_timeout_max * 2;
-        let runs = |peer: &PeerView| inspection.now.since(peer.last_contact) < patience;
-        let running = inspection.peers.iter().filter(|(_, peer)| runs(peer));
-        nodes.extend(running.map(|(node, _)| *node));
+/// On the leader: finds out which of these nodes run. Waits until each has answered again, or is away. An earlier contact proves
+/// nothing: the node may just have stopped, and a new leader counts its election as a contact with all.
+async fn running_among(
+    shared: &DaemonState,
+    nodes: &BTreeSet<NodeId>,
+    deadline: Instant,
+) -> Result<BTreeSet<NodeId>, CallError> {
+    let mut unknown = nodes.clone();
+    let mut running = BTreeSet::from_iter(unknown.take(&shared.id));
+    let mut began = None;
+    loop {
+        if let Some(inspection) = shared.inspect_core().await {
+            let began = *began.get_or_insert(inspection.now);
+            let answers = |peer: &PeerView| peer.answered && peer.last_contact > began;
+            let runs = |node: &&NodeId| inspection.peers.get(node).is_some_and(answers);
+            running.extend(nodes.iter().filter(runs));
+            unknown = &(nodes - &running) - &absent_nodes(shared, &inspection);
+        }
+        if unknown.is_empty() {
+            return Ok(running);
+        }
+        if !shared.leads() {
+            return Err((ErrorKind::NotLeader, "this node does not lead".to_owned()));
+        }
+        if Instant::now() + AGREE_RETRY >= deadline {
+            let sentence = format!(
+                "the leader does not know yet whether these nodes run: {}. Try again in a few seconds. Nothing was changed",
+                shared.names_of(&unknown)
+            );
+            return Err((ErrorKind::Unsupported, sentence));
+        }
+        sleep(AGREE_RETRY).await;
     }
-    nodes
+}
+
+/// The nodes that have not answered this leader for two election timeouts. All others may run.
+pub fn absent_nodes(shared: &DaemonState, inspection: &Inspection) -> BTreeSet<NodeId> {
+    let patience = shared.config.elect_timeout_max * 2;
+    let is_silent = |peer: &PeerView| inspection.now.since(peer.last_contact) >= patience;
+    let absent = inspection.peers.iter().filter(|(_, peer)| is_silent(peer));
+    absent.map(|(node, _)| *node).collect()
 }
 
 /// While a cluster switches to TLS: checks the claim of an unauthenticated caller that `public_key` belongs to the member `node`.
@@ -182,4 +214,35 @@ pub async fn check_member(
             format!("{name} ({node}) does not confirm that this key is its own: {reason}");
         (ErrorKind::Denied, sentence)
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use raft_core::{Configuration, RoleName};
+
+    use super::*;
+    use crate::shared::tests::new_node;
+
+    #[tokio::test]
+    async fn a_leader_whose_core_does_not_answer_takes_nobody_for_absent() {
+        let shared = new_node();
+        let members = Configuration {
+            voters: [NodeId(1), NodeId(2)].into(),
+            ..Configuration::default()
+        };
+        shared.core.send_modify(|core| {
+            (core.role, core.latest) = (RoleName::Leader, members.into());
+        });
+        let agreement = pb::Agreement {
+            authority_key: "key".into(),
+            ready: vec![wire::id_bytes(1)],
+            ..pb::Agreement::default()
+        };
+        shared.agreement.send_replace(agreement.into());
+        for without_absent in [false, true] {
+            let closed = close(&shared, without_absent, Instant::now()).await;
+            let (_, sentence) = closed.unwrap_err();
+            assert!(sentence.contains("does not know yet"), "{sentence}");
+        }
+    }
 }

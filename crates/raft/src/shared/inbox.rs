@@ -158,7 +158,7 @@ pub struct Inspection {
     pub clocks_ms: BTreeMap<NodeId, u64>,
 }
 
-/// If the driver does not answer within this time, it has stopped.
+/// How long [`DaemonState::inspect_core`] waits for the driver.
 const INSPECTION_DEADLINE: Duration = Duration::from_millis(500);
 
 impl DaemonState {
@@ -192,7 +192,7 @@ impl DaemonState {
         self.ask_driver(question).await
     }
 
-    /// Asks the core for what only it knows. None: the driver has stopped.
+    /// Asks the core for what only it knows. None: the driver has stopped, or is too busy. That says nothing about the peers.
     pub async fn inspect_core(&self) -> Option<Inspection> {
         let inspection = self.read_core(|raft, now| Inspection {
             peers: raft.peers(),
