@@ -96,8 +96,14 @@ pub fn run(cluster: &Cluster, words: &[&str]) -> Output {
     command.output().unwrap()
 }
 
+/// Like [`run`], with time for the elections that a busy machine causes.
+fn patiently(cluster: &Cluster, words: &[&str]) -> Output {
+    let timeout = format!("--timeout={}s", SOON.as_secs());
+    run(cluster, &[&[timeout.as_str()], words].concat())
+}
+
 fn succeeds(cluster: &Cluster, words: &[&str]) -> String {
-    let output = run(cluster, words);
+    let output = patiently(cluster, words);
     assert!(output.status.success(), "{words:?}: {output:?}");
     String::from_utf8(output.stdout).unwrap()
 }
@@ -159,6 +165,16 @@ fn wait_for_seals(cluster: &Cluster, numbers: impl IntoIterator<Item = usize>) {
             refuses.then_some(())
         });
     }
+}
+
+/// Waits until the leader says that only this node does not speak TLS.
+fn wait_for_tls_except(cluster: &Cluster, number: usize) {
+    let waits = format!("with programs of the present version: n{number}");
+    cluster.eventually("all others speak TLS", SOON, |cluster| {
+        let status = cluster.numbers().filter_map(|it| cluster.status(it));
+        let mut alarms = status.flat_map(|status| status.alarms);
+        alarms.any(|alarm| alarm.ends_with(&waits)).then_some(())
+    });
 }
 
 /// Many callers at the same time, that count. They stop at the first call that fails.
@@ -257,14 +273,7 @@ fn an_open_cluster_becomes_secure_and_no_call_fails() {
     cluster.kill(leader);
     plain.goes_on(&cluster);
     cluster.start(leader);
-    let waits = format!("with programs of the present version: n{away}");
-    cluster.eventually("all others speak TLS", SOON, |cluster| {
-        let status = cluster
-            .numbers()
-            .filter_map(|number| cluster.status(number));
-        let mut alarms = status.flat_map(|status| status.alarms);
-        alarms.any(|alarm| alarm.ends_with(&waits)).then_some(())
-    });
+    wait_for_tls_except(&cluster, away);
     plain.goes_on(&cluster);
     let create = ["credentials", "create", "shop", "--credentials", &data];
     succeeds(&cluster, &create);
@@ -273,15 +282,16 @@ fn an_open_cluster_becomes_secure_and_no_call_fails() {
     secure.goes_on(&cluster);
 
     let close = ["secure", "close", "--credentials", &data];
-    let listed = run(&cluster, &close);
+    let listed = patiently(&cluster, &close);
     assert_eq!(listed.status.code(), Some(1), "{listed:?}");
     let said = String::from_utf8(listed.stderr).unwrap();
     assert!(said.contains(ELSEWHERE), "{said}");
     let counted = plain.end(&cluster);
     let said = denied(&cluster, &["secure", "close", "--yes"]);
     assert!(said.contains("cut yourself off"), "{said}");
-    let listed = run(&cluster, &[&close[..], &["--yes"]].concat());
-    assert!(!listed.status.success(), "a node is away: {listed:?}");
+    let listed = patiently(&cluster, &[&close[..], &["--yes"]].concat());
+    let said = String::from_utf8(listed.stderr).unwrap();
+    assert!(said.contains("these nodes are away"), "{said}");
     succeeds(
         &cluster,
         &[&close[..], &["--yes", "--without-absent"]].concat(),
@@ -315,24 +325,26 @@ fn an_open_cluster_becomes_secure_and_no_call_fails() {
 #[test]
 fn closing_tells_a_running_node_from_a_dead_one_also_after_an_election() {
     let mut cluster = Cluster::started(3, 3);
-    succeeds(&cluster, &["transfer", "n1"]);
+    // The fourth node does not vote, so it never leads.
+    let learner = cluster.add();
+    cluster.start(learner);
+    cluster.eventually("it is a member", SOON, |cluster| {
+        cluster.query(learner, "GET a", false).ok()
+    });
     // This file is in the place of the folder for its certificate.
-    std::fs::write(cluster.data(3).join("secure"), "").unwrap();
+    std::fs::write(cluster.data(learner).join("secure"), "").unwrap();
     let data = cluster.data(1).display().to_string();
     succeeds(&cluster, &["secure", "init", "--data", &data]);
-    cluster.eventually("all others speak TLS", SOON, |cluster| {
-        let mut alarms = cluster.status(1)?.alarms.into_iter();
-        alarms.find(|alarm| alarm.ends_with("present version: n3"))
-    });
+    wait_for_tls_except(&cluster, learner);
     let close = ["secure", "close", "--yes", "--credentials", &data];
     let without_absent = [&close[..], &["--without-absent"]].concat();
-    let said = String::from_utf8(run(&cluster, &without_absent).stderr).unwrap();
+    let said = String::from_utf8(patiently(&cluster, &without_absent).stderr).unwrap();
     assert!(said.contains("these nodes run"), "{said}");
 
-    cluster.kill(3);
-    let said = String::from_utf8(run(&cluster, &close).stderr).unwrap();
+    cluster.kill(learner);
+    let said = String::from_utf8(patiently(&cluster, &close).stderr).unwrap();
     assert!(said.contains("these nodes are away"), "{said}");
-    succeeds(&cluster, &["transfer", "n2"]);
+    cluster.kill(cluster.wait_for_leader(&[1, 2, 3], None, SOON));
     succeeds(&cluster, &without_absent);
 }
 
@@ -349,7 +361,7 @@ fn clients_of_a_secure_cluster_need_credentials() {
     );
     for credentials in ["shop.pem", &data] {
         let with = |words: &[&str]| {
-            let global = ["--credentials", credentials, "--timeout", "20s"];
+            let global = ["--credentials", credentials];
             succeeds(&cluster, &[&global, words].concat())
         };
         with(&["PUT", "after", credentials]);
@@ -1082,7 +1094,7 @@ fn what_programs_on_the_machine_may_do_is_configured() {
     cluster.kill(1);
     cluster.set("LEEKY_LOCAL_ROLE", "none");
     cluster.start(1);
-    let read = ["GET", "a", "--timeout", "20s"];
+    let read = ["GET", "a"];
     let credentials = ["--credentials", &data];
     assert_eq!(succeeds(&cluster, &[&read[..], &credentials].concat()), "b");
     let said = denied(&cluster, &["GET", "a"]);

@@ -105,8 +105,8 @@ async fn close(
             return Ok(());
         }
     }
+    let running_without_tls = running_without_tls(shared, deadline).await?;
     let without_tls = shared.members_without_tls();
-    let running_without_tls = running_among(shared, &without_tls, deadline).await?;
     let refuse = |why: String| {
         let sentence = format!("{why}. Nothing was changed");
         Err((ErrorKind::Unsupported, sentence))
@@ -135,23 +135,24 @@ async fn close(
     .await
 }
 
-/// On the leader: finds out which of these nodes run. Waits until each has answered again, or is away. An earlier contact proves
+/// On the leader: finds out which members without TLS run. Waits until each has answered again, or is away. An earlier contact proves
 /// nothing: the node may just have stopped, and a new leader counts its election as a contact with all.
-async fn running_among(
+async fn running_without_tls(
     shared: &DaemonState,
-    nodes: &BTreeSet<NodeId>,
     deadline: Instant,
 ) -> Result<BTreeSet<NodeId>, CallError> {
-    let mut unknown = nodes.clone();
-    let mut running = BTreeSet::from_iter(unknown.take(&shared.id));
     let mut began = None;
     loop {
-        if let Some(inspection) = shared.inspect_core().await {
+        let inspection = shared.inspect_core().await;
+        // Nodes may join, or get their certificates, while this waits.
+        let mut unknown = shared.members_without_tls();
+        let mut running = BTreeSet::from_iter(unknown.take(&shared.id));
+        if let Some(inspection) = inspection {
             let began = *began.get_or_insert(inspection.now);
             let answers = |peer: &PeerView| peer.answered && peer.last_contact > began;
             let runs = |node: &&NodeId| inspection.peers.get(node).is_some_and(answers);
-            running.extend(nodes.iter().filter(runs));
-            unknown = &(nodes - &running) - &absent_nodes(shared, &inspection);
+            running.extend(unknown.iter().filter(runs));
+            unknown = &(&unknown - &running) - &absent_nodes(shared, &inspection);
         }
         if unknown.is_empty() {
             return Ok(running);
