@@ -447,14 +447,6 @@ impl DaemonState {
         }
     }
 
-    /// The agreement in the newest configuration that is committed.
-    ///
-    /// # Errors
-    /// It cannot be read.
-    pub fn committed_agreement(&self) -> Result<pb::Agreement, CallError> {
-        self.decode_agreement(&self.core().committed.agreement)
-    }
-
     /// Applies the cluster's security settings (the "agreement") on this node. They are part of each configuration in the log, and
     /// this is called when the latest configuration changes. It updates whether callers without TLS are accepted (`hears_plain_text`),
     /// and disconnects clients whose credentials are revoked.

@@ -26,7 +26,7 @@ pub async fn answer(
 ) -> Result<pb::CredentialsReply, CallError> {
     let credentials = match changed {
         // Only the committed list is shown: a change of leader could undo a newer one.
-        None => shared.committed_agreement()?.credentials,
+        None => agreement::read(shared, deadline).await?.credentials,
         // The name has a form that no client credential can have. The reserved name `LOCAL_CLIENT` is such a name.
         Some(credential) if !may_be_client(&credential.name) => {
             let sentence = format!(

@@ -37,7 +37,7 @@ pub async fn answer(
     let now_ms = log_time_ms(shared).await?;
     let current = match (&request.made, request.revoked.as_str()) {
         // Only a list is wanted. It is the committed one: a change of leader could undo a newer one.
-        (None, "") => shared.committed_agreement()?,
+        (None, "") => agreement::read(shared, deadline).await?,
         (to_add, to_revoke) => {
             agreement::change(shared, deadline, |agreement| {
                 let changed = match to_add {

@@ -1,7 +1,7 @@
-//! Changes what all nodes have agreed on (rule: agreed one after the other).
+//! Reads and changes what all nodes have agreed on (rule: agreed one after the other).
 
 use prost::Message as _;
-use raft_core::{Format, Position, Refusal};
+use raft_core::{Agreement, Format, Position, Refusal};
 use tokio::time::{Instant, sleep, timeout_at};
 use wire::raft::{self as pb, ErrorKind};
 
@@ -11,6 +11,36 @@ use crate::shared::{CallError, DaemonState};
 
 /// A program that reads only older formats of the log would forget the keys of gossip.
 const FORMAT_WITH_GOSSIP_KEYS: Format = 6;
+
+/// On the leader: the committed agreement.
+///
+/// # Errors
+/// This node does not lead, does not learn in time what is committed, or cannot read the agreement.
+pub async fn read(shared: &DaemonState, deadline: Instant) -> Result<pb::Agreement, CallError> {
+    shared.decode_agreement(&last_committed(shared, deadline).await?)
+}
+
+/// Waits until this leader has committed an entry of its own term. Before that, its commit index may be behind changes that were
+/// already acknowledged (Raft dissertation, §6.4).
+async fn last_committed(shared: &DaemonState, deadline: Instant) -> Result<Agreement, CallError> {
+    while shared.leads() {
+        let known = shared.read_core(|raft, _| {
+            let is_current = raft.term_at(raft.commit_index()) == Some(raft.term());
+            is_current.then(|| raft.committed_configuration().1.agreement.clone())
+        });
+        match known.await {
+            Some(Some(agreement)) => return Ok(agreement),
+            Some(None) if Instant::now() + AGREE_RETRY < deadline => sleep(AGREE_RETRY).await,
+            Some(None) => {
+                let sentence =
+                    "the new leader has not committed an entry yet: try again. Nothing was changed";
+                return Err((ErrorKind::Overloaded, sentence.to_owned()));
+            }
+            None => return Err((ErrorKind::NoLeader, "this node is stopping".to_owned())),
+        }
+    }
+    Err((ErrorKind::NotLeader, "this node does not lead".to_owned()))
+}
 
 /// On the leader, changes the agreement: the security settings (join tokens, credentials, keys) that all nodes share through the log.
 /// This function only checks that the node has a TLS certificate, and [`change_also_if_open`] does the work.
@@ -57,14 +87,9 @@ pub async fn change_also_if_open<T>(
     let failed = |kind, sentence: &str| Err((kind, sentence.to_owned()));
     let began = Instant::now();
     loop {
-        if !shared.leads() {
-            return failed(ErrorKind::NotLeader, "this node does not lead");
-        }
         // Start from the committed agreement. An uncommitted one could be replaced by another with the same version number, and the
         // compare-and-swap would not notice that.
-        let committed =
-            shared.read_core(|raft, _| raft.committed_configuration().1.agreement.clone());
-        let committed = committed.await.unwrap_or_default();
+        let committed = last_committed(shared, deadline).await?;
         let mut next = shared.decode_agreement(&committed)?;
         let result = edit(&mut next)?;
         // `closed` means that the cluster refuses connections without TLS for good. `authority_key`, the public key of the CA, is set
@@ -129,4 +154,45 @@ async fn is_committed(shared: &DaemonState, position: Position, deadline: Instan
         raft.commit_index() >= position.index && raft.term_at(position.index) == Some(position.term)
     });
     committed.await.unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use raft_core::{ClusterId, Input, Options, Raft, Recovered, Time};
+    use tokio::sync::mpsc;
+
+    use super::*;
+    use crate::shared::invalid;
+    use crate::shared::tests::new_node;
+
+    #[tokio::test]
+    async fn a_leader_that_has_committed_nothing_does_not_judge_by_its_agreement() {
+        let (mut shared, now) = (new_node(), Time(1));
+        let mut raft = Raft::new(
+            shared.id,
+            1,
+            Options::default(),
+            Recovered::default(),
+            now,
+            1,
+        );
+        // Its disk never reports, so it commits nothing.
+        let (cluster_id, alone) = (ClusterId(1), true);
+        let _effects = raft.step(now, Input::Found { cluster_id, alone });
+        shared
+            .core
+            .send_modify(|core| core.role = raft_core::RoleName::Leader);
+        let (inbox, mut asks) = mpsc::channel(1);
+        shared.inbox = inbox;
+        tokio::spawn(async move {
+            while let Some(Ask::ReadCore(read)) = asks.recv().await {
+                read(&raft, now);
+            }
+        });
+        let refuse = |_: &mut pb::Agreement| Err::<(), _>(invalid("there is no such token"));
+        let changed = change_also_if_open(&shared, Instant::now(), refuse).await;
+        assert_eq!(changed.unwrap_err().0, ErrorKind::Overloaded);
+        let listed = read(&shared, Instant::now()).await;
+        assert_eq!(listed.unwrap_err().0, ErrorKind::Overloaded);
+    }
 }
