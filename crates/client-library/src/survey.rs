@@ -36,6 +36,9 @@ const LEADER_PAUSE: Duration = Duration::from_millis(100);
 /// How long to wait before new nodes are asked again whether they vote.
 const VOTE_PAUSE: Duration = Duration::from_millis(500);
 
+/// How long to try to ask the leader whether new voters have caught up: longer than an election takes.
+const LEADER_PATIENCE: Duration = Duration::from_secs(5);
+
 /// How long to wait before the leader is asked again whether it has heard a node.
 const RECHECK_PAUSE: Duration = Duration::from_millis(100);
 
@@ -157,11 +160,26 @@ impl Client {
     /// The addresses from which programs have called in plain text within the last hour, while the cluster becomes secure.
     ///
     /// # Errors
-    /// [`ClientError::NoNodeAnswered`] when not a single node answers.
+    /// [`ClientError::NoNodeAnswered`] when not a single node answers. [`ClientError::Rejected`] when a node seems to run and does not
+    /// answer: only that node knows its callers.
     pub async fn plain_callers(&mut self) -> Result<BTreeSet<String>, ClientError> {
-        let found = self.survey(ROUNDS_MAX, self.deadline()).await?;
-        let callers = found.all().flat_map(|answer| &answer.plain_callers);
-        Ok(callers.cloned().collect())
+        let deadline = self.deadline();
+        loop {
+            let found = self.survey(ROUNDS_MAX, deadline).await?;
+            let silent = found.silent_but_alive();
+            if silent.is_empty() {
+                let callers = found.all().flat_map(|answer| &answer.plain_callers);
+                return Ok(callers.cloned().collect());
+            }
+            if Instant::now() + RECHECK_PAUSE + STATUS_DEADLINE >= deadline {
+                return Err(ClientError::Rejected(format!(
+                    "These nodes seem to run, and did not say who calls them in plain text: {}. Try again, or say --yes. Nothing \
+                     was changed",
+                    silent.join(", ")
+                )));
+            }
+            sleep(RECHECK_PAUSE).await;
+        }
     }
 
     /// Waits until the key-value store of this cluster supports keys that expire (SETEX, TTL, locks). They need version 2 of the
@@ -314,12 +332,18 @@ impl Client {
     /// catching up is the leader's commit index when it is first asked. A new node serves as a learner before it votes, and adds
     /// no fault tolerance until then.
     ///
+    /// Only the leader knows who has caught up. If it gives this client no answer for some seconds while the endpoints serve, that
+    /// check is left out: the client may have no route to the leader, or no credential for it.
+    ///
     /// # Errors
     /// [`ClientError::NotServing`] when one does not vote within the timeout, [`ClientError::NoNodeAnswered`] when none answers.
     pub async fn wait_for_votes(&mut self) -> Result<(), ClientError> {
         let deadline = self.deadline();
         // These keep their values from poll to poll. The first lag check that reaches the leader sets `goal_index`.
         let (mut goal_index, mut lag_sentence, mut why_waiting) = (None, None, None);
+        // Since when all endpoints have served and voted.
+        let mut voting_since = Instant::now();
+        let patience = LEADER_PATIENCE.min(self.options.timeout / 4);
         loop {
             // 1: asks only the endpoints for their status. `error` is returned if there is no time for another poll.
             let error = match self.survey(1, deadline).await {
@@ -331,6 +355,12 @@ impl Client {
                         // If the leader does not answer now, what it said before still counts.
                         lag_sentence = lag_check.await.unwrap_or(lag_sentence);
                         why_waiting.clone_from(&lag_sentence);
+                        if goal_index.is_none() && voting_since.elapsed() < patience {
+                            why_waiting =
+                                Some("the leader has not said who has caught up".to_owned());
+                        }
+                    } else {
+                        voting_since = Instant::now();
                     }
                     match &why_waiting {
                         Some(sentence) => ClientError::NotServing(sentence.clone()),
@@ -339,7 +369,10 @@ impl Client {
                 }
                 // This poll may have failed only because the time is up. Then the reason from the previous poll is the better
                 // error.
-                Err(error) => why_waiting.take().map_or(error, ClientError::NotServing),
+                Err(error) => {
+                    voting_since = Instant::now();
+                    why_waiting.take().map_or(error, ClientError::NotServing)
+                }
             };
             if Instant::now() + VOTE_PAUSE >= deadline {
                 return Err(error);
@@ -506,6 +539,23 @@ impl Answers {
             (!is_done).then(|| format!("{} at {address} does not vote yet", display_name(node)))
         });
         unanswered.chain(unresolved).chain(answers).next()
+    }
+
+    /// The names of the nodes that are alive by gossip, and have neither answered nor refused this client.
+    fn silent_but_alive(&self) -> Vec<String> {
+        let is_silent = |address| match self.unanswered.get(&address) {
+            Some(CallFailure::Connect(error)) => !error.refused && !error.denied,
+            Some(CallFailure::Refused(_)) => false,
+            _ => true,
+        };
+        let mut silent = named_without_answer(&self.answers);
+        silent.retain(|address| is_silent(*address));
+        let nodes = best_view(self.all()).into_iter().flat_map(|it| &it.nodes);
+        let alive = nodes
+            .filter(|it| it.health == "alive")
+            .flat_map(|it| &it.node);
+        let nodes = alive.filter(|node| address_of(node).is_some_and(|it| silent.contains(&it)));
+        nodes.map(display_name).collect()
     }
 
     /// The addresses at which a machine answered that no process listens.

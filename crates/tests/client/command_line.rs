@@ -402,6 +402,16 @@ async fn a_voter_that_stores_nothing_new_does_not_count() {
     let ran = follower.run(&votes).await;
     assert_eq!(ran.code, 16, "{}", ran.stderr);
     *follower.node.statuses_left.lock().unwrap() = None;
+    // Only the leader knows who is behind, and it misses the first question.
+    *leader.node.status_delays.lock().unwrap() = [Duration::from_secs(60)].into();
+    let patient = ["--timeout", "16s", "health", "--votes"];
+    let ran = follower.run(&patient).await;
+    assert_eq!(ran.code, 16, "{}", ran.stderr);
+    // A client that can never ask the leader believes the node.
+    *leader.node.statuses_left.lock().unwrap() = Some(0);
+    let ran = follower.run(&patient).await;
+    assert_eq!(ran.code, 0, "{}", ran.stderr);
+    *leader.node.statuses_left.lock().unwrap() = None;
     // It was only behind.
     let stores = async {
         for index in 5..10_000 {
@@ -418,6 +428,22 @@ async fn a_voter_that_stores_nothing_new_does_not_count() {
     stored(12);
     let ran = follower.run(&votes).await;
     assert_eq!(ran.code, 0, "{}", ran.stderr);
+}
+
+/// Only the node that a program calls knows that this program has no credential yet.
+#[tokio::test]
+async fn plain_text_does_not_end_before_each_living_node_has_named_its_callers() {
+    let (leader, follower, _) = three_nodes().await;
+    follower.node.status.lock().unwrap().plain_callers = vec!["10.9.9.9".to_owned()];
+    *follower.node.status_delays.lock().unwrap() = [Duration::from_secs(60)].into();
+    let ran = leader.run(&["--timeout", "30s", "secure", "close"]).await;
+    ran.assert_says("would be refused: 10.9.9.9");
+    *follower.node.statuses_left.lock().unwrap() = Some(0);
+    let ran = leader.run(&["secure", "close"]).await;
+    ran.assert_says("who calls them in plain text: bert.");
+    // With --yes the order reaches the leader.
+    let ran = leader.run(&["secure", "close", "--yes"]).await;
+    ran.assert_says("this node is not secure");
 }
 
 #[tokio::test]

@@ -11,6 +11,8 @@ use crate::ClientError;
 #[command(after_help = "\
 A new node serves before it votes. Who replaces one machine after the other waits for its vote before he
 takes the next one: until then, the cluster can lose no more nodes than before.
+Only the leader knows what a node has stored. If this program cannot ask the leader, --votes leaves that check
+out. So give --credentials in a secure cluster.
 
 Examples:
   raft-client health

@@ -88,6 +88,7 @@ struct Init {
 #[command(after_help = "\
 This lists the addresses from which programs have called in plain text within the last hour, and nodes that have no
 certificate yet. If there are any, nothing is changed. A program may go on in plain text with the node on its own machine.
+The file store (defish) then restarts on all nodes, and does not answer for a few seconds.
 
 Example:
   raft-client secure close")]
@@ -102,9 +103,11 @@ struct Close {
 
 impl Close {
     async fn run(&self, client: &mut Client) -> Result<Output, ClientError> {
-        let callers = client.plain_callers().await?;
-        if !callers.is_empty() && !self.yes {
-            let callers: Vec<String> = callers.into_iter().collect();
+        let callers = match self.yes {
+            true => Vec::new(),
+            false => Vec::from_iter(client.plain_callers().await?),
+        };
+        if !callers.is_empty() {
             return Err(ClientError::Rejected(format!(
                 "Programs at these addresses have called in plain text within the last hour, and would be refused: {}. Give them \
                  credentials (raft-client credentials create), or say --yes. Nothing was changed",
