@@ -167,14 +167,19 @@ impl Client {
         loop {
             let found = self.survey(ROUNDS_MAX, deadline).await?;
             let silent = found.silent_but_alive();
+            let callers = found.all().flat_map(|answer| &answer.plain_callers);
+            let callers: BTreeSet<String> = callers.cloned().collect();
             if silent.is_empty() {
-                let callers = found.all().flat_map(|answer| &answer.plain_callers);
-                return Ok(callers.cloned().collect());
+                return Ok(callers);
             }
             if Instant::now() + RECHECK_PAUSE + STATUS_DEADLINE >= deadline {
+                let known = match callers.is_empty() {
+                    true => "none".to_owned(),
+                    false => Vec::from_iter(callers).join(", "),
+                };
                 return Err(ClientError::Rejected(format!(
-                    "These nodes seem to run, and did not say who calls them in plain text: {}. Try again, or say --yes. Nothing \
-                     was changed",
+                    "These nodes seem to run, and did not say who calls them in plain text: {}. Such callers of the other \
+                     nodes: {known}. Try again, or say --yes to cut all of them off. Nothing was changed",
                     silent.join(", ")
                 )));
             }

@@ -439,7 +439,9 @@ async fn plain_text_does_not_end_before_each_living_node_has_named_its_callers()
     let ran = leader.run(&["--timeout", "30s", "secure", "close"]).await;
     ran.assert_says("would be refused: 10.9.9.9");
     *follower.node.statuses_left.lock().unwrap() = Some(0);
+    leader.node.status.lock().unwrap().plain_callers = vec!["10.9.9.8".to_owned()];
     let ran = leader.run(&["secure", "close"]).await;
+    ran.assert_says("of the other nodes: 10.9.9.8.");
     ran.assert_says("who calls them in plain text: bert.");
     // With --yes the order reaches the leader.
     let ran = leader.run(&["secure", "close", "--yes"]).await;

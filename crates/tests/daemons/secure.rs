@@ -342,8 +342,11 @@ fn closing_tells_a_running_node_from_a_dead_one_also_after_an_election() {
     assert!(said.contains("these nodes run"), "{said}");
 
     cluster.kill(learner);
-    let said = String::from_utf8(patiently(&cluster, &close).stderr).unwrap();
-    assert!(said.contains("these nodes are away"), "{said}");
+    // Its last answer may still be on the way to the leader.
+    cluster.eventually("it counts as away", SOON, |cluster| {
+        let said = String::from_utf8(patiently(cluster, &close).stderr).unwrap();
+        said.contains("these nodes are away").then_some(())
+    });
     cluster.kill(cluster.wait_for_leader(&[1, 2, 3], None, SOON));
     succeeds(&cluster, &without_absent);
 }
