@@ -602,8 +602,8 @@ pub async fn black_hole() -> (SocketAddr, Box<dyn std::any::Any>) {
     panic!("the queue of {address} does not fill");
 }
 
-/// An address of this machine where nothing listens.
+/// An address of this machine where nothing listens. It is not at 127.0.0.1, where a node of another test may get the same port.
 pub fn nobody() -> SocketAddr {
-    let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let listener = std::net::TcpListener::bind("127.0.0.2:0").unwrap();
     listener.local_addr().unwrap()
 }
