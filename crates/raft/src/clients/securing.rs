@@ -218,6 +218,7 @@ pub async fn check_member(
 }
 
 #[cfg(test)]
+#[allow(clippy::unwrap_used)]
 mod tests {
     use raft_core::{Configuration, RoleName};
 

@@ -157,6 +157,7 @@ async fn is_committed(shared: &DaemonState, position: Position, deadline: Instan
 }
 
 #[cfg(test)]
+#[allow(clippy::unwrap_used)]
 mod tests {
     use raft_core::{ClusterId, Input, Options, Raft, Recovered, Time};
     use tokio::sync::mpsc;
