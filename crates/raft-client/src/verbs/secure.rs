@@ -88,7 +88,7 @@ struct Init {
 #[command(after_help = "\
 This lists the addresses from which programs have called in plain text within the last hour, and nodes that have no
 certificate yet. If there are any, nothing is changed. A program may go on in plain text with the node on its own machine.
-The file store (defish) then restarts on all nodes, and does not answer for a few seconds.
+When plain text ends, the file store (defish) restarts on all nodes, and does not answer for a few seconds.
 
 Example:
   raft-client secure close")]
