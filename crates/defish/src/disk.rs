@@ -13,7 +13,7 @@
 mod arriving;
 mod syncing;
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, IoSliceMut, Write as _};
@@ -52,6 +52,9 @@ const READ_DEADLINE: Duration = Duration::from_secs(5);
 /// A disk that has refused a part counts as full for so long. Then it gets parts again, which shows whether somebody has mended it.
 const FULL_AFTER_FAILED_WRITE: Duration = Duration::from_secs(300);
 
+/// The least time between two lines of [`Disk::log_failure`].
+const FAILURE_LOG_PAUSE: Duration = Duration::from_secs(300);
+
 /// See [`Disk::read_soon`].
 const CACHED_READ_BYTES_MAX: usize = 64 << 10;
 
@@ -70,6 +73,10 @@ pub enum Piece {
     Label,
 }
 
+/// The ids of parts. The date of a part's last check is that of its file. It is here only if it could not be written there, because
+/// the disk is read-only or the file belongs to another user.
+type Ids = BTreeMap<u64, Option<SystemTime>>;
+
 /// The folder of a store. Its functions wait for the disk.
 pub struct Disk {
     folder: PathBuf,
@@ -84,13 +91,15 @@ pub struct Disk {
     /// See [`ARRIVING_MAX`].
     arriving: Arc<Semaphore>,
     /// The ids of all parts whose names are synced.
-    ids: Mutex<BTreeSet<u64>>,
+    ids: Mutex<Ids>,
     /// Those that have come since somebody asked.
     arrived: Mutex<Vec<u64>>,
     /// See [`Disk::take_new_damage`].
     has_new_damage: AtomicBool,
     /// When the disk has last refused a part.
     write_failed: Mutex<Option<Instant>>,
+    /// When [`Disk::log_failure`] has last written a line.
+    failure_logged: Mutex<Option<Instant>>,
     /// Locked while this process has the folder.
     lock: File,
 }
@@ -140,6 +149,7 @@ impl Disk {
             to_store,
             arriving: Arc::new(Semaphore::new(ARRIVING_MAX)),
             write_failed: Mutex::new(has_sync_failed.then(Instant::now)),
+            failure_logged: Mutex::default(),
             lock,
         })
     }
@@ -224,8 +234,8 @@ impl Disk {
     /// cannot be read is checked soon.
     pub fn read(&self, id: u64, from: u64, length: usize) -> io::Result<Bytes> {
         let file = File::open(self.path(id)).inspect_err(|error| {
-            // Other errors, such as a lack of file descriptors, say nothing about the copy.
-            if error.kind() == ErrorKind::NotFound {
+            // A lack of file descriptors says nothing about the copy.
+            if !descriptors::are_short(error) {
                 let _ = self.note_suspect(id);
             }
         })?;
@@ -274,11 +284,14 @@ impl Disk {
 
     /// The parts with these ids, in order and at most so many. For each: how long ago it was written, or last found good.
     pub fn list(&self, ids: RangeInclusive<u64>, most: usize) -> Vec<OnDisk> {
-        let ids: Vec<u64> = locked(&self.ids).range(ids).take(most).copied().collect();
-        let part = |id: u64| {
-            let checked = fs::metadata(self.path(id)).and_then(|it| it.modified());
+        let copied = |(id, date): (&u64, &Option<SystemTime>)| (*id, *date);
+        let ids = Ids::from_iter(locked(&self.ids).range(ids).take(most).map(copied));
+        // A clock that was years ahead must not put the next check off for years.
+        let age = |date: SystemTime| date.elapsed().unwrap_or_else(|ahead| ahead.duration());
+        let part = |(id, date): (u64, Option<SystemTime>)| {
+            let of_file = fs::metadata(self.path(id)).and_then(|it| it.modified());
             // One that cannot be asked for is to be read now.
-            let unread = checked.map_or(Duration::MAX, |it| it.elapsed().unwrap_or_default());
+            let unread = of_file.map_or(Duration::MAX, |it| age(date.unwrap_or(it)));
             OnDisk { id, unread }
         };
         ids.into_iter().map(part).collect()
@@ -294,23 +307,46 @@ impl Disk {
         self.has_new_damage.swap(false, Relaxed)
     }
 
+    /// Tells the operator that something cannot be done with a part. The cause often holds for all parts, so most calls are silent.
+    pub fn log_failure(&self, action: &str, id: u64, error: &io::Error) {
+        let mut logged = locked(&self.failure_logged);
+        if logged.is_none_or(|at| at.elapsed() >= FAILURE_LOG_PAUSE) {
+            *logged = Some(Instant::now());
+            let path = self.path(id);
+            tracing::error!("check this disk: cannot {action} {path:?}: {error}");
+        }
+    }
+
+    /// Remembers the date of a part's last check: see [`Ids`].
+    fn set_date(&self, id: u64, date: SystemTime) -> io::Result<()> {
+        let written = File::open(self.path(id)).and_then(|it| it.set_modified(date));
+        match &written {
+            Err(error) if error.kind() == ErrorKind::NotFound => return written,
+            Err(error) => self.log_failure("set the date of", id, error),
+            Ok(()) => {}
+        }
+        if let Some(in_memory) = locked(&self.ids).get_mut(&id) {
+            *in_memory = written.is_err().then_some(date);
+        }
+        Ok(())
+    }
+
     /// Remembers that a part was read whole and is good.
     ///
     /// # Errors
-    /// When the disk fails.
+    /// When its file is gone.
     pub fn note_good(&self, id: u64) -> io::Result<()> {
-        File::open(self.path(id))?.set_modified(SystemTime::now())
+        self.set_date(id, SystemTime::now())
     }
 
-    /// Lets a part count as never checked, also after a restart. So the keeper reads it in its next walk, and repairs it if it is bad.
+    /// Lets a part count as never checked. So the keeper reads it in its next walk, and repairs it if it is bad.
     ///
     /// # Errors
-    /// When the disk fails.
+    /// When its file is gone.
     pub fn note_suspect(&self, id: u64) -> io::Result<()> {
-        let noted =
-            File::open(self.path(id)).and_then(|it| it.set_modified(SystemTime::UNIX_EPOCH));
+        let noted = self.set_date(id, SystemTime::UNIX_EPOCH);
         // Also if its file is gone: a walk notices that without a date.
-        let is_here = locked(&self.ids).contains(&id);
+        let is_here = locked(&self.ids).contains_key(&id);
         self.has_new_damage.fetch_or(is_here, Relaxed);
         noted
     }
@@ -321,6 +357,8 @@ impl Disk {
     /// When the disk fails.
     pub fn overwrite(&self, id: u64, piece: Piece, at: u64, bytes: &[u8]) -> io::Result<()> {
         let file = File::options().write(true).open(self.path(id))?;
+        // A write gives the file today's date. If that could not be undone, the copy would count as checked after a restart.
+        file.set_modified(SystemTime::UNIX_EPOCH)?;
         file.write_all_at(bytes, at)?;
         if piece == Piece::Label {
             file.set_len(at + bytes.len() as u64)?;
@@ -349,11 +387,12 @@ impl Disk {
     /// # Errors
     /// When the disk fails.
     pub fn delete(&self, id: u64) -> io::Result<()> {
-        let was_listed = locked(&self.ids).remove(&id);
+        let listed = locked(&self.ids).remove_entry(&id);
         match fs::remove_file(self.path(id)) {
             Err(error) if error.kind() != ErrorKind::NotFound => {
                 // The file is still there. If it were not listed, it would never be deleted, and no new copy could get its name.
-                locked(&self.ids).extend(was_listed.then_some(id));
+                locked(&self.ids).extend(listed);
+                self.log_failure("delete", id, &error);
                 Err(error)
             }
             _ => Ok(()),
@@ -365,7 +404,8 @@ impl Disk {
     /// # Errors
     /// When the disk fails.
     pub fn set_aside(&self, id: u64) -> io::Result<()> {
-        move_aside(&self.folder, format!("{id:016x}").as_ref())?;
+        let moved = move_aside(&self.folder, format!("{id:016x}").as_ref());
+        moved.inspect_err(|error| self.log_failure("set aside", id, error))?;
         locked(&self.ids).remove(&id);
         Ok(())
     }
@@ -399,7 +439,7 @@ impl Disk {
             self.set_aside(id)?;
         }
         fs::rename(from, self.path(id))?;
-        locked(&self.ids).insert(id);
+        locked(&self.ids).insert(id, None);
         Ok(())
     }
 
@@ -529,8 +569,8 @@ pub fn id_aside(name: &OsStr) -> Option<u64> {
 }
 
 /// The ids of all parts in a folder. What a person has put there is left alone.
-fn ids_in(folder: &Path) -> io::Result<BTreeSet<u64>> {
-    let ids = fs::read_dir(folder)?.map(|file| Ok(id_of(&file?.file_name())));
+fn ids_in(folder: &Path) -> io::Result<Ids> {
+    let ids = fs::read_dir(folder)?.map(|file| Ok(id_of(&file?.file_name()).map(|id| (id, None))));
     ids.filter_map(Result::transpose).collect()
 }
 
@@ -552,6 +592,10 @@ fn exit_unless_synced(folder: &Path, result: io::Result<()>) {
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
+
+    use std::collections::BTreeSet;
+
+    use defish_core::keeper::Pace;
 
     use super::*;
 
@@ -617,6 +661,34 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn a_part_that_cannot_be_opened_is_suspect_until_it_is_found_good() {
+        let folder = tempfile::tempdir().unwrap();
+        let disk = Arc::new(Disk::open(folder.path()).unwrap());
+        store(&disk, 1, b"meow").await.unwrap();
+        // Also root cannot open a socket.
+        fs::remove_file(disk.path(1)).unwrap();
+        std::os::unix::net::UnixListener::bind(disk.path(1)).unwrap();
+        let is_due = || disk.list(1..=1, 1)[0].unread >= Pace::default().read;
+        assert!(!is_due() && disk.read(1, 0, 4).is_err());
+        assert!(is_due() && disk.take_new_damage());
+        disk.note_good(1).unwrap();
+        assert!(!is_due());
+    }
+
+    #[tokio::test]
+    async fn only_a_date_far_in_the_future_makes_a_check_due() {
+        let folder = tempfile::tempdir().unwrap();
+        let disk = Arc::new(Disk::open(folder.path()).unwrap());
+        store(&disk, 1, b"meow").await.unwrap();
+        let interval = Pace::default().read;
+        let is_due = [interval / 2, interval * 2].map(|ahead| {
+            disk.set_date(1, SystemTime::now() + ahead).unwrap();
+            disk.list(1..=1, 1)[0].unread >= interval
+        });
+        assert_eq!(is_due, [false, true]);
+    }
+
+    #[tokio::test]
     async fn the_mark_says_which_store_it_is() {
         let folder = tempfile::tempdir().unwrap();
         let disk = Arc::new(Disk::open(folder.path()).unwrap());
@@ -665,7 +737,11 @@ mod tests {
         // Also root cannot remove a folder as if it were a file.
         fs::remove_file(disk.path(1)).unwrap();
         fs::create_dir(disk.path(1)).unwrap();
-        assert!(disk.delete(1).is_err());
+        let logged = [(); 2].map(|()| {
+            assert!(disk.delete(1).is_err());
+            locked(&disk.failure_logged).unwrap()
+        });
+        assert_eq!(logged[0], logged[1], "only the first failure is logged");
         assert_eq!(disk.list(0..=u64::MAX, 9).len(), 1);
     }
 

@@ -218,7 +218,8 @@ impl Node {
                     self.on_disk(Disk::delete, id).await;
                     return false;
                 }
-                _ => {}
+                Err(error) => tracing::error!("check this disk: cannot read part {id}: {error}"),
+                Ok(_) => {}
             }
             let good = match part.holders.is_empty() {
                 true => Err(anyhow::anyhow!("no other node answers")),

@@ -1,7 +1,9 @@
 //! Disks that fail or are too small, and what the operator hears of them.
 
-use std::io::{BufRead as _, BufReader};
+use std::fs::File;
+use std::io::{BufRead as _, BufReader, Write as _};
 use std::process::{Command, Stdio};
+use std::time::UNIX_EPOCH;
 
 use crate::cluster::Process;
 use crate::disk::NodeDisk;
@@ -12,15 +14,51 @@ fn is_called_full(files: &Files, node: &str) -> bool {
     files.says(1, &["status"]).contains(&warning)
 }
 
+/// Lets a node run with the functions of a file of C in the place of those of the system.
+fn preload(files: &mut Files, node: usize, name: &str) {
+    let library = files.file(&format!("{name}.so"));
+    let source = format!("{}/defish/{name}.c", env!("CARGO_MANIFEST_DIR"));
+    let mut compile = Command::new("cc");
+    compile.args(["-shared", "-fPIC", "-o", &library, &source]);
+    assert!(compile.status().unwrap().success());
+    files.cluster.set_for(node, "LD_PRELOAD", &library);
+}
+
+#[test]
+fn copies_whose_dates_cannot_be_set_are_judged_by_their_bytes() {
+    let mut files = Files::new(1);
+    preload(&mut files, 1, "failing_dates");
+    files.start();
+    let here = files.file("here");
+    for name in ["good", "bad"] {
+        std::fs::write(&here, name.repeat(1000)).unwrap();
+        files.says(1, &["put", &here, &format!("photos/{name}")]);
+    }
+    let copy_of = |name: &[u8]| {
+        let parts = files.cluster.data(1).join("files/parts").read_dir();
+        let mut parts = parts.unwrap().map(|it| it.unwrap().path());
+        let path = parts.find(|it| std::fs::read(it).unwrap().starts_with(name));
+        File::options().write(true).open(path.unwrap()).unwrap()
+    };
+    // The good copy is due for its check. The bad one is checked only because a reader finds the damage.
+    copy_of(b"good").set_modified(UNIX_EPOCH).unwrap();
+    copy_of(b"bad").write_all(b"rot").unwrap();
+    assert!(!files.run(1, &["get", "photos/bad", &here]).status.success());
+    let damaged = files.cluster.eventually("both are checked", 2 * SOON, |_| {
+        Some(files.says(1, &["ls", "--damaged"])).filter(|it| !it.is_empty())
+    });
+    assert_eq!(damaged, "photos/bad\n");
+    files.cluster.eventually("its log says why", SOON, |it| {
+        let log = it.log(1, Process::StateMachine);
+        log.contains("cannot set the date").then_some(())
+    });
+}
+
 #[test]
 fn a_failed_sync_ends_the_store_and_then_its_disk_counts_as_full() {
     let mut files = Files::new(3);
-    let [here, library, failing] = ["here", "failing_sync.so", "failing"].map(|it| files.file(it));
-    let source = concat!(env!("CARGO_MANIFEST_DIR"), "/defish/failing_sync.c");
-    let mut compile = Command::new("cc");
-    compile.args(["-shared", "-fPIC", "-o", &library, source]);
-    assert!(compile.status().unwrap().success());
-    files.cluster.set_for(3, "LD_PRELOAD", &library);
+    let [here, failing] = ["here", "failing"].map(|it| files.file(it));
+    preload(&mut files, 3, "failing_sync");
     files.cluster.set_for(3, "SYNCS_FAIL_WHILE", &failing);
     files.start();
     std::fs::write(&failing, "").unwrap();

@@ -217,8 +217,9 @@ impl Arriving {
     /// Tells the caller what has become of the part, and the keeper if a file with its id is new here. A person may have put that
     /// one back, after the store had found that it was gone. Unless the keeper hears of it, it stands in the way of every copy.
     pub fn tell_result(self, caller: Caller, result: Result<(), NotStored>) {
-        let is_there = matches!(result, Ok(()) | Err(NotStored::Exists));
-        if is_there && (locked(&self.disk.ids).insert(self.id) || result.is_ok()) {
+        let was_there = matches!(result, Err(NotStored::Exists));
+        if result.is_ok() || (was_there && !locked(&self.disk.ids).contains_key(&self.id)) {
+            locked(&self.disk.ids).insert(self.id, None);
             let mut arrived = locked(&self.disk.arrived);
             if arrived.len() < ARRIVED_MAX {
                 arrived.push(self.id);
