@@ -292,7 +292,7 @@ fn describe_store(disk: &Disk, node: &NodeReference, ip: IpAddr) -> io::Result<S
         node_id: node.node_id.clone(),
         node: node.name.clone(),
         address: SocketAddr::new(ip, PORT).to_string(),
-        zone: std::env::var("DEFISH_ZONE").unwrap_or_default(),
+        zone: std::env::var("DEFISH_ZONE").map_or(String::new(), |it| it.trim().into()),
         bytes,
         free,
         ..Store::default()

@@ -262,6 +262,8 @@ fn folders_are_listed_and_stand_for_the_name_of_a_file() {
     std::fs::remove_file(&here).unwrap();
     files.says(1, &["get", "photos/猫/it's a cat", &files.file("")]);
     assert_eq!(std::fs::read(&here).unwrap(), b"meow");
+    let refused = files.run(1, &["get", "photos/it's a cat", &files.file("missing/")]);
+    assert!(String::from_utf8_lossy(&refused.stderr).contains("make it first"));
     // As /dev/stdout, which must not be replaced.
     let link = files.file("stdout");
     std::os::unix::fs::symlink("/proc/self/fd/1", &link).unwrap();
@@ -360,6 +362,28 @@ fn a_wrong_port_is_not_taken_for_a_missing_file() {
     let refused = files.run(1, &["get", "--endpoint", &raft, "photos/cat", "-"]);
     let said = String::from_utf8_lossy(&refused.stderr);
     assert!(said.contains("check AWS_ENDPOINT_URL"), "{said}");
+}
+
+#[test]
+fn a_request_that_was_not_sent_leaves_no_doubt() {
+    let mut files = Files::started(1);
+    let secure = files.s3(1).replace("http:", "https:");
+    let tls = ["--endpoint", &secure, "--authority", "/dev/null"];
+    let without_tls = files.run(1, &[&["delete", "photos/cat"][..], &tls].concat());
+    files.cluster.kill(1);
+    for failed in [without_tls, files.run(1, &["delete", "photos/cat"])] {
+        let said = String::from_utf8_lossy(&failed.stderr);
+        assert!(said.contains("was not sent"), "{said}");
+    }
+}
+
+#[test]
+fn variables_may_have_the_line_ends_of_windows() {
+    let files = Files::started(1);
+    let mut put = files.command(1, &["put", "/dev/null", "photos/cat"]);
+    put.envs(files.key.iter().map(|(name, it)| (name, format!("{it}\r"))));
+    put.env("AWS_ENDPOINT_URL", files.s3(1) + "\r");
+    assert!(put.status().unwrap().success());
 }
 
 #[test]

@@ -10,8 +10,8 @@ use bytes::Bytes;
 use clap::Args;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
-use hyper_util::client::legacy::Client;
 use hyper_util::client::legacy::connect::HttpConnector;
+use hyper_util::client::legacy::{self, Client};
 use hyper_util::rt::TokioExecutor;
 use percent_encoding::utf8_percent_encode;
 use ring::digest::{SHA256, digest};
@@ -27,6 +27,10 @@ const XML_BYTES_MAX: usize = 16 << 10;
 
 /// How long a node may neither take nor give a byte. It may need a minute for its disks, and half a minute for the log.
 pub const SILENCE: Duration = Duration::from_secs(120);
+
+/// What it means that no connection was made, or that TLS has failed at its beginning.
+const NOT_CONNECTED: &str = ", and the request was not sent. AWS_ENDPOINT_URL must name a node that runs. Write https:// only for a \
+    secure cluster, and then let AWS_CA_BUNDLE name its authority.crt. The cause";
 
 /// Where S3 is, and who asks. The variables are those of other clients of S3.
 #[derive(Debug, Clone, Args)]
@@ -50,6 +54,10 @@ pub struct Options {
 impl Options {
     /// Checks the options, and makes a client of S3 with them. It does not connect yet.
     pub fn open(mut self) -> Result<Remote> {
+        // A file of variables that was saved on Windows leaves a carriage return behind each value.
+        for value in [&mut self.endpoint, &mut self.key, &mut self.secret] {
+            *value = value.trim().to_owned();
+        }
         self.endpoint = self.endpoint.trim_end_matches('/').to_owned();
         let endpoint = &self.endpoint;
         let is_secure = endpoint.starts_with("https://");
@@ -60,7 +68,7 @@ impl Options {
         // The cluster's CA certificate, the only one that this client trusts. Plain HTTP needs none.
         let mut authority = Vec::new();
         if is_secure {
-            let file = &self.authority;
+            let file = self.authority.trim_end_matches('\r');
             authority = std::fs::read(file).with_context(|| {
                 format!("AWS_CA_BUNDLE must name the file authority.crt of a node, and {file:?} cannot be read")
             })?;
@@ -134,12 +142,15 @@ impl Remote {
     /// Signs and sends a request whose body has so many bytes.
     pub async fn send(&self, request: Builder, length: u64, body: Body) -> Result<Response<Body>> {
         let request = self.signed(request.header("content-length", length).body(body)?)?;
-        let doubt = match request.method().is_safe() {
-            true => "",
-            false => ", so it is not known whether anything was changed",
-        };
-        let answer = self.send_within(SILENCE, request).await;
-        answer.with_context(|| format!("no answer of {}{doubt}", self.host()))
+        let only_reads = request.method().is_safe();
+        self.send_within(SILENCE, request).await.map_err(|error| {
+            let meaning = match error.downcast_ref().is_some_and(legacy::Error::is_connect) {
+                true => NOT_CONNECTED,
+                false if only_reads => "",
+                false => ", so it is not known whether anything was changed",
+            };
+            error.context(format!("no answer of {}{meaning}", self.host()))
+        })
     }
 
     /// Gives up when `silence` has passed without an answer, and without a piece of the request being taken.
@@ -242,7 +253,8 @@ pub async fn expect(expected: StatusCode, answer: Response<Body>) -> Result<Resp
             anyhow!("refused: {code}. Check AWS_SECRET_ACCESS_KEY")
         }
         (Some(code), None) => anyhow!("refused: {code}"),
-        _ if status.is_server_error() => anyhow!("refused with {status}"),
+        // A proxy answers so also if the node has done the work.
+        _ if status.is_server_error() => anyhow!("{status}: the outcome is not known. Try again"),
         _ => anyhow!("refused with {status}, but not by S3: check AWS_ENDPOINT_URL (port 6006)"),
     })
 }
@@ -286,6 +298,13 @@ mod tests {
         let sent = s3.send_within(SILENCE / 1000, request.body(Body::empty()).unwrap());
         let error = timeout(SILENCE / 4, sent).await.unwrap().unwrap_err();
         assert!(error.to_string().contains("silent"), "{error}");
+    }
+
+    #[tokio::test]
+    async fn the_timeout_of_a_proxy_is_no_refusal() {
+        let answer = Response::builder().status(504).body(Body::empty()).unwrap();
+        let error = expect(StatusCode::OK, answer).await.unwrap_err();
+        assert!(error.to_string().contains("not known"), "{error}");
     }
 
     #[test]

@@ -100,6 +100,10 @@ pub async fn get(s3: &Remote, remote: &str, local: &Path) -> Result<()> {
         Some(name) if local.is_dir() => &local.join(name),
         _ => local,
     };
+    ensure!(
+        local.is_dir() || !local.to_string_lossy().ends_with('/'),
+        "{local:?} is no folder, and nothing was written: make it first"
+    );
     let request = s3.request(Method::GET, &format!("{bucket}/{key}"), "");
     let request = request.header("x-amz-checksum-mode", "ENABLED");
     let answer = expect(StatusCode::OK, s3.send(request, 0, Body::empty()).await?).await?;
